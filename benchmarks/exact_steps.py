@@ -19,6 +19,7 @@ from torch.nn.functional import cross_entropy
 
 import hpcdl
 from hpcdl.torch import DistributedDataParallel, ExactGradients
+from hpcdl.torch.memory import keep_freed_memory
 
 WIDTH = 2048
 
@@ -28,7 +29,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=40, metavar="N", help="of each kind (%(default)s)")
     parser.add_argument("--samples", type=int, default=32, metavar="N", help="of a micro-batch (%(default)s)")
+    parser.add_argument("--plain-malloc", action="store_true", help="do not keep freed memory, as hpcdl train does")
     given = parser.parse_args()
+    if not given.plain_malloc:
+        keep_freed_memory()
     torch.set_num_threads(1)
     comm = MPI.COMM_WORLD
     layers = [nn.Linear(784, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU()]

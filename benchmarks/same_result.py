@@ -1,82 +1,161 @@
-"""One model, whatever happens to the ranks: python benchmarks/same_result.py
+"""One model, whatever happens to the ranks: python benchmarks/same_result.py [PART ...]
 
-Trains each network by each optimiser on 1 to 8 ranks, by turns under MPICH and Open MPI, then one of them with a slow
-rank and with ranks killed at random messages, and tells the sha256 of the models. Ends with status 1 where one differs.
-Needs both environments: make venv, make venv MPI=openmpi.
+ranks     each network by each optimiser on 1 to 8 ranks, under MPICH and Open MPI
+fates     ranks that are killed at random messages, replaced, stopped and resumed
+slow      what one slow rank of four costs
+accuracy  against sums of floats, by seeds
+audit     10,000 steps without a false alarm
+figure    docs/pictures/one-result.svg: loss curves beside those of torch's DDP over gloo
+
+All take twenty minutes on two cores, and end with status 1 where a hash differs. They need both environments: make
+venv, make venv MPI=openmpi.
 """
 
 from __future__ import annotations
 
-import argparse
+import json
 import os
 import re
 import subprocess
 import sys
-from itertools import cycle
+from itertools import product
 from random import Random
+from statistics import mean, median, stdev
+from tempfile import TemporaryDirectory
 
 import standard
 from survive_soak import ulfm
 
 RANKS = (1, 2, 3, 4, 5, 7, 8)
 NETWORKS = {
-    "MLP": "",
-    "CNN with batch norm": f"{standard.ROOT}/examples/tasks/cnn.py",
-    "transformer with dropout": f"{standard.ROOT}/examples/tasks/gpt.py",
+    "MLP": "digits",
+    "CNN with batch norm": "examples/tasks/cnn.py",
+    "transformer with dropout": "examples/tasks/gpt.py",
 }
-OPTIMIZERS = ("sgd", "adam", "lars")
-KILLED = 4
-"""Ranks, of which one is lost at a random message."""
+KILLS, SEEDS, LIMIT_S = 20, 5, 1200
+MESSAGES = 1400
+"""Each of four ranks has more in three epochs."""
+ONE_BY_ONE = """
+import sys
+from hpcdl.cli.main import main
+sys.exit(any([main(["train", "--epochs", "3", *words.split()]) for words in sys.argv[1:]]))
+"""
 
 
-def trained(mpi: str, ranks: int, words: str, limit_s: float) -> str:
-    """One training; the sha256 of its model."""
+def run(ranks: int, *words: str, mpi: str = "mpich") -> str:
+    """What Python prints on so many ranks."""
     programs = standard.ROOT / standard.FOLDERS[mpi] / "bin"
-    start = [str(programs / "mpiexec"), *(ulfm() if mpi == "openmpi" else ()), "-n", str(ranks)]
-    variables = standard.variables(mpi) | {"OMPI_MCA_mpi_yield_when_idle": "1"}
-    done = subprocess.run(
-        [*start, str(programs / "python"), "-m", "hpcdl", "train", *words.split()],
-        env=os.environ | variables,
-        capture_output=True,
-        text=True,
-        timeout=limit_s,
-    )
-    if not (found := re.search(r"sha256 of the model: (\w+)", done.stdout)):
-        sys.exit(f"same_result.py: {words} on {ranks} ranks: {done.stdout}{done.stderr}")
-    return found[1]
+    options = [*ulfm(), "--prtemca", "state_base_recoverable", "1"] if "--survive" in words else []
+    line = [str(programs / "mpiexec"), *options, "-n", str(ranks), str(programs / "python"), *words]
+    variables = os.environ | standard.variables(mpi) | {"OMPI_MCA_mpi_yield_when_idle": "1"}
+    done = subprocess.run(line, env=variables, cwd=standard.ROOT, capture_output=True, text=True, timeout=LIMIT_S)
+    if done.returncode:
+        sys.exit(f"same_result.py: {line}: {done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def trained(ranks: int, *trainings: str, mpi: str = "mpich") -> list[str]:
+    """What each of these trainings prints; the ranks are started once."""
+    return run(ranks, "-c", ONE_BY_ONE, *trainings, mpi=mpi).split("hpcdl train: ")[1:]
+
+
+def column(printed: str, name: str) -> float:
+    """A number of the last epoch."""
+    names, *_, last = (re.split(r" {2,}", line.strip()) for line in printed.splitlines() if line.startswith(" "))
+    return float(last[names.index(name)].rstrip("%"))
+
+
+def one_hash(what: str, *printed: str) -> None:
+    """Tell the hash that all these trainings end with, or end here."""
+    hashes = {re.findall(r"sha256 of the model: (\w+)", each)[0] for each in printed}
+    print(f"{what}: {', '.join(each[:16] for each in hashes)} in {len(printed)} trainings", flush=True)
+    if len(hashes) > 1:
+        sys.exit(1)
+
+
+def ranks() -> None:
+    """Any number of them, under any MPI."""
+    cases = [*product(NETWORKS, ("sgd", "adam", "lars"))]
+    words = [f"{NETWORKS[network]} --optimizer {optimizer} --same-result" for network, optimizer in cases]
+    every = [trained(size, *words, mpi=mpi) for size in RANKS for mpi in ("mpich", "openmpi")]
+    for case, *printed in zip(cases, *every, strict=True):
+        one_hash(", ".join(case), *printed)
+
+
+def fates() -> None:
+    """Each network in turn loses a rank."""
+    chance = Random(0)
+
+    def survived(words: str, messages: int) -> str:
+        fault = f"{chance.randrange(4)}:{chance.randrange(messages)}:{chance.choice(['before', 'after'])}"
+        printed = run(4, *f"-m hpcdl train {words} --epochs 3 --survive --fault {fault}".split(), mpi="openmpi")
+        if f"lost ranks 1, left {4 if '--replace' in words else 3}" not in printed:
+            sys.exit(f"same_result.py: {words} --fault {fault} did not lose or replace a rank: {printed}")
+        return printed
+
+    for number, (network, task) in enumerate(NETWORKS.items()):
+        (calm,) = trained(2, f"{task} --same-result")
+        messages = MESSAGES // 3 if "gpt" in task else MESSAGES  # which takes a third of the steps
+        kills = [survived(task, messages) for _ in range(number, KILLS, len(NETWORKS))]
+        one_hash(f"{network}, one of 4 ranks killed, {len(kills)} times", calm, *kills)
+        one_hash(f"{network}, killed and replaced", calm, survived(f"{task} --replace", messages))
+        with TemporaryDirectory() as folder:
+            words = f"{task} --same-result --checkpoint {folder} --resume"
+            trained(4, f"{words} --epochs 1")
+            one_hash(f"{network}, stopped on 4 ranks and resumed on 7", calm, *trained(7, words))
+
+
+def slow() -> None:
+    """A rank takes 20 ms for 128 samples, the slow one 100."""
+    for batch, micro in ((512, 32), (2000, 125)):
+        even = f"--same-result --epochs 10 --batch-size {batch} --micro-batch {micro} --step-time {batch / 25.6}ms"
+        printed = trained(4, *[even, f"{even} --slow-rank 1"] * 3)
+        fast, slowed = (median(column(each, "samples/s") for each in printed[turn::2]) for turn in (0, 1))
+        one_hash(f"batch {batch}: {slowed:.0f} of {fast:.0f} samples/s, {slowed / fast:.0%}", *printed)
+
+
+def accuracy() -> None:
+    """On the same micro-batches."""
+    for (network, task), optimizer in product(NETWORKS.items(), ("sgd", "adam")):
+        name, how = "test loss" if "gpt" in task else "accuracy", f"{task} --optimizer {optimizer} --micro-batch 16"
+        for sums in ("", "--same-result"):
+            found = [column(each, name) for each in trained(2, *(f"{how} --seed {n} {sums}" for n in range(SEEDS)))]
+            print(f"{network}, {optimizer}, {sums or 'floats'}: {name} {mean(found):.4f} +- {stdev(found):.4f}")
+
+
+def audit() -> None:
+    """An alarm would end the training."""
+    print("audit of 5 %:", trained(2, "--same-result --audit 0.05 --hidden 32 --epochs 313")[0].splitlines()[-2])
+
+
+def figure() -> None:
+    """The loss of each step, and how far it is from that of one rank."""
+    from matplotlib import rcParams
+    from matplotlib.figure import Figure
+
+    rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "hpcdl"})
+    drawn = Figure(figsize=(9, 5), layout="constrained")
+    panels = drawn.subplots(2, 2, sharex=True, sharey="row")
+    for (above, below), kind in zip(panels.T, ("torch's DDP over gloo", "hpcdl, same_result=True"), strict=True):
+        curves = {n: json.loads(run(n, "benchmarks/loss_curve.py", kind[:5])) for n in (1, 2, 4)}
+        for (size, (losses, sha)), width in zip(curves.items(), (3, 1.8, 0.7), strict=True):
+            above.plot(losses, linewidth=width, label=f"{size} rank{'s' * (size > 1)}: sha256 {sha[:12]}")
+            below.plot([abs(a - b) for a, b in zip(losses, curves[1][0], strict=True)], linewidth=width)
+        above.set(title=kind, ylabel="loss", yscale="log")
+        above.legend()
+        below.set_yscale("symlog", linthresh=1e-8)
+        below.set(xlabel="step", ylabel="difference from 1 rank", ylim=(-5e-9, 1), yticks=[0, 1e-6, 1e-4, 1e-2, 1])
+    drawn.savefig(standard.ROOT / "docs/pictures/one-result.svg", metadata={"Date": None, "Creator": None})
 
 
 def main() -> None:
-    """Train and compare."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--epochs", type=int, default=3, metavar="N", help="of each training (%(default)s)")
-    parser.add_argument("--kills", type=int, default=20, metavar="N", help="trainings that lose a rank (%(default)s)")
-    parser.add_argument("--messages", type=int, default=2000, metavar="N", help="among the first N (%(default)s)")
-    parser.add_argument("--limit", type=float, default=300, metavar="SECONDS", help="for each (%(default)g)")
-    given = parser.parse_args()
-
-    print("| network | optimiser | ranks | sha256 |\n|---|---|---|---|")
-    known: dict[tuple[str, str], set[str]] = {}
-
-    def row(network: str, optimizer: str, ranks: str, models: set[str]) -> None:
-        known.setdefault((network, optimizer), set()).update(models)
-        hashes = ", ".join(f"`{each[:16]}`" for each in sorted(models))
-        print(f"| {network} | {optimizer} | {ranks} | {hashes} |", flush=True)
-
-    for network, task in NETWORKS.items():
-        for optimizer in OPTIMIZERS:
-            words = f"{task} --epochs {given.epochs} --optimizer {optimizer}"
-            turns = zip(RANKS, cycle(("mpich", "openmpi")), strict=False)
-            models = {trained(mpi, ranks, f"{words} --same-result", given.limit) for ranks, mpi in turns}
-            row(network, optimizer, ", ".join(map(str, RANKS)), models)
-
-    chance, words = Random(0), f"--epochs {given.epochs} --optimizer sgd"
-    slow = f"{words} --same-result --step-time 1ms --slow-rank 1"
-    row("MLP", "sgd", f"{KILLED}, one slow", {trained("mpich", KILLED, slow, given.limit)})
-    lost = [f"{chance.randrange(KILLED)}:{chance.randrange(given.messages)}" for _ in range(given.kills)]
-    models = {trained("openmpi", KILLED, f"{words} --survive --fault {fault}", given.limit) for fault in lost}
-    row("MLP", "sgd", f"{KILLED}, one killed at a random message, {len(lost)} times", models)
-    sys.exit(any(len(models) > 1 for models in known.values()))
+    """The parts that are named, or all."""
+    parts = {each.__name__: each for each in (ranks, fates, slow, accuracy, audit, figure)}
+    if not parts.keys() >= {*sys.argv[1:]}:
+        print(__doc__)
+        sys.exit(0 if "--help" in sys.argv else 2)
+    for name in sys.argv[1:] or parts:
+        parts[name]()
 
 
 if __name__ == "__main__":

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import random
+from contextlib import nullcontext
 from pathlib import Path
 from time import sleep
 from typing import Any
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,9 +20,11 @@ from torch import nn  # noqa: E402
 from training import build, flat, noise, same  # noqa: E402
 
 import hpcdl  # noqa: E402
+from hpcdl.compress import Compression, PowerSGD  # noqa: E402
 from hpcdl.errors import FaultyRankError, RankFailedError  # noqa: E402
 from hpcdl.sgd import Pace  # noqa: E402
 from hpcdl.survive.survivors import Lost  # noqa: E402
+from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.audit import wrong  # noqa: E402
 from hpcdl.torch.exact import ExactGradients, allot  # noqa: E402
 from hpcdl.train import Recipe  # noqa: E402
@@ -27,6 +32,13 @@ from hpcdl.train.exact import SameResult  # noqa: E402
 from hpcdl.train.surviving import Surviving  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2, 3)
+
+
+@pytest.fixture(autouse=True)
+def some_gradients_are_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So that small networks have both kinds, and several pieces."""
+    monkeypatch.setattr("hpcdl.torch.exact.SHORT", 20)
+    monkeypatch.setattr("hpcdl.torch.sums.AT_ONCE", 512)
 
 
 def network() -> nn.Module:
@@ -91,6 +103,120 @@ def test_what_is_no_number_is_none_on_all_ranks(comm: MPI.Intracomm) -> None:
     for part in exact.parts([1.0, 1.0, float("inf"), 1.0]):
         (model(torch.ones(1, 8, 8)).sum() * part).backward()
     assert all(each.grad.isnan().all() for each in model.parameters())
+
+
+def test_an_overflow_in_backward_spares_the_running_statistics(comm: MPI.Intracomm) -> None:
+    """Loss scaling leaves such a step out, and goes on."""
+    model = network()
+    for part in ExactGradients(model, comm).parts([1.0, float("inf")]):
+        (model(torch.randn(2, 8, 8)).sum() * part).backward()
+    assert all(each.isfinite().all() for each in model.buffers())
+
+
+@pytest.mark.timeout(10)
+@pytest.mark.parametrize(("value", "parts"), [(2.0**-95, 4), (2.0**100, 4), (3.0, 3000)])
+def test_tiny_huge_and_many_gradients_add_up(comm: MPI.Intracomm, value: float, parts: int) -> None:
+    model = nn.ParameterList([torch.zeros(length) for length in (0, 3, 5000)])
+    for part in ExactGradients(model, comm).parts([value] * parts):
+        (part * sum(each.sum() for each in model)).backward()
+    assert all((each.grad == value * parts).all() for each in model)
+
+
+@pytest.mark.parametrize("constant", [[1e6, 1e-6], [0.0, -float("inf")], [True, False], [2**60 + 1, 0]])
+def test_a_buffer_that_nobody_changes_stays_as_it_is(comm: MPI.Intracomm, constant: list[Any]) -> None:
+    model = nn.Linear(2, 1)
+    model.register_buffer("constant", torch.tensor(constant))
+    for part in ExactGradients(model, comm).parts(torch.ones(3, 2).split(1)):
+        model(part).backward()
+    assert torch.equal(model.constant, torch.tensor(constant)) and (model.weight.grad == 3).all()
+
+
+@pytest.mark.parametrize("kind", ["float64", "bfloat16", "sparse", "channels_last"])
+def test_a_gradient_has_the_type_and_the_layout_of_its_parameter(comm: MPI.Intracomm, kind: str) -> None:
+    if kind == "sparse":
+        model, x = nn.Embedding(4, 2, sparse=True), torch.arange(4)
+    else:
+        how = {"memory_format" if kind == "channels_last" else "dtype": getattr(torch, kind)}
+        model, x = nn.Conv2d(2, 2, 2).to(**how), torch.arange(8.0).view(1, 2, 2, 2).to(**how)
+    (one,) = torch.autograd.grad(model(x).sum(), model.weight)
+    for part in ExactGradients(model, comm, audit=1).parts([x] * 3):
+        model(part).sum().backward()
+    assert torch.equal(model.weight.grad, 3 * one.to_dense()) and model.weight.grad.stride() == model.weight.stride()
+
+
+@pytest.mark.parametrize("library", ["torch", "numpy", "random"])
+def test_random_numbers_follow_from_seed_and_part_and_go_on_outside(comm: MPI.Intracomm, library: str) -> None:
+    start, draw = {
+        "torch": (torch.manual_seed, lambda: float(torch.rand(()))),
+        "numpy": (np.random.seed, np.random.rand),
+        "random": (random.seed, random.random),
+    }[library]
+
+    def drawn(among: MPI.Intracomm, seed: int) -> set[float]:
+        mine = [draw() for _ in ExactGradients(nn.ReLU(), among, seed=seed).parts(range(6))]
+        return set(among.allreduce(mine))
+
+    start(comm.rank)
+    outside = draw()
+    start(comm.rank)
+    first, alone, other = drawn(comm, 0), drawn(MPI.COMM_SELF, 0), drawn(comm, 1)
+    assert first == alone and len(first | other) == 12 and draw() == outside
+
+
+def test_an_audit_takes_the_share_that_was_asked_for(comm: MPI.Intracomm) -> None:
+    exact = ExactGradients(nn.Linear(1, 1), comm, audit=0.25)
+    assert comm.allreduce(sum(exact.again for _ in exact.parts(range(20)))) == 5
+
+
+def test_ranks_that_cut_a_batch_differently_are_told(comm: MPI.Intracomm) -> None:
+    with pytest.raises(hpcdl.MismatchError, match="into 4 to 5 parts"):
+        list(ExactGradients(nn.Linear(1, 1), comm).parts(range(4 + bool(comm.rank))))
+
+
+@pytest.mark.parametrize("parts", [2, 5])
+def test_under_ddp_each_backward_is_a_micro_batch(comm: MPI.Intracomm, parts: int) -> None:
+    """With batch norm and dropout; ranks have different numbers of them, or none."""
+
+    def train(among: MPI.Intracomm, *, same_result: bool = True) -> Any:
+        model = DistributedDataParallel(network(), among, same_result=same_result)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1 if same_result else 0.1 / parts, momentum=0.9)
+        model(torch.full((2, 8, 8), 1.0 + among.size))  # a try that no backward follows
+        model.module[2].running_mean.fill_(7.0)
+        model.module.load_state_dict(network().state_dict())
+        mine = range(among.rank, parts, among.size)
+        for step in range(3):
+            optimizer.zero_grad(set_to_none=False)
+            for number in mine:
+                torch.manual_seed(step * parts + number)
+                with nullcontext() if number == mine[-1] else model.no_sync():
+                    model(torch.randn(4, 8, 8)).square().mean().backward()
+            if not mine:
+                model.reducer.reduce()
+            optimizer.step()
+        return model
+
+    several, alone, floats = train(comm), train(MPI.COMM_SELF), train(MPI.COMM_SELF, same_result=False)
+    torch.testing.assert_close(several.state_dict(), alone.state_dict(), rtol=0, atol=0)
+    assert several.module[2].num_batches_tracked == 3 and several.module[2].running_mean.all()
+    torch.testing.assert_close(flat(several), flat(floats), rtol=0, atol=1e-5)  # 20 bits of gradients near 1
+
+
+def test_what_would_change_the_bits_under_ddp_is_refused(comm: MPI.Intracomm) -> None:
+    with pytest.raises(ValueError, match="leave out wire_dtype"):
+        DistributedDataParallel(network(), comm, same_result=True, wire_dtype=torch.bfloat16)
+    with pytest.raises(ValueError, match="whole gradients"):
+        Compression(DistributedDataParallel(network(), comm, same_result=True), PowerSGD())
+
+
+def test_16_bits_and_a_growing_batch_come_to_the_bits_of_one(comm: MPI.Intracomm) -> None:
+    def train(among: MPI.Intracomm) -> bytes:
+        recipe = Recipe(optimizer="sgd", epochs=3, schedule="step", milestones=(1,), gamma=0.5, grow_batch=40)
+        options: dict[str, Any] = {"recipe": recipe, "batch_size": 20, "precision": "fp16"}
+        trainer = SameResult(noise(50, torch.float32), among, network(), **options)
+        assert [epoch.batch for epoch in trainer.train()] == [20, 40, 40] and np.isfinite(trainer.epochs[-1].test_loss)
+        return state(trainer)
+
+    assert train(comm) == train(MPI.COMM_SELF)
 
 
 def test_who_computes_wrong_numbers_is_named(comm: MPI.Intracomm) -> None:

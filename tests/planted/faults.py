@@ -355,12 +355,12 @@ FAULTS = [Fault(*row) for row in [
      "max(0, copies + 1 - len(have))",
      "max(0, copies - len(have))"),
     ("a lost rank's micro-batches are not computed anew",
-     "torch/exact.py", "mpi/test_exact",
-     "and self._add_up()",
-     "and (self._add_up() or True)"),
+     "torch/sums.py", "mpi/test_exact",
+     "else self._flat) is False",
+     "else self._flat) is None"),
     ("a gradient that has left its grid is added up all the same",
-     "torch/exact.py", "mpi/test_exact",
-     "LEAST <= each <= ROOM",
+     "torch/sums.py", "mpi/test_exact",
+     "SPARE - SLACK <= self.grids[number] - best <= SPARE",
      "True"),
 
     # ---- signals, the watch and the trace

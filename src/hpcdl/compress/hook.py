@@ -16,6 +16,7 @@ from hpcdl.compress import foreign
 from hpcdl.compress.method import Method, Piece
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.buckets import Bucket
+from hpcdl.torch.exact import ExactReducer
 from hpcdl.torch.hooks import lanes
 from hpcdl.torch.parallel import DistributedDataParallel
 
@@ -80,6 +81,8 @@ class Compression:
             raise ValueError(f"exchange is one of {', '.join(EXCHANGES)}, not {exchange!r}")
         self.method, self.scaler = method, scaler
         ours = ddp.reducer if isinstance(ddp, DistributedDataParallel) else None
+        if isinstance(ours, ExactReducer):
+            raise ValueError("same_result adds up whole gradients: leave out either it or Compression")
         self._comm: Any = ours.comm if ours else foreign.communicator(ddp)
         self._average = ours.average if ours else True
         self._inside: MPI.Intracomm | None = None

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from random import Random
 
 Row = Sequence[int]
-"""A number for each gradient of a part: the sum of its bits, in which one that has flipped shows."""
+"""A hash of each gradient of a part."""
 
 
-def picked(share: float, parts: int, seed: int, step: int) -> int | None:
-    """Which part of this step is gone through twice, if any is; in the mean over steps such a share of all parts."""
+def picked(share: float, parts: int, seed: int, step: int) -> list[int]:
+    """Which parts of this step are gone through twice; in the mean over steps such a share of them."""
     chance = Random(f"{seed} {step}")
-    return chance.randrange(parts) if chance.random() < share * parts else None
+    return chance.sample(range(parts), int(share * parts + chance.random()))
 
 
 def witnesses(owner: int, ranks: int, step: int) -> set[int]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import math
+import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -27,3 +29,26 @@ def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None, comm: MP
 def zeros(shape: int | Sequence[int], dtype: torch.dtype | None = None, comm: MPI.Comm | None = None) -> torch.Tensor:
     """An `empty` tensor, which holds zeros from the start."""
     return empty(shape, dtype, comm)
+
+
+def of_all_ranks(vector: torch.Tensor, comm: MPI.Comm) -> list[torch.Tensor]:
+    """Every rank's vector of one call of `empty`; none unless all ranks share their memory."""
+    from hpcdl.ranks.channel import channel
+
+    place = channel(comm).find(vector.data_ptr(), vector.nbytes)
+    if place is None or len(place.memory.ranks) < comm.size:
+        return []
+    memory, offset = place
+    starts = [memory.places[rank] + offset for rank in memory.ranks]
+    return [torch.frombuffer(memory, dtype=vector.dtype, count=len(vector), offset=start) for start in starts]
+
+
+def keep_freed_memory() -> None:
+    """Have glibc's malloc keep up to 1 GiB that this process has freed, unless the user has set its variables.
+
+    Else, by the chance of the heap's layout, it gives gradients' pages back in every step and faults them in again.
+    """
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt and not {"MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"} & os.environ.keys():
+        mallopt(-1, 1 << 30)  # M_TRIM_THRESHOLD
+        mallopt(-3, 32 << 20)  # M_MMAP_THRESHOLD: the most that it would come to by itself, which it no longer does

@@ -13,6 +13,7 @@ from torch.autograd.graph import register_multi_grad_hook
 
 from hpcdl.errors import HpcdlError
 from hpcdl.ranks.launch import cores_per_rank, under_launcher
+from hpcdl.torch.exact import ExactReducer
 from hpcdl.torch.objects import broadcast_parameters, copy_from_root
 from hpcdl.torch.private import in_backward, tensors_in
 from hpcdl.torch.reducer import Reducer, own_communicator
@@ -45,6 +46,9 @@ class DistributedDataParallel(nn.Module):
     - `compare_parameters`: False if the ranks' may differ, as where processors of several kinds round a step of the
       optimiser each in its own way. Else some numbers of one parameter are compared in every step, another one each
       time: where ranks have drifted apart all raise a `MismatchError`.
+    - `same_result`: the same bits on any number of ranks. Each `backward` is a micro-batch, all but a rank's last one
+      under `no_sync()`; a rank with none calls `reducer.reduce()`. Gradients and running statistics become the mean
+      over all micro-batches. A rank holds the gradient of each of its micro-batches until then, and `.grad` is None.
 
     `reducer.hook` is the function that adds up one bucket, and can be replaced by another ahead of the first step, as
     `hpcdl.compress.Compression` does. What is unfrozen, exchanged or converted later is not reduced: wrap the module
@@ -65,23 +69,22 @@ class DistributedDataParallel(nn.Module):
         overlap: bool | str = "auto",
         wire_dtype: torch.dtype | None = None,
         compare_parameters: bool = True,
+        same_result: bool = False,
     ) -> None:
         super().__init__()
         _check_launch()
         if wire_dtype not in (None, torch.bfloat16, torch.float16):
             raise ValueError(f"wire_dtype is torch.bfloat16, torch.float16 or None, not {wire_dtype}")
+        if same_result and (wire_dtype or overlap is True):
+            raise ValueError("same_result sums 32-bit integers after backward: leave out wire_dtype and overlap=True")
         self.module = module
         broadcast_parameters(module, comm)
-        self.reducer = Reducer(
-            module.named_parameters(),
-            comm,
-            bucket_cap_mb=bucket_cap_mb,
-            algorithm=algorithm,
-            average=average,
-            overlap=_overlaps(overlap, comm, module),
-            wire_dtype=wire_dtype,
-            compare_parameters=compare_parameters,
-        )
+        options: dict[str, Any] = {"algorithm": algorithm, "average": average, "compare_parameters": compare_parameters}
+        if same_result:
+            self.reducer: Reducer = ExactReducer(module, comm, **options)
+            return
+        options |= {"bucket_cap_mb": bucket_cap_mb, "wire_dtype": wire_dtype}
+        self.reducer = Reducer(module.named_parameters(), comm, overlap=_overlaps(overlap, comm, module), **options)
         meeting = own_communicator(comm)
         self.reducer.then = lambda: copy_from_root(module.buffers(), meeting, 0)
 

@@ -25,6 +25,11 @@ def in_backward() -> bool:
     return bool(torch._C._current_graph_task_id() != -1)
 
 
+def version(tensor: torch.Tensor) -> int:
+    """How often it was changed in place."""
+    return tensor._version
+
+
 def found_inf(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> dict[torch.device, torch.Tensor]:
     """What a scaler has found in an optimiser's gradients, to be changed: its `step` asks nobody else."""
     found: dict[torch.device, torch.Tensor] = scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import queue
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
@@ -72,16 +72,20 @@ class Reducer:
 
         self._slots = [slot for bucket in self.buckets for slot in bucket.slots]
         self._places = [bucket.index for bucket in self.buckets for _ in bucket.slots]
-        self._said = zeros(4 + len(self._slots), torch.int64, self._meeting)
         self._meetings = 0
         self._thread = Thread() if overlap else None
         if self._thread:
             weakref.finalize(self, self._thread.stop)
         self._reset()
-        for number, slot in enumerate(self._slots):
+        self._watch([(slot.name, slot.parameter) for slot in self._slots])
+
+    def _watch(self, named: Sequence[tuple[str, Tensor]]) -> None:
+        """Be told of these parameters' gradients."""
+        self._named, self._said = named, zeros(4 + len(named), torch.int64, self._meeting)
+        for number, (_, parameter) in enumerate(named):
             # What a hook holds on to lives as long as the parameter, and Python cannot see that it is a circle.
             arrived = partial(_arrived, weakref.ref(self), number)
-            slot.parameter.register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
+            parameter.register_post_accumulate_grad_hook(arrived)  # type: ignore[no-untyped-call]
 
     # ---- one backward pass ---------------------------------------------------------------------------------------
 
@@ -170,13 +174,14 @@ class Reducer:
 
     def _agree(self, *, raised: bool) -> list[int]:
         """Which parameters has any rank a gradient of? MismatchError, on all ranks, if one has left the others."""
-        slot = self._slots[self._meetings % len(self._slots)] if self._slots and self._compares else None
+        compares = self._named and self._compares
+        name, parameter = self._named[self._meetings % len(self._named)] if compares else ("", None)
         self._meetings += 1
         sample = 0
-        if slot and not raised:
-            piece = slot.parameter.detach().as_strided((min(SAMPLE, slot.parameter.numel()),), (1,))
+        if parameter is not None and not raised:
+            piece = parameter.detach().as_strided((min(SAMPLE, parameter.numel()),), (1,))
             sample = crc32(lent(as_bytes(piece).cpu()).data)
-        has_one = [each.parameter.grad is not None for each in self._slots]
+        has_one = [each.grad is not None for _, each in self._named]
         self._said.copy_(torch.tensor([raised, not raised, sample, -sample, *has_one]))
         hpcdl.allreduce(self._said, self._meeting, op="max")
         some_raised, some_did_not, largest, smallest, *used = self._said.tolist()
@@ -184,10 +189,10 @@ class Reducer:
             raise in_step(
                 MismatchError("a backward pass raised on some ranks only, and they went on: let that error end the job")
             )
-        if slot and largest != -smallest:
+        if compares and largest != -smallest:
             raise in_step(
                 MismatchError(
-                    f"the ranks do not have the same parameters any more, as {slot.name} shows, so they would train "
+                    f"the ranks do not have the same parameters any more, as {name} shows, so they would train "
                     "different models. Were parameters, or the optimiser's state or options, changed on some of them "
                     "only, as by loading a checkpoint? Call broadcast_parameters and broadcast_optimizer_state then. "
                     "If processors only round differently, pass compare_parameters=False"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from time import perf_counter, sleep
+from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
 from hpcdl.torch.exact import Among, ExactGradients
-from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.torch.objects import as_bytes, broadcast_parameters
 from hpcdl.torch.scaler import GradScaler
 from hpcdl.train.task import Numbers
 from hpcdl.train.trainer import Trainer
@@ -60,14 +60,12 @@ class SameResult(Trainer):
         computed_s = 0.0
         for number, some in self.exact.parts([*enumerate(self.pieces(mine))]):
             ready = perf_counter()
-            loss = self.backward(some, len(some) / total)
-            if not self.exact.again:
-                losses[number] = loss, len(some)
+            losses[number] = self.backward(some, len(some) / total), len(some)
             if self.pace.step_s:  # which is for an even share of a batch
-                share = len(some) * self.comm.size / total
-                sleep(max(0.0, ready + share * self.pace.late(self.comm.rank, self.steps) - perf_counter()))
+                self.pace.wait((self.among or self.comm).rank, self.steps, ready, len(some) * self.ranks / total)
             computed_s += perf_counter() - ready
         seconds = perf_counter() - began
+        losses = {number: losses[number] for number in self.exact.counted}
         loss = sum(each for each, _ in losses.values())
         taken = self.update(loss)
         self._skipped += not taken
@@ -80,8 +78,13 @@ class SameResult(Trainer):
         lines, wrong = super().told(seconds)
         digest = hashlib.sha256()
         for each in self.model.state_dict().values():
-            digest.update(each.cpu().numpy().tobytes())
+            digest.update(as_bytes(each).cpu().numpy().tobytes())
         return [*lines, f"sha256 of the model: {digest.hexdigest()}"], wrong
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The result depends on the micro-batches too."""
+        return super().settings | {"micro-batches of": self.micro_batch}
 
     def common(self) -> dict[str, Any]:
         """The grids of the next step."""

@@ -290,8 +290,10 @@ def learnt(comm: MPI.Intracomm, arguments: argparse.Namespace) -> tuple[Task, nn
     elif "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(cores)
 
+    from hpcdl.torch.memory import keep_freed_memory
     from hpcdl.train.task import read, told
 
+    keep_freed_memory()
     with together(comm, Refused):
         named, own = parsed(arguments.more)
         path = Path(named or "digits")

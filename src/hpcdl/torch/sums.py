@@ -1,0 +1,184 @@
+"""Sums of gradients that do not depend on their order: they are added up as whole numbers.
+
+Each tensor has a grid, a power of two that all ranks know alike. A float32 of about 1.5 * 2**23 has no room for
+fractions: so x + 1.5 * 2**23 has the whole number next to x in its lower bits, and those can be added up as they are.
+On a finer grid the constant is as much smaller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import frexp, inf
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from hpcdl.data import part
+from hpcdl.torch.memory import empty, of_all_ranks
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+ROOM, SPARE, SLACK = 22, 2, 6
+"""Bits of a tensor's largest number: at most; of these, free for a larger one in the next step; and unused at most."""
+FINEST, HUGE = 120, 2.0**110
+"""Smaller numbers than 2**-120 vanish, and larger ones than HUGE count as infinite: float32 ends soon after both."""
+AT_ONCE = 1 << 16
+"""Elements that are worked on at once, so that they stay in a processor's cache from one operation to the next."""
+
+
+class WholeSums:
+    """The sums over a step's micro-batches of a model's gradients, and of the changes of its buffers.
+
+    Buffers, and gradients of up to `held` elements, wait as floats until their largest on all ranks is known. Longer
+    gradients are rounded as they come, to the grid that suited the step before.
+
+    With `in_memory`, where all ranks are on one node, each adds up a share of all ranks' numbers and turns it back into
+    floats while it is in the cache: an all-reduce and a pass behind it took 11 ms for 10 million numbers on 2 ranks.
+    """
+
+    def __init__(self, model: nn.Module, comm: MPI.Comm, held: float, *, in_memory: bool) -> None:
+        self.named = [(name, each) for name, each in model.named_parameters() if each.requires_grad]
+        if odd := [name for name, each in self.named if each.is_complex()]:
+            raise TypeError(f"{odd[0]} is complex, and exact sums are of real numbers: store it by torch.view_as_real")
+        paths = [name.rpartition(".") for name, _ in model.named_buffers()]
+        self._owners = [(model.get_submodule(path), name) for path, _, name in paths]
+        lengths = [each.numel() for each in (*(each for _, each in self.named), *self._buffers())]
+        self._waits = [length <= held or number >= len(self.named) for number, length in enumerate(lengths)]
+        self._flat = empty(sum(lengths) + len(lengths), torch.int32, comm)
+        ends = np.cumsum(lengths, dtype=int)
+        *self._sums, self._counts = np.split(self._flat.numpy(), ends)
+        every = of_all_ranks(self._flat, comm) if in_memory else []
+        self._terms = [np.split(each.numpy(), ends) for each in every or [self._flat]]
+        self._me = comm.rank if every else 0
+        self._scratch = np.empty(AT_ONCE, np.int32)
+        self.grids = [0] * len(lengths)
+        """Each tensor's numbers are whole multiples of 2**-grid."""
+        self.begin()
+
+    def _buffers(self) -> list[Tensor]:
+        return [getattr(module, name) for module, name in self._owners]  # forward may assign new ones
+
+    def begin(self) -> None:
+        """Start from nothing, and from the buffers as they are."""
+        self._before = [each.detach().clone() for each in self._buffers()]
+        self._waiting: list[tuple[int, NDArray[Any]]] = []
+        self._counts[:] = 0
+        self.largest = [0.0] * len(self._sums)
+        """Of each tensor's numbers, without their signs."""
+
+    def add(self, number: int, tensor: Tensor) -> None:
+        """Add a micro-batch's gradient of that parameter."""
+        values = floats(tensor)
+        if self._waits[number]:
+            self._waiting.append((number, values))
+            largest = np.abs(values).max(initial=0.0)
+        else:
+            largest = self._round(number, values, look=True)
+        self.largest[number] = max(self.largest[number], float(largest)) if largest < HUGE else inf
+
+    @torch.no_grad()
+    def end_part(self, *, counts: bool = True) -> None:
+        """Add what a micro-batch has changed in the buffers, and undo it: each begins with the same."""
+        for number, (now, before) in enumerate(zip(self._buffers(), self._before, strict=True), len(self.named)):
+            if not torch.equal(now, before):
+                if counts:
+                    self.add(number, torch.where(now == before, 0.0, now - _base(before)))
+                now.copy_(before)
+
+    def fit(self, largest: Sequence[float], parts: int) -> bool:
+        """Choose grids for the largest numbers of all ranks. False: some were rounded to one that did not suit them."""
+        room = min(ROOM, 31 - parts.bit_length())
+        self.largest, self._parts, self._next, fits = [*largest], parts, [*self.grids], True
+        for number, each in enumerate(largest):
+            if 0 < each < inf:
+                self._next[number] = best = min(FINEST, room - SPARE - frexp(each)[1])
+                if self._waits[number]:
+                    self.grids[number] = best
+                fits &= SPARE - SLACK <= self.grids[number] - best <= SPARE
+        if not fits:
+            self.grids = self._next
+        return fits
+
+    def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
+        """Sum or average over all ranks' micro-batches. False if that all-reduce says so, as somebody was lost."""
+        while self._waiting:
+            self._round(*self._waiting.pop(), look=False)
+        for number in np.flatnonzero(self._counts == 0):
+            self._sums[number][:] = 0
+        in_memory, counts = len(self._terms) > 1, torch.tensor(self._counts)
+        if reduce(counts if in_memory else self._flat) is False:
+            return False
+        for number, count in enumerate((counts if in_memory else self._counts).tolist()):
+            self._counts[number] = count
+            if count:
+                self._turn_back(number, count, self._parts if average or number >= len(self.named) else 1)
+        return not in_memory or reduce(counts) is not False  # a barrier: all have written their shares
+
+    @torch.no_grad()
+    def hand_over(self) -> None:
+        """Give the parameters their gradients, and the buffers their mean change."""
+        for number, (_, parameter) in enumerate(self.named):
+            parameter.grad = None
+            if self._counts[number]:
+                total = self._total(number).view(parameter.shape).to(parameter)
+                # Fused optimisers take for granted that a gradient lies as its parameter does.
+                parameter.grad = total if parameter.is_contiguous() else torch.empty_like(parameter).copy_(total)
+        for number, each in enumerate(self._buffers(), len(self.named)):
+            if self._counts[number]:
+                change = self._total(number).view(each.shape).to(each.device)
+                mean = _base(each) + (change if each.is_floating_point() else change.round())
+                each.copy_(torch.where(change == 0, each, mean.to(each.dtype)))
+        self.grids = self._next
+
+    def _magic(self, number: int) -> np.float32:
+        return np.float32(1.5 * 2.0 ** (23 - self.grids[number]))
+
+    def _round(self, number: int, values: NDArray[Any], *, look: bool) -> float:
+        """Add these numbers, on their grid, to the sum; with `look` give the largest."""
+        magic, total, first, ends = self._magic(number), self._sums[number], not self._counts[number], []
+        for start in range(0, len(values), AT_ONCE):
+            some, there = values[start : start + AT_ONCE], total[start : start + AT_ONCE]
+            out = there if first else self._scratch[: len(some)]
+            np.add(some, magic, out.view(np.float32))
+            if look:
+                ends += np.maximum.reduce(some), -np.minimum.reduce(some)
+            if not first:
+                np.add(there, out, there)
+        self._counts[number] += 1
+        return float(np.maximum.reduce(ends)) if ends else 0.0
+
+    def _turn_back(self, number: int, count: int, divisor: int) -> None:
+        """Make floats of my share of a sum, in its own place; NaN where any of its numbers was not finite."""
+        unit, finite = 2.0 ** -self.grids[number], self.largest[number] < inf
+        if finite and count * round(self.largest[number] / unit) >= 2**31:
+            raise OverflowError(f"{count} backward passes do not fit into one sum: make each a part of its own")
+        # Each term has brought the constant's bits along, and int32 has wrapped round.
+        excess = np.int32((count * int(self._magic(number).view(np.int32)) + 2**31) % 2**32 - 2**31)
+        scale = np.float32(unit / divisor if finite else np.nan)
+        mine = part(len(self._sums[number]), self._me, len(self._terms))
+        for start in range(mine.start, mine.stop, AT_ONCE):
+            first, *others = [each[number][start : min(start + AT_ONCE, mine.stop)] for each in self._terms]
+            total, out = np.subtract(first, excess, self._scratch[: len(first)]), first.view(np.float32)
+            for other in others:
+                total += other
+            out[:] = total
+            out *= scale
+            for other in others:
+                other[:] = first
+
+    def _total(self, number: int) -> Tensor:
+        return torch.from_numpy(self._sums[number].view(np.float32))
+
+
+def floats(tensor: Tensor) -> NDArray[np.float32]:
+    """Its numbers in a row, on the host; not copied if they lie so already."""
+    return (tensor.to_dense() if tensor.is_sparse else tensor).float().numpy(force=True).ravel()
+
+
+def _base(buffer: Tensor) -> Tensor:
+    """What a buffer's change is counted from; a running minimum begins as infinity."""
+    return buffer.double().nan_to_num(0.0, 0.0, 0.0)
