@@ -32,8 +32,8 @@ Part = TypeVar("Part")
 
 FORGETTING = 0.98
 """What is left, a step later, of what a part took a rank that had none since."""
-SLOWING = 1.3
-"""By so much at most a step makes a rank count as slower."""
+NEWS = 0.2
+"""The weight of the last step in a rank's speed: one slow step is mostly noise."""
 SHORT = 4096
 """Gradients of up to so many elements wait for this step's grid: they take little room, and their size jumps most."""
 
@@ -197,8 +197,8 @@ class ExactGradients:
             raise ValueError("a batch has 1 part or more, not 0")
         for rank, took in enumerate(told[: len(times)]):
             if known := self._seconds.get(rank, took):
-                # One slow step is mostly noise; and who had no part is tried again some time.
-                self._seconds[rank] = min(took, SLOWING * known) or FORGETTING * known
+                # Who had no part is tried again some time.
+                self._seconds[rank] = known * ((took / known) ** NEWS if took else FORGETTING)
         return self._sums.fit(told[len(times) :], parts)
 
     def _agree(self, part: int, mine: Row | None, doubted: dict[int, dict[int, Row]]) -> bool:
