@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-thorough test-all test-oldest planted test-gpu cluster-test check format bench large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs pictures calibrate clean
+.PHONY: help venv run test test-thorough test-all test-oldest planted test-gpu cluster-test check format bench frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -126,6 +126,12 @@ compression: $(READY) ## train with each method of compression, a quarter of an 
 
 sgd-variants: $(READY) ## train in every mode, without and with a slow rank, a quarter of an hour, and write benchmarks/sgd-variants.md
 	$(PYTHON) benchmarks/sgd_variants.py $(ARGS)
+
+frameworks: ## train with Lightning, Transformers and others over gloo and hpcdl, ten minutes, and write benchmarks/frameworks.md
+	python3 -m venv .venv-frameworks
+	.venv-frameworks/bin/python -m pip install --quiet --constraint constraints.txt --editable '.[mpich,torch]' \
+	  lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 pytorch-ignite==0.5.5 deepspeed==0.20.3
+	.venv-frameworks/bin/python benchmarks/frameworks.py
 
 survive-demo: $(READY) ## lose one rank of each kind and go on; with MPI=openmpi
 	$(PYTHON) benchmarks/survive_soak.py --demo

@@ -33,7 +33,7 @@ setup(
     # src/hpcdl/collectives is a link to collectives/: find_packages follows it, so wheels hold it too.
     packages=find_packages("src"),
     py_modules=["hpcdl_backend", "hpcdl_pytest"],
-    package_data={"hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js"]},
+    package_data={"hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js", "horovod/path/horovod/*.py"]},
     install_requires=["numpy>=1.25", "mpi4py>=4.1"],
     extras_require={
         # The MPI itself from a wheel, for machines without one. One of the three per environment.
@@ -55,6 +55,7 @@ setup(
     entry_points={
         "console_scripts": ["hpcdl = hpcdl.cli.main:main"],
         "torch.backends": ["hpcdl = hpcdl_backend:register"],
+        "torch.distributed.backends": ["hpcdl = hpcdl_backend:register"],  # from torch 2.14 on
         "pytest11": ["hpcdl = hpcdl_pytest"],
     },
     classifiers=[

@@ -1,6 +1,6 @@
 """PyTorch's own usage, and nothing else: mpiexec -n 4 python -m hpcdl.run examples/unchanged_ddp.py
 
-The backend's name is all that is hpcdl's here; with "gloo" the same program runs under torchrun.
+Nothing here is hpcdl's: the same program runs under torchrun.
 """
 
 import argparse
@@ -12,11 +12,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--backend", default="hpcdl")
 parser.add_argument("--epochs", type=int, default=3)
 arguments = parser.parse_args()
 
-dist.init_process_group(arguments.backend)
+dist.init_process_group("gloo")
 torch.manual_seed(0)
 inputs = torch.randn(4096, 32)
 labels = (inputs @ torch.randn(32, 10)).argmax(1)  # what there is to learn

@@ -21,14 +21,14 @@ FLOORS = {
             "ranks",
             "running",
             "api __init__ preemption",  # __init__ is the public face
-            "data tasks torch train compress sgd survive testing run",
+            "data tasks torch horovod train compress sgd survive testing run",
             "cli __main__",
         )
     )
     for part in parts.split()
 }
 
-ABOUT_TORCH = ("torch", "train", "compress", "sgd", "tasks")
+ABOUT_TORCH = ("torch", "horovod", "train", "compress", "sgd", "tasks")
 """They are of no use without it."""
 
 

@@ -84,7 +84,7 @@ for _ in range(2):
 def test_it_learns_the_same_over_gloo() -> None:
     # In a start of its own: where a process goes on behind gloo's group, torch 2.13 may wait for ever. DDP's reducer
     # frees the group while it holds Python's lock, which a thread of that group wants.
-    assert losses(EXAMPLE) == losses(EXAMPLE, "--backend", "gloo")
+    assert losses(EXAMPLE) == losses("--backend", "gloo", EXAMPLE)
 
 
 # ---- the end -------------------------------------------------------------------------------------------------------

@@ -37,6 +37,7 @@ from hpcdl.api import (
 )
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
 from hpcdl.preemption import preemption
+from hpcdl.ranks.workers import keep_from_mpi
 from hpcdl.watching.ends import take_others_along
 
 __version__ = "0.1.0"
@@ -81,3 +82,4 @@ __all__ = [
 ]
 
 take_others_along()
+keep_from_mpi()

@@ -13,7 +13,7 @@ class HpcdlError(Exception):
     """The base of all our own errors."""
 
 
-class MismatchError(HpcdlError):
+class MismatchError(HpcdlError, RuntimeError):
     """The ranks called different collectives, or the same one with different arguments; no data has moved.
 
     `table` tells rank by rank what was called.
@@ -24,7 +24,7 @@ class MismatchError(HpcdlError):
         self.table = list(table)
 
 
-class RankEndedError(HpcdlError):
+class RankEndedError(HpcdlError, RuntimeError):
     """A rank was interrupted in a collective, or ended its program, while others wait for it."""
 
 

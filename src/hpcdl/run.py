@@ -3,6 +3,9 @@
 The program finds in its environment what torch.distributed looks for there, and which torchrun would set: RANK,
 WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. A rank that raises, or exits with a status other
 than 0, ends the whole job. `-m MODULE` in place of SCRIPT runs a module.
+
+Collectives on CPU tensors are hpcdl's, whatever backend the program names; `--backend gloo` ahead of SCRIPT makes them
+gloo's. `import horovod.torch` gives hpcdl.horovod where Horovod is not installed.
 """
 
 from __future__ import annotations
@@ -15,10 +18,10 @@ import time
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import hpcdl
-import hpcdl_backend
 from hpcdl.ranks.launch import contradiction, cores_per_rank, wrong_size
 from hpcdl.watching.ends import wait_until_read
 
@@ -37,6 +40,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD
+    backend = "hpcdl"
+    if given and given[0].startswith("--backend"):
+        backend = given.pop(0).partition("=")[2] or (given.pop(0) if given else "")
+    if backend not in ("hpcdl", "gloo"):
+        sys.exit(1 if world.rank else f"hpcdl.run: --backend is hpcdl or gloo, not {backend!r}")
     module = given[:1] == ["-m"]
     program = given[1:] if module else given
     if not program or program[0] in ("-h", "--help"):
@@ -44,7 +52,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(__doc__.strip(), file=sys.stdout if program else sys.stderr)
         sys.exit(0 if program else 2)
     _prepare(world)
-    hpcdl_backend.register()  # torch does so itself where hpcdl is installed
+    if find_spec("torch"):
+        from hpcdl.torch.seat import take
+
+        take(backend)
+        sys.path.append(os.path.join(os.path.dirname(__file__), "horovod", "path"))
     sys.argv = program
     try:
         if module:

@@ -496,3 +496,34 @@ def test_the_short_forms_of_the_groups_own_methods(world: Any, comm: MPI.Intraco
     world.reduce(mine, 0, dist.ReduceOp.MAX).wait()
     world.barrier(timeout=timedelta(seconds=20)).wait()
     assert world.rank() == comm.rank and world.size() == comm.size and world.name() == "hpcdl"
+
+
+# ---- what programs expect of any backend ---------------------------------------------------------------------------
+
+
+@pytest.mark.ranks(3)
+def test_the_mean_of_integers_is_truncated(world: Any, comm: MPI.Intracomm) -> None:
+    mine, mean = torch.tensor([4, -4, 2**60]) + (comm.rank == 0), [4, -3, 2**60]
+    every, root, share = mine.clone(), mine.clone(), mine[:1].clone()
+    dist.all_reduce(every, dist.ReduceOp.AVG)
+    dist.reduce(root, 1, dist.ReduceOp.AVG)
+    dist.reduce_scatter(share, [*mine.split(1)], dist.ReduceOp.AVG)
+    assert every.tolist() == mean and share.item() == mean[comm.rank]
+    assert root.tolist() == (mean if comm.rank == 1 else mine.tolist())
+
+
+@pytest.mark.ranks(3)
+def test_ranks_that_disagree_get_a_runtime_error(world: Any, comm: MPI.Intracomm) -> None:
+    with pytest.raises(RuntimeError, match="do not call the same"):
+        dist.all_reduce(torch.ones(comm.rank))
+    with pytest.raises(RuntimeError, match="do not call the same"):
+        dist.all_reduce(torch.tensor([1]), dist.ReduceOp.AVG if comm.rank else dist.ReduceOp.SUM)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_the_profiler_shows_collectives_with_their_shapes(world: Any, comm: MPI.Intracomm) -> None:
+    with torch.profiler.profile(record_shapes=True) as seen:
+        dist.all_reduce(torch.ones(2, 5))
+        dist.broadcast(torch.ones(7), 0, async_op=True).wait()
+    shapes = {event.name: event.input_shapes for event in seen.events()}
+    assert shapes["hpcdl:all_reduce"] == [[2, 5]] and shapes["hpcdl:broadcast"] == [[7]]

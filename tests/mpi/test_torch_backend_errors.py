@@ -76,7 +76,7 @@ def ones(*shape: int, dtype: Any = torch.float32) -> Tensor:
 
 # What is called on a group of three ranks, the error, and words of it.
 REFUSED: list[tuple[Callable[[Any], Any], type[Exception], str]] = [
-    (lambda g: g.allreduce([ones(2, dtype=torch.int64)], dist.ReduceOp.AVG), UnsupportedArrayError, "mean of int64"),
+    (lambda g: g.allreduce([ones(2, dtype=torch.bool)], dist.ReduceOp.AVG), UnsupportedArrayError, "mean of bool"),
     (lambda g: g.allreduce([ones(2)], dist.ReduceOp.BOR), UnsupportedArrayError, "bor"),
     (
         lambda g: g.allreduce([ones(2, dtype=torch.complex64)], dist.ReduceOp.MAX),

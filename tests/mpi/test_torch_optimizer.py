@@ -135,3 +135,15 @@ def test_what_cannot_work_is_refused_by_all(comm: MPI.Intracomm) -> None:
     with pytest.raises(MismatchError, match=r"'4.weight' is missing, which rank 0 has \(on rank 1 of") as raised:
         DistributedOptimizer(SGD(shorter.parameters()), shorter.named_parameters(), comm=comm)
     assert same(comm, str(raised.value))
+
+
+def test_a_sparse_gradient_comes_back_sparse_also_on_a_rank_that_had_none(comm: MPI.Intracomm) -> None:
+    table = torch.nn.Embedding.from_pretrained(torch.ones(5, 2), freeze=False, sparse=True)
+    optimizer = DistributedOptimizer(torch.optim.SparseAdam([table.weight]), comm=comm, sparse_as_dense=True)
+    for row in (1, 3):
+        optimizer.zero_grad()
+        if comm.rank == 0:
+            table(torch.tensor([row])).sum().backward()
+        optimizer.step()
+        assert table.weight.grad.indices().tolist() == [[row]]
+    assert (table.weight[:, 0] < 1).tolist() == [False, True, False, True, False]

@@ -11,6 +11,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -282,3 +283,31 @@ def test_it_may_stand_beside_groups_of_gloo(begin: Callable[[str], Any]) -> None
     dist.all_reduce(mine, group=dist.new_group(backend="hpcdl"))
     dist.all_reduce(mine)
     assert mine.tolist() == [size**2] * 2
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("how", ["around ddp", "inside ddp", "fully_shard", "fullgraph"])
+def test_compiled(over_both: Both, how: str) -> None:
+    def train() -> State:
+        from torch.distributed.fsdp import fully_shard
+
+        torch.compiler.reset()
+        compiled, model = partial(torch.compile, backend="aot_eager"), network()
+        if how == "fullgraph":
+
+            def summed(x: Tensor) -> Tensor:
+                dist.all_reduce(x := x * 2)
+                return x + dist.get_world_size()
+
+            return {"sum": compiled(summed, fullgraph=True)(torch.randn(3))}
+        if how == "fully_shard":
+            wrapped = compiled(fully_shard(model, mesh=init_device_mesh("cpu", (2,))))
+        else:
+            model.insert(1, nn.BatchNorm1d(9).double())  # whose buffers are broadcast inside forward
+            around = how == "around ddp"
+            wrapped = compiled(DistributedDataParallel(model)) if around else DistributedDataParallel(compiled(model))
+        state = steps(wrapped, torch.optim.SGD(model.parameters(), lr=0.1))
+        return {name: each.to_local() if hasattr(each, "to_local") else each for name, each in state.items()}
+
+    over_both(train)

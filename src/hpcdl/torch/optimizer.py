@@ -24,6 +24,7 @@ def DistributedOptimizer(  # the name that people know
     bucket_cap_mb: float = 25,
     algorithm: str | Callable[..., Any] = "auto",
     compare_parameters: bool = True,
+    sparse_as_dense: bool = False,
 ) -> Any:
     """Have every `step()` of the optimiser begin with the mean of its gradients over the ranks; gives the same object.
 
@@ -40,18 +41,23 @@ def DistributedOptimizer(  # the name that people know
 
     - `named_parameters`: the names for messages, as `model.named_parameters()` gives them.
     - `bucket_cap_mb`, `algorithm`, `compare_parameters`: as in DistributedDataParallel, which reduces beside backward.
+    - `sparse_as_dense`: sparse gradients, which always travel as dense ones, come back sparse, as SparseAdam needs.
 
     MismatchError: the ranks' parameters differ. After Sergeev and Del Balso 2018, Horovod, arXiv 1802.05799.
     """
+    options = {"bucket_cap_mb": bucket_cap_mb, "algorithm": algorithm, "compare_parameters": compare_parameters}
+    return reducing(optimizer, named_parameters, comm, keep_sparse=sparse_as_dense, **options)
+
+
+def reducing(optimizer: Any, named_parameters: Iterable[tuple[str, Tensor]], comm: Any, **options: Any) -> Any:
+    """The same with any options of a `Reducer`."""
     from hpcdl.ranks.channel import channel
 
     names = {parameter: name for name, parameter in named_parameters}
     parameters = [each for group in optimizer.param_groups for each in group["params"]]
     named = [(names.get(each, f"parameter {number}"), each) for number, each in enumerate(parameters)]
     compare_kinds(channel(comm), kinds_of(named), 0)
-    reducer = Reducer(
-        named, comm, bucket_cap_mb=bucket_cap_mb, algorithm=algorithm, compare_parameters=compare_parameters
-    )
+    reducer = Reducer(named, comm, **options)
     reducer.synchronises = False  # an optimiser's gradients are awaited at its steps alone
     skips = False
 
@@ -65,16 +71,15 @@ def DistributedOptimizer(  # the name that people know
         finally:
             skips = before
 
-    def before_step(_: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def before_step(own: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if args[1:] or kwargs.get("closure"):
             raise RuntimeError(
                 "step() cannot reduce the gradients that a closure makes: take DistributedDataParallel, whose backward "
                 "does, and a plain optimiser"
             )
         if not skips:
-            reducer.reduce()
+            own.synchronize()
 
     optimizer.register_step_pre_hook(before_step)
-    wrapped: Any = optimizer
-    wrapped.synchronize, wrapped.skip_synchronize = reducer.reduce, skip_synchronize
-    return wrapped
+    optimizer.synchronize, optimizer.skip_synchronize = reducer.reduce, skip_synchronize
+    return optimizer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -52,6 +53,25 @@ def without_compiler(method: Any) -> Any:
     Its first call imports that compiler.
     """
     return getattr(method, "__wrapped__", method)
+
+
+def never_compiled(kind: Any) -> Any:
+    """Keep torch.compile out of a class's methods, which C++ calls in the midst of compiled code, and of all they call.
+
+    The public `torch.compiler.disable` imports the compiler, which takes seconds.
+    """
+    frames: Any = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for each in vars(kind).values():
+        if code := getattr(getattr(each, "fget", each), "__code__", None):
+            frames.set_code_exec_strategy(code, skip)
+    return kind
+
+
+def profiled(name: str, tensors: Any) -> Any:
+    """Inside is an event of torch.profiler's, if one runs. The public `record_function` records no shapes."""
+    on = torch.autograd.profiler._is_profiler_enabled
+    return torch._C._profiler._RecordFunctionFast(f"hpcdl:{name}", tensors_in(tensors)) if on else nullcontext()
 
 
 def other_backends(name: str) -> dict[str, str]:

@@ -52,7 +52,10 @@ class Reducer:
         overlap: bool = False,
         wire_dtype: torch.dtype | None = None,
         compare_parameters: bool = True,
+        keep_sparse: bool = False,
     ) -> None:
+        self._keeps_sparse, self._sparse = keep_sparse, dict[int, int]()
+        """How many sparse dimensions each parameter's gradient had."""
         self._meeting, self.comm = own_communicator(comm), own_communicator(comm, "gradients")
         self.average, self.overlap, self._compares = average, overlap, compare_parameters
         self.buckets = fill([each for each in named if each[1].requires_grad], int(bucket_cap_mb * MIB), self.comm)
@@ -114,6 +117,8 @@ class Reducer:
                 f"{slot.name} got another gradient in the same backward pass, as under reentrant checkpoints, when its "
                 "bucket was on its way already: pass use_reentrant=False there, or overlap=False here"
             )
+        if self._keeps_sparse and (gradient := slot.parameter.grad) is not None and gradient.is_sparse:
+            self._sparse[number] = gradient.sparse_dim()
         slot.take()
         if self._thread and self._unfinished:
             self._missing[place].discard(number)
@@ -156,6 +161,8 @@ class Reducer:
             # A hook may have kept something of earlier steps, which comes now and not again.
             if slot.parameter.grad is None and (is_used or slot.view.any()):
                 slot.show()
+            if is_used > 1:
+                slot.parameter.grad = slot.view.to_sparse(is_used - 1)
         self._reset()
         self.then()
 
@@ -181,7 +188,7 @@ class Reducer:
         if parameter is not None and not raised:
             piece = parameter.detach().as_strided((min(SAMPLE, parameter.numel()),), (1,))
             sample = crc32(lent(as_bytes(piece).cpu()).data)
-        has_one = [each.grad is not None for _, each in self._named]
+        has_one = [(each.grad is not None) * (1 + self._sparse.get(n, 0)) for n, (_, each) in enumerate(self._named)]
         self._said.copy_(torch.tensor([raised, not raised, sample, -sample, *has_one]))
         hpcdl.allreduce(self._said, self._meeting, op="max")
         some_raised, some_did_not, largest, smallest, *used = self._said.tolist()

@@ -21,7 +21,8 @@ import threading
 import time
 import traceback
 import weakref
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -32,7 +33,7 @@ from mpi4py import MPI
 
 from hpcdl import settings
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, shown
-from hpcdl.watching import trace
+from hpcdl.watching import record, trace
 from hpcdl.watching.ends import wait_until_read
 from hpcdl.watching.record import (
     ABOUT,
@@ -266,8 +267,7 @@ class Watch:
                 self._say(f"the watch of rank {self.rank} has failed, and sees nothing more:\n{traceback.format_exc()}")
 
     def _tick(self) -> None:
-        if self.tracer:
-            self.flush()
+        self.flush()
         self._meet()
         self._tell_of_interruptions()
         seen, time_ns = set[str](), now()
@@ -446,11 +446,19 @@ class Watch:
 
     # ---- the trace -----------------------------------------------------------------------------------------------
 
+    def trace_to(self, file: str, barrier: Callable[[], object]) -> None:
+        """End the trace, and begin another if a file is named; on all ranks."""
+        self.flush(last=True)
+        barrier()
+        record.copy_to(deque(maxlen=0))
+        self.tracer = trace.Tracer(file, self.rank, self.host) if file else None
+        barrier()
+
     def flush(self, *, last: bool = False) -> None:
         """Bring what has ended since to the file, which rank 0 writes for all."""
-        tracer = self.tracer
-        assert tracer is not None
         with self._flushing:
+            if (tracer := self.tracer) is None:
+                return
             if self.rank == 0:
                 tracer.send(tracer.write, last=last)
             elif writer := next((peer for peer in self._peers() if peer.rank == 0), None):  # else not met yet

@@ -62,7 +62,18 @@ def numbers(tensor: Tensor, op: str) -> Tensor:
 def run(group: NamedGroup, operation: Operation, collective: str, x: Any, op: str | None = None, **more: Any) -> Steps:
     """The steps of one of hpcdl's own collectives, by the group's algorithm for it."""
     asked = Asked("", collective, x, op, group.algorithm(collective), **more)
+    if op == "mean" and "int" in kind_of(x):
+        return _truncated_mean(group, operation, asked)
     return steps(group.channel, operation, asked)
+
+
+def _truncated_mean(group: NamedGroup, operation: Operation, asked: Asked) -> Steps:
+    """Of integers, as NCCL and Horovod give it."""
+    yield from moves.agreed(group, operation, f"{asked.collective} mean of {moves.name_of(asked.x)}")
+    total = asked.x.to(torch.int64, copy=True)
+    yield from steps(group.channel, operation, asked._replace(x=total, op="sum"))
+    if asked.collective != "reduce" or group.channel.rank == asked.root:
+        put(asked.x, total.div(group.channel.size, rounding_mode="trunc"))
 
 
 def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation, *, bucket: bool = False) -> Steps:
@@ -163,10 +174,10 @@ def reduce_scatter(
             put(target, part)
 
 
-@torch.no_grad()
 def put(tensor: Tensor, flat: Tensor) -> None:
     """Give a tensor its elements."""
-    tensor.copy_(flat.view(tensor.shape))
+    with torch.inference_mode(tensor.is_inference()):  # the thread that drives this may be in another mode
+        tensor.detach().copy_(flat.detach().view(tensor.shape))
 
 
 def share_storage(one: Tensor, other: Tensor) -> bool:

@@ -19,19 +19,20 @@ from torch._C._distributed_c10d import AllgatherOptions
 
 from hpcdl.ranks.agreement import agree
 from hpcdl.running.plan import Steps
-from hpcdl.torch.backend import calls, moves, sparse
+from hpcdl.torch.backend import calls, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.progress import Health, Lane, Task
 from hpcdl.torch.backend.steps import Start, on_devices, together
 from hpcdl.torch.backend.work import GroupWork, ReceiveWork, Together
-from hpcdl.torch.private import called_by_ddp
+from hpcdl.torch.private import called_by_ddp, never_compiled, profiled
 from hpcdl.watching import watch
 from hpcdl.watching.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
 
 CLOSED = "this process group was destroyed"
 
 
+@never_compiled
 class ProcessGroupHpcdl(NamedGroup):
     """Ranks of one MPI communicator, which is the group's own and is freed with it."""
 
@@ -65,11 +66,9 @@ class ProcessGroupHpcdl(NamedGroup):
         work = GroupWork(self._lane, task, outputs)
         if given.asyncOp:
             operation[WAITS] = 0  # nobody does yet
+        with profiled(name, inputs or outputs):
             self._put(self._lane, task)
-            self._lane.start()
-        else:
-            self._put(self._lane, task)
-            work.wait()
+            self._lane.start() if given.asyncOp else work.wait()
         if self._coalesced is not None:
             self._coalesced.append(work)
         return work
@@ -91,7 +90,8 @@ class ProcessGroupHpcdl(NamedGroup):
             steps = on_devices(steps, outputs)
         task = Task(steps, operation, self.timeout_s, lambda _: self._elsewhere(name))
         self._put(lane, task)
-        lane.advance()  # posts it
+        with profiled(name.partition(" ")[0], outputs):
+            lane.advance()  # posts it
         if lane.tasks:
             self._messages = {other for other in self._messages if other.tasks} | {lane}
             lane.start()
@@ -279,6 +279,10 @@ class ProcessGroupHpcdl(NamedGroup):
         """Wait until all ranks have called it, and all that was called before is over."""
         given = options_of(dist.BarrierOptions, opts, timeout)
         return self._run("barrier", lambda to: agree(self.channel, "barrier", operation=to), [], given)
+
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """A barrier that tells who has not come."""
+        monitored.barrier(self, timeout, wait_all_ranks)
 
     # What they were called before torch 2.13.
     _allgather_base = all_gather_single

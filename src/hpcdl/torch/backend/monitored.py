@@ -12,7 +12,7 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl.ranks.channel import PLAIN
-from hpcdl.torch.backend.group import ProcessGroupHpcdl
+from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.progress import Pause
 from hpcdl.watching import watch
 
@@ -24,8 +24,8 @@ GRACE_S = 10.0
 
 def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None:
     """Rank 0 waits for a word from each, and tells all whether it got them."""
-    group = given or dist.group.WORLD
-    if not isinstance(group, ProcessGroupHpcdl):
+    group: Any = given or dist.group.WORLD
+    if not issubclass(type(group), NamedGroup):
         raise ValueError(
             f"monitored_barrier takes a process group of the backend hpcdl, not {group!r}; for gloo's there is "
             "torch.distributed.monitored_barrier"
@@ -43,7 +43,7 @@ def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None
         raise dist.DistBackendError(verdict)
 
 
-def _collect(group: ProcessGroupHpcdl, timeout_s: float, wait_all_ranks: bool) -> str:
+def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
     wire, size, number = group.channel.wire, group.channel.size, group.monitored
     words = np.zeros(size, np.int64)
     waiting = {rank: wire.Irecv(words[rank : rank + 1], rank, CAME) for rank in range(1, size)}
@@ -78,7 +78,7 @@ def _collect(group: ProcessGroupHpcdl, timeout_s: float, wait_all_ranks: bool) -
     return verdict
 
 
-def _report(group: ProcessGroupHpcdl, timeout_s: float) -> str:
+def _report(group: Any, timeout_s: float) -> str:
     wire, number = group.channel.wire, group.monitored
     word, answer = np.array([number]), np.zeros(8 + TEXT_BYTES, np.uint8)
     sent = wire.Isend(word, 0, CAME)

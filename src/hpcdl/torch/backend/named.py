@@ -11,6 +11,7 @@ from torch import distributed as dist
 
 from hpcdl import collectives
 from hpcdl.ranks.channel import Channel, channel
+from hpcdl.torch.private import never_compiled
 
 if TYPE_CHECKING:
 
@@ -26,6 +27,7 @@ OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
 """The collectives besides all-reduce that algorithms serve."""
 
 
+@never_compiled
 class NamedGroup(Base):
     """A process group of this backend that has no operations yet."""
 

@@ -14,11 +14,13 @@ from torch.distributed import DistBackendError, Work
 from torch.futures import Future, collect_all
 
 from hpcdl.torch.backend.progress import Lane, Task
+from hpcdl.torch.private import never_compiled
 from hpcdl.watching.record import WAITS, now
 
 NO_LIMIT = timedelta(0)
 
 
+@never_compiled
 class GroupWork(Work):
     """A task of a lane, as torch sees it."""
 

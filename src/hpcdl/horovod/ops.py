@@ -1,0 +1,169 @@
+"""Horovod's collectives. Each is written once, for a list of tensors and with its gradient; `forms` makes the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+import hpcdl
+from hpcdl.horovod.sets import WORLD, Handle
+from hpcdl.torch.grouped import grouped_allreduce
+from hpcdl.torch.objects import as_bytes, copy_from_root
+
+Tensors = Sequence[Tensor]
+Started = tuple[Handle, Callable[[Tensors], Any]]
+"""A collective, and what makes its inputs' gradients of its results'. They are scaled as Horovod scales them."""
+NO_ADASUM = "hpcdl has no Adasum: take op=hvd.Average, and scale the learning rate by the number of ranks"
+
+
+def _kinds(tensors: Tensors, *, rows: bool = False) -> list[Any]:
+    if rows and not all(each.dim() for each in tensors):
+        raise ValueError("this collective works along the first dimension, which a scalar lacks: pass x.reshape(1)")
+    return [([*each.shape[rows:]], each.dtype, each.device.type) for each in tensors]
+
+
+def _scaled(x: Tensor, factor: float) -> Tensor:
+    return x if factor == 1 else x.copy_((x if x.is_floating_point() or x.is_complex() else x.double()) * factor)
+
+
+def reduced(tensors: Tensors, op: str, comm: Any) -> Tensors:
+    """In place; the mean of integers is truncated."""
+    whole = [not (each.is_floating_point() or each.is_complex()) for each in tensors]
+    by = "sum" if op == "mean" and any(whole) else op
+    hpcdl.allreduce(tensors[0], comm, op=by) if len(tensors) == 1 else grouped_allreduce(tensors, comm, op=by)
+    for each, truncates in zip(tensors, whole, strict=True) if by != op else ():
+        each.div_(comm.size, rounding_mode="trunc" if truncates else None)
+    return tensors
+
+
+def with_zeros(alike: Any) -> None:
+    """Take part in the others' all-reduce."""
+    reduced([torch.zeros(shape, dtype=dtype, device=on) for shape, dtype, on in alike[1]], alike[0], WORLD.comm)
+
+
+def allreduce(
+    tensors: Tensors,
+    average: bool | None = None,
+    name: str | None = None,
+    op: str | None = None,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    process_set: Any = WORLD,
+) -> Started:
+    """The mean over the ranks, or what `op` says."""
+    if op == "adasum":
+        raise NotImplementedError(NO_ADASUM)
+    if op and average is not None:
+        raise ValueError(f"op={op!r} and average={average} were both given: leave out average")
+    op, factors = op or ("mean" if average is None or average else "sum"), (prescale_factor, postscale_factor)
+    work = [_scaled(each.detach().clone(), prescale_factor) for each in tensors]
+
+    def run(_: Any) -> Tensors:
+        return [_scaled(each, postscale_factor) for each in reduced(work, op, process_set.comm)]
+
+    handle = process_set.submit(op, name, run, (op, _kinds(work), postscale_factor))
+    return handle, lambda gradients: allreduce(gradients, None, None, op, *factors, process_set)[0]()
+
+
+def reducescatter(
+    tensors: Tensors, name: str | None = None, op: str = "mean", process_set: Any = WORLD, *factors: float, **named: Any
+) -> Started:
+    """This rank's rows of the mean or the sum; the first ranks get one more where they do not come out even."""
+    _kinds(tensors, rows=True)
+    named |= zip(("prescale_factor", "postscale_factor"), factors, strict=False)
+    (handle, _), size = allreduce(tensors, None, name, op, process_set=process_set, **named), process_set.size()
+    handle.then = lambda results: [each.tensor_split(size)[process_set.rank()].clone() for each in results]
+    factor = named.get("prescale_factor", 1) * named.get("postscale_factor", 1) * (size if op == "sum" else 1)
+    return handle, lambda gradients: allgather([factor * each for each in gradients], None, process_set)[0]()
+
+
+def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], comm: Any) -> Tensor:
+    """So many rows of x to each rank, or all to all; and so many from each."""
+    out, row = torch.empty(sum(received), *x.shape[1:], dtype=x.dtype), x.shape[1:].numel() * x.element_size()
+    mine, theirs = as_bytes(x).cpu().numpy(), [as_bytes(out).numpy(), [row * each for each in received]]
+    comm.Allgatherv(mine, theirs) if sent is None else comm.Alltoallv([mine, [row * each for each in sent]], theirs)
+    return out.to(x.device)
+
+
+def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORLD) -> Started:
+    """The rows of all ranks behind each other, however many each has."""
+    tensors, rows = [torch.atleast_1d(each.detach()) for each in tensors], list[Any]()
+
+    def run(lengths: list[Any]) -> Tensors:
+        rows.extend(zip(*lengths, strict=True))
+        return [_exchanged(each, None, rows[n], process_set.comm) for n, each in enumerate(tensors)]
+
+    def back(gradients: Tensors) -> Tensors:
+        means = allreduce(gradients, process_set=process_set)[0]()
+        return [each.split(rows[n])[process_set.rank()] for n, each in enumerate(means)]
+
+    return process_set.submit("allgather", name, run, _kinds(tensors, rows=True), [*map(len, tensors)]), back
+
+
+def broadcast(tensors: Tensors, root_rank: int, name: str | None = None, process_set: Any = WORLD) -> Started:
+    """The root's tensor, whose rank is counted among all."""
+    work, mine = [each.detach().clone() for each in tensors], WORLD.rank() == root_rank
+
+    def run(_: Any) -> Tensors:
+        if root_rank not in process_set.ranks:
+            raise ValueError(f"root_rank is one of {process_set.ranks}, not {root_rank}")
+        copy_from_root(work, process_set.comm, process_set.ranks.index(root_rank))
+        return work
+
+    handle = process_set.submit("broadcast", name, run, (f"from {root_rank}", _kinds(work)))
+    return handle, lambda gradients: [mine * each for each in allreduce(gradients, process_set=process_set)[0]()]
+
+
+def alltoall(tensors: Tensors, splits: Any = None, name: str | None = None, process_set: Any = WORLD) -> Started:
+    """Rows to each rank, evenly or by `splits`; with these it also gives how many came from each."""
+    (x,), kinds, size, came = tensors, _kinds(tensors, rows=True), process_set.size(), list[int]()
+    sent = [len(x) // size] * size if splits is None else torch.as_tensor(splits).tolist()
+    if len(sent) != size or sum(sent) != len(x) or not all(type(each) is int and each >= 0 for each in sent):
+        raise ValueError(f"splits are {size} whole numbers that add up to the tensor's {len(x)} rows, not {sent}")
+
+    def run(every: list[Any]) -> Tensors:
+        came.extend(each[process_set.rank()] for each in every)
+        return [_exchanged(x, sent, came, process_set.comm), *([] if splits is None else [torch.IntTensor(came)])]
+
+    handle = process_set.submit("alltoall", name, run, kinds, sent)
+    return handle, lambda gradients: alltoall(gradients[:1], came, None, process_set)[0]()[:1]
+
+
+class _Awaited(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, started: Started, *_: Tensor) -> Any:
+        handle, ctx.back = started
+        return tuple(handle())
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Any:
+        return None, *ctx.back(gradients)
+
+
+def forms(start: Callable[..., Started], *, grouped: bool = False) -> list[Callable[..., Any]]:
+    """A collective that waits, one that gives a handle, and both in place."""
+
+    def call(waits: bool, in_place: bool, tensor: Any = None, *args: Any, **named: Any) -> Any:
+        given = [*named.pop("tensors", tensor)] if grouped else [tensor]
+        compression = next((each for each in args if hasattr(each, "decompress")), named.pop("compression", None))
+        sent, contexts = zip(*map(compression.compress, given), strict=True) if compression else (given, ())
+        handle, back = start(sent, *(each for each in args if not hasattr(each, "decompress")), **named)
+
+        def finish(results: Any) -> Any:
+            results = [*map(compression.decompress, results, contexts)] if compression else results
+            for each, result in zip(given, results, strict=True) if in_place else ():
+                each.detach().copy_(result)
+            results = given if in_place else [*results]
+            return results if grouped else results[0] if len(results) == 1 else tuple(results)
+
+        if waits:
+            return finish(handle() if in_place else _Awaited.apply((handle, back), *sent))  # type: ignore[no-untyped-call]
+        first = handle.then
+        handle.then = lambda results: finish(first(results))
+        return handle
+
+    return [partial(call, waits, in_place) for in_place in (False, True) for waits in (True, False)]

@@ -1,0 +1,129 @@
+"""Process sets, and the order of their collectives: a thread runs each as soon as all ranks have submitted its name."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import cached_property
+from typing import Any
+
+import hpcdl
+from hpcdl.errors import MismatchError, in_step, shown
+from hpcdl.torch.reducer import Thread
+
+
+class Handle(Future[Any]):
+    """A collective under way. All ranks must have `alike` alike; `run` is given what each has as `own`."""
+
+    def __init__(self, name: str, run: Callable[[list[Any]], Any], alike: Any, own: Any) -> None:
+        super().__init__()
+        self.name, self.run, self.said, self.awaited = name, run, (alike, own), False
+        self.then: Callable[[Any], Any] = lambda result: result
+
+    @cached_property
+    def value(self) -> Any:
+        """The result, once `then` has put it where the caller wants it."""
+        self.awaited = True
+        return self.then(self.result())
+
+    def poll(self) -> bool:
+        """Is it over? Then a tensor that is changed in place has its result."""
+        return self.done() and (bool(self.exception()) or self.value is not None)
+
+    def __call__(self) -> Any:
+        return self.value
+
+
+class ProcessSet:
+    """Some of the ranks, by their numbers; of use once `init` or `add_process_set` was given it."""
+
+    def __init__(self, ranks: Any = ()) -> None:
+        self.ranks: list[int] = sorted(ranks)
+        self.comm: Any = None
+        self.process_set_id: int | None = None
+        self.stand_ins: dict[str, Callable[[Any], object]] = {}
+        """What a rank that has joined does in the others' collectives, by their kind."""
+        self._pending: list[Handle] = []
+        self.last = 0
+        """The rank that has joined last."""
+
+    def size(self) -> int:
+        """How many they are."""
+        return len(self.ranks)
+
+    def rank(self) -> int:
+        """This rank's place among them, or -1."""
+        return int(self.comm.rank) if self.comm else -1
+
+    def included(self) -> bool:
+        """Is this rank one of them?"""
+        return bool(self.comm)
+
+    def open(self, comm: Any) -> None:
+        """Talk over this communicator, which is COMM_NULL on other ranks."""
+        self.comm, self._thread = comm, Thread()
+
+    def close(self) -> None:
+        """Finish what is under way."""
+        for handle in [*self._pending]:
+            handle()
+        self._thread.stop()
+        self.comm = self.process_set_id = None
+
+    def submit(self, kind: str, name: str | None, run: Any, alike: Any = None, own: Any = None) -> Handle:
+        """Start a collective. Those without a name are matched by their kind and their order."""
+        if not self.comm:
+            raise ValueError(f"this rank is not in the process set {self.ranks}, or hvd.init() was not called")
+        handle = Handle(f"{kind} {name or ''}".strip(), run, alike, own)
+        if name and any(each.name == handle.name for each in [*self._pending]):
+            raise ValueError(f"{handle.name} is under way already: synchronize it first, or take another name")
+        self._pending.append(handle)
+        self._thread.put(self._work)
+        return handle
+
+    def _work(self) -> None:
+        while self._pending:
+            try:
+                self._round()
+            except Exception as error:
+                failed, self._pending = self._pending, []
+                for handle in failed:
+                    handle.set_exception(error)
+
+    def _round(self) -> None:
+        """Tell each other what was submitted, and run what all have who have not joined."""
+        hpcdl.barrier(self.comm)  # unlike MPI's own calls, it notices a rank that has ended or does not come
+        waits, seen, mine = any(each.awaited for each in [*self._pending]), Counter[str](), {}
+        for each in [*self._pending]:
+            mine[each.name, seen[each.name]] = each
+            seen[each.name] += 1
+        waiting, every = zip(*self.comm.allgather((waits, {key: mine[key].said for key in mine})), strict=True)
+        active = [rank for rank, said in enumerate(every) if ("join", 0) not in said]
+        self.last = max(active, default=self.last)
+        ready = [key for key in every[self.last] if all(key in every[rank] for rank in active)]
+        if not ready and all(waiting):
+            table = [", ".join(name for name, _ in said) for said in every]
+            raise in_step(MismatchError(f"all ranks wait, each for what another has not submitted:\n{shown(table)}"))
+        time.sleep(0 if ready else 1e-3)
+        for key in ready:
+            handle, result, error = mine.get(key), None, None
+            try:
+                result = self._run(key[0], handle, [said.get(key) for said in every])
+            except (MismatchError, TypeError, ValueError) as refusal:  # on all ranks alike
+                error = refusal
+            if handle:
+                self._pending.remove(handle)
+                handle.set_exception(error) if error else handle.set_result(result)
+
+    def _run(self, name: str, handle: Handle | None, said: list[Any]) -> Any:
+        alike, own = zip(*filter(None, said), strict=True)
+        stand_in = self.stand_ins.get(name.split()[0])
+        if any(each != alike[0] for each in alike) or (None in said and not stand_in):
+            table = [str(each[0]) if each else "has joined, and takes part in sums and means only" for each in said]
+            raise in_step(MismatchError(f"the ranks do not agree on {name}:\n{shown(table)}"))
+        return handle.run([*own]) if handle else stand_in and stand_in(alike[0])
+
+
+WORLD = ProcessSet()
