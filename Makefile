@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-thorough test-all test-oldest planted test-gpu cluster-test check format bench frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs pictures calibrate clean
+.PHONY: help venv run test test-thorough test-all test-oldest planted test-gpu cluster-test check format bench frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -147,6 +147,9 @@ torch-suite: $(READY) ## run torch's own distributed tests over this backend, be
 
 docs: $(READY) ## make the site of all pages, in site/index.html
 	$(PYTHON) -m sphinx -q -W --keep-going -c docs . site
+
+reference: $(READY) ## write the tables of docs/reference from the docstrings
+	$(PYTHON) docs/reference.py
 
 pictures: $(READY) ## draw the pictures of docs/pictures anew
 	$(PYTHON) docs/pictures.py

@@ -33,7 +33,9 @@ setup(
     # src/hpcdl/collectives is a link to collectives/: find_packages follows it, so wheels hold it too.
     packages=find_packages("src"),
     py_modules=["hpcdl_backend", "hpcdl_pytest"],
-    package_data={"hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js", "horovod/path/horovod/*.py"]},
+    package_data={
+        "hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js", "cli/run.sbatch", "horovod/path/horovod/*.py"]
+    },
     install_requires=["numpy>=1.25", "mpi4py>=4.1"],
     extras_require={
         # The MPI itself from a wheel, for machines without one. One of the three per environment.

@@ -58,36 +58,36 @@ def measurements(quick: bool) -> Iterator[Measurement]:
     def bench(words: str, rounds: str, largest: str) -> list[str]:
         """A command line: what is timed, for how long, and the largest size of a quick one."""
         line = [str(BENCHMARKS / "all_reduce.py"), *f"--format json {words} {rounds}".split()]
-        return [*line, *f"--seconds 0.01 --max {largest}".split()] if quick else line
+        return [*line, *f"--time 0.01s --max {largest}".split()] if quick else line
 
     for mpi in MPIS:
         for ranks in "24":
             peer = "--peer gloo" if list((ROOT / FOLDERS[mpi]).glob("lib/python*/site-packages/torch")) else ""
             words = f"--min 256KiB --max 64MiB --algorithms shared,native --buffers shared --floor {peer}"
-            yield Measurement("shared", mpi, ranks, bench(words, "--seconds 3", "1MiB"))
+            yield Measurement("shared", mpi, ranks, bench(words, "--time 3s", "1MiB"))
     for mpi in MPIS:
         for ranks in "234":
             words = "--min 1MiB --max 256MiB --factor 2 --algorithms ring,binary_blocks,auto,native"
             words += " --form call"
-            yield Measurement("private", mpi, ranks, bench(words, "--seconds 2", "2MiB"))
+            yield Measurement("private", mpi, ranks, bench(words, "--time 2s", "2MiB"))
     for mpi in ("mpich", "openmpi"):
         for form in ("plan", "call"):
             for ranks, level in (("2", "multiple"), ("4", "multiple"), ("2", "single")):
                 words = "--min 8 --max 64KiB --algorithms auto,ring,shared,native --peer gloo"
                 words += f" --form {form} --threads {level}"
-                line = bench(words, "--seconds 1", "1KiB")
+                line = bench(words, "--time 1s", "1KiB")
                 yield Measurement("small", mpi, ranks, line, f"{form} {level}")
     for mpi in ("mpich", "openmpi"):
         for ranks in (f"{HOSTS}x1", f"{HOSTS}x2"):
             words = "--min 64KiB --max 8MiB --factor 128 --buffers both"
             words += " --algorithms by_node:ring,by_node:binary_blocks,ring,by_master,auto,native"
-            yield Measurement("hosts", mpi, ranks, bench(words, "--seconds 3", "256KiB"))
+            yield Measurement("hosts", mpi, ranks, bench(words, "--time 3s", "256KiB"))
     for mpi in ("mpich", "openmpi"):
         size = "16MiB" if quick else "256MiB"
         yield Measurement("memory", mpi, "4", [str(BENCHMARKS / "peak_memory.py"), "--size", size])
     for mpi in ("mpich", "openmpi"):
         words = "--overlap --min 256KiB --max 16MiB --factor 8 --algorithms auto,native"
-        yield Measurement("overlap", mpi, "2", bench(words, "--seconds 2", "512KiB"))
+        yield Measurement("overlap", mpi, "2", bench(words, "--time 2s", "512KiB"))
     for mpi in ("mpich", "openmpi"):
         for ranks in "24":
             rounds = ["--rounds", "2", "--repeats", "1"] if quick else []

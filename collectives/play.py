@@ -146,7 +146,7 @@ def _clash(steps: Sequence[Step]) -> tuple[Step, Step] | None:
 
 
 def verify(schedule: Schedule) -> None:
-    """Prove a schedule: raise ScheduleError, naming the place, unless
+    """Prove that a schedule is right. Raises ScheduleError, naming the place, unless
 
     - every send meets one receive of the same span, in an order that cannot deadlock;
     - every rank ends with what its collective promises, each contribution counted exactly once;

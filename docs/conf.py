@@ -12,7 +12,7 @@ import mpi4py
 from sphinx.application import Sphinx
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(ROOT / "src"))
+sys.path[:0] = str(ROOT / "src"), str(ROOT / "docs")
 mpi4py.rc.initialize = False  # docstrings are read by one process
 
 project = "hpcdl"
@@ -56,7 +56,10 @@ def setup(app: Sphinx) -> None:
 
 
 def add_help(app: Sphinx, page: str, source: list[str]) -> None:
-    """Put what `hpcdl COMMAND --help` prints behind the page on the commands."""
+    """Put what `hpcdl COMMAND --help` prints behind the page on the commands, and docstrings behind the others."""
+    from reference import PAGES, details
+
+    source[0] += "".join(details(each) for each in PAGES if page == f"docs/reference/{each.removeprefix('hpcdl.')}")
     if page != "docs/reference/commands":
         return
     os.environ |= {"COLUMNS": "100", "NO_COLOR": "1"}

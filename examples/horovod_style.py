@@ -3,16 +3,16 @@
 import torch
 from torch import nn
 
-import hpcdl
-from hpcdl.torch import DistributedOptimizer, average_metrics, broadcast_optimizer_state, broadcast_parameters
+import hpcdl.horovod as hvd
 
-torch.manual_seed(hpcdl.rank())  # every rank starts with other weights, until they are broadcast
+hvd.init()
+torch.manual_seed(hvd.rank())  # every rank starts with other weights, until they are broadcast
 model = nn.Sequential(nn.Linear(20, 64), nn.ReLU(), nn.Linear(64, 2))
-optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
-broadcast_parameters(model)
-broadcast_optimizer_state(optimizer)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
+hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 
-random = torch.Generator().manual_seed(hpcdl.rank())  # and has samples of its own
+random = torch.Generator().manual_seed(hvd.rank())  # and has samples of its own
 inputs = torch.randn(512, 20, generator=random)
 labels = (inputs[:, 0] * inputs[:, 1] > 0).long()
 for epoch in range(5):
@@ -21,6 +21,7 @@ for epoch in range(5):
         loss = nn.functional.cross_entropy(model(images), classes)
         loss.backward()
         optimizer.step()
-    means = average_metrics({"loss": loss})
-    if hpcdl.rank() == 0:
-        print(f"epoch {epoch + 1}: loss {means['loss']:.4f} over {hpcdl.size()} ranks")
+    mean = hvd.allreduce(loss.detach())
+    if hvd.rank() == 0:
+        print(f"epoch {epoch + 1}: loss {mean:.4f} over {hvd.size()} ranks")
+hvd.shutdown()

@@ -1,7 +1,7 @@
 #!/bin/bash
 # A training that goes on when ranks or nodes are lost: sbatch fault_tolerant.sbatch --epochs 50. Needs Open MPI 5.
 #SBATCH --job-name=hpcdl-fault-tolerant
-##SBATCH --account=NAME           # edit: who pays, where SLURM asks for it; it counts with one # only
+##SBATCH --account=NAME           # who pays; remove one # to use this line or the next
 ##SBATCH --partition=NAME         # edit: where to run, if not in the usual partition
 #SBATCH --nodes=4                 # nodes to ask for
 #SBATCH --ntasks-per-node=2       # ranks on each
@@ -14,9 +14,58 @@ SILENT=${SILENT:-2.5}             # edit: seconds of silence until a rank is giv
 LIMIT=${LIMIT:-550}               # edit: seconds, less than --time; where all are frozen or cut off nothing else ends it
 INTERFACE=${INTERFACE:-}          # edit: the network between the nodes, as in eth0, where there are several
 
-# SLURM runs a copy of this file. env.sh lies beside the original, or in the folder HPCDL_JOBS.
-this=$(scontrol show job "$SLURM_JOB_ID" | sed -n '/^ *Command=/{s/^ *Command=//;s/\.sbatch.*//;p;q}')
-source "${HPCDL_JOBS:-$(dirname "$this")}/env.sh" || exit 1
+fail() { echo "job $SLURM_JOB_ID: $*" >&2; exit 1; }
+
+# Submitted from inside srun or salloc, a job inherits their cores, memory and ranks. Keep only what SLURM has set anew.
+for name in ${!SLURM_*} ${!SRUN_*} ${!PMI_*} PMIX_RANK PMIX_NAMESPACE ${!PMIX_SERVER_*}; do
+    case ${name#SLURM_} in
+        JOB* | ARRAY_* | SUBMIT_* | CONF* | CLUSTER_NAME | RESTART_COUNT | TMPDIR | NODELIST | NNODES) ;;
+        TASKS_PER_NODE | CPUS_PER_TASK | CPUS_ON_NODE) ;;
+        *) unset "$name" ;;
+    esac
+done
+ranks=${SLURM_TASKS_PER_NODE//(x/*(}          # such as 2(x3),1
+ranks=$((${ranks//,/+}))
+export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1} SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} PYTHONUNBUFFERED=1
+if [ "$(id -u)" = 0 ]; then export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1; fi
+
+# Edit these, or set them when you submit: LAUNCH="srun --mpi=pmix" sbatch ...
+MODULES=${MODULES-}               # what to module load
+PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
+LAUNCH=${LAUNCH:-}                # what starts the ranks; if empty, it is chosen below
+
+if [ "$MODULES" ]; then module load $MODULES || fail "module load $MODULES has failed"; fi
+command -v "$PYTHON" >/dev/null || fail "there is no $PYTHON on this node: set PYTHON to one that all nodes see"
+found=$(MPI4PY_RC_INITIALIZE=0 "$PYTHON" -c '
+import sys, hpcdl
+from mpi4py import MPI
+print(MPI.get_vendor()[0], sys.prefix, sep="\n")') ||
+    fail "$PYTHON cannot use hpcdl or mpi4py's MPI (see above): check PYTHON and MODULES"
+{ read -r mpi; read -r prefix; } <<<"$found"
+
+find_mpiexec() {
+    mpiexec=$(PATH=$prefix/bin:$PATH command -v mpiexec) || fail "mpi4py loads $mpi, but there is no mpiexec: check MODULES"
+    if "$mpiexec" --version 2>&1 | grep -qE 'Open MPI|OpenRTE'; then [ "$mpi" = "Open MPI" ]; else [ "$mpi" != "Open MPI" ]; fi ||
+        fail "mpi4py loads $mpi, but $mpiexec belongs to another MPI: check MODULES"
+}
+if [ "$LAUNCH" ]; then
+    read -ra launch <<<"$LAUNCH"
+    command -v "${launch[0]}" >/dev/null || fail "LAUNCH=\"$LAUNCH\": there is no ${launch[0]}"
+elif [ "$mpi" = "Open MPI" ]; then            # under srun --mpi=pmi2 each of its ranks would be rank 0 of 1
+    find_mpiexec
+    launch=("$mpiexec" -n "$ranks" --bind-to none)
+elif [[ ! $mpi =~ MPICH|MVAPICH|Intel ]]; then
+    fail "how $mpi is started here is not known: say it, as in LAUNCH=\"srun --mpi=pmix\" sbatch ..."
+elif [[ $mpi != Intel* || -e $I_MPI_PMI_LIBRARY ]] && srun --mpi=list 2>&1 | grep -qw pmi2; then
+    launch=(srun -n "$ranks" --mpi=pmi2 --kill-on-bad-exit=1)
+else
+    find_mpiexec
+    unset I_MPI_PMI_LIBRARY
+    launch=("$mpiexec" -n "$ranks")
+fi
+echo "$SLURM_JOB_NAME, job $SLURM_JOB_ID: $ranks ranks on $SLURM_JOB_NODELIST, $mpi, ${launch[*]}"
+
+# ---- the program
 [ "$mpi" = "Open MPI" ] || fail "only Open MPI's ULFM lets ranks go on without a lost one; mpi4py loads $mpi here"
 
 ulfm=(

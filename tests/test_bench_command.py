@@ -31,7 +31,7 @@ def bench(command: Bench) -> Bench:
     """hpcdl bench on the ranks that are here; it is to end with that status."""
 
     def run(*words: object, status: int = 0) -> CompletedProcess[str]:
-        done = command("bench", "--seconds", "0.01", *words)
+        done = command("bench", "--time", "0.01s", *words)
         assert done.returncode == status, done.stderr
         return done
 
@@ -198,13 +198,13 @@ def test_a_competitor_that_is_wrong_is_told_with_status_1(bench: Bench, monkeypa
 @pytest.mark.ranks(3)
 def test_what_cannot_begin_is_said_once_with_status_2(bench: Bench) -> None:
     for words, complaint in {
-        "--min 5x": "argument --min: 5x is no size such as 64, 256KiB, 25MB",
+        "--min 5x": "argument --min: 5x is no size such as 64, 256KiB or 25MB",
         "--algorithms ring,,auto": "argument --algorithms: 'ring,,auto' is no list of names",
         "--factor x": "argument --factor: x is no whole number",
-        "--seconds 0": "argument --seconds: 0 is no finite number above 0",
+        "--time 0s": "argument --time: 0s is no time above 0",
         "--algorithms rign": "--algorithms rign: ",
         "--algorithms native,halving": "--algorithms halving: ",
-        "--min 1MB --max 1KB": "--min 1 MiB --max 1 KiB: sizes go up, from one float32 of 4 B",
+        "--min 1MiB --max 1KiB": "--min 1 MiB --max 1 KiB: sizes go up, from one float32 of 4 B",
         "--min 4 --dtype float64": "--min 4 B --max 64 MiB: sizes go up, from one float64 of 8 B",
         "--output /nowhere/results": "/nowhere/results cannot be written: No such file or directory",
         "--dtype float16": "--algorithms native: MPI has no float16",
@@ -221,6 +221,6 @@ def test_an_algorithm_of_ones_own_competes(bench: Bench, comm: MPI.Intracomm, fo
     if comm.rank == 0:
         pages.save(pages.ROOT / "docs" / "how-to" / "write-your-own.md", folder)
     comm.Barrier()
-    done = bench("--max", "1KB", "--format", "csv", "--algorithms", f"{folder}/star.py:star,ring")
+    done = bench("--max", "1KiB", "--format", "csv", "--algorithms", f"{folder}/star.py:star,ring")
     found = {row["algorithm"] for row in csv.DictReader(io.StringIO(done.stdout))}
     assert found == {f"{folder}/star.py:star", "ring"}

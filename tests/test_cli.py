@@ -41,25 +41,36 @@ WRONG = {
     "draw doubling 5 --collective reduce": "doubling exchanges whole vectors and serves allreduce only",
     "draw ring 32 --svg x.svg": "allreduce by ring on 32 ranks makes a picture of 64512 cells",
     "draw ring 5 --svg /nowhere/x": "/nowhere/x cannot be written: No such file or directory\n",
-    "simulate --latency 5": "argument --latency: 5 is no time such as 5us, 1.5ms or 2s",
+    "simulate --latency 5": "argument --latency: 5 is no time such as 5us, 1.5ms, 2s",
     "simulate --bandwidth 10Gb/s": "argument --bandwidth: 10Gb/s is no rate such as 10GB/s or 100Gbit/s",
     "simulate --bandwidth 0GB/s": "argument --bandwidth: 0GB/s is no rate",
-    "simulate --nodes 8,0x3": "argument --nodes: 0x3 are no nodes such as 64x4, 3+1 or 8",
+    "simulate --nodes 1x8,0x3": "argument --nodes: 0x3 are no nodes such as 64x4 or 3+1",
     "simulate --late 3": "argument --late:  is no time",
     "simulate --late x:1ms": "argument --late: x:1ms is no rank and time such as 3:10ms",
     "simulate --slow 3:0.5": "argument --slow: 3:0.5 is no rank and number from 1 upwards such as 3:2",
     "simulate --slow-link 3-3:2": "argument --slow-link: 3-3:2 is no two ranks and number",
-    "simulate --nodes 4 --late 4:1ms": "trouble is told of the ranks [4]",
+    "simulate --ranks 4 --late 4:1ms": "trouble is told of the ranks [4]",
     "simulate --algorithm rign": "no algorithm is called 'rign'",
     "simulate --csv /nowhere/x.csv": "/nowhere/x.csv: No such file or directory",
+    "simulate --nodes 8": "argument --nodes: write 8x1 for 8 nodes of one rank, or 1x8 for one node",
+    "simulate --ranks 8 --nodes 2x4": "argument --nodes: not allowed with argument --ranks",
+    "simulate --ranks 8 --node 4": "there is no --node 4: write it as in --nodes 64x4",
+    "simulate --seed 3": "--seed is for --latency-jitter",
+    "bench --seconds=1": "there is no --seconds=1: write it as in --time 2s",
+    "bench --max 64KB": "argument --max: 64KB is ambiguous: write 64KiB",
+    "explain --bytes 8 --latency 1us": "--latency describes another cluster than this one: add --nodes",
+    "draw shared 4": "shared has no schedule of messages: its ranks add in their node's memory",
+    "verify ring 4 --root 1": "--root is for --collective reduce or broadcast",
+    "verify halving 6": "halving needs 2**k ranks, not 6",
+    "job nothing.py": "nothing.py: No such file or directory",
     "trace": "the following arguments are required: VERB",
     "trace sumary t": "argument VERB: invalid choice: 'sumary'",
     "trace summary /nowhere/t": "/nowhere/t: No such file or directory\n",
     "tune --buffers device": "argument --buffers: invalid choice: 'device'",
     "tune --dtype bfloat16": "argument --dtype: invalid choice: 'bfloat16'",
-    "tune --max 64X": "argument --max: 64X is no size such as 64, 256KiB, 25MB or 1G",
+    "tune --max 64X": "argument --max: 64X is no size such as 64, 256KiB or 25MB",
     "explain --bytes 0.3": "argument --bytes: 0.3 is 0.3 bytes, which is no whole number",
-    "explain --bytes 8 --nodes 2+": "argument --nodes: 2+ are no nodes such as 64x4, 3+1 or 8",
+    "explain --bytes 8 --nodes 2+": "argument --nodes: 2+ are no nodes such as 64x4 or 3+1",
     "explain --bytes 8 --nodes 0+2": "argument --nodes: 0+2 are no nodes",
 }
 
@@ -83,6 +94,21 @@ def test_times_and_rates_are_read_with_their_units() -> None:
     assert [show_rate(parse_rate(text)) for text in ("10GB/s", "1Gbit/s", "12B/s")] == ["10 GB/s", "125 MB/s", "12 B/s"]
 
 
+def test_verify_tells_a_right_algorithm_from_a_wrong_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "my.py").write_text("def idle(group, me, span):\n    yield from ()\n    return span\n")
+    assert main(["verify", "binary_blocks", "100"]) == 0 and main(["verify", f"{tmp_path}/my.py:idle", "3"]) == 1
+    assert capsys.readouterr().out.startswith("binary_blocks on 100 ranks is right")
+
+
+def test_the_help_of_train_fits_a_screen_and_leads_to_the_rest(capsys: pytest.CaptureFixture[str]) -> None:
+    for option in ("--help", "--help-all"):
+        with pytest.raises(SystemExit):
+            main(["train", option])
+    _, short, whole = capsys.readouterr().out.split("usage: ")
+    assert short.count("\n") < 24 and "--compress-density" in whole
+    assert all(word in whole for word in short.split() if word.startswith("--") and word[-1].isalpha())
+
+
 HELP = """
 import sys
 from contextlib import suppress
@@ -90,7 +116,7 @@ from hpcdl.cli.main import COMMANDS, main
 for words in ["--help"], ["--version"], *([command, "--help"] for command in COMMANDS):
     with suppress(SystemExit):
         main(words)
-for words in "draw ring 3", "simulate --nodes 4 --bytes 64":
+for words in "draw ring 3", "simulate --ranks 4 --bytes 64":
     assert main(words.split()) == 0
 print([name for name in ("mpi4py.MPI", "torch", "rich", "matplotlib") if name in sys.modules])
 """

@@ -1,7 +1,9 @@
 """The site builds without a warning, and has all that is public; every link and every command leads somewhere."""
 
+import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from contextlib import suppress
@@ -60,6 +62,34 @@ def test_the_site_says_what_each_command_takes(site: Path) -> None:
         assert f'id="hpcdl-{name}"' in html and f"usage: hpcdl {name} " in re.sub(r"<[^>]+>", "", html), name
 
 
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(not shutil.which("chromedriver"), reason="apt-get install chromium chromium-driver")
+def test_no_line_is_cut_off_from_a_phone_to_a_wide_screen(site: Path) -> None:
+    webdriver = pytest.importorskip("selenium.webdriver")
+    options = webdriver.ChromeOptions()
+    for word in ["--headless", "--disable-background-networking", *["--no-sandbox"] * (os.geteuid() == 0)]:
+        options.add_argument(word)
+    right = (
+        "return Math.max(document.querySelector('article').getBoundingClientRect().right, document.body.scrollWidth)"
+    )
+    with webdriver.Chrome(options, webdriver.ChromeService(shutil.which("chromedriver"))) as browser:
+        for width in (360, 800, 1100, 1200, 1400, 1920):
+            screen = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+            browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+            for page in ("README", "docs/reference/torch"):
+                browser.get((site / f"{page}.html").as_uri())
+                assert browser.execute_script(right) <= width, page
+
+
+@pytest.mark.thorough
+def test_the_tables_of_the_reference_are_those_of_the_docstrings(tmp_path: Path) -> None:
+    (tmp_path / "reference").mkdir()
+    subprocess.run([sys.executable, shutil.copy(DOCS / "reference.py", tmp_path)], check=True, timeout=60)
+    for page in (tmp_path / "reference").iterdir():
+        assert (DOCS / "reference" / page.name).read_text() == page.read_text(), "make reference"
+
+
 def test_the_page_on_environment_variables_has_each() -> None:
     rows = re.findall(r"^\| `(\w+)`", (DOCS / "reference" / "environment.md").read_text(), re.MULTILINE)
     assert rows == sorted(VARIABLES)
@@ -95,7 +125,7 @@ def test_every_command_that_a_page_shows_is_there(tmp_path: Path, monkeypatch: p
                 (tmp_path / block.start[1]).write_text(block.text)
         shells = "".join(block.text for block in pages.blocks(page) if block.language in ("", "sh", "console"))
         for line in re.findall(r"^(?:.* )?hpcdl .*", shells, re.MULTILINE):
-            words = shlex.split(line, comments=True)
+            words = shlex.split(re.split(" [>|;] |; ", line)[0], comments=True)
             with suppress(SystemExit):  # as --version does
                 parse(words[words.index("hpcdl") + 1 :])
             shown += 1
@@ -105,7 +135,11 @@ def test_every_command_that_a_page_shows_is_there(tmp_path: Path, monkeypatch: p
 
 
 def test_what_looks_as_if_it_were_run_is_run() -> None:
-    copied = {*(DOCS / "tutorial").iterdir(), *(DOCS / "how-to").glob("*-your-own*.md")}
+    copied = {
+        *(DOCS / "tutorial").iterdir(),
+        *(DOCS / "how-to").glob("*-your-own*.md"),
+        DOCS / "how-to/your-cluster.md",
+    }
     for page in pages.pages():
         for block in pages.blocks(page):
             assert block.language in ("python", "sh", "bash", "text", "console", ""), block

@@ -1,4 +1,4 @@
-"""The scripts of jobs/ without SLURM: which launch line env.sh takes, and each job once, on two ranks."""
+"""The scripts of jobs/ without SLURM: which launch line they take, and each job once, on two ranks."""
 
 from __future__ import annotations
 
@@ -18,12 +18,20 @@ from beside import side_by_side
 from idx import write_images
 from pages import ROOT
 
+from hpcdl.cli.main import main
 from hpcdl.testing.launch import environment, is_open_mpi, marked, mpiexec
 
 JOBS = ROOT / "jobs"
+START = re.findall(r"(?s)fail\(\) .*# ---- the program\n", (JOBS / "run.sbatch").read_text())[0]
 pytestmark = [pytest.mark.skipif(not shutil.which("bash"), reason="there is no bash"), pytest.mark.timeout(120)]
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-SLURM = {"SLURM_JOB_NAME": "hpcdl-test", "SLURM_JOB_ID": "7", "SLURM_NTASKS": "8", "SLURM_JOB_NODELIST": "h[1-4]"}
+TRAIN = ("-m", "hpcdl", "train")
+SLURM = {
+    "SLURM_JOB_NAME": "hpcdl-test",
+    "SLURM_JOB_ID": "7",
+    "SLURM_TASKS_PER_NODE": "3(x2),2",
+    "SLURM_JOB_NODELIST": "h[1-4]",
+}
 
 
 def install(folder: Path, **programs: str) -> None:
@@ -35,16 +43,16 @@ def install(folder: Path, **programs: str) -> None:
 
 OPEN_MPI, HYDRA = "echo 'mpiexec (Open MPI) 5.0.11'", "echo 'HYDRA build details:'"
 PMI2, NO_PMI2 = "echo 'MPI plugin types are... pmi2'", "echo 'MPI plugin types are... none'"
-SRUN, BY_HYDRA = "srun --mpi=pmi2 --kill-on-bad-exit=1", "env -u SLURM_NTASKS_PER_NODE {}/mpiexec -n 8"
+SRUN, BY_HYDRA = "srun -n 8 --mpi=pmi2 --kill-on-bad-exit=1", "{}/mpiexec -n 8"
 
 
 def source(folder: Path, mpi: str, env: dict[str, str], programs: dict[str, str]) -> Any:
-    """Source env.sh where there are a python whose mpi4py loads that MPI, and these programs."""
+    """Run the first part of a job where there are a python whose mpi4py loads that MPI, and these programs."""
     lacks = "echo 'No module named mpi4py' >&2; exit 1"
     for tool in ("bash", "dirname", "grep", "id", "env"):
         (folder / tool).symlink_to(str(shutil.which(tool)))
     install(folder, **programs, python3=f"printf '{mpi}\\n{folder}\\n'" if mpi else lacks)
-    script = f'source {JOBS}/env.sh; echo "${{launch[*]}} / $OMP_NUM_THREADS / $here"'
+    script = START + 'echo "${launch[*]} / $OMP_NUM_THREADS"'
     variables = {"PATH": str(folder)} | SLURM | {name: value.format(folder) for name, value in env.items()}
     return subprocess.run([folder / "bash", "-c", script], capture_output=True, text=True, timeout=20, env=variables)
 
@@ -61,10 +69,10 @@ LINES = [
 ]
 COMPLAINTS = [
     ("", {}, {}, "cannot use hpcdl or mpi4py's MPI"),
-    ("MPICH", {"PYTHON": "python9"}, {}, "no python9 here"),
+    ("MPICH", {"PYTHON": "python9"}, {}, "no python9 on this node"),
     ("Open MPI", {}, {"srun": PMI2}, "there is no mpiexec"),
     ("Open MPI", {}, {"mpiexec": HYDRA}, "mpiexec belongs to another MPI"),
-    ("MPICH", {}, {"srun": NO_PMI2, "mpiexec": OPEN_MPI}, "mpiexec is Open MPI's"),
+    ("MPICH", {}, {"srun": NO_PMI2, "mpiexec": OPEN_MPI}, "belongs to another MPI"),
     ("LAM", {}, {"srun": PMI2}, "how LAM is started here is not known"),
     ("MPICH", {"LAUNCH": "prun -x"}, {}, "there is no prun"),
 ]
@@ -76,7 +84,7 @@ def test_the_launch_line_suits_the_mpi_unless_the_user_knows_better(tmp_path: Pa
     done = source(tmp_path, mpi, env | {"SLURM_CPUS_PER_TASK": "3"}, programs)
     assert done.returncode == 0, done.stderr
     said, launch = done.stdout.splitlines()
-    assert launch == f"{line.format(tmp_path)} / 3 / {JOBS}"
+    assert launch == f"{line.format(tmp_path)} / 3"
     assert said == f"hpcdl-test, job 7: 8 ranks on h[1-4], {mpi}, {line.format(tmp_path)}"
 
 
@@ -85,26 +93,20 @@ def test_what_is_missing_ends_the_job_with_a_line(tmp_path: Path, case: tuple[An
     *given, complaint = case
     done = source(tmp_path, *given)
     assert (done.returncode, done.stdout) == (1, "")
-    assert re.match(f"env.sh: .*{re.escape(complaint)}", done.stderr.splitlines()[-1]), done.stderr
+    assert re.match(f"job 7: .*{re.escape(complaint)}", done.stderr.splitlines()[-1]), done.stderr
 
 
-def test_the_templates_differ_only_where_their_comments_say() -> None:
-    find = [line for line in (JOBS / "train.sbatch").read_text().splitlines() if "env.sh" in line or "this=" in line]
-    scripts = sorted(JOBS.glob("*.sbatch"))
-    assert len(scripts) == 5
-    for script in scripts:
-        text = script.read_text()
-        assert "\n".join(find) in text, script
-        for line in re.findall(r"^#{1,2}SBATCH (?!--job-name).*", text, re.MULTILINE):
-            assert " # " in line or "--requeue" in line, f"{script}: no comment on {line}"
+def test_both_jobs_find_their_launch_line_alike() -> None:
+    """Each has a copy of these lines, so that it needs no other file."""
+    assert START in (JOBS / "fault_tolerant.sbatch").read_text()
 
 
-# srun starts two ranks here, which are to find nothing of a SLURM; scontrol knows the script, and writes down the rest.
+# srun starts two ranks here, which are to find nothing of a SLURM; scontrol writes down what it is told.
 PLAYED_SRUN = f"""[ "$1" = --mpi=list ] && exec {PMI2}
-while [[ $1 = --* ]]; do shift; done
+while [[ $1 = [-0-9]* ]]; do shift; done
 unset ${{!SLURM_*}}
 exec {" ".join(mpiexec())} -n 2 "$@" """
-PLAYED_SCONTROL = """[ "$1" = show ] && echo "   Command=$SCRIPT --epochs 1" || echo "$@" >> scontrol.log"""
+PLAYED_SCONTROL = 'echo "$@" >> scontrol.log; exit ${REFUSES:-0}'
 
 
 def pretended(folder: Path, mpi: str) -> dict[str, str]:
@@ -120,10 +122,11 @@ class Run:
         folder.mkdir()
         install(folder, srun=PLAYED_SRUN, scontrol=PLAYED_SCONTROL)
         self.folder = folder
-        slurm = SLURM | {"SLURM_JOB_NAME": f"hpcdl-{script}", "SLURM_NTASKS": "2", "SCRIPT": f"{JOBS}/{script}.sbatch"}
+        slurm = SLURM | {"SLURM_JOB_NAME": f"hpcdl-{script}", "SLURM_TASKS_PER_NODE": "2"}
         ours = {"PATH": f"{folder}:{os.environ['PATH']}", "PYTHON": sys.executable, "HPCDL_TEST_JOB": str(folder)}
         ours |= {"LAUNCH": "srun"} if is_open_mpi() else {}  # whose own mpiexec would look for a real SLURM
-        line, env = ["bash", f"{JOBS}/{script}.sbatch", *words], environment(slurm | ours | env)
+        copy = shutil.copy(JOBS / f"{script}.sbatch", folder / "slurm_script")
+        line, env = ["bash", copy, *words], environment(slurm | ours | env)
         with (folder / "log").open("wb") as log:
             self.process = subprocess.Popen(line, env=env, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -146,30 +149,30 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 def test_allreduce_leaves_its_measurements(tmp_path: Path) -> None:
-    words = ["--max", "64", "--factor", "4", "--seconds", "0.01", "--algorithms", "ring"]
-    with Run(tmp_path / "run", "allreduce", *words) as run:
+    words = ["--max", "64", "--factor", "4", "--time", "0.01s", "--algorithms", "ring"]
+    with Run(tmp_path / "run", "run", "-m", "hpcdl", "bench", "--format=json", "--output=times", *words) as run:
         assert run.process.wait(60) == 0, run.log
-    results = json.loads((run.folder / "results" / "hpcdl-allreduce-7.json").read_text())["results"]
+    results = json.loads((run.folder / "times").read_text())["results"]
     assert {(each["algorithm"], each["size"], each["wrong"]) for each in results} == {("ring", 16, 0), ("ring", 64, 0)}
 
 
 @needs_torch
 def test_array_trains_with_the_value_of_its_number(tmp_path: Path, data: str) -> None:
-    sweep = {"SLURM_ARRAY_JOB_ID": "6", "OPTION": "--algorithm", "VALUES": "ring halving"}
-    words = ["--epochs", "1", "--data", data]
-    with Run(tmp_path / "run", "array", *words, **sweep, SLURM_ARRAY_TASK_ID="1") as run:
+    sweep = {"VALUES": "ring halving"}
+    words = [*TRAIN, "--epochs", "1", "--data", data, "--algorithm", "{}", "--log-dir", "by-{}"]
+    with Run(tmp_path / "run", "run", *words, **sweep, SLURM_ARRAY_TASK_ID="1") as run:
         assert run.process.wait(60) == 0, run.log
-    log = run.folder / "results" / "hpcdl-array-6" / "algorithm=halving" / "log.jsonl"
+    log = run.folder / "by-halving" / "log.jsonl"
     settings = json.loads(log.read_text().splitlines()[0])["settings"]
     assert (settings["algorithm"], settings["ranks"]) == ("halving", 2)
-    with Run(tmp_path / "beyond", "array", **sweep, SLURM_ARRAY_TASK_ID="2", **pretended(tmp_path, "MPICH")) as run:
+    with Run(tmp_path / "beyond", "run", "x", **sweep, SLURM_ARRAY_TASK_ID="2", **pretended(tmp_path, "MPICH")) as run:
         assert run.process.wait(60) == 1
     assert 'there is no value number 2 in "ring halving": --array=0-1' in run.log
 
 
 @needs_torch
 def test_gpu_says_which_rank_takes_which(tmp_path: Path) -> None:
-    with Run(tmp_path / "run", "gpu", CUDA_VISIBLE_DEVICES="") as run:
+    with Run(tmp_path / "run", "run", f"{ROOT}/examples/gpu.py", CUDA_VISIBLE_DEVICES="") as run:
         assert run.process.wait(60) == 0, run.log
     assert re.search(r"^rank 1 on \S+: local rank 1, CUDA_VISIBLE_DEVICES .*, would take cuda:1$", run.log, re.M)
     assert "The sum of 2 tensors is right on every rank." in run.log
@@ -177,7 +180,7 @@ def test_gpu_says_which_rank_takes_which(tmp_path: Path) -> None:
 
 @needs_torch
 def test_train_stops_before_its_limit_with_a_checkpoint_and_is_queued_again(tmp_path: Path, data: str) -> None:
-    with Run(tmp_path / "run", "train", "--epochs", "100000", "--data", data, CHECKPOINTS="saved") as run:
+    with Run(tmp_path / "run", "run", *TRAIN, "--epochs", "100000", "--data", data, "--checkpoint=saved") as run:
         while "1/100000 " not in run.log:
             assert run.process.poll() is None, run.log
             time.sleep(0.05)
@@ -186,6 +189,39 @@ def test_train_stops_before_its_limit_with_a_checkpoint_and_is_queued_again(tmp_
     assert "Stopped (status 75): job 7 is queued again." in run.log
     assert (run.folder / "scontrol.log").read_text() == "requeue 7\n"
     assert [*(run.folder / "saved").glob("checkpoint-*/manifest.json")]
+
+
+@pytest.mark.parametrize(("status", "refuses"), [(75, "127"), (137, "0")])
+def test_a_job_that_is_not_queued_again_does_not_say_so(tmp_path: Path, status: int, refuses: str) -> None:
+    """Where the nodes have no scontrol, and where a program has crashed after the signal."""
+    install(tmp_path, launch=f"trap '' USR1; sleep 0.2; kill -USR1 $PPID; sleep 0.2; exit {status}")
+    env = {"LAUNCH": f"{tmp_path}/launch", "REFUSES": refuses} | pretended(tmp_path, "MPICH")
+    with Run(tmp_path / "my.sbatch files", "run", "my.py", **env) as run:
+        assert run.process.wait(60) == status
+    assert "is queued" not in run.log and ("Submit it again" in run.log) == (status == 75)
+
+
+SINFO = "echo 'fast 3 64+ 2-00:00:00 gpu:a100:4(S:0-1)'; echo 'short* 1 16 30:00 (null)'"
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("", "partition=short nodes=1 ntasks-per-node=2 time=00:30:00"),
+        ("cuda.py --time 36h", "partition=fast nodes=2 gpus-per-node=4 cpus-per-task=16 time=36:00:00"),
+        ("cuda.py --device cpu --nodes 1x8 --account a", "partition=short ntasks-per-node=8 account=a job-name=cuda"),
+        *((words, "") for words in ("--time 1h", "--nodes 2x2", "--partition none", "--partition short --device gpu")),
+    ],
+)
+def test_a_written_job_fits_the_cluster_and_the_program_or_is_refused(
+    words: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    install(tmp_path, sinfo=SINFO)
+    (tmp_path / "cuda.py").write_text("model.cuda()")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert main(["job", *words.split()]) == (0 if expected else 2)
+    assert {*expected.split()} <= {*re.findall(r"^#SBATCH --(\S+)", capsys.readouterr().out, re.MULTILINE)}
 
 
 # What mpiexec does at a start, of whose words it keeps a line: the ranks begin, and the last one writes its status.

@@ -89,7 +89,7 @@ class TestLost:
 @pytest.mark.thorough
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 def test_a_frozen_worker_is_given_up_and_the_job_ends(tmp_path: Path) -> None:
-    words = "--mode parameter-server --epochs 6 --step-time 2ms --lr 0.02 --worker-timeout 6"
+    words = "--mode parameter-server --epochs 6 --step-time 2ms --lr 0.02 --worker-timeout 6s"
     done = strike(tmp_path, 4, 3, "SIGSTOP", words, options=())
     assert "rank 3 was silent for 6 s: the others go on without it" in done.stderr, (done.stdout, done.stderr)
     assert done.stdout.splitlines()[-1] == "rank 3 was silent for 6 s"

@@ -103,7 +103,7 @@ def test_a_failure_is_that_of_the_first_rank_that_has_one() -> None:
 def test_what_was_left_out_is_said_with_the_time_that_it_would_take() -> None:
     counts = Counter({("ring", "int8", "passed"): 30, ("ring", "int8", "refused"): 10})
     said = "30 cases passed, 10 were refused by design, 0 failed; 20.0 s"
-    assert total(counts, 60, 20.0) == f"{said}; 60 left out for want of time: all would take about --seconds 50"
+    assert total(counts, 60, 20.0) == f"{said}; 60 left out for want of time: all would take about --time 50s"
     assert total(counts, 0, 20.0) == said
     assert len({short(name) for name in TYPES}) == len(TYPES)
     assert (short("bfloat16"), short("uint8"), short("bool")) == ("bf16", "u8", "bool")
@@ -121,7 +121,7 @@ def test_the_table_counts_by_algorithm_and_type_once_for_all_ranks(selftest: Com
     for layout, algorithm in (("contiguous", "native"), ("torch", "ring")):
         if layout == "torch":
             pytest.importorskip("torch")
-        done = selftest("--only", f"allreduce,{algorithm},{layout},plain,17", "--seconds", "100")
+        done = selftest("--only", f"allreduce,{algorithm},{layout},plain,17", "--time", "100s")
         assert done.returncode == 0, done.stdout + done.stderr
         lines = done.stdout.splitlines()
         assert lines[0].startswith("hpcdl selftest: 2 ranks on 1 node, ")
@@ -140,7 +140,7 @@ def test_the_table_counts_by_algorithm_and_type_once_for_all_ranks(selftest: Com
 @pytest.mark.ranks(2)
 def test_it_ends_when_the_time_is_up_and_its_json_adds_up(selftest: Command) -> None:
     for seconds in ("1", "0.001"):
-        done = selftest("--only", "empty", "--seconds", seconds, "--json")
+        done = selftest("--only", "empty", "--time", f"{seconds}s", "--json")
         assert done.returncode == 0, done.stderr
         found = json.loads(done.stdout)
         ran = sum(row["cases"] for row in found["results"])
@@ -223,7 +223,7 @@ def stuck(x, comm, real=hpcdl.allreduce, **options):
     return real(x, comm, **options)
 
 hpcdl.allreduce = stuck
-sys.exit(main(["selftest", "--only", "tree,int16,sum,contiguous,9,plain", "--limit", "4"]))
+sys.exit(main(["selftest", "--only", "tree,int16,sum,contiguous,9,plain", "--limit", "4s"]))
 """
 
 
@@ -246,8 +246,8 @@ def test_a_case_that_hangs_ends_the_job_and_is_named(what: str, says: str) -> No
 @pytest.mark.ranks(2)
 def test_what_cannot_begin_is_said_once_with_status_2(comm: Any, selftest: Command) -> None:
     for words, complaint in {
-        "--seconds 0": "argument --seconds: 0 is no finite number above 0",
-        "--limit nan": "argument --limit: nan is no finite number above 0",
+        "--time 0s": "argument --time: 0s is no time above 0",
+        "--limit nan": "argument --limit: nan is no time",
         "--only ,": "argument --only: ',' is no list of names",
         "ring": "there is no ring",
         "--only rign": "--only rign: there is no case with all of these here; there are collectives allreduce, ",

@@ -17,8 +17,8 @@ from hpcdl.collectives import Link, Trouble, clock
 
 Command = Callable[[str], str]
 FAST = "--latency 5us --bandwidth 10GB/s"
-SMALL = f"--nodes 4x1,6x1 --bytes 64,1MB {FAST}"
-CLUSTERS = ("4", "7", "2x4", "3+1", "12x1", "33x1", "8x8", "6x8", "16x4", "64x4", "600x1", "256x8")
+SMALL = f"--nodes 4x1,6x1 --bytes 64,1MiB {FAST}"
+CLUSTERS = ("1x4", "1x7", "2x4", "3+1", "12x1", "33x1", "8x8", "6x8", "16x4", "64x4", "600x1", "256x8")
 
 
 @pytest.fixture
@@ -33,9 +33,11 @@ def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
     return run
 
 
-@pytest.mark.parametrize("links", ["", FAST, "--latency 1us --bandwidth 100GB/s --kind device", "--bandwidth 1Gbit/s"])
+@pytest.mark.parametrize(
+    "links", ["", FAST, "--latency 1us --bandwidth 100GB/s --buffers device", "--bandwidth 1Gbit/s"]
+)
 def test_explain_and_simulate_give_one_answer(command: Command, links: str) -> None:
-    nodes, sizes = ",".join(CLUSTERS), ("1KB", "100KB", "100MB")
+    nodes, sizes = ",".join(CLUSTERS), ("1KiB", "100KiB", "100MiB")
     blocks = command(f"simulate --nodes {nodes} --bytes {','.join(sizes)} {links}").split("\n\n")[1:]
     taken: list[list[str]] = [[] for _ in CLUSTERS]
     for size in sizes:
@@ -72,8 +74,8 @@ def test_what_is_too_long_to_be_played_is_said_and_not_guessed(
 
 
 def test_a_file_holds_every_time_to_the_last_digit(tmp_path: Path, command: Command) -> None:
-    near = "--node-latency 1us --node-bandwidth 50GB/s --kind device"
-    said = command(f"simulate --nodes 2x2,3x2 --bytes 64,1MB {FAST} {near} --late 0:1ms --csv {tmp_path}/times.csv")
+    near = "--node-latency 1us --node-bandwidth 50GB/s --buffers device"
+    said = command(f"simulate --nodes 2x2,3x2 --bytes 64,1MiB {FAST} {near} --late 0:1ms --csv {tmp_path}/times.csv")
     assert "Between nodes 5.00 us and 10 GB/s, inside a node 1.00 us and 50 GB/s" in said
     rows = list(csv.DictReader((tmp_path / "times.csv").read_text().splitlines()))
     assert {(row["ranks"], row["nodes"]) for row in rows} == {("4", "2+2"), ("6", "2+2+2")}
@@ -88,6 +90,11 @@ def test_a_file_holds_every_time_to_the_last_digit(tmp_path: Path, command: Comm
 
 
 def test_trouble_slows(command: Command) -> None:
-    said = command(f"simulate {SMALL} --late 3:1ms --slow 0:2 --slow-link 1-2:3 --jitter 0.1 --seed 5")
+    said = command(f"simulate {SMALL} --late 3:1ms --slow 0:2 --slow-link 1-2:3 --latency-jitter 0.1 --seed 5")
     assert "Between nodes 5.00 us and 10 GB/s, inside a node 1.25 us and 40 GB/s" in said
     assert re.search(r"^ring +1\.\d+ ms", said, re.MULTILINE)
+
+
+def test_only_the_algorithms_that_are_named_are_shown(command: Command) -> None:
+    said = command("simulate --ranks 8 --bytes 1MB --algorithm ring")
+    assert re.findall(r"^(\w+) +[\d.]+ [um]s", said, re.MULTILINE) == ["ring"]

@@ -114,7 +114,7 @@ def test_the_floor_is_the_work_of_all_ranks_on_the_cores_there_are() -> None:
 
 def measured(*words: str) -> Any:
     """By two ranks, with next to no rounds."""
-    line = [str(standard.BENCHMARKS / "all_reduce.py"), "--format", "json", "--seconds", "0.01", *words]
+    line = [str(standard.BENCHMARKS / "all_reduce.py"), "--format", "json", "--time", "0.01s", *words]
     done = run_ranks(2, *line)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)

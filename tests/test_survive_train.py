@@ -181,13 +181,13 @@ def test_without_ulfm_all_refuse_with_status_2(command: Callable[..., Any], fold
         ("--replace", "--replace is for --survive"),
         ("--fault 1:2", "--fault is for --survive"),
         ("--status s", "--status is for --survive"),
-        ("--fault 3", "argument --fault: 3 is not RANK:MESSAGE[:WHEN[:KIND[:SECONDS]]], as is 3:120:before:kill"),
+        ("--fault 3", "argument --fault: 3 is not RANK:MESSAGE[:WHEN[:KIND[:TIME]]], as is 3:120:before:kill"),
         ("--fault a:1", "argument --fault: a:1 is not RANK:MESSAGE"),
         ("--fault 1:2:during", "argument --fault: 1:2:during: when is one of before, after, completion, not 'during'"),
         ("--fault 0:0:before:burn", "kind is one of kill, stop, delay"),
         ("--fault 0:0:before:delay", "more than 0 seconds"),
-        ("--fault 0:0:before:kill:1", "more than 0 seconds"),
-        ("--fault 1:2:after:delay:x", "argument --fault: 1:2:after:delay:x: could not convert"),
+        ("--fault 0:0:before:kill:1s", "more than 0 seconds"),
+        ("--fault 1:2:after:delay:x", "argument --fault: x is no time"),
     ],
 )
 def test_what_contradicts_it_or_cannot_be_is_refused(arguments: str, line: str) -> None:
@@ -199,7 +199,7 @@ def test_what_contradicts_it_or_cannot_be_is_refused(arguments: str, line: str) 
 
 
 def test_what_it_is_told_in_words() -> None:
-    chosen = parse(["train", "--survive", "--precision=bf16", "--fault=3:120", "--fault=0:1:after:delay:2.5"])
+    chosen = parse(["train", "--survive", "--precision=bf16", "--fault=3:120", "--fault=0:1:after:delay:2.5s"])
     assert problem_of(chosen) is None
     assert chosen.fault == [Fault(3, 120), Fault(0, 1, "after", "delay", 2.5)]
     with pytest.raises(ValueError, match="counted from 0"):

@@ -23,7 +23,7 @@ CONTRADICTIONS = {
     "--compress dgc --compress-rank 2": "--compress-rank is for --compress powersgd, this one is dgc",
     "--every 3": "--every is for --mode elastic or gossip or local",
     "--mode local --stages 2": "--stages is for --mode pipeline, this one is local",
-    "--mode gossip --worker-timeout 3": "--worker-timeout is for --mode parameter-server or backup-workers, this",
+    "--mode gossip --worker-timeout 3s": "--worker-timeout is for --mode parameter-server or backup-workers, this",
 }
 
 

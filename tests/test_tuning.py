@@ -291,8 +291,8 @@ def test_a_file_is_read_once_and_again_when_it_has_changed(tmp_path: Path, monke
 
 
 def test_units_are_powers_of_1024() -> None:
-    sizes = {"0": 0, "8": 8, "64B": 64, "256KiB": 1 << 18, "256KB": 1 << 18, "25MB": 25 << 20, "1.5 GiB": 3 << 29}
-    for text, nbytes in (sizes | {".5k": 512}).items():
+    sizes = {"0": 0, "8": 8, "64B": 64, "256KiB": 1 << 18, "4.1MB": 4_100_000, "25kB": 25_000, "1.5 GiB": 3 << 29}
+    for text, nbytes in (sizes | {".5KiB": 512}).items():
         assert parse_bytes(text) == parse_bytes(show_bytes(nbytes)) == nbytes
     for text in ("", "MB", "-1", "1e3", "1X", "1 2", "0.3", "1..5k", "iB", "1Kib2"):
         with pytest.raises(argparse.ArgumentTypeError) as caught:

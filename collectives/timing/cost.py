@@ -9,7 +9,7 @@ from ..schedule import Reduce, Round, Send
 
 
 class Cost(NamedTuple):
-    """Along the longest chain of an algorithm, or of one rank: n is counted in whatever unit it came in."""
+    """Messages, data sent and data added, along an algorithm's longest chain or on one rank, in the unit of n."""
 
     messages: int
     sent: float

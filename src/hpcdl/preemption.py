@@ -32,7 +32,7 @@ CODES = 1 << 10  # more than there are signals
 
 
 def preemption(comm: MPI.Comm | None = None, *, signals: Iterable[int] = SIGNALS) -> Preemption:
-    """Have a `with` block in which the signals end no rank, but are asked for by all ranks together.
+    """A `with` block that catches SIGTERM and SIGUSR1, so that all ranks can save and stop at the same step.
 
         with hpcdl.preemption(comm) as stop:
             for batch in batches:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import runpy
+import signal
 import socket
 import sys
 import time
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 CONNECT_S = 2.0
 MOST_IN_TURN = 10
+STOPPED = 75
 
 _reserved: list[socket.socket] = []
 
@@ -52,6 +54,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(__doc__.strip(), file=sys.stdout if program else sys.stderr)
         sys.exit(0 if program else 2)
     _prepare(world)
+    leaving = world.Dup()
+    if "HPCDL_STOPPED" in os.environ:  # the job's warning is not to kill a program that does not listen for it
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     if find_spec("torch"):
         from hpcdl.torch.seat import take
 
@@ -60,6 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.argv = program
     try:
         if module:
+            sys.path[0] = os.getcwd()
             runpy.run_module(program[0], run_name="__main__", alter_sys=True)
         elif not os.path.exists(program[0]):
             sys.exit(f"hpcdl.run: {os.uname().nodename} has no file {os.path.abspath(program[0])}")
@@ -68,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.path[0] = os.path.dirname(os.path.abspath(program[0]))
             runpy.run_path(program[0], run_name="__main__")
     except SystemExit as end:
-        if end.code not in (None, 0):
+        if end.code not in (None, 0) and not _all_exit(leaving, end.code):
             _end_job(world, end.code)
         raise
 
@@ -139,6 +145,21 @@ def _answers(address: str, port: int) -> bool:
     with suppress(OSError), socket.create_connection((address, port), CONNECT_S):
         return True
     return False
+
+
+def _all_exit(comm: MPI.Intracomm, code: Any) -> bool:
+    """Do the others exit with a status too, and soon? Then none is aborted, whose files may be open."""
+    if not isinstance(code, int):
+        return False
+    request, until = comm.Ibarrier(), time.monotonic() + (30 if code == STOPPED else 1)
+    while not request.Test():
+        if time.monotonic() > until:
+            return False
+        time.sleep(0.01)
+    if code == STOPPED and (file := os.environ.get("HPCDL_STOPPED")):
+        with suppress(OSError):
+            open(file, "w").close()
+    return True
 
 
 def _end_job(world: MPI.Intracomm, code: Any) -> None:

@@ -27,11 +27,11 @@ VARIABLES = {
     "HPCDL_ALGORITHM": "ring, ...: how the torch.distributed backend all-reduces, if a group is not told otherwise",
     "HPCDL_BEGUN": "FILE: rank 0 of Survivors makes it, when all ranks have found each other",
     "HPCDL_DETECT": "0: do not look at what SLURM, PMI and Open MPI have put into the environment",
-    "HPCDL_JOBS": "FOLDER: where env.sh lies, for a job of jobs/ that was copied elsewhere",
     "HPCDL_NODES": "3+1 or 0,0,0,1: the ranks of COMM_WORLD behave as if on nodes of so many, for tests",
     "HPCDL_SHARED": "0: no memory is shared between ranks, all goes through messages",
     "HPCDL_STALL_SECONDS": "60: when a collective has waited so long it is said, once, who is missing",
     "HPCDL_STALL_ABORT": "1: the job is ended then",
+    "HPCDL_STOPPED": "FILE: hpcdl run creates it when all ranks exit with status 75; run.sbatch sets it",
     "HPCDL_TRACE": "FILE: write what every rank did when, for Perfetto, chrome://tracing or hpcdl trace summary",
     "HPCDL_TUNING": "FILE: the tuning table; 0: none; else the user's own, if there is one",
 }

@@ -30,6 +30,8 @@ needs_mpich = pytest.mark.skipif(OPEN_MPI, reason="shown with MPICH alone")
 EPOCHS = 12
 TRAINING = ("--epochs", str(EPOCHS), "--data", "mnist5k", "--batch-size", "256")
 ONE_A_NODE = "--ntasks-per-node=1"
+RUN = JOBS / "run.sbatch"
+TRAIN = (RUN, "-m", "hpcdl", "train", "--checkpoint=saved", "--checkpoint-every=5", "--resume", *TRAINING)
 
 
 @pytest.fixture(scope="module")
@@ -60,8 +62,8 @@ def trained(job: Job) -> tuple[dict[int, str], dict[str, bytes]]:
 def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_of_a_node(
     slurm: Slurm, tmp_path: Path
 ) -> None:
-    env = variables(CHECKPOINTS="saved", EVERY="5")
-    job = slurm.submit(ONE_A_NODE, JOBS / "train.sbatch", *TRAINING, cwd=tmp_path, env=env)
+    env = variables()
+    job = slurm.submit("--nodes=4", ONE_A_NODE, *TRAIN, cwd=tmp_path, env=env)
     job.wait_for(f" +1/{EPOCHS} ")
     slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))  # what --signal does ahead of the limit
     job.wait("PENDING")
@@ -81,9 +83,8 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
     found = trained(job)
     assert sorted(found[0]) == list(range(1, EPOCHS + 1))
     if not OPEN_MPI:
-        (tmp_path / "undisturbed").mkdir()  # from another folder than that of the jobs, by a path from there
-        script = os.path.relpath(JOBS / "train.sbatch", tmp_path / "undisturbed")
-        job = slurm.submit(ONE_A_NODE, script, *TRAINING, cwd=tmp_path / "undisturbed", env=env)
+        (tmp_path / "undisturbed").mkdir()
+        job = slurm.submit("--nodes=4", ONE_A_NODE, *TRAIN, cwd=tmp_path / "undisturbed", env=env)
         job.wait("COMPLETED")
         assert trained(job) == found
 
@@ -93,10 +94,10 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
     def losses_in(text: str) -> dict[int, float]:
         return {int(epoch): float(loss) for epoch, loss in re.findall(r"^ +(\d+)/\d+ +\S+ +\S+ +(\S+)", text, re.M)}
 
-    env, losses = variables(CHECKPOINTS="saved"), dict[int, float]()
+    env, losses = variables(), dict[int, float]()
     for ranks, nodes, each, epochs in ((4, 4, 1, 2), (3, 3, 1, 4), (8, 4, 2, 6)):
         machine = f"--nodes={nodes}", f"--ntasks-per-node={each}"
-        words = JOBS / "train.sbatch", *TRAINING, "--epochs", str(epochs)
+        words = *TRAIN, "--epochs", str(epochs)
         job = slurm.submit(*machine, *words, cwd=tmp_path, env=env)
         job.wait("COMPLETED")
         assert f"hpcdl train: ranks {ranks}, " in job.log()
@@ -108,7 +109,7 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
 
 def test_a_cancelled_training_leaves_no_process_and_is_not_queued_again(slurm: Slurm, tmp_path: Path) -> None:
     mark = f"HPCDL_TEST_JOB={tmp_path}"
-    words = [ONE_A_NODE, JOBS / "train.sbatch", *TRAINING, "--epochs", "10000"]
+    words = ["--nodes=4", ONE_A_NODE, *TRAIN, "--epochs", "10000"]
     job = slurm.submit(*words, cwd=tmp_path, env=variables(HPCDL_TEST_JOB=str(tmp_path)))
     job.wait_for(" *1/10000 ")
     assert len(marked(mark)) > 4
@@ -118,6 +119,32 @@ def test_a_cancelled_training_leaves_no_process_and_is_not_queued_again(slurm: S
     assert job.states() == ["CANCELLED"]
     # Open MPI's daemons end at SLURM's SIGTERM, and the ranks with them.
     assert OPEN_MPI or "by SIGTERM" in job.log(), job.logs()
+
+
+WHERE = """
+import os, hpcdl
+os.write(1, f"of {hpcdl.size()}, {hpcdl.local_size()} here, {os.environ['OMP_NUM_THREADS']} thread\\n".encode())
+assert "mask_cpu" not in str(os.environ)
+"""
+
+
+def test_a_job_is_what_its_file_says_also_from_an_interactive_session(slurm: Slurm, tmp_path: Path) -> None:
+    (tmp_path / "where.py").write_text(WHERE)
+    session = ["srun", "--mpi=pmi2", "-n1", "-c3", "--mem=100", "--cpu-bind=mask_cpu:0x1", "--distribution=cyclic"]
+    line = [*session, "sbatch", "--parsable", "--mem-per-cpu=200", str(RUN), "where.py"]
+    job = Job(slurm, int(slurm.on(1, *line, cwd=tmp_path, env=variables()).split()[-1]), tmp_path)
+    job.wait("COMPLETED")
+    assert job.log().count("of 4, 2 here, 1 thread") == 4, job.log()
+
+
+def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, tmp_path: Path) -> None:
+    job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=variables())
+    job.wait_for("epoch 1: ")
+    slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
+    job.wait("PENDING")
+    job.begin_now()
+    job.wait("COMPLETED")
+    assert re.findall(r"^epoch (\d)", job.log(), re.M) == [*"12345678"] and "is queued again" in job.log(), job.log()
 
 
 @needs_mpich
@@ -132,17 +159,17 @@ def test_srun_tests_on_the_ranks_that_it_has(slurm: Slurm, tmp_path: Path) -> No
 
 @needs_mpich
 def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: Path) -> None:
-    env = variables(OPTION="--algorithm", VALUES="ring halving")
-    job = slurm.submit("--array=0-1", "--nodes=1", JOBS / "array.sbatch", "--epochs", "1", cwd=tmp_path, env=env)
+    env, words = variables(VALUES="ring halving"), "-m hpcdl train --epochs 1 --algorithm {} --log-dir by-{}"
+    job = slurm.submit("--array=0-1", "--nodes=1", RUN, *words.split(), cwd=tmp_path, env=env)
     job.wait("COMPLETED")
-    logs = [*tmp_path.glob(f"results/hpcdl-array-{job.number}/algorithm=*/log.jsonl")]
+    logs = [*tmp_path.glob("by-*/log.jsonl")]
     found = [json.loads(log.read_text().splitlines()[0])["settings"] for log in sorted(logs)]
     assert [(each["algorithm"], each["ranks"]) for each in found] == [("halving", 2), ("ring", 2)]
 
 
 @needs_mpich
 def test_each_rank_takes_the_gpu_of_its_local_rank(slurm: Slurm, tmp_path: Path) -> None:
-    job = slurm.submit("--nodes=2", JOBS / "gpu.sbatch", cwd=tmp_path, env=variables())
+    job = slurm.submit("--gpus-per-node=2", RUN, ROOT / "examples" / "gpu.py", cwd=tmp_path, env=variables())
     job.wait("COMPLETED")
     for rank in range(4):
         host, local = rank // 2 + 1, rank % 2

@@ -1,6 +1,8 @@
 """A newcomer copies the commands of the tutorial's page on SLURM, on one of four nodes: `make cluster-test`."""
 
 import os
+import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -30,3 +32,28 @@ def test_a_first_sbatch_in_what_the_first_page_has_set_up(tmp_path: Path) -> Non
         pages.copied(
             TUTORIAL / "first-sbatch.md", folder, login, 300, on=lambda command: slurm.hosts.command(1, command)
         )
+
+
+MODULES = Path("/usr/share/modules/init/bash")
+
+
+@pytest.mark.skipif(
+    not (MODULES.exists() and shutil.which("mpiexec.openmpi")), reason="apt-get install environment-modules openmpi-bin"
+)
+def test_a_cluster_with_a_module_of_its_own_mpi_and_no_internet(tmp_path: Path) -> None:
+    """This machine is the login node; the four hosts reach nothing but each other."""
+    for name in ("clone", "bin", "mpi", "modules"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "mpi" / "mpiexec").symlink_to(str(shutil.which("mpiexec.openmpi")))
+    module = f"#%Module\nprepend-path PATH {tmp_path}/mpi\nsetenv OMPI_MCA_mpi_yield_when_idle 1\n"
+    (tmp_path / "modules" / "openmpi").write_text(module)
+    with Slurm(4, tmp_path / "slurm") as slurm:
+        for name in ("sbatch", "sinfo"):
+            there = shlex.join(slurm.hosts.command(1, [str(shutil.which(name))]))
+            (tmp_path / "bin" / name).write_text(f'#!/bin/bash\nexec {there} "$@"\n')
+            (tmp_path / "bin" / name).chmod(0o755)
+        bare = pages.bare_environment()
+        login = bare | {"SLURM_CONF": str(slurm.conf), "PATH": f"{tmp_path}/bin:{bare['PATH']}:{SBIN}"}
+        profile = f". {MODULES}; module use {tmp_path}/modules\n"
+        page, folder = TUTORIAL.parent / "how-to" / "your-cluster.md", pages.copy_of_the_repository(tmp_path / "clone")
+        pages.copied(page, folder, login, 360, on=lambda command: [*command[:-1], profile + command[-1]])

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.ranks(2)
     [
         ("draw ring 3", "allreduce by ring on 3 ranks"),
         ("simulate --nodes 2x1 --bytes 64", "2 ranks on 2 nodes of 1"),
-        ("explain --bytes 25MB", "allreduce of 25 MiB of float32 in private arrays, 2 ranks on "),
+        ("explain --bytes 25MiB", "allreduce of 25 MiB of float32 in private arrays, 2 ranks on "),
     ],
 )
 def test_all_ranks_speak_once(command: Command, words: str, said: str) -> None:
@@ -68,7 +68,7 @@ def test_what_tune_writes_is_what_explain_goes_by(
     file, shape = folder / "new" / "t.json", Shape((2, 1), memory=True)
     with on_nodes(comm, "2+1") as duplicate:
         monkeypatch.setattr(MPI, "COMM_WORLD", duplicate)
-        done = command(*f"tune --output {file} --budget 0.5 --min 64 --max 256 --buffers private".split())
+        done = command(*f"tune --output {file} --time 0.5s --min 64 --max 256 --buffers private".split())
         assert done.returncode == 0, done.stderr
         monkeypatch.setattr(MPI, "COMM_WORLD", comm)
     assert done.stdout.startswith(f"hpcdl tune: {shape}, float32, ")
@@ -98,7 +98,7 @@ def test_what_tune_writes_is_what_explain_goes_by(
     assert explained(str(folder / "none"))[2] == chosen
 
     # Another kind on other ranks: what was there stays.
-    done = command(*f"tune --output {file} --budget 0.5 --min 64 --max 64 --buffers shared".split())
+    done = command(*f"tune --output {file} --time 0.5s --min 64 --max 64 --buffers shared".split())
     assert done.returncode == 0, done.stderr
     again = read(file)
     assert [one.key for one in again.rules] == [rule.key, ("allreduce", (3,), "float32", "shared")]
@@ -109,7 +109,7 @@ def test_what_tune_writes_is_what_explain_goes_by(
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("--min 1K --max 8", "--min 1 KiB --max 8 B: sizes go up, from one float32 of 4 B"),
+        ("--min 1KiB --max 8", "--min 1 KiB --max 8 B: sizes go up, from one float32 of 4 B"),
         ("--output {folder}/notes", "{folder}/notes is no valid tuning table"),
         ("--output {folder}/notes/t.json", "{folder}/notes/t.json cannot be written: "),
     ],

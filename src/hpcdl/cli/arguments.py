@@ -6,23 +6,23 @@ import argparse
 import math
 import re
 from collections.abc import Callable, Mapping
+from fractions import Fraction
 from functools import cache
 from runpy import run_path
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-# As nccl-tests and the OSU benchmarks have it: KB and KiB alike are 1024 bytes.
-SIZES = "such as 64, 256KiB, 25MB or 1G, where K, M and G are powers of 1024"
-SECONDS = "such as 5us, 1.5ms or 2s"
-RATES = "such as 10GB/s or 100Gbit/s, where k, M, G and T are powers of 1000"
+SIZES = "such as 64, 256KiB or 25MB (KiB, MiB and GiB are powers of 1024; kB, MB and GB of 1000)"
+SECONDS = "such as 5us, 1.5ms, 2s, 10min or 1h"
+RATES = "such as 10GB/s or 100Gbit/s"
 OWN = "or my.py:star, your function star in my.py"
 
 _QUANTITY = re.compile(r"(\d+(?:\.\d*)?|\.\d+)\s*([A-Za-z/]*)")
-_BYTES = {f"{k}{b}": 1024.0 ** (" kmgt".index(k) if k else 0) for k in ("", *"kmgt") for b in ("", "b", "ib")}
-_IN_A_SECOND = {"ns": 1e9, "us": 1e6, "ms": 1e3, "s": 1.0}
-POWERS = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
-_BYTES_A_SECOND = {f"{k}{b}/s": n / bits for k, n in POWERS.items() for b, bits in (("B", 1), ("bit", 8))}
+POWERS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
+_BYTES = {"": 1} | {f"{k}B": n for k, n in POWERS.items()}
+_BITS_A_SECOND = {f"{k}{b}/s": n * bits for k, n in POWERS.items() for b, bits in (("B", 8), ("bit", 1))}
+_NANOSECONDS = {"ns": 1, "us": 10**3, "ms": 10**6, "s": 10**9, "min": 60 * 10**9, "h": 3600 * 10**9}
 
 
 def list_of(parse: Callable[[str], T]) -> Callable[[str], list[T]]:
@@ -107,45 +107,52 @@ def number(text: str) -> float:
         return math.nan
 
 
-def quantity(text: str, units: Mapping[str, float], what: str) -> tuple[float, float]:
-    """A number, and what its unit stands for."""
+def quantity(text: str, units: Mapping[str, int], what: str) -> Fraction:
+    """A number times its unit."""
     match = _QUANTITY.fullmatch(text.strip())
-    unit = units.get(match[2], units.get(match[2].lower())) if match else None
-    if match is None or unit is None:
+    if match is None or match[2] not in units:
         raise argparse.ArgumentTypeError(f"{text} is no {what}")
-    return float(match[1]), unit
+    return Fraction(match[1]) * units[match[2]]
 
 
 def parse_bytes(text: str) -> int:
     """How many bytes a text stands for."""
-    number, unit = quantity(text, _BYTES, f"size {SIZES}")
-    if (value := number * unit) != int(value):
-        raise argparse.ArgumentTypeError(f"{text} is {value:g} bytes, which is no whole number")
+    if old := re.fullmatch(r"([\d.]+) ?([kKMGT]|KB)", text):
+        raise argparse.ArgumentTypeError(f"{text} is ambiguous: write {old[1]}{old[2][0].upper()}iB, a size {SIZES}")
+    if (value := quantity(text, _BYTES, f"size {SIZES}")) != int(value):
+        raise argparse.ArgumentTypeError(f"{text} is {float(value):g} bytes, which is no whole number")
     return int(value)
 
 
 def parse_seconds(text: str) -> float:
     """A time from 0 upwards, in seconds."""
-    number, unit = quantity(text, _IN_A_SECOND, f"time {SECONDS}")
-    return number / unit
+    return float(quantity(text, _NANOSECONDS, f"time {SECONDS}") / 10**9)
+
+
+def duration(text: str) -> float:
+    """A time above 0, in seconds."""
+    if not (seconds := parse_seconds(text)):
+        raise argparse.ArgumentTypeError(f"{text} is no time above 0")
+    return seconds
 
 
 def parse_rate(text: str) -> float:
     """Seconds for each byte at that rate, which is above 0; "inf" takes no time."""
     if text.strip() == "inf":
         return 0.0
-    number, unit = quantity(text, _BYTES_A_SECOND, f"rate {RATES}")
-    if not number:
+    if not (bits := quantity(text, _BITS_A_SECOND, f"rate {RATES}")):
         raise argparse.ArgumentTypeError(f"{text} is no rate {RATES}")
-    return 1 / (number * unit)
+    return float(8 / bits)
 
 
 def parse_nodes(text: str) -> tuple[int, ...]:
     """How many ranks are on each node."""
     if match := re.fullmatch(r"([1-9]\d*)x([1-9]\d*)", text):
         return (int(match[2]),) * int(match[1])
-    if not re.fullmatch(r"[1-9]\d*(\+[1-9]\d*)*", text):
-        raise argparse.ArgumentTypeError(f"{text} are no nodes such as 64x4, 3+1 or 8, which is one of 8 ranks")
+    if text.isdecimal():
+        raise argparse.ArgumentTypeError(f"write {text}x1 for {text} nodes of one rank, or 1x{text} for one node")
+    if not re.fullmatch(r"[1-9]\d*(\+[1-9]\d*)+", text):
+        raise argparse.ArgumentTypeError(f"{text} are no nodes such as 64x4 or 3+1")
     return tuple(map(int, text.split("+")))
 
 

@@ -8,7 +8,7 @@ import math
 from hpcdl.choosing import table as tuning
 from hpcdl.choosing.model import BUILT_IN, KINDS, Shape
 from hpcdl.choosing.table import Table
-from hpcdl.cli.arguments import POWERS, RATES, SECONDS, list_of, parse_nodes, parse_rate, parse_seconds
+from hpcdl.cli.arguments import POWERS, RATES, SECONDS, count, list_of, parse_nodes, parse_rate, parse_seconds
 from hpcdl.collectives import Link
 
 NEARER = 4
@@ -17,14 +17,16 @@ NEARER = 4
 
 def add_arguments(parser: argparse.ArgumentParser, nodes: list[tuple[int, ...]] | None = None) -> None:
     """What tells of a cluster that one need not have."""
-    option = parser.add_argument_group(f"the cluster, where a time is {SECONDS}, and a rate {RATES}").add_argument
-    option("--nodes", type=list_of(parse_nodes), default=nodes, metavar="NxN,N+N",
+    group = parser.add_argument_group(f"the cluster, where a time is {SECONDS}, and a rate {RATES}")
+    option, either = group.add_argument, group.add_mutually_exclusive_group().add_argument
+    either("--nodes", type=list_of(parse_nodes), default=nodes, metavar="NxN,N+N",
            help="64x4: 64 nodes of 4 ranks; 3+1: one of 3 and one of 1; more of them with commas")  # fmt: skip
+    either("--ranks", dest="nodes", type=list_of(lambda n: (count(n),)), metavar="N", help="N ranks on one node")
     option("--latency", type=parse_seconds, metavar="TIME", help="what a message between nodes costs")
     option("--bandwidth", type=parse_rate, metavar="RATE", help="at which data leave a node")
     option("--node-latency", type=parse_seconds, metavar="TIME", help=f"inside a node ({NEARER} times less, or better)")
     option("--node-bandwidth", type=parse_rate, metavar="RATE", help=f"inside a node ({NEARER} times more, or better)")
-    option("--kind", choices=KINDS, default="private", help="private arrays, of hpcdl.empty, on GPUs (%(default)s)")
+    option("--buffers", dest="kind", choices=KINDS, default="private", help="ordinary arrays, hpcdl.empty, or on GPUs")
 
 
 def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]:

@@ -8,6 +8,7 @@ import hpcdl
 from hpcdl.arrays.host import TYPES
 from hpcdl.choosing.choice import explained
 from hpcdl.cli import cluster
+from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import SIZES, parse_bytes
 from hpcdl.collectives import COLLECTIVES
 from hpcdl.ranks.launch import classify
@@ -35,6 +36,9 @@ def run(arguments: argparse.Namespace) -> int:
             every = [explained(collective, nbytes, shape, dtype, kind, table) for shape in shapes]
             print("\n\n".join(map(str, every)), flush=True)
         return 0
+    for name in ("latency", "bandwidth", "node_latency", "node_bandwidth"):
+        if getattr(arguments, name) is not None:
+            raise Refused(f"--{name.replace('_', '-')} describes another cluster than this one: add --nodes or --ranks")
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD

@@ -27,19 +27,36 @@ if TYPE_CHECKING:
 
 # Each is a module of this package with add_arguments(parser) and run(arguments) -> exit status.
 COMMANDS = {
-    "train": "train a network on images or text, each rank on its share of every batch",
+    "run": "run a PyTorch or Horovod program as it is, over hpcdl",
+    "job": "print a SLURM job for any program, fitted to this cluster",
+    "train": "train the model of a task file, or a built-in one, on all ranks",
     "curves": "draw how trainings went, side by side",
     "bench": "time the all-reduce algorithms against MPI's own, with every result checked",
     "tune": "measure which all-reduce is the fastest here, and write it down for all programs",
     "explain": "say which algorithm is taken for a size, and why",
     "draw": "show an algorithm round by round: as text, a picture, or a page to step through",
+    "verify": "prove that an algorithm is right for a number of ranks",
     "simulate": "predict what all-reduces take on machines that are not at hand",
     "doctor": "say what is wrong with this machine, the launch and the settings, and how to mend it",
     "selftest": "check every algorithm, type, operation and layout on these ranks, and print what passed",
     "trace": "say where the time went that HPCDL_TRACE has written down, and who was slowest",
 }
-ALONE = ("curves", "draw", "simulate", "trace")
+ALONE = ("curves", "draw", "job", "simulate", "trace", "verify")
 """What one process can answer: of several it is rank 0."""
+INSTEAD = {
+    "--seconds": "--time 2s",
+    "--budget": "--time 2min",
+    "--node": "--nodes 64x4",
+    "--gpus": "--nodes 64x4",
+    "--kind": "--buffers device",
+    "--jitter": "--latency-jitter 0.1",
+    "--alpha": "--latency 5us",
+    "--beta": "--bandwidth 10GB/s",
+    "--alpha-node": "--node-latency 1us",
+    "--beta-node": "--node-bandwidth 50GB/s",
+    "--kinds": "--buffers shared",
+}
+"""Old spellings, and what to write."""
 
 
 class UsageError(Exception):
@@ -55,8 +72,12 @@ class Parser(argparse.ArgumentParser):
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command that argv names; give the exit status."""
+    words = [*(sys.argv[1:] if argv is None else argv)]
+    if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):
+        import_module("hpcdl.run").main(words[1:])
+        return 0
     try:
-        arguments = parse(sys.argv[1:] if argv is None else argv)
+        arguments = parse(words)
     except UsageError as error:
         line = str(error)
         if several():
@@ -95,7 +116,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     if hasattr(arguments, "more"):  # a task has options of its own
         arguments.more = unknown
     elif unknown:
-        speaker.error(f"there is no {' '.join(unknown)}")
+        new = INSTEAD.get(unknown[0].partition("=")[0], "")
+        hint = f": write it as in {new}" if new and f"{new.split()[0]} " in speaker.format_usage() else ""
+        speaker.error(f"there is no {' '.join(unknown)}{hint}")
     return arguments
 
 

@@ -31,8 +31,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     option = parser.add_argument
     option("--bytes", type=list_of(parse_bytes), default=[64 << 10, 25 << 20, 100 << 20], metavar="SIZE,SIZE",
-           help=f"how long the arrays are (64KB,25MB,100MB): {SIZES}")  # fmt: skip
-    option("--algorithm", metavar="FILE:NAME", help=f"one more, played on the clock: {OWN.removeprefix('or ')}")
+           help=f"how long the arrays are (64KiB,25MiB,100MiB): {SIZES}")  # fmt: skip
+    option("--algorithms", "--algorithm", type=list_of(str), default=[], metavar="NAMES",
+           help=f"show only these, such as ring,tree; {OWN}, beside the others")  # fmt: skip
     option("--csv", metavar="FILE", help="write the rows there, too")
     cluster.add_arguments(parser, CLUSTERS)
     option = parser.add_argument_group("trouble").add_argument
@@ -41,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
            help="a rank whose messages and sums take so many times as long")  # fmt: skip
     option("--slow-link", type=slow_link, action="append", default=[], metavar="RANK-RANK:TIMES",
            help="two ranks between which a message takes so many times as long")  # fmt: skip
-    option("--jitter", type=number_from_0, default=0.0, metavar="SHARE",
+    option("--latency-jitter", dest="jitter", type=number_from_0, default=0.0, metavar="SHARE",
            help="every latency longer by a random share, exponential, of this mean (0)")  # fmt: skip
     option("--seed", type=seed, default=0, metavar="N", help="of the jitter (%(default)s)")
 
@@ -87,6 +88,8 @@ class Row(NamedTuple):
 
 def run(arguments: argparse.Namespace) -> int:
     """Print it."""
+    if arguments.seed and not arguments.jitter:
+        raise Refused("--seed is for --latency-jitter")
     try:
         ranks, apart = (tuple(arguments.late), tuple(arguments.slow)), tuple(arguments.slow_link)
         trouble = Trouble(*ranks, apart, arguments.jitter, arguments.seed)
@@ -116,8 +119,9 @@ def rows(shape: Shape, arguments: argparse.Namespace, table: Table | None, troub
     kind, links = arguments.kind, table.links if table else BUILT_IN
     seconds: dict[str, list[float]] = {}
     notes: dict[str, str] = {}
-    for name in (*candidates("allreduce", shape, kind), *filter(None, [arguments.algorithm])):
-        if trouble == CALM and name != arguments.algorithm:
+    known, wanted = candidates("allreduce", shape, kind), arguments.algorithms
+    for name in (*known, *wanted) if all(".py:" in each for each in wanted) else wanted:
+        if trouble == CALM and name in known:
             seconds[name] = [predict(name, "allreduce", n, shape, kind, links) for n in arguments.bytes]
         elif name == "shared":
             notes[name] = "it has no messages"

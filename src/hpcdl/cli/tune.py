@@ -17,7 +17,7 @@ from hpcdl.choosing import table as tuning
 from hpcdl.choosing.model import HOST, Shape, candidates, serves, shared_cost
 from hpcdl.choosing.units import show_bytes, show_seconds
 from hpcdl.cli.agreed import Refused, begin, refuse_if, rest, same, versions
-from hpcdl.cli.arguments import SIZES, parse_bytes, rate
+from hpcdl.cli.arguments import SIZES, duration, parse_bytes
 from hpcdl.cli.bench import TYPES, check_sizes, sizes
 from hpcdl.cli.bench.compete import Asked, compete_at
 from hpcdl.cli.launch import progress
@@ -53,8 +53,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
     option("--output", metavar="FILE", help="the table to write or add to (the user's own)")
     option("--min", type=parse_bytes, default="8", metavar="SIZE", help=f"the shortest array (%(default)s): {SIZES}")
-    option("--max", type=parse_bytes, default="64MB", metavar="SIZE", help="the longest array (%(default)s)")
-    option("--budget", type=rate, default=120, metavar="SECONDS", help="about how long it may take (%(default)s)")
+    option("--max", type=parse_bytes, default="64MiB", metavar="SIZE", help="the longest array (%(default)s)")
+    option("--time", dest="budget", type=duration, default="2min", metavar="TIME", help="for all sizes (%(default)s)")
     option("--dtype", choices=TYPES, default="float32", help="(%(default)s)")
     option("--buffers", choices=(*HOST, "both"), default="both", help="ordinary arrays, hpcdl.empty (%(default)s)")
 
@@ -85,7 +85,7 @@ def run(arguments: argparse.Namespace) -> int:
         for number, (nbytes, kind) in enumerate(steps):
             left = comm.bcast(end - time.monotonic())
             if left <= 0 and number >= len(able):
-                say(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--budget {budget:g})")
+                say(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--time {budget:g}s)")
                 break
             advance(f"{kind} arrays of {show_bytes(nbytes)}")
             names = [*candidates("allreduce", shape, kind), *([] if dtype in HALVES else ["native"])]

@@ -44,7 +44,7 @@ class Told:
 
 
 class Compression:
-    """Has a method reduce the gradients of a wrapped module; made on all ranks, before the first step.
+    """Compresses the gradients of a DistributedDataParallel; create it on all ranks, before the first step.
 
     The wrapper is hpcdl's DistributedDataParallel, or torch's over the backend "hpcdl", where the first step is not
     compressed.

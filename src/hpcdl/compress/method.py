@@ -38,7 +38,9 @@ class Memory:
 
 
 class Method:
-    """One technique. Its state is each rank's own, by parameter, so that buckets may be made anew."""
+    """The base class of compression methods.
+
+    Its state is each rank's own, by parameter, so that buckets may be made anew."""
 
     name = ""
     needs_whole = False

@@ -91,7 +91,7 @@ def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], c
 
 def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORLD) -> Started:
     """The rows of all ranks behind each other, however many each has."""
-    tensors, rows = [torch.atleast_1d(each.detach()) for each in tensors], list[Any]()
+    tensors, rows = [each.detach().reshape(each.shape or 1) for each in tensors], list[Any]()
 
     def run(lengths: list[Any]) -> Tensors:
         rows.extend(zip(*lengths, strict=True))

@@ -77,7 +77,7 @@ class Order:
 
 
 class Asynchronous(Order):
-    """Each gradient counts when it comes, or each `group` of them together.
+    """A server's rule: apply each gradient as it arrives, or each `group` of them together.
 
     - Downpour (Dean et al. 2012, "Large scale distributed deep networks", section 4.1): a group of one. With `warm`
       the lowest worker alone brings the first so many gradients; the others get their first parameters behind them.

@@ -14,7 +14,7 @@ from hpcdl.torch.learner import Scheduler
 
 
 class Passed(NamedTuple):
-    """So many samples are behind the parameters that the model of the first server now holds."""
+    """Progress: how many samples the model on the first server has been trained on."""
 
     number: int  # of the times that it is told, from 1
     samples: int  # since the last time, as are the other sums

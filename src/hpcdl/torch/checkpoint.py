@@ -179,7 +179,7 @@ def load_checkpoint(
     per_rank: bool | None = True,
     comm: MPI.Comm | None = None,
 ) -> Checkpoint | None:
-    """Go on where the newest checkpoint was saved; None where there is none yet. A collective call.
+    """Load the newest checkpoint; None if there is none yet. A collective call.
 
     With the same number of ranks the training gives the same bits as if it had not been interrupted. With another
     number only what all ranks had alike can be loaded, and only if asked to, by `per_rank=False`, or by None, which

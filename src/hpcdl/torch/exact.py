@@ -83,7 +83,7 @@ class _Everybody:
 
 
 class ExactGradients:
-    """Has a model learn the same to the last bit on any number of ranks, whoever computes which part of a batch.
+    """Deals a batch's parts out to the ranks, and sums their gradients to the same bits for any number of ranks.
 
         exact = ExactGradients(model, comm)
         for batch in batches:                            # whole ones, the same on all ranks

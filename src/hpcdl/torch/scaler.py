@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class GradScaler(TorchGradScaler):
-    """torch's GradScaler for several ranks: what is not finite on any of them has all skip the step and scale alike.
+    """torch's GradScaler for several ranks: if a gradient overflows on any rank, all skip the step and rescale.
 
     It is used as torch's, on every rank of `comm` (an mpi4py communicator, COMM_WORLD by default) for the same losses
     and optimisers. `unscale_`, and so the first `step` of an optimiser behind a backward pass, is a collective call: it

@@ -28,7 +28,7 @@ def linear_scaled_lr(base: float, batch: int, base_batch: int = 256) -> float:
 
 
 class GradualWarmup(LRScheduler):
-    """A scheduler whose rates are led up to, in a straight line, in the first `steps` updates.
+    """Wraps a scheduler, and raises the rate linearly to its value over the first `steps` updates.
 
     Call `step()` behind every update, and leave the stepping of the wrapped scheduler to it. Update number t, counted
     from 0, has the rates that the wrapped scheduler says, times start_factor + (1 - start_factor) t / steps; from

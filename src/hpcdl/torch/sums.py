@@ -107,7 +107,7 @@ class WholeSums:
         """Sum or average over all ranks' micro-batches. False if that all-reduce says so, as somebody was lost."""
         while self._waiting:
             self._round(*self._waiting.pop(), look=False)
-        for number in np.flatnonzero(self._counts == 0):
+        for number in np.flatnonzero(self._counts == 0).tolist():
             self._sums[number][:] = 0
         in_memory, counts = len(self._terms) > 1, torch.tensor(self._counts)
         if reduce(counts if in_memory else self._flat) is False:
@@ -134,12 +134,12 @@ class WholeSums:
                 each.copy_(torch.where(change == 0, each, mean.to(each.dtype)))
         self.grids = self._next
 
-    def _magic(self, number: int) -> np.float32:
+    def _magic(self, number: int) -> Any:
         return np.float32(1.5 * 2.0 ** (23 - self.grids[number]))
 
     def _round(self, number: int, values: NDArray[Any], *, look: bool) -> float:
         """Add these numbers, on their grid, to the sum; with `look` give the largest."""
-        magic, total, first, ends = self._magic(number), self._sums[number], not self._counts[number], []
+        magic, total, first, ends = self._magic(number), self._sums[number], not self._counts[number], list[Any]()
         for start in range(0, len(values), AT_ONCE):
             some, there = values[start : start + AT_ONCE], total[start : start + AT_ONCE]
             out = there if first else self._scratch[: len(some)]

@@ -19,7 +19,7 @@ from hpcdl.arrays.host import INTEGERS
 from hpcdl.choosing.table import mpi
 from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, same, versions
-from hpcdl.cli.arguments import OWN, count, named, parse_bytes, rate
+from hpcdl.cli.arguments import OWN, count, duration, named, parse_bytes
 from hpcdl.cli.bench.compete import Asked, Row, compete_at
 from hpcdl.cli.bench.measure import LEAST_ROUNDS, MOST_ROUNDS, UFUNCS
 from hpcdl.cli.launch import progress
@@ -49,6 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--factor", type=count, default=4, metavar="N", help="from size to size, up to and with --max (%(default)s)")
     option(
         "--algorithms",
+        "--algorithm",
         type=names,
         default="ring,binary_blocks,shared,auto,native",
         metavar="NAMES",
@@ -63,7 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="private",
         help="ordinary arrays, hpcdl.empty, or both (%(default)s); native has private ones",
     )
-    option("--seconds", type=rate, default=1.0, metavar="S", help="about how long each size is timed (%(default)s)")
+    option("--time", dest="seconds", type=duration, default="1s", metavar="TIME", help="for each size (%(default)s)")
     option("--format", choices=("table", "csv", "json"), default="table", help="(%(default)s)")
     option("--output", metavar="FILE", help="where the results go (standard output)")
 

@@ -7,11 +7,18 @@ import json
 import shutil
 from importlib.resources import files
 from pathlib import Path
+from typing import Any
 
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import OWN, count, named, parse_nodes, whole
 from hpcdl.collectives import COLLECTIVES, Schedule, schedule
 from hpcdl.collectives.draw import MOST_RANKS, drawn, evenly, page_data, svg, text
+
+NO_SCHEDULE = {
+    "shared": "its ranks add in their node's memory; direct does the same by messages",
+    "native": "it is the MPI library's own all-reduce",
+    "auto": "it chooses one of the others, and hpcdl explain says which",
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -20,15 +27,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "Draw who sends what to whom, and who holds what meanwhile: as text, unless --svg or --html names a file. "
         "Needs no MPI: nothing is sent."
     )
+    add_schedule(parser)
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="a picture of all rounds, one below the other")
+    parser.add_argument("--html", type=Path, metavar="FILE", help="a page that steps through any algorithm's rounds")
+
+
+def add_schedule(parser: argparse.ArgumentParser) -> None:
+    """The arguments that name a schedule."""
     option = parser.add_argument
     option("algorithm", type=named, metavar="ALGORITHM", help=f"such as ring or by_node:folded, {OWN}")
-    option("ranks", type=count, metavar="RANKS", help=f"how many, up to {MOST_RANKS}")
-    option("--n", type=whole, metavar="N", help="the vector's elements (the fewest that are cut evenly)")
+    option("ranks", type=count, metavar="RANKS", help="how many")
+    option("--n", type=whole, metavar="N", help="the vector's elements (a few for each rank)")
     option("--nodes", type=parse_nodes, metavar="NxN|N+N", help="8x2: 8 nodes of 2 ranks; 3+1: one of 3, one of 1")
     option("--collective", choices=COLLECTIVES, default="allreduce", help="(%(default)s)")
     option("--root", type=whole, default=0, metavar="RANK", help="of reduce and broadcast (%(default)s)")
-    option("--svg", type=Path, metavar="FILE", help="a picture of all rounds, one below the other")
-    option("--html", type=Path, metavar="FILE", help="a page that steps through the rounds of any algorithm")
+
+
+def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
+    """What `schedule` takes by name. ValueError where there is no schedule."""
+    if why := NO_SCHEDULE.get(arguments.algorithm):
+        raise ValueError(f"{arguments.algorithm} has no schedule of messages: {why}")
+    if arguments.root and arguments.collective not in ("reduce", "broadcast"):
+        raise ValueError("--root is for --collective reduce or broadcast")
+    return {"nodes": arguments.nodes, "collective": arguments.collective, "root": arguments.root}
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -50,10 +71,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 def asked_for(arguments: argparse.Namespace) -> Schedule:
     """The schedule to draw. ValueError if there is none such, or if it is of too many ranks."""
-    size, nodes, root = arguments.ranks, arguments.nodes, arguments.root
+    size, given = arguments.ranks, options_of(arguments)
     if size > MOST_RANKS:
         raise ValueError(f"{size} ranks side by side cannot be told apart: draw {MOST_RANKS} at most")
-    given = {"nodes": nodes, "collective": arguments.collective, "root": root}
     if arguments.n is None:
         return evenly(arguments.algorithm, size, **given)
     return schedule(arguments.algorithm, size, arguments.n, **given)

@@ -147,8 +147,9 @@ function bytes(length) {
 }
 
 function parseBytes(text) {
-  const match = /^\s*(\d+(?:\.\d*)?|\.\d+)\s*([kmgt]?)(?:i?b)?\s*$/i.exec(text);
-  return match && Number(match[1]) * 1024 ** ["", "k", "m", "g", "t"].indexOf(match[2].toLowerCase());
+  const match = /^\s*(\d+(?:\.\d*)?|\.\d+)\s*(?:(k|Ki|[MGT]i?)?B)?\s*$/.exec(text);
+  const [prefix, binary] = match?.[2] ?? " ";
+  return match && Number(match[1]) * (binary ? 1024 : 1000) ** " KMGT".indexOf(prefix.toUpperCase());
 }
 
 const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;

@@ -19,7 +19,7 @@ from hpcdl import settings
 from hpcdl.arrays.host import TYPES
 from hpcdl.choosing.units import columns
 from hpcdl.cli.agreed import Refused, begin, same
-from hpcdl.cli.arguments import rate
+from hpcdl.cli.arguments import duration
 from hpcdl.cli.bench import names, surroundings
 from hpcdl.cli.launch import progress
 from hpcdl.cli.selftest import cases
@@ -62,7 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = EPILOG
     option = parser.add_argument
-    option("--seconds", type=rate, default=50.0, metavar="S", help="how long it may take (%(default)g)")
+    option("--time", dest="seconds", type=duration, default="50s", metavar="TIME", help="for all cases (%(default)s)")
     option(
         "--only",
         type=names,
@@ -73,10 +73,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     option(
         "--limit",
-        type=rate,
+        type=duration,
         default=20.0,
-        metavar="S",
-        help="a case that takes longer ends the job, with its name (%(default)g)",
+        metavar="TIME",
+        help="a case that takes longer ends the job, with its name (%(default)gs)",
     )
     option("--json", action="store_true", help="print the result as JSON")
 
@@ -272,4 +272,4 @@ def total(counts: Counter[tuple[str, str, str]], left_out: int, seconds: float) 
     if failed == MOST_FAILURES:
         return f"{text}; {left_out} left out, as so many failures are enough"
     needed = seconds * (1 + left_out / counts.total())
-    return f"{text}; {left_out} left out for want of time: all would take about --seconds {needed:.0f}"
+    return f"{text}; {left_out} left out for want of time: all would take about --time {needed:.0f}s"

@@ -45,10 +45,18 @@ USAGE = "hpcdl train [TASK] [OPTIONS]"
 ABOUT = """\
 Train a network on all ranks: mpiexec -n 4 hpcdl train task.py
 
-TASK is a file of yours with the functions model() and data(), and if you like loss(model, batch), optimizer(parameters)
-and measure(model, batch): docs/how-to/train.md. Or it is digits, as where nothing is said, or text. What these
-functions take themselves are options too, as digits has --data fashion and --model cnn, and text --data FILE.
+TASK is your file with the functions model() and data(), and optionally loss(model, batch), optimizer(parameters) and
+measure(model, batch): see docs/how-to/train.md. The built-in tasks are digits (the default) and text. Keyword arguments
+of a task's functions become options, such as --model cnn for digits.
 """
+USUAL = """\
+  --epochs N        passes over the data (as the task says, or 5)
+  --batch-size N    samples of all ranks together in one step (128)
+  --lr RATE         the learning rate (the task's)
+  --checkpoint DIR  save there after every epoch; with --resume, continue from there
+  --log-dir DIR     write log.jsonl and TensorBoard's scalars there
+  --same-result     the same model, bit for bit, on any number of ranks
+  --help-all        every option by group: optimisers, schedules, modes, compression, lost ranks"""
 EPILOG = """\
 Exit status: 0 if all is well; 1 if the training failed: it diverged, missed --target-accuracy, a checkpoint could not
 be written, or the ranks' parameters differ, or with --survive too few are left; 2 if it could not begin: a wrong
@@ -104,7 +112,7 @@ lost ranks; needs Open MPI 5, started as mpiexec --with-ft ulfm
                     compute anew
   replace           start as many new ranks as were lost, by this command line; that takes mpiexec --prtemca
                     state_base_recoverable 1
-  fault FAULT       RANK:MESSAGE[:WHEN[:KIND[:SECONDS]]]. To try it: at that message, counted from 0 over all steps,
+  fault FAULT       RANK:MESSAGE[:WHEN[:KIND[:TIME]]]. To try it: at that message, counted from 0 over all steps,
                     before or after it is posted or at its completion, have the rank killed (kill), frozen (stop) or
                     delayed (delay); again for more
   status FILE       write the exit status into FILE: mpiexec gives 0 also where all ranks were killed
@@ -130,9 +138,9 @@ def fault(text: str) -> Fault:
     """A failure on purpose."""
     rank, message, *rest = text.split(":") if ":" in text else (text, "")
     if not (rank.isdecimal() and message.isdecimal() and len(rest) <= 3):
-        raise argparse.ArgumentTypeError(f"{text} is not RANK:MESSAGE[:WHEN[:KIND[:SECONDS]]], as is 3:120:before:kill")
+        raise argparse.ArgumentTypeError(f"{text} is not RANK:MESSAGE[:WHEN[:KIND[:TIME]]], as is 3:120:before:kill")
     try:
-        return Fault(int(rank), int(message), *rest[:2], *map(float, rest[2:]))  # type: ignore[arg-type]
+        return Fault(int(rank), int(message), *rest[:2], *map(parse_seconds, rest[2:]))  # type: ignore[arg-type]
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text}: {error}") from None
 
@@ -161,6 +169,9 @@ NEEDS = {
     "exchange": ("compress",),
     "checkpoint_every": ("checkpoint",),
     "resume": ("checkpoint",),
+    "slow_rank": ("step_time",),
+    "slow_factor": ("slow_rank",),
+    "jitter": ("step_time",),
 }
 
 
@@ -182,14 +193,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             elif takes == "FAULT":
                 how["action"] = "append"
             group.add_argument(f"--{name}", help=" ".join(text.split()).replace("%", "%%"), **how)
+    modes = "\n".join(f"{mode}: {described(f'train.{where}').words}" for mode, where in MODES.items())
+    groups = [parser.add_argument_group("modes", modes), parser.add_argument_group("methods of compression")]
     for option, whose in owners().items():
         texts = dict.fromkeys(text for _, text, _ in whose)
         usual = ", ".join(f"{who} {value}" for who, _, value in whose)
         flag = all(value == "False" for *_, value in whose)
         how = {"action": "store_true", "default": None} if flag else {"type": plain, "metavar": "VALUE"}
         said = f"{' '.join(filter(None, texts))} ({usual})".strip().replace("%", "%%")
-        parser.add_argument(f"--{option.replace('_', '-')}", help=said, **how)
+        how |= {"type": parse_seconds, "metavar": "TIME"} if option.endswith("timeout") else {}
+        groups[option.startswith("compress_")].add_argument(f"--{option.replace('_', '-')}", help=said, **how)
     parser.set_defaults(more=[])
+    parser.add_argument("--help-all", action=_AllHelp, nargs=0, default=argparse.SUPPRESS, help="show every option")
+    parser.print_help = lambda file=None: print(f"usage: {USAGE}\n\n{ABOUT}\n{USUAL}", file=file)  # type: ignore[method-assign]
+
+
+class _AllHelp(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
+        print(parser.format_help(), end="")
+        parser.exit()
 
 
 def owners() -> dict[str, list[tuple[str, str, str]]]:

@@ -1,4 +1,4 @@
-"""Which rank takes which GPU, and a sum over all of them: what gpu.sbatch runs."""
+"""Which rank takes which GPU, and a sum over all of them: sbatch --gpus-per-node=2 run.sbatch gpu.py"""
 
 import os
 import sys

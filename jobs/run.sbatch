@@ -1,0 +1,99 @@
+#!/bin/bash
+# Runs a Python program on all ranks: sbatch [OPTIONS] run.sbatch my.py ARGUMENTS, or run.sbatch -m hpcdl train ...
+# Options of sbatch override the lines below. SLURM ignores lines that begin with ##: remove one # to use them.
+#SBATCH --job-name=hpcdl          # the name in squeue, and of the log
+##SBATCH --account=NAME           # who pays
+##SBATCH --partition=NAME         # where to run
+#SBATCH --nodes=2                 # nodes to ask for
+#SBATCH --ntasks-per-node=2       # ranks on each node
+#SBATCH --cpus-per-task=1         # cores, and so torch's threads, for each rank
+##SBATCH --gpus-per-node=2        # as many as ranks on each node; a rank takes GPU number $LOCAL_RANK
+#SBATCH --time=01:00:00           # SLURM ends the job after this
+#SBATCH --signal=B:USR1@120       # ask the program to stop this many seconds earlier
+#SBATCH --requeue                 # start again after status 75, or when a node is lost
+#SBATCH --open-mode=append        # and continue the log then
+#SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
+
+fail() { echo "job $SLURM_JOB_ID: $*" >&2; exit 1; }
+
+# Submitted from inside srun or salloc, a job inherits their cores, memory and ranks. Keep only what SLURM has set anew.
+for name in ${!SLURM_*} ${!SRUN_*} ${!PMI_*} PMIX_RANK PMIX_NAMESPACE ${!PMIX_SERVER_*}; do
+    case ${name#SLURM_} in
+        JOB* | ARRAY_* | SUBMIT_* | CONF* | CLUSTER_NAME | RESTART_COUNT | TMPDIR | NODELIST | NNODES) ;;
+        TASKS_PER_NODE | CPUS_PER_TASK | CPUS_ON_NODE) ;;
+        *) unset "$name" ;;
+    esac
+done
+ranks=${SLURM_TASKS_PER_NODE//(x/*(}          # such as 2(x3),1
+ranks=$((${ranks//,/+}))
+export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1} SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} PYTHONUNBUFFERED=1
+if [ "$(id -u)" = 0 ]; then export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1; fi
+
+# Edit these, or set them when you submit: LAUNCH="srun --mpi=pmix" sbatch ...
+MODULES=${MODULES-}               # what to module load
+PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
+LAUNCH=${LAUNCH:-}                # what starts the ranks; if empty, it is chosen below
+
+if [ "$MODULES" ]; then module load $MODULES || fail "module load $MODULES has failed"; fi
+command -v "$PYTHON" >/dev/null || fail "there is no $PYTHON on this node: set PYTHON to one that all nodes see"
+found=$(MPI4PY_RC_INITIALIZE=0 "$PYTHON" -c '
+import sys, hpcdl
+from mpi4py import MPI
+print(MPI.get_vendor()[0], sys.prefix, sep="\n")') ||
+    fail "$PYTHON cannot use hpcdl or mpi4py's MPI (see above): check PYTHON and MODULES"
+{ read -r mpi; read -r prefix; } <<<"$found"
+
+find_mpiexec() {
+    mpiexec=$(PATH=$prefix/bin:$PATH command -v mpiexec) || fail "mpi4py loads $mpi, but there is no mpiexec: check MODULES"
+    if "$mpiexec" --version 2>&1 | grep -qE 'Open MPI|OpenRTE'; then [ "$mpi" = "Open MPI" ]; else [ "$mpi" != "Open MPI" ]; fi ||
+        fail "mpi4py loads $mpi, but $mpiexec belongs to another MPI: check MODULES"
+}
+if [ "$LAUNCH" ]; then
+    read -ra launch <<<"$LAUNCH"
+    command -v "${launch[0]}" >/dev/null || fail "LAUNCH=\"$LAUNCH\": there is no ${launch[0]}"
+elif [ "$mpi" = "Open MPI" ]; then            # under srun --mpi=pmi2 each of its ranks would be rank 0 of 1
+    find_mpiexec
+    launch=("$mpiexec" -n "$ranks" --bind-to none)
+elif [[ ! $mpi =~ MPICH|MVAPICH|Intel ]]; then
+    fail "how $mpi is started here is not known: say it, as in LAUNCH=\"srun --mpi=pmix\" sbatch ..."
+elif [[ $mpi != Intel* || -e $I_MPI_PMI_LIBRARY ]] && srun --mpi=list 2>&1 | grep -qw pmi2; then
+    launch=(srun -n "$ranks" --mpi=pmi2 --kill-on-bad-exit=1)
+else
+    find_mpiexec
+    unset I_MPI_PMI_LIBRARY
+    launch=("$mpiexec" -n "$ranks")
+fi
+echo "$SLURM_JOB_NAME, job $SLURM_JOB_ID: $ranks ranks on $SLURM_JOB_NODELIST, $mpi, ${launch[*]}"
+
+# ---- the program
+[ $# -gt 0 ] || fail "no program is named: sbatch run.sbatch my.py ARGUMENTS"
+if [[ $VALUES && $SLURM_ARRAY_TASK_ID ]]; then   # VALUES="0.1 0.2" sbatch --array=0-1 run.sbatch my.py --lr {}
+    read -ra values <<<"$VALUES"
+    value=${values[SLURM_ARRAY_TASK_ID]}
+    [ "$value" ] || fail "there is no value number $SLURM_ARRAY_TASK_ID in \"$VALUES\": --array=0-$((${#values[@]} - 1))"
+    set -- "${@//\{\}/$value}"
+fi
+if [[ "$1 $2" != "-m hpcdl" || $3 = train ]]; then set -- -m hpcdl.run "$@"; fi
+
+# A launcher may report the status of a rank that it has killed, so hpcdl.run tells of status 75 by this file.
+export HPCDL_STOPPED=$PWD/.hpcdl-$SLURM_JOB_ID.stopped
+asked= ended= signal=yes
+trap 'asked=yes signal=yes; kill -USR1 $! 2>/dev/null' USR1   # srun and mpiexec pass it on to the ranks
+trap 'ended=yes signal=yes' TERM                              # scancel or the limit: SLURM tells the ranks itself
+"${launch[@]}" "$PYTHON" "$@" &
+while [ "$signal" ]; do                                       # wait returns at each signal
+    signal=
+    wait $!
+    status=$?
+done
+if rm "$HPCDL_STOPPED" 2>/dev/null; then status=75; fi
+
+if [ "$status" = 75 ]; then
+    # SLURM ends this script as it queues the job; the trap above lets it finish its line.
+    if [[ $asked && ! $ended ]] && (trap '' TERM; scontrol requeue "$SLURM_JOB_ID"); then
+        echo "Stopped (status 75): job $SLURM_JOB_ID is queued again."
+        exit 0
+    fi
+    echo "Stopped (status 75): this script has not queued job $SLURM_JOB_ID again. Submit it again to continue."
+fi
+exit "$status"

@@ -1,0 +1,123 @@
+"""hpcdl job: run.sbatch, filled in for this cluster, this Python and a program."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import re
+import shlex
+import subprocess
+import sys
+from importlib.resources import files
+from pathlib import Path
+from typing import NamedTuple
+
+from hpcdl.cli.agreed import Refused
+from hpcdl.cli.arguments import duration, parse_nodes
+
+
+class Partition(NamedTuple):
+    """Its nodes, what the smallest of them has, and how long a job may last."""
+
+    name: str
+    nodes: int
+    cores: int
+    gpus: int
+    limit_s: float
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """What hpcdl job can be told."""
+    parser.description = (
+        "Print a SLURM job for any Python program: hpcdl job > run.sbatch, then sbatch run.sbatch my.py. The job uses "
+        "this Python and the modules that are loaded now, and fits the partition that sinfo shows."
+    )
+    option = parser.add_argument
+    option("program", nargs="?", type=Path, help="runs if sbatch is given none; gets GPUs if it mentions cuda")
+    option("--nodes", type=parse_nodes, metavar="NxR", help="N nodes of R ranks (2x2; with GPUs a rank for each)")
+    option("--time", type=duration, help="the job's limit, such as 30min or 12h (1h)")
+    option("--device", choices=("cpu", "gpu"), help="what the ranks compute on")
+    option("--partition", default=os.environ.get("SBATCH_PARTITION"), help="(the cluster's default)")
+    option("--account", help="who pays")
+
+
+def partitions() -> list[Partition]:
+    """The default one first; none where there is no SLURM."""
+    try:
+        said = subprocess.run(
+            ["sinfo", "-h", "-o", "%P %D %c %l %G"], capture_output=True, text=True, timeout=30
+        ).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return []
+    found: dict[str, Partition] = {}
+    for name, nodes, cores, limit, resources in re.findall(r"^(\S+) (\d+) (\d+)\+? (\S+) (\S+)", said, re.MULTILINE):
+        numbers = zip(reversed(re.findall(r"\d+", limit)), (1, 60, 3600, 86400), strict=False)
+        gpus = sum(map(int, re.findall(r"gpu(?::[^:,(]+)?:(\d+)", resources)))
+        new = Partition(name.rstrip("*"), int(nodes), int(cores), gpus, sum(int(n) * s for n, s in numbers) or math.inf)
+        old = found.get(name, new._replace(nodes=0))  # sinfo has a line for each kind of node
+        gpus = min(old.gpus, gpus) or max(old.gpus, gpus)
+        found[name] = new._replace(nodes=old.nodes + new.nodes, cores=min(old.cores, new.cores), gpus=gpus)
+    return [found[name] for name in sorted(found, key=lambda name: not name.endswith("*"))]
+
+
+def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
+    """The options of sbatch."""
+    every = partitions()
+    named = [each for each in every if given.partition in (None, each.name)]
+    gpu = given.device == "gpu" or (not given.device and "cuda" in source and any(each.gpus for each in named))
+    there = next((each for each in named if each.gpus or not gpu), None)
+    if every and not there:
+        known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in every)
+        raise Refused(f"no partition fits --partition and --device: there are {known}")
+    usual = there or Partition(given.partition, 2, 2, 1, math.inf)
+    sizes = given.nodes or (usual.gpus if gpu else min(2, usual.cores),) * min(2, usual.nodes)
+    seconds = math.ceil(given.time or min(3600, usual.limit_s))
+    if len(set(sizes)) > 1:
+        raise Refused(f"a job's nodes have equally many ranks: write --nodes {len(sizes)}x{max(sizes)}")
+    if there:
+        limit = f"a limit of {there.limit_s / 60:g}min" if there.limit_s < math.inf else "no time limit"
+        has = (
+            f"partition {there.name} has {there.nodes} nodes of {there.cores} cores and {there.gpus} GPUs, and {limit}"
+        )
+        if len(sizes) > there.nodes or seconds > there.limit_s:
+            raise Refused(f"{has}: {len(sizes)} nodes for {seconds / 60:g}min do not fit")
+    note(has if there else "sinfo shows no partition here, so the sizes are not checked")
+    note(f"the job asks for {len(sizes)} nodes of {sizes[0]} ranks{', a GPU each,' * gpu} for {seconds / 60:g}min")
+    return {
+        "job-name": given.program and re.sub(r"[^\w-]", "_", given.program.stem),
+        "account": given.account,
+        "partition": usual.name,
+        "nodes": len(sizes),
+        "ntasks-per-node": sizes[0],
+        "cpus-per-task": gpu and usual.cores // usual.gpus,
+        "gpus-per-node": gpu and sizes[0],
+        "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
+        "signal": f"B:USR1@{min(120, seconds // 4)}",
+    }
+
+
+def note(text: str) -> None:
+    """Beside the job, which goes to standard output."""
+    print(f"hpcdl: {text}", file=sys.stderr)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Print the job."""
+    program, text = arguments.program, files("hpcdl.cli").joinpath("run.sbatch").read_text()
+    try:
+        source = program.read_text(errors="replace") if program else ""
+    except OSError as error:
+        raise Refused(f"{program}: {error.strerror}") from error
+    for name, value in chosen(arguments, source).items():
+        if value:
+            text = text.replace(re.findall(rf"#+SBATCH --{name}=\S+ +", text)[0], f"{f'#SBATCH --{name}={value}':33} ")
+    modules = os.environ.get("LOADEDMODULES", "").replace(":", " ")
+    text = text.replace("${MODULES-}", f"${{MODULES-{shlex.quote(modules)}}}")
+    text = text.replace("${PYTHON:-python3}", f"${{PYTHON:-{shlex.quote(sys.executable)}}}")
+    if program:
+        text = text.replace(re.findall('fail "no program.*', text)[0], f"set -- {shlex.quote(str(program.resolve()))}")
+        if "preemption" not in source:
+            note(f"{program} does not use hpcdl.preemption(), so it must finish within the time limit")
+    print(text, end="")
+    return 0

@@ -1,0 +1,12 @@
+"""hpcdl run: python -m hpcdl.run, to which `main` hands all words as they are."""
+
+import argparse
+
+import hpcdl.run
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """For its help."""
+    parser.usage, parser.description = "hpcdl run [--backend gloo] (SCRIPT | -m MODULE) [ARGUMENTS]", hpcdl.run.__doc__
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.set_defaults(more=[])
