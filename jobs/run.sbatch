@@ -34,7 +34,10 @@ MODULES=${MODULES-}               # what to module load
 PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
 LAUNCH=${LAUNCH:-}                # what starts the ranks; if empty, it is chosen below
 
-if [ "$MODULES" ]; then module load $MODULES || fail "module load $MODULES has failed"; fi
+if [ "$MODULES" ]; then
+    command -v module >/dev/null || . "$MODULESHOME/init/bash"   # zsh and tcsh do not pass the function on
+    module load $MODULES || fail "module load $MODULES has failed"
+fi
 command -v "$PYTHON" >/dev/null || fail "there is no $PYTHON on this node: set PYTHON to one that all nodes see"
 found=$(MPI4PY_RC_INITIALIZE=0 "$PYTHON" -c '
 import sys, hpcdl
@@ -56,12 +59,18 @@ elif [ "$mpi" = "Open MPI" ]; then            # under srun --mpi=pmi2 each of it
     launch=("$mpiexec" -n "$ranks" --bind-to none)
 elif [[ ! $mpi =~ MPICH|MVAPICH|Intel ]]; then
     fail "how $mpi is started here is not known: say it, as in LAUNCH=\"srun --mpi=pmix\" sbatch ..."
+elif [[ $mpi = MPICH && -x $prefix/bin/mpiexec.hydra ]]; then   # its wheel sometimes hangs at the start under srun
+    launch=("$prefix/bin/mpiexec" -n "$ranks")
 elif [[ $mpi != Intel* || -e $I_MPI_PMI_LIBRARY ]] && srun --mpi=list 2>&1 | grep -qw pmi2; then
     launch=(srun -n "$ranks" --mpi=pmi2 --kill-on-bad-exit=1)
 else
     find_mpiexec
     unset I_MPI_PMI_LIBRARY
     launch=("$mpiexec" -n "$ranks")
+fi
+if [[ ${launch[0]} != *srun ]]; then          # mpiexec starts one task on each node, which needs the cores of all its ranks
+    unset SRUN_CPUS_PER_TASK SLURM_CPUS_PER_TASK
+    export SLURM_CPU_BIND=none
 fi
 echo "$SLURM_JOB_NAME, job $SLURM_JOB_ID: $ranks ranks on $SLURM_JOB_NODELIST, $mpi, ${launch[*]}"
 

@@ -19,7 +19,7 @@ from idx import write_images
 from pages import ROOT
 
 from hpcdl.cli.main import main
-from hpcdl.testing.launch import environment, is_open_mpi, marked, mpiexec
+from hpcdl.testing.launch import environment, marked, mpiexec
 
 JOBS = ROOT / "jobs"
 START = re.findall(r"(?s)fail\(\) .*# ---- the program\n", (JOBS / "run.sbatch").read_text())[0]
@@ -37,6 +37,7 @@ SLURM = {
 def install(folder: Path, **programs: str) -> None:
     """Put programs into a folder, each a few lines of shell."""
     for name, script in programs.items():
+        (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(f"#!/bin/bash\n{script}\n")
         (folder / name).chmod(0o755)
 
@@ -60,6 +61,7 @@ def source(folder: Path, mpi: str, env: dict[str, str], programs: dict[str, str]
 # The MPI, the environment, the programs there are: and the launch line, or why there is none.
 LINES = [
     ("MPICH", {}, {"srun": PMI2}, SRUN),
+    ("MPICH", {}, {"srun": PMI2, "bin/mpiexec.hydra": HYDRA}, "{}/bin/mpiexec -n 8"),
     ("Cray MPICH", {}, {"srun": PMI2}, SRUN),
     ("MPICH", {}, {"srun": NO_PMI2, "mpiexec": HYDRA}, BY_HYDRA),
     ("Open MPI", {}, {"srun": PMI2, "mpiexec": OPEN_MPI}, "{}/mpiexec -n 8 --bind-to none"),
@@ -124,7 +126,7 @@ class Run:
         self.folder = folder
         slurm = SLURM | {"SLURM_JOB_NAME": f"hpcdl-{script}", "SLURM_TASKS_PER_NODE": "2"}
         ours = {"PATH": f"{folder}:{os.environ['PATH']}", "PYTHON": sys.executable, "HPCDL_TEST_JOB": str(folder)}
-        ours |= {"LAUNCH": "srun"} if is_open_mpi() else {}  # whose own mpiexec would look for a real SLURM
+        ours |= {"LAUNCH": "srun"}  # mpiexec would look for a real SLURM
         copy = shutil.copy(JOBS / f"{script}.sbatch", folder / "slurm_script")
         line, env = ["bash", copy, *words], environment(slurm | ours | env)
         with (folder / "log").open("wb") as log:

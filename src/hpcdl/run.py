@@ -23,7 +23,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import hpcdl
-from hpcdl.ranks.launch import contradiction, cores_per_rank, wrong_size
+from hpcdl.ranks.launch import SRUN, classify, contradiction, cores_per_rank, wrong_size
 from hpcdl.watching.ends import wait_until_read
 
 if TYPE_CHECKING:
@@ -83,6 +83,8 @@ def _prepare(world: MPI.Intracomm) -> None:
     """Set the environment, the same way on all ranks."""
     from mpi4py import MPI
 
+    from hpcdl.ranks.channel import channel
+
     for warning in (contradiction(world.rank, world.size), wrong_size(world.size, vendor=MPI.get_vendor()[0])):
         if warning:
             warnings.warn(warning, RuntimeWarning, stacklevel=3)
@@ -97,6 +99,12 @@ def _prepare(world: MPI.Intracomm) -> None:
         MASTER_ADDR=address,
         MASTER_PORT=port,
     )
+    own = channel(world)
+    if "SLURM_JOB_ID" in os.environ and classify().by != SRUN:
+        # Lightning and Ignite trust these, which under mpiexec tell of its daemons.
+        true = {"PROCID": world.rank, "NTASKS": world.size, "LOCALID": hpcdl.local_rank(), "NNODES": len(own.nodes)}
+        true |= {"NTASKS_PER_NODE": hpcdl.local_size(), "NODEID": own.nodes.index(own.node)}
+        os.environ.update({f"SLURM_{name}": str(value) for name, value in true.items()})
 
 
 def master(world: MPI.Intracomm) -> tuple[str, str]:

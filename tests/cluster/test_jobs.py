@@ -125,6 +125,7 @@ WHERE = """
 import os, hpcdl
 os.write(1, f"of {hpcdl.size()}, {hpcdl.local_size()} here, {os.environ['OMP_NUM_THREADS']} thread\\n".encode())
 assert "mask_cpu" not in str(os.environ)
+assert [int(os.environ[f"SLURM_{name}"]) for name in ("PROCID", "NTASKS", "NNODES")] == [hpcdl.rank(), 4, 2]
 """
 
 

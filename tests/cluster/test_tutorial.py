@@ -50,7 +50,7 @@ def test_a_cluster_with_a_module_of_its_own_mpi_and_no_internet(tmp_path: Path) 
     with Slurm(4, tmp_path / "slurm") as slurm:
         for name in ("sbatch", "sinfo"):
             there = shlex.join(slurm.hosts.command(1, [str(shutil.which(name))]))
-            (tmp_path / "bin" / name).write_text(f'#!/bin/bash\nexec {there} "$@"\n')
+            (tmp_path / "bin" / name).write_text(f'#!/bin/bash\nexec {there} "${{@@Q}}"\n')
             (tmp_path / "bin" / name).chmod(0o755)
         bare = pages.bare_environment()
         login = bare | {"SLURM_CONF": str(slurm.conf), "PATH": f"{tmp_path}/bin:{bare['PATH']}:{SBIN}"}

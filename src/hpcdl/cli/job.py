@@ -83,7 +83,7 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
         if len(sizes) > there.nodes or seconds > there.limit_s:
             raise Refused(f"{has}: {len(sizes)} nodes for {seconds / 60:g}min do not fit")
     note(has if there else "sinfo shows no partition here, so the sizes are not checked")
-    note(f"the job asks for {len(sizes)} nodes of {sizes[0]} ranks{', a GPU each,' * gpu} for {seconds / 60:g}min")
+    note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
     return {
         "job-name": given.program and re.sub(r"[^\w-]", "_", given.program.stem),
         "account": given.account,
