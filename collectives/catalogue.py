@@ -78,6 +78,8 @@ def resolve(name: str) -> tuple[str, str]:
         outer, flat = "", ALIASES.get(str(name), str(name))
     if flat not in FLAT:
         known = [*ALGORITHMS, *ALIASES]
+        if ".py:" in str(name):
+            raise ValueError(f"{name!r} is for command lines: in Python, import the function and pass it itself")
         close = get_close_matches(
             str(name), [*known, *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in FLAT)], 1
         )

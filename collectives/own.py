@@ -21,7 +21,7 @@ def checked(function: Function, name: str) -> Gather:
         number = 0
 
         def wrong(what: str) -> ScheduleError:
-            return ScheduleError(f"{name} on {len(group)} ranks: round {number}, rank {group[me]}: {what}")
+            return ScheduleError(f"{name} on {len(group)} ranks: round {number + 1}, rank {group[me]}: {what}")
 
         try:
             rounds = function(group, me, span)
@@ -43,7 +43,7 @@ def checked(function: Function, name: str) -> Gather:
         except Exception as error:  # on one rank alone any other would be a hang on the others
             raise wrong(f"{type(error).__name__}: {error}") from error
         if not isinstance(held, Span) or _outside(held, span):
-            raise wrong(f"it returns {held!r}, not a Span of what it holds reduced of {span}, empty if that is nothing")
+            raise wrong(f"it returns {held!r}, not a Span: return the reduced part of {span}, or Span(0, 0) for none")
         return held
 
     return gather

@@ -58,7 +58,7 @@ def play(
     awaited: defaultdict[tuple[int, int], deque[int]] = defaultdict(deque)
 
     def wrong(player: _Player, step: object, what: str) -> ScheduleError:
-        return ScheduleError(f"{schedule}: round {player.number}, rank {player.rank}, {step}: {what}")
+        return ScheduleError(f"{schedule}: round {player.number + 1}, rank {player.rank}, {step}: {what}")
 
     def begin_round(player: _Player) -> None:
         player.number += 1
@@ -206,7 +206,7 @@ def verify(schedule: Schedule) -> None:
                 what = "is complete, but in no span that a rank returned"
             elif counted == right:
                 what = "was added in another order than on the ranks before it: the bits may differ"
-            last = len(schedule.rounds(rank)) - 1
+            last = len(schedule.rounds(rank))
             raise ScheduleError(f"{schedule}: after round {last}, rank {rank}, {Span(element, element + 1)}: {what}")
 
 

@@ -47,7 +47,7 @@ def train(epochs, folder, stop, board):
     layers = nn.Flatten(), nn.Linear(784, 128), nn.BatchNorm1d(128), nn.ReLU(), nn.Dropout(0.1), nn.Linear(128, 10)
     model = DistributedDataParallel(nn.Sequential(*layers), same_result=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-    saved = load_checkpoint(folder, model=model, optimizer=optimizer, per_rank=False)
+    saved = load_checkpoint(folder, model=model, optimizer=optimizer, per_rank=False)  # from any number of ranks
     step, history = (saved.step, saved.extra) if saved else (0, [])  # the accuracy of each epoch
     steps, mine = len(data) // (PARTS * SAMPLES), range(hpcdl.rank(), PARTS, hpcdl.size())
 
@@ -64,7 +64,7 @@ def train(epochs, folder, stop, board):
                 images, labels = next(loader)
                 torch.manual_seed(step * PARTS + part)  # for dropout
                 with nullcontext() if part == mine[-1] else model.no_sync():
-                    nn.functional.cross_entropy(model(images), labels).backward()
+                    nn.functional.cross_entropy(model(images), labels).backward()  # averaged over all PARTS
             if not mine:  # more ranks than micro-batches
                 model.reducer.reduce()
             optimizer.step()

@@ -26,7 +26,7 @@ for name in ${!SLURM_*} ${!SRUN_*} ${!PMI_*} PMIX_RANK PMIX_NAMESPACE ${!PMIX_SE
 done
 ranks=${SLURM_TASKS_PER_NODE//(x/*(}          # such as 2(x3),1
 ranks=$((${ranks//,/+}))
-export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1} SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1} PYTHONUNBUFFERED=1
+export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1} SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 if [ "$(id -u)" = 0 ]; then export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1; fi
 
 # Edit these, or set them when you submit: LAUNCH="srun --mpi=pmix" sbatch ...
@@ -70,7 +70,6 @@ else
 fi
 if [[ ${launch[0]} != *srun ]]; then          # mpiexec starts one task on each node, which needs the cores of all its ranks
     unset SRUN_CPUS_PER_TASK SLURM_CPUS_PER_TASK
-    export SLURM_CPU_BIND=none
 fi
 echo "$SLURM_JOB_NAME, job $SLURM_JOB_ID: $ranks ranks on $SLURM_JOB_NODELIST, $mpi, ${launch[*]}"
 

@@ -199,7 +199,7 @@ def test_a_competitor_that_is_wrong_is_told_with_status_1(bench: Bench, monkeypa
 def test_what_cannot_begin_is_said_once_with_status_2(bench: Bench) -> None:
     for words, complaint in {
         "--min 5x": "argument --min: 5x is no size such as 64, 256KiB or 25MB",
-        "--algorithms ring,,auto": "argument --algorithms: 'ring,,auto' is no list of names",
+        "--algorithms ring,,auto": "argument --algorithms/--algorithm: 'ring,,auto' is no list of names",
         "--factor x": "argument --factor: x is no whole number",
         "--time 0s": "argument --time: 0s is no time above 0",
         "--algorithms rign": "--algorithms rign: ",

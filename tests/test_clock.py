@@ -154,5 +154,5 @@ def test_what_cannot_be_played_is_refused() -> None:
 
 def test_ranks_that_wait_for_each_other_are_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Schedule, "rounds", lambda self, rank: [(Reduce(1 - rank, WHOLE),), (Send(1 - rank, WHOLE),)])
-    with pytest.raises(ScheduleError, match="rank 0 is stuck in its round 0"):
+    with pytest.raises(ScheduleError, match="rank 0 is stuck in its round 1"):
         Clock(schedule("ring", 2, 1)).time(N, NEAR)

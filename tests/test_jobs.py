@@ -211,7 +211,7 @@ SINFO = "echo 'fast 3 64+ 2-00:00:00 gpu:a100:4(S:0-1)'; echo 'short* 1 16 30:00
     [
         ("", "partition=short nodes=1 ntasks-per-node=2 time=00:30:00"),
         ("cuda.py --time 36h", "partition=fast nodes=2 gpus-per-node=4 cpus-per-task=16 time=36:00:00"),
-        ("cuda.py --device cpu --nodes 1x8 --account a", "partition=short ntasks-per-node=8 account=a job-name=cuda"),
+        ("cuda.py --device cpu --nodes 1x8 --account a", "partition=short ntasks-per-node=8 account=a"),
         *((words, "") for words in ("--time 1h", "--nodes 2x2", "--partition none", "--partition short --device gpu")),
     ],
 )

@@ -166,3 +166,10 @@ def test_ctrl_c_ends_the_job(tmp_path: Path) -> None:
         os.kill(int(Path(f"{there}1").read_text()), signal.SIGINT)
         assert job.process.wait(30) != 0
     assert "KeyboardInterrupt" in (tmp_path / "output").read_text()
+
+
+def test_a_jobs_warning_that_comes_while_the_program_starts_is_not_lost(tmp_path: Path) -> None:
+    early = "import signal, sys, hpcdl\nsignal.raise_signal(signal.SIGUSR1)\n"
+    script = write(tmp_path, early + "with hpcdl.preemption() as stop:\n    sys.exit(75 * stop())\n")
+    run = run_ranks(2, *RUN, script, env={"HPCDL_STOPPED": f"{tmp_path}/stopped"})
+    assert run.returncode == 75 and (tmp_path / "stopped").exists(), run.stderr

@@ -305,7 +305,7 @@ def test_a_broken_schedule_is_found_out(collective: str) -> None:
 def test_sends_that_need_a_buffer_are_found_out() -> None:
     whole = Span(0, 1)
     waiting = {me: Program([(Send(1 - me, whole),), (Reduce(1 - me, whole),)], whole, []) for me in (0, 1)}
-    with pytest.raises(ScheduleError, match=r"round 0, rank 0, Send.*stuck"):
+    with pytest.raises(ScheduleError, match=r"round 1, rank 0, Send.*stuck"):
         verify(playing(schedule("ring", 2, 1), waiting))
 
 
@@ -370,12 +370,12 @@ ALL = Span(0, 7)
 @pytest.mark.parametrize(
     ("function", "told"),
     [
-        (returning(None), r"round 0, rank 0: it returns None, not a Span of what it holds reduced of Span\(lo=0, hi=7"),
+        (returning(None), r"round 1, rank 0: it returns None, not a Span: return the reduced part of Span\(lo=0, hi=7"),
         (returning(Span(0, 8)), r"it returns Span\(lo=0, hi=8\), not"),
-        (returning(ALL, 5), "round 0, rank 0: 5: a round is made of Send and Reduce"),
+        (returning(ALL, 5), "round 1, rank 0: 5: a round is made of Send and Reduce"),
         (returning(ALL, None), "None: a round is made of"),
         (returning(ALL, Copy(1, ALL)), "Copy.*: write only the half that adds up"),
-        (returning(ALL, (), [Send(1, ALL), "x"]), "round 1, rank 0: x: a round is made of"),
+        (returning(ALL, (), [Send(1, ALL), "x"]), "round 2, rank 0: x: a round is made of"),
         (returning(ALL, Send(0, ALL)), r"rank 0: Send\(.*: peer is another rank of range\(0, 3\)"),
         (returning(ALL, Send(3, ALL)), "peer is another rank"),
         (returning(ALL, Send(1.0, ALL)), "peer is another rank"),  # type: ignore[arg-type]
@@ -383,10 +383,10 @@ ALL = Span(0, 7)
         (returning(ALL, Send(1, Span(3, 1))), "lo not above hi"),
         (returning(ALL, Send(1, Span(0, 3.5))), "whole numbers"),  # type: ignore[arg-type]
         (returning(ALL, Send(1, (0, 1))), "span is a Span"),  # type: ignore[arg-type]
-        (returning(ALL, lambda group, me, span: group[3]), "round 0, rank 0: IndexError: range object index out"),
+        (returning(ALL, lambda group, me, span: group[3]), "round 1, rank 0: IndexError: range object index out"),
         (lambda group, me, span: [Send(1, span)], r"it gives \[Send.*a function that yields its rounds is needed"),
         (lambda group, me: None, "TypeError: .* takes 2 positional arguments but 3 were given"),
-        (returning(ALL), "after round -1, rank 0, .* lacks the ranks"),
+        (returning(ALL), "after round 0, rank 0, .* lacks the ranks"),
         (returning(ALL, lambda group, me, span: Reduce(group[me - 1], span)), "the ranks are stuck"),
         (returning(Span(0, 0), lambda group, me, span: next(star(group, me, span))), "in no span that a rank returned"),
     ],
@@ -405,6 +405,7 @@ def test_whole_vectors_on_all_ranks_serve_allreduce_only() -> None:
 
 def test_what_cannot_be_says_what_is_wrong_and_what_there_is() -> None:
     for name, options, message in (
+        ("my.py:star", {}, "import the function"),
         ("rnig", {}, r"'rnig'; did you mean ring\? There are ring, halving"),
         ("halving", {"size": 6}, r"halving needs 2\*\*k ranks, not 6; circulant takes any"),
         ("doubling", {"collective": "broadcast"}, "serves allreduce only; broadcast has ring"),

@@ -147,7 +147,7 @@ class Clock:
                     begin_round(rank)
         for rank, rounds in self._rounds.items():
             if at[rank] < len(rounds):
-                raise ScheduleError(f"{whole}: rank {rank} is stuck in its round {at[rank]}")
+                raise ScheduleError(f"{whole}: rank {rank} is stuck in its round {at[rank] + 1}")
         return {rank: max(out[rank], into[rank]) for rank in whole.group}
 
     def _refuse(self, messages: int) -> None:

@@ -30,6 +30,13 @@ SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 SIGACTION_BYTES = 1 << 10  # more than any system's struct has
 CODES = 1 << 10  # more than there are signals
 
+_early: set[int] = set()
+
+
+def keep_for_later(number: int, frame: FrameType | None) -> None:
+    """A handler for the time before a `preemption` block, which then stops at once."""
+    _early.add(number)
+
 
 def preemption(comm: MPI.Comm | None = None, *, signals: Iterable[int] = SIGNALS) -> Preemption:
     """A `with` block that catches SIGTERM and SIGUSR1, so that all ranks can save and stop at the same step.
@@ -169,6 +176,9 @@ class Preemption:
                 raise ValueError(f"{each.name} cannot be caught: take SIGTERM, SIGUSR1 or others") from None
             signal.siginterrupt(each, False)  # what reads or writes a file is not to be disturbed
             self._before.setdefault(each, (before, kept))
+            if each in _early:
+                _early.remove(each)
+                self._note(each, None)
 
     def _start_process(self, process: BaseProcess) -> None:
         """Start a process that has the signals blocked from its first moment on, whatever it does."""

@@ -20,9 +20,11 @@ import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.util import find_spec
+from io import TextIOWrapper
 from typing import TYPE_CHECKING, Any
 
 import hpcdl
+from hpcdl.preemption import keep_for_later
 from hpcdl.ranks.launch import SRUN, classify, contradiction, cores_per_rank, wrong_size
 from hpcdl.watching.ends import wait_until_read
 
@@ -53,10 +55,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if world.rank == 0:
             print(__doc__.strip(), file=sys.stdout if program else sys.stderr)
         sys.exit(0 if program else 2)
+    if "HPCDL_STOPPED" in os.environ:  # the job's warning is not to kill a program that does not listen for it
+        signal.signal(signal.SIGUSR1, keep_for_later)
+    if isinstance(sys.stdout, TextIOWrapper):  # logs are up to date, and ranks do not mix in a line
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
     _prepare(world)
     leaving = world.Dup()
-    if "HPCDL_STOPPED" in os.environ:  # the job's warning is not to kill a program that does not listen for it
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     if find_spec("torch"):
         from hpcdl.torch.seat import take
 

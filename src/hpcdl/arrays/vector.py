@@ -110,7 +110,9 @@ class Given(Vector):
         if self.look.dtype not in TYPES:
             raise UnsupportedArrayError(f"an array of type {self.look.dtype}; served are {', '.join(TYPES)}")
         if writable and self.look.read_only:
-            raise UnsupportedArrayError("a read-only array cannot take the result; pass np.array(x), or an out= array")
+            raise UnsupportedArrayError(
+                "a scalar or a read-only array cannot take the result; pass np.array(x), or an out= array"
+            )
         if writable and self.look.overlaps_itself():
             raise UnsupportedArrayError(
                 f"elements of the array share memory (shape {self.look.shape}, strides {self.look.strides} bytes), "

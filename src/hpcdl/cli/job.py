@@ -34,11 +34,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "this Python and the modules that are loaded now, and fits the partition that sinfo shows."
     )
     option = parser.add_argument
-    option("program", nargs="?", type=Path, help="runs if sbatch is given none; gets GPUs if it mentions cuda")
+    option("program", nargs="?", type=Path, help="the default program; GPUs are requested if it mentions cuda")
     option("--nodes", type=parse_nodes, metavar="NxR", help="N nodes of R ranks (2x2; with GPUs a rank for each)")
     option("--time", type=duration, help="the job's limit, such as 30min or 12h (1h)")
     option("--device", choices=("cpu", "gpu"), help="what the ranks compute on")
-    option("--partition", default=os.environ.get("SBATCH_PARTITION"), help="(the cluster's default)")
+    option("--partition", default=os.environ.get("SBATCH_PARTITION"), help="where to run (the default partition)")
     option("--account", help="who pays")
 
 
@@ -85,7 +85,6 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
     note(has if there else "sinfo shows no partition here, so the sizes are not checked")
     note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
     return {
-        "job-name": given.program and re.sub(r"[^\w-]", "_", given.program.stem),
         "account": given.account,
         "partition": usual.name,
         "nodes": len(sizes),

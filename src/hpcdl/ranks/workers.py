@@ -10,7 +10,9 @@ class _WithoutMPI:
     """Is unpickled in a worker ahead of the program."""
 
     def __reduce__(self) -> Any:
-        return exec, ("import mpi4py; mpi4py.rc.initialize = False", {})
+        # Launchers pass a job's warning of its time limit on to a rank's children too.
+        code = "import mpi4py, signal; mpi4py.rc.initialize = False; signal.signal(signal.SIGUSR1, signal.SIG_IGN)"
+        return exec, (code, {})
 
 
 def keep_from_mpi() -> None:

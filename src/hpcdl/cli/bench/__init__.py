@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 EPILOG = """\
 The competitors take turns: in each round a block of calls each, in place, behind a barrier, and the slowest rank's mean
 counts. Every block starts from rewritten buffers, and every element of its result is compared with the exact one. The
-ratio is that to native, MPI's own, in the better of its two forms.
+ratio is the median of the rounds' ratios to native, MPI's own (in place or out of place, whichever is faster).
 Exit status: 0 if all is well; 1 if a result was wrong; 2 if it could not begin: a wrong argument, a missing library.
 """
 
