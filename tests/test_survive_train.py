@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -101,6 +102,16 @@ def test_lost_and_joining_ranks_and_stops_do_not_change_the_model(data: str, tmp
         assert done.returncode == 0, done.stderr
     sha = [each.stdout.splitlines()[-1] for each in (whole, done)]
     assert sha[0].startswith("sha256 of the model: ") and sha[0] == sha[1]
+
+
+@loses_ranks
+@needs_torch
+def test_whoever_is_killed_at_whatever_message_and_replaced_or_not_the_model_is_one(data: str) -> None:
+    words, chance = f"--data {data} --batch-size 48 --epochs 3", Random(0)
+    sha = trained(1, f"{words} --same-result").stdout.splitlines()[-1]
+    for rank, more in enumerate(("", "--replace", "")):
+        done = trained(3, f"{words} --survive {more} --fault {rank}:{chance.randrange(100)}")
+        assert f"lost ranks 1, left {2 + bool(more)}" in done.stdout and sha in done.stdout, done
 
 
 PLANTED = """

@@ -81,7 +81,7 @@ def plan_reduce_scatter(
 
 
 def allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Array:
-    """Collect every rank's share on all ranks: what `reduce_scatter` has left, whole again.
+    """Collect every rank's share on all ranks: `allgather(mine, out=whole)`, or in place `allgather(whole)`.
 
     In place x is the whole array, of which this rank has filled in `share(x.size, comm)`. With `out`, x is this rank's
     share alone and out the whole.
@@ -206,7 +206,7 @@ def sent_bytes() -> int:
 
 
 def share(n: int, comm: Comm = None) -> slice:
-    """This rank's share of n elements: the first n % size ranks have one more than the others."""
+    """The slice of n elements that is this rank's: the first n % size ranks have one more than the others."""
     return slice(*_running().share(n, _channel(comm)))
 
 

@@ -24,8 +24,8 @@ def add_arguments(parser: argparse.ArgumentParser, nodes: list[tuple[int, ...]] 
     either("--ranks", dest="nodes", type=list_of(lambda n: (count(n),)), metavar="N", help="N ranks on one node")
     option("--latency", type=parse_seconds, metavar="TIME", help="what a message between nodes costs")
     option("--bandwidth", type=parse_rate, metavar="RATE", help="at which data leave a node")
-    option("--node-latency", type=parse_seconds, metavar="TIME", help=f"inside a node ({NEARER} times less, or better)")
-    option("--node-bandwidth", type=parse_rate, metavar="RATE", help=f"inside a node ({NEARER} times more, or better)")
+    option("--node-latency", type=parse_seconds, metavar="TIME", help=f"inside a node (at most --latency / {NEARER})")
+    option("--node-bandwidth", type=parse_rate, metavar="RATE", help=f"inside a node (at least {NEARER} x --bandwidth)")
     option("--buffers", dest="kind", choices=KINDS, default="private", help="ordinary arrays, hpcdl.empty, or on GPUs")
 
 
