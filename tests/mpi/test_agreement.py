@@ -89,7 +89,9 @@ def test_one_ranks_refusal_is_every_ranks(comm: MPI.Intracomm) -> None:
     x = np.ones(4)
     wrong = x.copy()
     wrong.flags.writeable = False
-    with pytest.raises(hpcdl.UnsupportedArrayError, match="rank 0: unsupported: a read-only array") as caught:
+    with pytest.raises(
+        hpcdl.UnsupportedArrayError, match="rank 0: unsupported: a scalar or a read-only array"
+    ) as caught:
         hpcdl.allreduce(wrong if comm.rank == 0 else x, comm)
     assert len(set(comm.allgather(str(caught.value)))) == 1
     with pytest.raises(ValueError, match="rank 0: invalid: op is one of"):
