@@ -300,8 +300,9 @@ class Check(Meeting):
             if board is not None:
                 board.begin(self.number)
             elif channel.size > 1:
-                mine, self._largest = np.array([self._code, -self._code]), np.empty(2, np.int64)
-                request = channel.wire.Iallreduce([mine, MPI.INT64_T], [self._largest, MPI.INT64_T], MPI.MAX)
+                # mpi4py keeps no reference to the buffers of Iallreduce.
+                self._mine, self._largest = np.array([self._code, -self._code]), np.empty(2, np.int64)
+                request = channel.wire.Iallreduce([self._mine, MPI.INT64_T], [self._largest, MPI.INT64_T], MPI.MAX)
                 self._request = Message(request, channel.look)
         self._posted = board is not None and board.post(self.number, self._code)
 
