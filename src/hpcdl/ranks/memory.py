@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from mpi4py import MPI
 
+from hpcdl.ranks.pending import keep_alive
 from hpcdl.watching.record import boot
 
 ROW_BYTES = 512
@@ -57,7 +58,7 @@ def exchange(wire: MPI.Intracomm, text: str) -> Generator[MPI.Request, None, lis
     """Every rank's text (512 bytes of it), by rank."""
     rows = np.zeros((wire.size, ROW_BYTES), np.uint8)
     mine = np.frombuffer(text.encode()[:ROW_BYTES].ljust(ROW_BYTES, b"\0"), np.uint8)
-    yield wire.Iallgather(mine, rows)
+    yield keep_alive(wire.Iallgather(mine, rows))
     return [bytes(row).rstrip(b"\0").decode(errors="replace") for row in rows]
 
 

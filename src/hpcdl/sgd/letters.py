@@ -15,6 +15,7 @@ from mpi4py import MPI
 from torch import Tensor
 
 from hpcdl.errors import RankFailedError
+from hpcdl.ranks.pending import keep_alive, release_completed
 from hpcdl.sgd.pace import until
 
 Result = TypeVar("Result")
@@ -61,7 +62,7 @@ class Line:
         self.received, self.sent = received[NUMBERS.size :].view(dtype), sent[NUMBERS.size :].view(dtype)
         """What stands behind the numbers of the letter that has come, and of the last one that went."""
         self._in, self._out = received.numpy().data, sent.numpy().data
-        self._receive = comm.Recv_init(self._in, peer, TAG)
+        self._receive = keep_alive(comm.Recv_init(self._in, peer, TAG))
         self._leaving: MPI.Request = MPI.REQUEST_NULL
         self._receive.Start()
 
@@ -95,13 +96,14 @@ class Line:
         self.room()
         NUMBERS.pack_into(self._out, 0, *header)
         letter = self._out if header.filled else self._out[: NUMBERS.size]
-        self._leaving = self._tried(lambda: self.comm.Isend(letter, self.peer, TAG)) or MPI.REQUEST_NULL
+        self._leaving = self._tried(lambda: keep_alive(self.comm.Isend(letter, self.peer, TAG))) or MPI.REQUEST_NULL
 
     def close(self) -> None:
         """Take the receive back. Behind an error a request is dropped and not freed: Open MPI's then aborts."""
         self.has_room()
         for call in (self._receive.Cancel, self._receive.Wait, self._receive.Free):
             self._tried(call)
+        release_completed()  # the buffers are as large as the parameters
 
     def _tried(self, call: Callable[[], Result]) -> Result | None:
         """What MPI says, if the other rank is not lost."""

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
+from hpcdl.ranks.pending import keep_alive
 from hpcdl.survive.raft import Node, Outgoing
 
 TICK_S = 1e-3
@@ -33,7 +34,7 @@ class Letter:
 
     def __init__(self, comm: MPI.Intracomm, data: bytes, place: int, tag: int) -> None:
         self._data = data
-        request: Any = comm.Ssend_init([data, MPI.BYTE], place, tag)
+        request: Any = keep_alive(comm.Ssend_init([data, MPI.BYTE], place, tag))
         request.Start()
         self._request = request
 
@@ -60,7 +61,7 @@ class Arrival:
             if message is None:
                 return False
             self._data = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-            self._request = message.Irecv([self._data, MPI.BYTE])
+            self._request = keep_alive(message.Irecv([self._data, MPI.BYTE]))
         return self._request.Test()
 
     def word(self) -> Any:

@@ -21,6 +21,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdl.errors import HpcdlError, RankFailedError
+from hpcdl.ranks.pending import keep_alive
 from hpcdl.survive import ending
 from hpcdl.survive.control import Arrival, Control, Letter
 from hpcdl.survive.exchange import Tested
@@ -121,7 +122,7 @@ class Members:
         """The bits that are set on all members that live, and whether one of them is missing."""
         bits = np.array([word], np.int32)
         try:
-            self.wait((comm or self.wire).Iagree(bits))
+            self.wait(keep_alive((comm or self.wire).Iagree(bits)))
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_PROC_FAILED:
                 raise

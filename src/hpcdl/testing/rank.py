@@ -21,6 +21,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 from mpi4py import MPI
 
+from hpcdl.ranks.pending import keep_alive
 from hpcdl.testing.asked import PYTESTS, counts, time_limit_s
 from hpcdl.watching.ends import wait_until_read
 from hpcdl_pytest import FOLDER, START_LIMIT_S
@@ -150,7 +151,8 @@ class Rank:
         stories = [self.story(report) for report in reports if report.failed]
         case = zlib.crc32(item.nodeid.encode())
         worst = array("q", [mine, -mine, case, -case])
-        self.wait_for_all(self.verdicts.Iallreduce(MPI.IN_PLACE, worst, MPI.MAX), stories, item.nodeid)
+        request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, worst, MPI.MAX), worst)
+        self.wait_for_all(request, stories, item.nodeid)
         if worst[0] == -worst[1] < FAILED and worst[2] == -worst[3]:
             return mine
 
@@ -243,7 +245,7 @@ class Rank:
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
         if self.finished and self.rank > 0:
-            self.verdicts.isend(None, self.rank - 1)
+            keep_alive(self.verdicts.isend(None, self.rank - 1))
 
     @pytest.hookimpl(trylast=True)
     def pytest_unconfigure(self) -> None:

@@ -25,6 +25,7 @@ from hpcdl.cli.launch import progress
 from hpcdl.cli.selftest import cases
 from hpcdl.cli.selftest.cases import Case, Finding, Here, Shelf
 from hpcdl.logs import logger
+from hpcdl.ranks.pending import keep_alive
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -176,7 +177,7 @@ def exchange(comm: MPI.Intracomm, finding: Finding, clock_s: float) -> tuple[boo
     """Have all ranks found the same, and no problem? And what is the time on rank 0?"""
     found = -2 if finding.problem else -1 if finding.refused else finding.bits
     mine, every = np.array([found, int(clock_s * 1e6)], np.int64), np.empty((comm.size, 2), np.int64)
-    request = comm.Iallgather(mine, every)
+    request = keep_alive(comm.Iallgather(mine, every))
     while not request.Test():
         time.sleep(0)  # the rank waited for may need this core
     return bool((every[:, 0] == every[0, 0]).all()) and every[0, 0] != -2, int(every[0, 1]) / 1e6

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -12,6 +12,7 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl.ranks.channel import PLAIN
+from hpcdl.ranks.pending import keep_alive
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.progress import Pause
 from hpcdl.watching import watch
@@ -57,21 +58,22 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
                     del waiting[rank]
         return not waiting
 
+    try:
+        came = _wait(all_came, timeout_s)
+    finally:
+        _cancel(waiting.values())
     verdict = ""
-    if not _wait(all_came, timeout_s):
+    if not came:
         missing = list(waiting) if wait_all_ranks else list(waiting)[:1]
         doing = watch.watch().doing(group.channel, missing)
         which = "ranks" if len(missing) > 1 else "rank"
         verdict = f"{which} {', '.join(map(str, missing))} did not come to monitored_barrier within {timeout_s:g} s:\n"
         verdict += "\n".join(doing)
-    for request in waiting.values():
-        request.Cancel()
-        request.Wait()
     answer = np.zeros(8 + TEXT_BYTES, np.uint8)
     answer[:8].view(np.int64)[0] = number
     text = np.frombuffer(verdict.encode()[:TEXT_BYTES], np.uint8)
     answer[8 : 8 + len(text)] = text
-    requests = [wire.Isend(answer, rank, VERDICT) for rank in range(1, size)]
+    requests = [keep_alive(wire.Isend(answer, rank, VERDICT)) for rank in range(1, size)]
     # A rank that comes late is told so then.
     group.kept.append((answer, requests))
     _wait(lambda: MPI.Request.Testall(requests), 0.0 if verdict else timeout_s)
@@ -81,7 +83,7 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
 def _report(group: Any, timeout_s: float) -> str:
     wire, number = group.channel.wire, group.monitored
     word, answer = np.array([number]), np.zeros(8 + TEXT_BYTES, np.uint8)
-    sent = wire.Isend(word, 0, CAME)
+    sent = keep_alive(wire.Isend(word, 0, CAME))
     group.kept.append((word, [sent]))
     request = [wire.Irecv(answer, 0, VERDICT)]
 
@@ -92,12 +94,20 @@ def _report(group: Any, timeout_s: float) -> str:
             request[0] = wire.Irecv(answer, 0, VERDICT)
         return False
 
-    if _wait(answered, timeout_s + GRACE_S):
-        return bytes(answer[8:]).rstrip(b"\0").decode(errors="replace")
-    request[0].Cancel()
-    request[0].Wait()
+    try:
+        if _wait(answered, timeout_s + GRACE_S):
+            return bytes(answer[8:]).rstrip(b"\0").decode(errors="replace")
+    finally:
+        _cancel(request)
     doing = "\n".join(watch.watch().doing(group.channel, [0]))
     return f"rank 0 did not answer in monitored_barrier within {timeout_s:g} s, and {GRACE_S:g} s more:\n{doing}"
+
+
+def _cancel(receives: Iterable[MPI.Request]) -> None:
+    """Cancel the receives that are still pending, before their buffers are freed."""
+    for request in filter(None, receives):
+        request.Cancel()
+        request.Wait()
 
 
 def _wait(there: Callable[[], bool], limit_s: float) -> bool:

@@ -1,0 +1,33 @@
+"""Keep the buffers of MPI requests alive when their caller may stop waiting, as after an exception.
+
+In mpi4py a request object owns its buffers, and dropping it frees them although MPI still uses them. The requests of
+reductions and of Iallgatherv do not refer to their buffers at all.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+Request = TypeVar("Request", bound="MPI.Request")
+
+_pending: dict[int, tuple[MPI.Request, tuple[object, ...]]] = {}
+# MPI_Finalize still delivers messages, and mpi4py calls it after Python has cleared its modules.
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(_pending))
+
+
+def keep_alive(request: Request, *buffers: object) -> Request:
+    """Keep the request and the buffers until the request has completed or, if persistent, is freed. Return it."""
+    release_completed()
+    _pending[id(request)] = request, buffers
+    return request
+
+
+def release_completed() -> None:
+    """Drop the requests that have become null. Makes no MPI call, so another thread may be waiting for any of them."""
+    for key, (request, _) in _pending.copy().items():
+        if not request:
+            _pending.pop(key, None)
