@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from setuptools import find_packages, setup
+from setuptools import Extension, find_packages, setup
 
 torch = ["torch>=2.9"]
 plot = ["matplotlib>=3.7"]
@@ -21,6 +21,17 @@ test = [
 # The site is Sphinx with MyST, since its source is the whole repository: links beyond docs/ lead on.
 docs = ["sphinx>=8.1", "myst-parser>=4.0", "furo>=2024.8", "sphinx-copybutton>=0.5"]
 
+# Optional: without a compiler the package installs all the same, and runs on NumPy. The vector instructions are chosen
+# at run time, so a build on a login node serves every compute node. Fused multiply-adds would change the bits.
+folder = Path("src/hpcdl/kernel")
+kernel = Extension(
+    "hpcdl.kernel._native",
+    sources=sorted(map(str, folder.glob("*.c"))),
+    depends=sorted(map(str, folder.glob("*.h"))),
+    extra_compile_args=["-std=gnu11", "-O2", "-g0", "-fno-fast-math", "-ffp-contract=off", "-fvisibility=hidden"],
+    optional=True,
+)
+
 setup(
     name="hpcdl",
     version="0.1.0",
@@ -32,9 +43,11 @@ setup(
     package_dir={"": "src"},
     # src/hpcdl/collectives is a link to collectives/: find_packages follows it, so wheels hold it too.
     packages=find_packages("src"),
+    ext_modules=[kernel],
     py_modules=["hpcdl_backend", "hpcdl_pytest"],
     package_data={
-        "hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js", "cli/run.sbatch", "horovod/path/horovod/*.py"]
+        "hpcdl.kernel": ["*.h"],
+        "hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js", "cli/run.sbatch", "horovod/path/horovod/*.py"],
     },
     install_requires=["numpy>=1.25", "mpi4py>=4.1"],
     extras_require={

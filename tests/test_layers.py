@@ -17,7 +17,7 @@ FLOORS = {
     for floor, parts in enumerate(
         (
             "errors collectives settings logs",
-            "arrays choosing watching",
+            "arrays kernel choosing watching",
             "ranks",
             "running",
             "api __init__ preemption",  # __init__ is the public face

@@ -14,8 +14,17 @@ def _seconds(name: str, usual: str) -> float:
         raise ValueError(f"{name}={text} is no number of seconds, such as {usual}") from None
 
 
+def _switch(name: str) -> bool:
+    """Read a switch that is on by default."""
+    text = os.environ.get(name, "").strip().lower()
+    if text not in ("", "1", "true", "yes", "on", "0", "false", "no", "off"):
+        raise ValueError(f"{name}={os.environ[name]} must be 1, true, yes, on, or 0, false, no, off")
+    return text not in ("0", "false", "no", "off")
+
+
 ALGORITHM = os.environ.get("HPCDL_ALGORITHM", "auto")
 BEGUN = os.environ.get("HPCDL_BEGUN", "")
+KERNEL = _switch("HPCDL_KERNEL")
 NODES = os.environ.get("HPCDL_NODES", "")
 SHARED = os.environ.get("HPCDL_SHARED", "1") != "0"
 STALL_S = _seconds("HPCDL_STALL_SECONDS", "60")
@@ -27,6 +36,7 @@ VARIABLES = {
     "HPCDL_ALGORITHM": "ring, ...: how the torch.distributed backend all-reduces, if a group is not told otherwise",
     "HPCDL_BEGUN": "FILE: rank 0 of Survivors makes it, when all ranks have found each other",
     "HPCDL_DETECT": "0: do not look at what SLURM, PMI and Open MPI have put into the environment",
+    "HPCDL_KERNEL": "0: copy and add with NumPy instead of the C kernel; slower, with the same bits",
     "HPCDL_NODES": "3+1 or 0,0,0,1: the ranks of COMM_WORLD behave as if on nodes of so many, for tests",
     "HPCDL_SHARED": "0: no memory is shared between ranks, all goes through messages",
     "HPCDL_STALL_SECONDS": "60: when a collective has waited so long it is said, once, who is missing",

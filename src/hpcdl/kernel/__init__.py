@@ -1,0 +1,43 @@
+"""Move, add and wait inside a node: a C kernel and its NumPy twin behind one interface.
+
+Both run the same instructions, use the same layout of shared memory and give the same bits, so ranks with and without
+the C kernel can share a job. Neither knows a schedule, MPI or torch. `twin` documents the interface.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from hpcdl import settings
+
+
+def _load() -> tuple[ModuleType, str]:
+    """Return the implementation to use, and why it is not the C kernel (empty if it is)."""
+    why = "HPCDL_KERNEL=0"
+    if settings.KERNEL:
+        try:
+            return import_module("hpcdl.kernel._native"), ""
+        except ModuleNotFoundError:
+            why = "the C kernel was not built"
+        except ImportError as error:
+            why = f"the C kernel does not load: {error}"
+    return import_module("hpcdl.kernel.twin"), why
+
+
+_chosen, _why = _load()
+NATIVE = not _why
+
+if TYPE_CHECKING:
+    from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap
+else:
+    Queue, Routine, Run = _chosen.Queue, _chosen.Routine, _chosen.Run
+    address, overlap = _chosen.address, _chosen.overlap
+
+__all__ = ["NATIVE", "Queue", "Routine", "Run", "address", "describe", "overlap"]
+
+
+def describe() -> str:
+    """Say which path runs in this process, such as "the C kernel (avx2)"."""
+    return f"the C kernel ({_chosen.instruction_sets()[-1]})" if NATIVE else f"NumPy ({_why})"

@@ -1,0 +1,54 @@
+"""What the kernel is told to do: moves between buffers, and barriers.
+
+A routine runs its instructions once for each chunk of the data, so its length does not depend on the data's.
+
+Every rank of a node has two slots in shared memory, which swap at each barrier: what a rank writes to its slot before a
+barrier, all can read from then until the next one. So a rank that is ahead never writes where another still reads.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, TypeAlias
+
+Operand: TypeAlias = tuple[int, int, bool]
+"""A buffer, an offset in bytes, and whether it holds float32 in a routine of 16-bit floats.
+
+Buffers from 0 up are the caller's, and the offset advances with each chunk. Buffer `~rank` is that rank's slot, which
+holds one chunk at a time.
+"""
+
+
+class Move(NamedTuple):
+    """Reduce `length` elements of the sources in their order, divide, and write the target, which may be a source.
+
+    With one source this is a copy or a conversion. 16-bit floats are reduced in float32 and rounded once. Every NaN
+    that is computed becomes the positive quiet NaN; of two equal numbers (0 and -0), min and max give the later one.
+    """
+
+    target: Operand
+    sources: tuple[Operand, ...]
+    length: int
+    divisor: int = 1
+    stream: bool = False
+    """A hint that a copy should bypass the cache."""
+
+
+class Barrier(NamedTuple):
+    """Wait for all ranks of the node: in one chunk, or in every chunk."""
+
+    chunk: int = -1
+
+
+Instruction: TypeAlias = Move | Barrier
+BARRIER = Barrier()
+
+PENDING, DONE, DIFFERENT = range(3)
+"""The states of a run. If the ranks' codes are different, nothing after its first barrier was executed."""
+
+# Each rank's part of the shared memory, in bytes; queue.c has the same numbers. Flags are 128 bytes apart, as
+# processors fetch cache lines in pairs.
+ARRIVED, COMPARED, POSTS, SLOTS = 0, 128, 256, 4096
+ROOM = 64
+"""How many runs a rank can announce before the slowest rank has compared the first of them."""
+STAGE_BITS = 28
+"""The flag ARRIVED holds a run's number and, in this many low bits, how many of its barriers the rank has reached."""

@@ -1,0 +1,65 @@
+/* The module hpcdl.kernel._native. */
+#include "kernel.h"
+
+static int bounds(PyObject *buffer, uintptr_t *low, uintptr_t *high) {
+    Py_buffer view;
+    if (PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE)) return -1;
+    *low = (uintptr_t)view.buf;
+    *high = *low + view.len;
+    PyBuffer_Release(&view);
+    return 0;
+}
+
+static PyObject *address(PyObject *Py_UNUSED(module), PyObject *buffer) {
+    uintptr_t low, high;
+    return bounds(buffer, &low, &high) ? NULL : PyLong_FromSize_t(low);
+}
+
+static PyObject *overlap(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    uintptr_t low[2], high[2];
+    if (count != 2) return PyErr_Format(PyExc_TypeError, "overlap takes two buffers");
+    if (bounds(args[0], &low[0], &high[0]) || bounds(args[1], &low[1], &high[1])) return NULL;
+    return PyBool_FromLong(Py_MAX(low[0], low[1]) < Py_MIN(high[0], high[1]));
+}
+
+static PyObject *supported(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) {
+    PyObject *names = PyTuple_New(supported_instruction_sets());
+    for (Py_ssize_t i = 0; names && i < PyTuple_GET_SIZE(names); i++) {
+        PyObject *name = PyUnicode_FromString(instruction_sets[i].name);
+        if (name) PyTuple_SET_ITEM(names, i, name);
+        else Py_CLEAR(names);
+    }
+    return names;
+}
+
+static PyObject *use(PyObject *Py_UNUSED(module), PyObject *name) {
+    for (int i = 0; PyUnicode_Check(name) && i < supported_instruction_sets(); i++)
+        if (!PyUnicode_CompareWithASCIIString(name, instruction_sets[i].name)) {
+            instruction_set = &instruction_sets[i];
+            Py_RETURN_NONE;
+        }
+    return PyErr_Format(PyExc_ValueError, "this processor has no instruction set %R", name);
+}
+
+static PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "hpcdl.kernel._native",
+    .m_doc = "The C kernel; hpcdl.kernel.twin documents its interface.",
+    .m_size = -1,
+    .m_methods = (PyMethodDef[]){
+        {"address", address, METH_O, NULL},
+        {"overlap", (PyCFunction)(void (*)(void))overlap, METH_FASTCALL, NULL},
+        {"instruction_sets", supported, METH_NOARGS, "Return those of this processor. The last one is used."},
+        {"use", use, METH_O, "Switch to another instruction set, to test it."},
+        {0},
+    },
+};
+
+PyMODINIT_FUNC PyInit__native(void) {
+    instruction_set = &instruction_sets[supported_instruction_sets() - 1];
+    PyObject *module = PyModule_Create(&definition);
+    if (module && (PyModule_AddType(module, &RoutineType) || PyModule_AddType(module, &QueueType) ||
+                   PyModule_AddType(module, &RunType)))
+        Py_CLEAR(module);
+    return module;
+}

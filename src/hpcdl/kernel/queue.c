@@ -1,0 +1,279 @@
+/* Queues: the runs of one rank in a node's shared memory. Each run is posted, compared and executed, in order.
+
+   A rank writes only its own flags, with release; the others read them with acquire. The GIL guards the lists. While
+   one thread executes the first run without the GIL, `busy` keeps other threads from executing. */
+#include "kernel.h"
+
+#include <sched.h>
+#include <stdatomic.h>
+#include <structmember.h>
+
+/* As in instructions.py. */
+enum { PENDING, DONE, DIFFERENT };
+enum { ARRIVED = 0, COMPARED = 128, POSTS = 256, SLOTS = 4096, ROOM = 64, STAGE_BITS = 28 };
+
+/* Poll for about the cost of a context switch, then yield the core between polls: the awaited rank may need it. */
+#define SPIN_NS 3000
+/* Long work returns to Python this often, which then handles signals. */
+#define SLICE_NS 50000000
+
+typedef struct Run {
+    PyObject_VAR_HEAD
+    struct Run *next;
+    Routine *routine;
+    unsigned long long number, code, lowest, highest;
+    long long met_ns;
+    Py_ssize_t chunk, instruction, stage;
+    int state;
+    bool waiting; /* at the barrier `instruction` */
+    Py_buffer views[];
+} Run;
+
+typedef struct {
+    PyObject_HEAD
+    Py_buffer memory;
+    Py_ssize_t rank, size, part_bytes, slot_bytes;
+    uint64_t started, compared_by_all;
+    Run *first, *last, *to_post, *to_compare;
+    int turn;
+    bool busy;
+} Queue;
+
+static int64_t now_ns(void) {
+    struct timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec * INT64_C(1000000000) + time.tv_nsec;
+}
+
+/* ---- flags */
+
+static _Atomic uint64_t *flag(const Queue *self, Py_ssize_t rank, size_t offset) {
+    return (_Atomic uint64_t *)((char *)self->memory.buf + rank * self->part_bytes + offset);
+}
+
+static uint64_t load(const Queue *self, Py_ssize_t rank, size_t offset) {
+    return atomic_load_explicit(flag(self, rank, offset), memory_order_acquire);
+}
+
+static void store(const Queue *self, size_t offset, uint64_t value) {
+    atomic_store_explicit(flag(self, self->rank, offset), value, memory_order_release);
+}
+
+static size_t post_of(const Run *run) { return POSTS + 16 * (run->number % ROOM); }
+
+/* Wait until a flag of every other rank has reached a value. A long wait releases the GIL into *thread. */
+static bool await(const Queue *self, size_t offset, uint64_t value, int64_t patience_ns, PyThreadState **thread) {
+    int64_t since = 0;
+    for (Py_ssize_t rank = 0; rank < self->size; rank++)
+        while (rank != self->rank && (int64_t)(load(self, rank, offset) - value) < 0) { /* flags wrap round */
+            if (patience_ns <= 0) return false;
+            int64_t time = now_ns();
+            if (!since) since = time;
+            if (time - since >= patience_ns) return false;
+            if (time - since < SPIN_NS) continue;
+            if (!*thread) *thread = PyEval_SaveThread();
+            sched_yield();
+        }
+    return true;
+}
+
+/* ---- the three steps of a run; each returns whether anything moved */
+
+static bool post(Queue *self) {
+    Run *run = self->to_post;
+    if (!run) return false;
+    if (run->number > self->compared_by_all + ROOM) {
+        self->compared_by_all = UINT64_MAX;
+        for (Py_ssize_t rank = 0; rank < self->size; rank++) {
+            uint64_t compared = load(self, rank, COMPARED);
+            self->compared_by_all = Py_MIN(self->compared_by_all, compared);
+        }
+        if (run->number > self->compared_by_all + ROOM) return false;
+    }
+    store(self, post_of(run) + 8, run->code);
+    store(self, post_of(run), run->number);
+    self->to_post = run->next;
+    return true;
+}
+
+static bool compare(Queue *self) {
+    Run *run = self->to_compare;
+    if (run == self->to_post || !await(self, post_of(run), run->number, 0, NULL)) return false;
+    for (Py_ssize_t rank = 0; rank < self->size; rank++) {
+        uint64_t code = rank == self->rank ? run->code : load(self, rank, post_of(run) + 8);
+        run->lowest = Py_MIN(run->lowest, code);
+        run->highest = Py_MAX(run->highest, code);
+    }
+    store(self, COMPARED, run->number);
+    run->met_ns = now_ns();
+    if (!run->routine) run->state = run->lowest == run->highest ? DONE : DIFFERENT;
+    self->to_compare = run->next;
+    return true;
+}
+
+static bool execute(Queue *self, Run *run, int64_t patience_ns) {
+    const Routine *routine = run->routine;
+    bool agreed = run->met_ns != 0, moved = false;
+    if (run->waiting && !agreed) return false;
+    char *slots = (char *)self->memory.buf + SLOTS;
+    PyThreadState *thread = NULL;
+    int64_t until = routine->chunks > 1 ? now_ns() + SLICE_NS : 0;
+    self->busy = true;
+    while (run->chunk < routine->chunks) {
+        if (run->instruction == routine->count) {
+            run->instruction = 0;
+            run->chunk++;
+            if (until && moved && now_ns() > until) break;
+            continue;
+        }
+        const Instruction *instruction = &routine->instructions[run->instruction];
+        if (instruction->operands) {
+            if (!thread && routine->work_bytes > LONG_WORK_BYTES) thread = PyEval_SaveThread();
+            Slots now = {slots + self->turn * self->slot_bytes, slots + !self->turn * self->slot_bytes, self->part_bytes};
+            execute_move(routine, instruction, run->chunk, run->views, now);
+        } else if (instruction->chunk < 0 || instruction->chunk == run->chunk) {
+            if (!run->waiting) {
+                store(self, ARRIVED, (run->number << STAGE_BITS) + ++run->stage);
+                moved = run->waiting = true;
+            }
+            if (!agreed || !await(self, ARRIVED, (run->number << STAGE_BITS) + run->stage, patience_ns, &thread)) break;
+            run->waiting = false;
+            self->turn = !self->turn;
+        }
+        run->instruction++;
+        moved = true;
+    }
+    if (thread) PyEval_RestoreThread(thread);
+    self->busy = false;
+    return moved;
+}
+
+/* ---- the queue */
+
+static void release(Run *run) {
+    if (run->routine) release_buffers(run->routine, run->views);
+    Py_CLEAR(run->routine);
+}
+
+static void drop_first(Queue *self) {
+    Run *run = self->first;
+    if (!(self->first = run->next)) self->last = NULL;
+    release(run); /* may run Python code, so the list is in order by now */
+    Py_DECREF(run);
+}
+
+static bool retire(Queue *self) {
+    Run *run = self->first;
+    if (!run || self->busy || !run->met_ns) return false;
+    if (run->routine && run->lowest == run->highest && run->chunk < run->routine->chunks) return false;
+    run->state = run->lowest == run->highest ? DONE : DIFFERENT;
+    drop_first(self);
+    return true;
+}
+
+/* Wait for what keeps the next run from being compared: room to post it, or the other ranks' posts. */
+static bool await_posts(Queue *self, int64_t patience_ns) {
+    const Run *run = self->to_compare;
+    PyThreadState *thread = NULL;
+    bool there = run == self->to_post ? await(self, COMPARED, run->number - ROOM, patience_ns, &thread)
+                                      : await(self, post_of(run), run->number, patience_ns, &thread);
+    if (thread) PyEval_RestoreThread(thread);
+    return there;
+}
+
+static bool advance(Queue *self, const Run *awaited, int64_t patience_ns) {
+    for (bool moved = false;;) {
+        while (post(self) || compare(self) || retire(self)) moved = true;
+        Run *run = self->first;
+        if (awaited->state != PENDING || !run || self->busy) return moved;
+        bool agreed = run->met_ns != 0;
+        if (run->routine) moved |= execute(self, run, patience_ns);
+        if (agreed && run->chunk < run->routine->chunks) return moved;
+        if (!run->met_ns && !await_posts(self, patience_ns)) return moved;
+    }
+}
+
+static PyObject *queue_start(PyObject *object, PyObject *const *args, Py_ssize_t count) {
+    Queue *self = (Queue *)object;
+    if (count != 4 || (args[1] != Py_None && !Py_IS_TYPE(args[1], &RoutineType)))
+        return PyErr_Format(PyExc_TypeError, "start takes a code, a routine or None, buffers and nanoseconds");
+    Routine *routine = args[1] == Py_None ? NULL : (Routine *)args[1];
+    unsigned long long code = PyLong_AsUnsignedLongLongMask(args[0]);
+    long long patience_ns = PyErr_Occurred() ? 0 : PyLong_AsLongLong(args[3]);
+    if (PyErr_Occurred()) return NULL;
+    if (routine && (routine->slots > self->size || routine->slot_bytes > self->slot_bytes))
+        return PyErr_Format(PyExc_ValueError, "the routine needs %zd slots of %zd bytes, the queue has %zd of %zd",
+                            routine->slots, routine->slot_bytes, self->size, self->slot_bytes);
+    Run *run = (Run *)RunType.tp_alloc(&RunType, routine ? routine->buffers : 0);
+    if (!run || (routine && acquire_buffers(routine, args[2], run->views))) {
+        Py_XDECREF(run);
+        return NULL;
+    }
+    Py_XINCREF(routine);
+    run->routine = routine;
+    run->number = ++self->started;
+    run->code = run->lowest = run->highest = code;
+    Py_INCREF(run); /* for the list */
+    *(self->last ? &self->last->next : &self->first) = run;
+    self->last = run;
+    if (!self->to_post) self->to_post = run;
+    if (!self->to_compare) self->to_compare = run;
+    advance(self, run, patience_ns);
+    return (PyObject *)run;
+}
+
+static PyObject *queue_advance(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    if (count != 2 || !Py_IS_TYPE(args[0], &RunType))
+        return PyErr_Format(PyExc_TypeError, "advance takes a run and nanoseconds");
+    long long patience_ns = PyLong_AsLongLong(args[1]);
+    return PyErr_Occurred() ? NULL : PyBool_FromLong(advance((Queue *)self, (Run *)args[0], patience_ns));
+}
+
+static PyObject *queue_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
+    Queue *self = (Queue *)type->tp_alloc(type, 0);
+    if (!self) return NULL;
+    if (PyArg_ParseTuple(args, "w*nnnn", &self->memory, &self->rank, &self->size, &self->part_bytes, &self->slot_bytes)) {
+        if (0 <= self->rank && self->rank < self->size && SLOTS <= self->part_bytes &&
+            self->part_bytes <= self->memory.len / self->size && 0 <= self->slot_bytes &&
+            self->slot_bytes <= (self->part_bytes - SLOTS) / 2 && ((uintptr_t)self->memory.buf | self->part_bytes) % 8 == 0)
+            return (PyObject *)self;
+        PyErr_Format(PyExc_ValueError, "%zd bytes do not hold %zd aligned parts of %zd with two slots of %zd",
+                     self->memory.len, self->size, self->part_bytes, self->slot_bytes);
+    }
+    Py_DECREF(self);
+    return NULL;
+}
+
+static void queue_free(PyObject *object) {
+    Queue *self = (Queue *)object;
+    while (self->first) drop_first(self);
+    PyBuffer_Release(&self->memory);
+    Py_TYPE(object)->tp_free(object);
+}
+
+PyTypeObject QueueType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "hpcdl.kernel._native.Queue",
+    .tp_basicsize = sizeof(Queue),
+    .tp_new = queue_new,
+    .tp_dealloc = queue_free,
+    .tp_methods = (PyMethodDef[]){
+        {"start", (PyCFunction)(void (*)(void))queue_start, METH_FASTCALL, NULL},
+        {"advance", (PyCFunction)(void (*)(void))queue_advance, METH_FASTCALL, NULL},
+        {0},
+    },
+};
+
+PyTypeObject RunType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "hpcdl.kernel._native.Run",
+    .tp_basicsize = sizeof(Run),
+    .tp_itemsize = sizeof(Py_buffer),
+    .tp_members = (PyMemberDef[]){
+        {"state", T_INT, offsetof(Run, state), READONLY, NULL},
+        {"lowest", T_ULONGLONG, offsetof(Run, lowest), READONLY, NULL},
+        {"highest", T_ULONGLONG, offsetof(Run, highest), READONLY, NULL},
+        {"met_ns", T_LONGLONG, offsetof(Run, met_ns), READONLY, NULL},
+        {0},
+    },
+};

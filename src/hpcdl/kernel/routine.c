@@ -1,0 +1,181 @@
+/* Routines: instructions read once from Python, checked against the buffers of each run, and executed. */
+#include "kernel.h"
+
+static const char *const TYPES[] = {"float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64",
+                                    "uint8", "uint16", "uint32", "uint64", "bool", "complex64", "complex128"};
+static const Py_ssize_t ITEMSIZES[] = {2, 2, 4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 1, 8, 16};
+static const char *const OPS[] = {"sum", "prod", "min", "max", "band", "bor", "bxor"};
+
+/* Offsets and lengths up to here cannot overflow when they are added and multiplied by an item size. */
+#define MAX_LENGTH (PY_SSIZE_T_MAX / 64)
+/* A move's sources are listed on the stack. */
+#define MAX_SOURCES 4096
+
+static int invalid(const char *what, PyObject *value) {
+    PyErr_Format(PyExc_ValueError, "not %s: %R", what, value);
+    return -1;
+}
+
+static int find(PyObject *name, const char *const *names, int count, const char *what) {
+    for (int i = 0; i < count; i++)
+        if (!PyUnicode_CompareWithASCIIString(name, names[i])) return i;
+    return invalid(what, name);
+}
+
+static bool is_length(Py_ssize_t value) { return 0 <= value && value <= MAX_LENGTH; }
+
+static int read_operand(Routine *self, PyObject *given, Operand *operand, Py_ssize_t length, bool written) {
+    int buffer, wide;
+    if (!PyTuple_Check(given)) return invalid("an operand", given);
+    if (!PyArg_ParseTuple(given, "inp", &buffer, &operand->offset, &wide)) return -1;
+    if ((length && !is_length(operand->offset)) || (wide && self->type > BF16)) return invalid("an operand", given);
+    operand->buffer = buffer;
+    operand->wide = wide;
+    operand->itemsize = wide ? 4 : ITEMSIZES[self->type];
+    if (!length) return 0;
+    self->work_bytes += (double)(length * operand->itemsize);
+    if (buffer < 0) {
+        self->slots = Py_MAX(self->slots, -operand->buffer);
+        self->slot_bytes = Py_MAX(self->slot_bytes, operand->offset + Py_MIN(length, self->chunk) * operand->itemsize);
+        return 0;
+    }
+    if (buffer >= self->buffers) {
+        Need *needs = PyMem_Realloc(self->needs, (operand->buffer + 1) * sizeof(Need));
+        if (!needs) return PyErr_NoMemory(), -1;
+        for (self->needs = needs; self->buffers <= buffer; self->buffers++) needs[self->buffers] = (Need){0, false};
+    }
+    Need *need = &self->needs[buffer];
+    need->bytes = Py_MAX(need->bytes, operand->offset + length * operand->itemsize);
+    need->written |= written;
+    return 0;
+}
+
+static int read_instruction(Routine *self, PyObject *given, Instruction *to) {
+    if (!PyTuple_Check(given)) return invalid("an instruction", given);
+    if (PyTuple_GET_SIZE(given) == 1) {
+        self->has_barrier = true;
+        return PyArg_ParseTuple(given, "n", &to->chunk) ? 0 : -1;
+    }
+    PyObject *target, *sources;
+    int stream;
+    if (!PyArg_ParseTuple(given, "OO!nnp", &target, &PyTuple_Type, &sources, &to->length, &to->divisor, &stream))
+        return -1;
+    Py_ssize_t count = PyTuple_GET_SIZE(sources);
+    if (count < 1 || count > MAX_SOURCES || !is_length(to->length) || to->divisor < 1) return invalid("a move", given);
+    to->sources = (int)count;
+    to->stream = stream;
+    if (!(to->operands = PyMem_Calloc(count + 1, sizeof(Operand)))) return PyErr_NoMemory(), -1;
+    for (int i = 0; i <= count; i++)
+        if (read_operand(self, i ? PyTuple_GET_ITEM(sources, i - 1) : target, &to->operands[i], to->length, !i))
+            return -1;
+    return 0;
+}
+
+static int read_routine(Routine *self, PyObject *args) {
+    PyObject *given, *type_name, *op_name;
+    int type, op, failed = 0;
+    if (!PyArg_ParseTuple(args, "OUUnn", &given, &type_name, &op_name, &self->chunk, &self->chunks)) return -1;
+    if ((type = find(type_name, TYPES, COUNT(TYPES), "a type")) < 0) return -1;
+    if ((op = find(op_name, OPS, COUNT(OPS), "a reduction")) < 0) return -1;
+    if (self->chunk < 1 || self->chunks < 1 || self->chunks > MAX_LENGTH / self->chunk)
+        return invalid("a routine of at least one chunk", args);
+    self->type = type;
+    self->op = op;
+    PyObject *all = PySequence_Tuple(given);
+    if (!all) return -1;
+    if ((self->instructions = PyMem_Calloc(PyTuple_GET_SIZE(all), sizeof(Instruction))))
+        self->count = PyTuple_GET_SIZE(all);
+    else
+        failed = (PyErr_NoMemory(), -1);
+    for (Py_ssize_t i = 0; i < self->count && !failed; i++)
+        failed = read_instruction(self, PyTuple_GET_ITEM(all, i), &self->instructions[i]);
+    Py_DECREF(all);
+    return failed;
+}
+
+static PyObject *routine_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
+    PyObject *self = type->tp_alloc(type, 0);
+    if (self && read_routine((Routine *)self, args)) Py_CLEAR(self);
+    return self;
+}
+
+static void routine_free(PyObject *object) {
+    Routine *self = (Routine *)object;
+    for (Py_ssize_t i = 0; i < self->count; i++) PyMem_Free(self->instructions[i].operands);
+    PyMem_Free(self->instructions);
+    PyMem_Free(self->needs);
+    Py_TYPE(object)->tp_free(object);
+}
+
+void release_buffers(const Routine *self, Py_buffer *views) {
+    for (Py_ssize_t i = 0; i < self->buffers; i++) PyBuffer_Release(&views[i]);
+}
+
+/* The views are zeroed. Buffers that no instruction uses are not looked at. */
+int acquire_buffers(const Routine *self, PyObject *buffers, Py_buffer *views) {
+    if (!PyTuple_Check(buffers) || PyTuple_GET_SIZE(buffers) < self->buffers) {
+        PyErr_Format(PyExc_ValueError, "the routine needs a tuple of %zd buffers", self->buffers);
+        return -1;
+    }
+    for (Py_ssize_t i = 0; i < self->buffers; i++) {
+        Need need = self->needs[i];
+        if (!need.bytes) continue;
+        if (!PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, i), &views[i], need.written ? PyBUF_WRITABLE : 0)) {
+            if (views[i].len >= need.bytes) continue;
+            PyErr_Format(PyExc_ValueError, "buffer %zd has %zd bytes, and needs %zd", i, views[i].len, need.bytes);
+        }
+        release_buffers(self, views);
+        return -1;
+    }
+    return 0;
+}
+
+/* Needs no GIL. */
+void execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk, const Py_buffer *views, Slots slots) {
+    Py_ssize_t first = chunk * self->chunk, length = Py_MIN(self->chunk, move->length - first);
+    if (length <= 0) return;
+    Array arrays[move->sources + 1];
+    for (int i = 0; i <= move->sources; i++) {
+        Operand operand = move->operands[i];
+        char *base = operand.buffer >= 0 ? (char *)views[operand.buffer].buf + first * operand.itemsize
+                                         : (i ? slots.read : slots.written) + ~operand.buffer * slots.stride;
+        arrays[i] = (Array){base + operand.offset, operand.wide};
+    }
+    size_t bytes = length * move->operands[0].itemsize;
+    if (move->sources > 1 || move->divisor > 1 || arrays[0].wide != arrays[1].wide)
+        reduce((Reduction){arrays[0], arrays + 1, move->sources, length, move->divisor, self->type, self->op, 0});
+    else if (arrays[0].at == arrays[1].at)
+        return;
+    else if (move->stream)
+        instruction_set->stream(arrays[0].at, arrays[1].at, bytes);
+    else
+        memmove(arrays[0].at, arrays[1].at, bytes);
+}
+
+static PyObject *routine_run(PyObject *object, PyObject *buffers) {
+    Routine *self = (Routine *)object;
+    if (self->has_barrier || self->slots)
+        return PyErr_Format(PyExc_ValueError, "a routine with barriers or slots needs a queue");
+    Py_buffer *views = PyMem_Calloc(self->buffers, sizeof(Py_buffer));
+    if (!views) return PyErr_NoMemory();
+    int failed = acquire_buffers(self, buffers, views);
+    if (!failed) {
+        PyThreadState *thread = self->work_bytes > LONG_WORK_BYTES ? PyEval_SaveThread() : NULL;
+        for (Py_ssize_t chunk = 0; chunk < self->chunks; chunk++)
+            for (Py_ssize_t i = 0; i < self->count; i++)
+                execute_move(self, &self->instructions[i], chunk, views, (Slots){NULL, NULL, 0});
+        if (thread) PyEval_RestoreThread(thread);
+        release_buffers(self, views);
+    }
+    PyMem_Free(views);
+    return failed ? NULL : Py_NewRef(Py_None);
+}
+
+PyTypeObject RoutineType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "hpcdl.kernel._native.Routine",
+    .tp_basicsize = sizeof(Routine),
+    .tp_new = routine_new,
+    .tp_dealloc = routine_free,
+    .tp_methods = (PyMethodDef[]){{"run", routine_run, METH_O, NULL}, {0}},
+};

@@ -1,0 +1,217 @@
+"""The kernel in Python and NumPy: the reference for the C kernel, and what runs where that was not built."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Iterator, Sequence
+from time import perf_counter_ns
+from typing import Any
+
+import numpy as np
+
+from hpcdl.kernel import arithmetic
+from hpcdl.kernel.fence import fence
+from hpcdl.kernel.instructions import (
+    ARRIVED,
+    COMPARED,
+    DIFFERENT,
+    DONE,
+    PENDING,
+    POSTS,
+    ROOM,
+    SLOTS,
+    STAGE_BITS,
+    Barrier,
+    Instruction,
+    Move,
+)
+
+WORD, MASK, NEGATIVE = 8, (1 << 64) - 1, 1 << 63
+FLOAT32 = np.dtype("float32")
+SPIN_NS = 10_000
+"""How long to poll before yielding the core between polls."""
+
+
+def address(buffer: Any) -> int:
+    """Return where a contiguous buffer begins."""
+    return int(np.frombuffer(buffer, np.uint8).__array_interface__["data"][0])
+
+
+def overlap(one: Any, other: Any) -> bool:
+    """Return whether two contiguous buffers have a byte in common."""
+    return bool(np.may_share_memory(np.frombuffer(one, np.uint8), np.frombuffer(other, np.uint8)))
+
+
+class Routine:
+    """Instructions on elements of one type, run `chunks` times, each time on the next `chunk` elements of each move."""
+
+    def __init__(self, instructions: Sequence[Instruction], dtype: str, op: str, chunk: int, chunks: int, /) -> None:
+        self._instructions, self._dtype, self._op = instructions, dtype, op
+        self._chunk, self._chunks, self._stored = chunk, chunks, arithmetic.stored_as(dtype)
+
+    def run(self, buffers: tuple[Any, ...], /) -> None:
+        """Run a routine that has neither barriers nor slots on contiguous buffers."""
+        for _ in self.stages(buffers, None):
+            raise ValueError("a routine with barriers or slots needs a queue")
+
+    def stages(self, buffers: tuple[Any, ...], queue: Any) -> Iterator[bool]:
+        """Execute the instructions, and yield at each barrier."""
+        for chunk in range(self._chunks):
+            first = chunk * self._chunk
+            for instruction in self._instructions:
+                if isinstance(instruction, Barrier):
+                    if instruction.chunk in (-1, chunk):
+                        yield True
+                elif first < instruction.length:
+                    self._move(instruction, first, buffers, queue)
+
+    def _move(self, move: Move, first: int, buffers: tuple[Any, ...], queue: Any) -> None:
+        length, views = min(self._chunk, move.length - first), list[arithmetic.Numbers]()
+        for buffer, offset, wide in (move.target, *move.sources):
+            kind = FLOAT32 if wide else self._stored
+            if buffer >= 0:
+                views.append(np.frombuffer(buffers[buffer], kind, length, offset + first * kind.itemsize))
+            else:
+                views.append(np.frombuffer(queue.slots[queue.turn ^ bool(views)][~buffer], kind, length, offset))
+        target, *sources = views
+        if len(sources) == 1 == move.divisor and target.dtype is sources[0].dtype:
+            target[:] = sources[0]
+        else:
+            arithmetic.reduce(target, sources, self._dtype, self._op, move.divisor)
+
+
+class Run:
+    """One entry of a queue.
+
+    `state` tells how it ended. `lowest` and `highest` are of all ranks' codes, and `met_ns` is when they were known.
+    """
+
+    state = PENDING
+    met_ns = 0
+    stage = 0
+    """How many barriers this rank has reached."""
+
+    def __init__(self, number: int, code: int, stages: Iterator[bool] | None) -> None:
+        self.number, self.stages = number, stages
+        self.code = self.lowest = self.highest = code
+
+
+class Queue:
+    """The runs of one rank in memory that a node's ranks share. All ranks start theirs in the same order.
+
+    Each rank announces a code with each run. The routine passes its first barrier only if all codes are equal.
+    """
+
+    def __init__(self, memory: Any, rank: int, size: int, part_bytes: int, slot_bytes: int, /) -> None:
+        whole = memoryview(memory)
+        self._words = whole.cast("Q")
+        self._mine = rank * part_bytes // WORD
+        self._others = [other * part_bytes // WORD for other in range(size) if other != rank]
+        self.slots = [
+            [whole[other * part_bytes + SLOTS + turn * slot_bytes :][:slot_bytes] for other in range(size)]
+            for turn in (0, 1)
+        ]
+        self.turn = self._started = self._compared_by_all = 0
+        self._to_post, self._to_compare, self._to_execute = deque[Run](), deque[Run](), deque[Run]()
+        self._starting, self._advancing = threading.Lock(), threading.Lock()
+
+    def start(self, code: int, routine: Routine | None, buffers: tuple[Any, ...], patience_ns: int, /) -> Run:
+        """Append a run, which without a routine only compares codes, and `advance` it."""
+        with self._starting:
+            self._started += 1
+            run = Run(self._started, code, routine.stages(buffers, self) if routine else None)
+            if routine:
+                self._to_execute.append(run)
+            self._to_post.append(run)
+        self.advance(run, patience_ns)
+        return run
+
+    def advance(self, run: Run, patience_ns: int, /) -> bool:
+        """Work until the run has ended or nothing has moved for `patience_ns`. Return whether anything moved.
+
+        Long work may return early, so that the caller can handle signals.
+        """
+        moved, since = False, 0
+        while run.state == PENDING:
+            if self._step():
+                moved, since = True, 0
+                continue
+            time = perf_counter_ns()
+            since = since or time
+            if time - since >= patience_ns:
+                break
+            if time - since > SPIN_NS:
+                os.sched_yield()
+        return moved
+
+    def _step(self) -> bool:
+        if not self._advancing.acquire(False):
+            return False  # another thread does the work
+        try:
+            moved = False
+            while self._to_post and self._post(self._to_post[0]):
+                self._to_compare.append(self._to_post.popleft())
+                moved = True
+            while self._to_compare and self._compare(self._to_compare[0]):
+                self._to_compare.popleft()
+                moved = True
+            return bool(self._to_execute and self._execute(self._to_execute[0])) or moved
+        finally:
+            self._advancing.release()
+
+    def _post(self, run: Run) -> bool:
+        words = self._words
+        if run.number - ROOM > self._compared_by_all:
+            self._compared_by_all = min(words[rank + COMPARED // WORD] for rank in (self._mine, *self._others))
+            if run.number - ROOM > self._compared_by_all:
+                return False
+            fence()
+        post = self._mine + POSTS // WORD + 2 * (run.number % ROOM)
+        words[post + 1] = run.code
+        fence()
+        words[post] = run.number
+        return True
+
+    def _compare(self, run: Run) -> bool:
+        words, post = self._words, POSTS // WORD + 2 * (run.number % ROOM)
+        for other in self._others:
+            if words[other + post] != run.number:
+                return False
+        fence()
+        for other in self._others:
+            if (code := words[other + post + 1]) != run.code:
+                run.lowest, run.highest = min(run.lowest, code), max(run.highest, code)
+        fence()
+        words[self._mine + COMPARED // WORD] = run.number
+        run.met_ns = perf_counter_ns()
+        if run.stages is None:
+            run.state = DONE if run.lowest == run.highest else DIFFERENT
+        return True
+
+    def _execute(self, run: Run) -> bool:
+        """Pass the barrier that the run waits at, if all have reached it, and execute up to the next."""
+        assert run.stages is not None
+        words, flag = self._words, (run.number << STAGE_BITS) + run.stage
+        if run.lowest != run.highest:
+            return self._end(run, DIFFERENT)
+        if run.stage:
+            if not run.met_ns:
+                return False
+            for other in self._others:
+                if (words[other + ARRIVED // WORD] - flag) & NEGATIVE:  # flags wrap round
+                    return False
+            fence()
+            self.turn ^= 1
+        if not next(run.stages, False):
+            return bool(run.met_ns) and self._end(run, DONE)
+        run.stage += 1
+        fence()
+        words[self._mine + ARRIVED // WORD] = (flag + 1) & MASK
+        return True
+
+    def _end(self, run: Run, state: int) -> bool:
+        self._to_execute.popleft()
+        run.stages, run.state = None, state
+        return True

@@ -1,0 +1,201 @@
+/* Single-pass reductions on vectors of WIDTH bytes. arithmetic.c includes this once for each instruction set, with
+   TARGET as its function attribute and NAME() to keep the names apart. Any alignment will do. */
+
+#define INLINE static inline __attribute__((always_inline)) TARGET
+#define VECTOR(T) T __attribute__((vector_size(WIDTH)))
+#define Floats NAME(Floats)
+#define Bits NAME(Bits)
+#define Halves NAME(Halves)
+typedef VECTOR(float) Floats;
+typedef VECTOR(uint32_t) Bits;
+typedef uint16_t Halves __attribute__((vector_size(WIDTH / 2)));
+
+#define SELECT(mask, a, b) ((__typeof__(a))(((__typeof__(mask))(a) & (mask)) | ((__typeof__(mask))(b) & ~(mask))))
+#define LOAD(V, at, bytes) ({ V loaded = {0}; memcpy(&loaded, at, bytes); loaded; })
+
+/* Whole vectors, then the rest as one that is padded with zeros. */
+#define EACH_VECTOR(step, lanes, r, ...) do { \
+    size_t i = 0; \
+    for (; i + (lanes) <= r.length; i += (lanes)) step(r, i, lanes, ##__VA_ARGS__); \
+    if (i < r.length) step(r, i, r.length - i, ##__VA_ARGS__); \
+} while (0)
+
+/* The branches are equal, but in the first two the compiler knows the common case and drops the tests in the loop. */
+#define SPECIALISED(step, lanes, r, ...) do { \
+    if (r.op == SUM && r.count == 2) { \
+        const Array pair[] = {r.sources[0], r.sources[1]}; \
+        Reduction two = {r.target, pair, 2, r.length, r.divisor, r.type, SUM, r.reciprocal}; \
+        EACH_VECTOR(step, lanes, two, ##__VA_ARGS__); \
+    } else if (r.op == SUM) { \
+        Reduction sum = {r.target, r.sources, r.count, r.length, r.divisor, r.type, SUM, r.reciprocal}; \
+        EACH_VECTOR(step, lanes, sum, ##__VA_ARGS__); \
+    } else EACH_VECTOR(step, lanes, r, ##__VA_ARGS__); \
+} while (0)
+
+/* ---- float32 and float64 */
+
+#define FLOATING(T) \
+    INLINE VECTOR(T) NAME(combine_##T)(Op op, VECTOR(T) a, VECTOR(T) b) { \
+        if (op == SUM) return a + b; \
+        if (op == PROD) return a * b; \
+        VECTOR(T) chosen = op == MIN ? SELECT(a < b, a, b) : SELECT(a > b, a, b); \
+        return SELECT(a != a, a, chosen); \
+    } \
+    INLINE VECTOR(T) NAME(finish_##T)(VECTOR(T) total, Reduction r) { \
+        if (r.divisor != 1) total = r.reciprocal ? total * (T)r.reciprocal : total / (T)(int64_t)r.divisor; \
+        VECTOR(T) nan = (VECTOR(T)){0} + (T)NAN; \
+        return SELECT(total != total, nan, total); \
+    } \
+    INLINE void NAME(step_##T)(Reduction r, size_t i, size_t lanes) { \
+        size_t at = i * sizeof(T), bytes = lanes * sizeof(T); \
+        VECTOR(T) total = LOAD(VECTOR(T), r.sources[0].at + at, bytes); \
+        for (int s = 1; s < r.count; s++) \
+            total = NAME(combine_##T)(r.op, total, LOAD(VECTOR(T), r.sources[s].at + at, bytes)); \
+        total = NAME(finish_##T)(total, r); \
+        memcpy(r.target.at + at, &total, bytes); \
+    }
+
+FLOATING(float)
+FLOATING(double)
+
+/* ---- integers and bool. Unsigned arithmetic wraps as NumPy's does; flipping the sign bit orders signed numbers. */
+
+#define INTEGRAL(T) \
+    INLINE void NAME(step_##T)(Reduction r, size_t i, size_t lanes) { \
+        size_t at = i * sizeof(T), bytes = lanes * sizeof(T); \
+        T sign = r.type < U8 ? (T)((T)1 << (8 * sizeof(T) - 1)) : 0; \
+        VECTOR(T) a = LOAD(VECTOR(T), r.sources[0].at + at, bytes); \
+        for (int s = 1; s < r.count; s++) { \
+            VECTOR(T) b = LOAD(VECTOR(T), r.sources[s].at + at, bytes); \
+            if (sizeof(T) == 1 && r.type == BOOL) a = (VECTOR(T))(a != 0) & 1, b = (VECTOR(T))(b != 0) & 1; \
+            switch (r.op) { \
+            case SUM: a += b; break; \
+            case PROD: a *= b; break; \
+            case MIN: a = SELECT((a ^ sign) < (b ^ sign), a, b); break; \
+            case MAX: a = SELECT((a ^ sign) > (b ^ sign), a, b); break; \
+            case AND: a &= b; break; \
+            case OR: a |= b; break; \
+            case XOR: a ^= b; break; \
+            } \
+        } \
+        memcpy(r.target.at + at, &a, bytes); \
+    }
+
+INTEGRAL(uint8_t)
+INTEGRAL(uint16_t)
+INTEGRAL(uint32_t)
+INTEGRAL(uint64_t)
+
+/* ---- 16-bit floats: widened in registers, and rounded once to nearest, ties to even */
+
+INLINE Floats NAME(from_float16)(Halves halves) {
+#if WIDTH == 64
+    return (Floats)_mm512_cvtph_ps((__m256i)halves);
+#elif WIDTH == 32
+    return (Floats)_mm256_cvtph_ps((__m128i)halves);
+#else
+    Bits bits = __builtin_convertvector(halves, Bits), magnitude = bits & 0x7fff;
+    Bits normal = (magnitude << 13) + ((127 - 15) << 23), special = normal | 0x7f800000;
+    Bits denormal = (Bits)(__builtin_convertvector((VECTOR(int32_t))magnitude, Floats) * 0x1p-24f);
+    Bits finite = SELECT(magnitude < 0x400, denormal, normal);
+    return (Floats)(SELECT(magnitude >= 0x7c00, special, finite) | (bits & 0x8000) << 16);
+#endif
+}
+
+INLINE Halves NAME(to_float16)(Floats floats) {
+#if WIDTH == 64
+    return (Halves)_mm512_maskz_cvtps_ph(0xffff, (__m512)floats, _MM_FROUND_TO_NEAREST_INT);
+#elif WIDTH == 32
+    return (Halves)_mm256_cvtps_ph((__m256)floats, _MM_FROUND_TO_NEAREST_INT);
+#else
+    Bits bits = (Bits)floats, magnitude = bits & 0x7fffffff;
+    Bits normal = (magnitude - ((127 - 15) << 23) + 0xfff + (magnitude >> 13 & 1)) >> 13;
+    /* The last bit of 0.5 in float32 is worth the smallest float16, so the addition does the rounding. */
+    Bits denormal = (Bits)((Floats)magnitude + 0.5f) & 0x7ff;
+    Bits special = 0x7c00 | ((Bits)(magnitude > 0x7f800000) & 0x200);
+    Bits finite = SELECT(magnitude < (127 - 14) << 23, denormal, normal);
+    Bits half = SELECT(magnitude >= (127 + 16) << 23, special, finite);
+    return __builtin_convertvector(half | (bits >> 16 & 0x8000), Halves);
+#endif
+}
+
+/* The result is in the high half of each lane. */
+INLINE Bits NAME(to_bfloat16)(Floats floats) { return (Bits)floats + 0x7fff + ((Bits)floats >> 16 & 1); }
+
+INLINE Floats NAME(widened)(Array array, size_t i, size_t lanes, Type type, bool mixed) {
+    if (mixed && array.wide) return LOAD(Floats, array.at + 4 * i, 4 * lanes);
+    Halves halves = LOAD(Halves, array.at + 2 * i, 2 * lanes);
+    return type == F16 ? NAME(from_float16)(halves) : (Floats)(__builtin_convertvector(halves, Bits) << 16);
+}
+
+INLINE void NAME(step_halves)(Reduction r, size_t i, size_t lanes, Type type, bool mixed) {
+    Floats total = NAME(widened)(r.sources[0], i, lanes, type, mixed);
+    for (int s = 1; s < r.count; s++)
+        total = NAME(combine_float)(r.op, total, NAME(widened)(r.sources[s], i, lanes, type, mixed));
+    total = NAME(finish_float)(total, r);
+    if (mixed && r.target.wide) {
+        memcpy(r.target.at + 4 * i, &total, 4 * lanes);
+        return;
+    }
+    Halves halves =
+        type == F16 ? NAME(to_float16)(total) : __builtin_convertvector(NAME(to_bfloat16)(total) >> 16, Halves);
+    memcpy(r.target.at + 2 * i, &halves, 2 * lanes);
+}
+
+/* A lane holds two bfloat16, each the high half of a float32: a shift and a mask widen them, without shuffles. */
+INLINE void NAME(step_bfloat16)(Reduction r, size_t i, size_t lanes) {
+    Bits pairs = LOAD(Bits, r.sources[0].at + 2 * i, 2 * lanes);
+    Floats low = (Floats)(pairs << 16), high = (Floats)(pairs & 0xffff0000);
+    for (int s = 1; s < r.count; s++) {
+        pairs = LOAD(Bits, r.sources[s].at + 2 * i, 2 * lanes);
+        low = NAME(combine_float)(r.op, low, (Floats)(pairs << 16));
+        high = NAME(combine_float)(r.op, high, (Floats)(pairs & 0xffff0000));
+    }
+    pairs = NAME(to_bfloat16)(NAME(finish_float)(low, r)) >> 16;
+    pairs |= NAME(to_bfloat16)(NAME(finish_float)(high, r)) & 0xffff0000;
+    memcpy(r.target.at + 2 * i, &pairs, 2 * lanes);
+}
+
+/* ---- the entry points */
+
+static TARGET void NAME(reduce)(Reduction r) {
+    bool mixed = r.target.wide;
+    for (int s = 0; s < r.count; s++) mixed |= r.sources[s].wide;
+    switch (r.type) {
+    case F16:
+        if (mixed) SPECIALISED(NAME(step_halves), WIDTH / 4, r, F16, true);
+        else SPECIALISED(NAME(step_halves), WIDTH / 4, r, F16, false);
+        break;
+    case BF16:
+        if (mixed) SPECIALISED(NAME(step_halves), WIDTH / 4, r, BF16, true);
+        else SPECIALISED(NAME(step_bfloat16), WIDTH / 2, r);
+        break;
+    case F32: case C64: SPECIALISED(NAME(step_float), WIDTH / 4, r); break;
+    case F64: case C128: SPECIALISED(NAME(step_double), WIDTH / 8, r); break;
+    case I8: case U8: case BOOL: EACH_VECTOR(NAME(step_uint8_t), WIDTH, r); break;
+    case I16: case U16: EACH_VECTOR(NAME(step_uint16_t), WIDTH / 2, r); break;
+    case I32: case U32: SPECIALISED(NAME(step_uint32_t), WIDTH / 4, r); break;
+    case I64: case U64: SPECIALISED(NAME(step_uint64_t), WIDTH / 8, r); break;
+    }
+}
+
+/* A copy whose stores bypass the cache, so the target's old contents are not read first. */
+static TARGET void NAME(stream)(char *target, const char *source, size_t bytes) {
+    size_t done = 0;
+#if WIDTH > 16
+    done = Py_MIN(bytes, -(uintptr_t)target % 64);
+    memcpy(target, source, done);
+    for (; done + WIDTH <= bytes; done += WIDTH)
+#if WIDTH == 64
+        _mm512_stream_si512((void *)(target + done), LOAD(__m512i, source + done, WIDTH));
+#else
+        _mm256_stream_si256((void *)(target + done), LOAD(__m256i, source + done, WIDTH));
+#endif
+    _mm_sfence(); /* a release does not order such stores */
+#endif
+    memcpy(target + done, source + done, bytes - done);
+}
+
+#undef WIDTH
+#undef TARGET
+#undef NAME
