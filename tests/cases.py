@@ -16,7 +16,6 @@ from hpcdl.cli.selftest.cases import (
     NUMPY,
     OPS,
     OTHERS,
-    SHARED,
     TORCH,
     Case,
     Here,
@@ -29,8 +28,6 @@ from hpcdl.ranks.cuda import mpi_reads_devices
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-    from hpcdl.ranks.channel import Channel
 
 COLLECTIVES = ("allreduce", *OTHERS)
 BY_NODE = ("by_node", "by_node:binary_blocks", "by_node:doubling", "by_node:tree")
@@ -50,9 +47,8 @@ def here_on(comm: MPI.Intracomm) -> Here:
 
 def every_two(comm: MPI.Intracomm, **chosen: Sequence[Any]) -> list[Case]:
     """Cases in which every two of these meet that the library serves; the same on all ranks."""
-    from hpcdl.ranks.channel import channel
 
-    own, here = channel(comm), here_on(comm)
+    here = here_on(comm)
     axes = {
         "collective": COLLECTIVES,
         "algorithm": here.algorithms,
@@ -70,21 +66,20 @@ def every_two(comm: MPI.Intracomm, **chosen: Sequence[Any]) -> list[Case]:
     def possible(*row: Any) -> bool:
         _, _, dtype, op, layout, _, _ = row
         reduces = "reduce" in row[0]
-        return (op != "") == reduces and makes_sense(here, dtype, op, layout) and not refusals(case(*row), here, own)
+        return (op != "") == reduces and makes_sense(here, dtype, op, layout) and not refusals(case(*row), here)
 
     return [case(*row) for row in pairwise(list((axes | chosen).values()), possible)]
 
 
 def check_all(comm: MPI.Intracomm, cases: Iterable[Case], shelf: Shelf | None = None) -> None:
     """Each has the exact result, the same bits on all ranks, and changes nothing else; or is refused, if it must be."""
-    from hpcdl.ranks.channel import channel
 
     here, shelf = here_on(comm), shelf or Shelf(comm, comm.size)
     found = []
     for case in cases:
         finding = check(case, shelf)
         assert not finding.problem, f"{case}: {finding.problem}"
-        reasons = refusals(case, here, channel(comm)) if case.algorithm else []
+        reasons = refusals(case, here) if case.algorithm else []
         right = any(finding.refused.startswith(kind) and text in finding.refused for kind, text in reasons)
         assert right if reasons else not finding.refused, f"{case}: {finding.refused or 'not refused'}, not {reasons}"
         found.append((str(case), bool(finding.refused), finding.bits))
@@ -92,17 +87,15 @@ def check_all(comm: MPI.Intracomm, cases: Iterable[Case], shelf: Shelf | None = 
         assert theirs == found, f"rank {rank} has other bits"
 
 
-def refusals(case: Case, here: Here, own: Channel) -> list[tuple[str, str]]:
+def refusals(case: Case, here: Here) -> list[tuple[str, str]]:
     """Why the library must refuse a case: the error, and words of its message. It gives one reason of several."""
     from hpcdl.running.native import differs
 
-    name, form = case.algorithm, case.form
+    name = case.algorithm
     _, colon, between = name.partition(":")
     parties = here.nodes if colon else here.ranks
-    device, started = case.layout in DEVICES, form == "i" and here.ranks > 1 and not own.no_memory
-    meets = case.layout in SHARED and own.board is not None
-    meets &= case.length > 0 or case.layout == "empty"  # torch's empty tensor lies nowhere
-    whole = name in ("native", "shared") or "doubling" in (name, between)
+    device = case.layout in DEVICES
+    whole = name == "native" or "doubling" in (name, between)
     reasons = (
         (case.op == "mean" and case.dtype in (*INTEGERS, "bool"), "UnsupportedArrayError", "would have to be rounded"),
         (case.op in ("min", "max") and "complex" in case.dtype, "UnsupportedArrayError", "have no order"),
@@ -113,7 +106,6 @@ def refusals(case: Case, here: Here, own: Channel) -> list[tuple[str, str]]:
         (name == "native" and device and differs(case.op, case.dtype), "UnsupportedArrayError", "not what NumPy gives"),
         (name == "shared" and device, "UnsupportedArrayError", "in host memory"),
         (name == "shared" and here.nodes > 1, "ValueError", "of one node"),
-        (name == "shared" and started and not meets, "ValueError", "arrays of hpcdl.empty only"),
         (case.layout == "cuda" and case.dtype in ("uint16", "uint32", "uint64"), "UnsupportedArrayError", case.dtype),
     )
     return [(kind, text) for applies, kind, text in reasons if applies]

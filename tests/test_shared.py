@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import mmap
 import os
 import re
 import shlex
 import shutil
 import subprocess
 from pathlib import Path
-from threading import Lock, Thread
 
 import pytest
 
-from hpcdl.ranks.meeting import Board
-from hpcdl.ranks.memory import Memory
 from hpcdl.testing.launch import environment, is_open_mpi, mpiexec, run_ranks
 
 SHM = Path("/dev/shm")
@@ -24,8 +20,9 @@ OF_MPI = re.compile(r"(mpich|ucx)_shm_|(sm|vader)_segment\.|osc_rdma\.")
 INSIDE = """
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
-import hpcdl.ranks.meeting
-hpcdl.ranks.meeting.Meeting.Wait = die
+import hpcdl.ranks.meeting, time
+hpcdl.ranks.meeting.Queued.Wait = die
+time.sleep(30 * rank)
 hpcdl.allreduce(y)"""
 ENDS = {"well": "", "with an exception": "if rank == 1: raise RuntimeError('rank 1 has had enough')"}
 
@@ -56,27 +53,6 @@ if "/dev/shm/#" in open("/proc/self/maps").read():
     assert "mapped" in run.stdout, run.stderr
     assert (run.returncode == 0) == (end == "well")
     assert files() <= before
-
-
-def test_an_operation_that_begins_while_another_ends_is_not_done_with() -> None:
-    """Two threads begin and end them; the board gives an operation's place away when all ranks have done with it."""
-    memory = Memory(-1, 2 * mmap.PAGESIZE)
-    memory.ranks, memory.places = (0, 1), {0: 0, 1: mmap.PAGESIZE}
-    lock = Lock()
-    mine, theirs = (Board(memory, rank, tuple, lock) for rank in (0, 1))
-
-    class Open(set[int]):
-        def add(self, number: int) -> None:
-            ending.start()
-            ending.join(0.1)  # for as long as it would take, if it could
-            super().add(number)
-
-    mine.begin(1)
-    mine._open, ending = Open([1]), Thread(target=mine.end, args=(1,))
-    with lock:
-        mine.begin(2)
-    ending.join()
-    assert theirs.post(1 + Board.ROOM, 0) and not theirs.post(2 + Board.ROOM, 0)
 
 
 # ---- a small /dev/shm ----------------------------------------------------------------------------------------------
@@ -119,8 +95,8 @@ large = hpcdl.empty(4 << 20)
 assert not large.any()
 check(large, small, np.empty(100_000, np.float32))""",
     "for a staging area": """
-fill(64 << 10)
 small = hpcdl.empty(100)
+fill(64 << 10)
 hpcdl.allreduce(np.ones(10))
 check(small, np.empty(100_000, np.float32))""",
     "for anything": """

@@ -6,8 +6,9 @@ Common to all of them:
   DLPack; of type float16, bfloat16, float32, float64, (u)int8 to (u)int64, bool, complex64 or complex128; of any
   shape and layout, the same shape and type on all ranks.
 - `comm` is an mpi4py intracommunicator, MPI.COMM_WORLD if not given.
-- They work in place, unless an `out` array is given: then x is left as it is.
-- `algorithm` is one of `hpcdl.algorithms()`.
+- They work in place, unless an `out` array is given: then x is left as it is. `gather`, `scatter`, `alltoall`,
+  `allgatherv` and `alltoallv` return a new array instead; the last two only have the blocking form.
+- `algorithm` is one of `hpcdl.algorithms()`; for those five it is "auto", "shared" or "direct".
 - All ranks call the same collectives in the same order. Those that disagree get the same `MismatchError`; where an
   array cannot be served all ranks get the same `UnsupportedArrayError` (also a TypeError), for another bad argument the
   same ValueError; each before any data has moved.
@@ -18,7 +19,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl import collectives
@@ -46,17 +46,17 @@ def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "
     "bor", "bxor" (bit by bit, of integers and bool), or the MPI.Op of one. Of bool, sum is or, prod is and. Integers
     wrap as NumPy's do. float16 and bfloat16 are summed and multiplied in float32 and rounded once.
     """
-    return _running().run(comm, "", "allreduce", x, op, algorithm, out)
+    return _running.run(comm, "allreduce", x, op, algorithm, out)
 
 
 def iallreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Work:
     """Start an `allreduce`. The arrays belong to the library until `wait()`, `result()` or `is_completed()` says so."""
-    return _running().start(comm, "allreduce", x, op, algorithm, out)
+    return _running.start(comm, "allreduce", x, op, algorithm, out)
 
 
 def plan_allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Plan:
     """Bind an `allreduce` to x, to be called often: the ranks' agreement is checked once, here."""
-    return _running().run(comm, "plan_", "allreduce", x, op, algorithm, out)
+    return _running.plan(comm, "allreduce", x, op, algorithm, out)
 
 
 def reduce_scatter(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Array:
@@ -65,19 +65,19 @@ def reduce_scatter(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Wa
     In place the result is in that share of x (returned flat; a view where x is in C order), and the rest of x holds
     partial results. With `out`, an array of the share's size, x is left as it is.
     """
-    return _running().run(comm, "", "reduce_scatter", x, op, algorithm, out)
+    return _running.run(comm, "reduce_scatter", x, op, algorithm, out)
 
 
 def ireduce_scatter(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Work:
     """Start a `reduce_scatter`."""
-    return _running().start(comm, "reduce_scatter", x, op, algorithm, out)
+    return _running.start(comm, "reduce_scatter", x, op, algorithm, out)
 
 
 def plan_reduce_scatter(
     x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None
 ) -> Plan:
     """Bind a `reduce_scatter` to x, to be called often."""
-    return _running().run(comm, "plan_", "reduce_scatter", x, op, algorithm, out)
+    return _running.plan(comm, "reduce_scatter", x, op, algorithm, out)
 
 
 def allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Array:
@@ -86,17 +86,17 @@ def allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Arra
     In place x is the whole array, of which this rank has filled in `share(x.size, comm)`. With `out`, x is this rank's
     share alone and out the whole.
     """
-    return _running().run(comm, "", "allgather", x, None, algorithm, out)
+    return _running.run(comm, "allgather", x, None, algorithm, out)
 
 
 def iallgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Work:
     """Start an `allgather`."""
-    return _running().start(comm, "allgather", x, None, algorithm, out)
+    return _running.start(comm, "allgather", x, None, algorithm, out)
 
 
 def plan_allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Plan:
     """Bind an `allgather` to x, to be called often."""
-    return _running().run(comm, "plan_", "allgather", x, None, algorithm, out)
+    return _running.plan(comm, "allgather", x, None, algorithm, out)
 
 
 def reduce(
@@ -106,51 +106,130 @@ def reduce(
 
     The x of the other ranks is left as it is.
     """
-    return _running().run(comm, "", "reduce", x, op, algorithm, out, root)
+    return _running.run(comm, "reduce", x, op, algorithm, out, root)
 
 
 def ireduce(
     x: Array, comm: Comm = None, *, op: Op = "sum", root: int = 0, algorithm: Way = "auto", out: Array = None
 ) -> Work:
     """Start a `reduce`."""
-    return _running().start(comm, "reduce", x, op, algorithm, out, root)
+    return _running.start(comm, "reduce", x, op, algorithm, out, root)
 
 
 def plan_reduce(
     x: Array, comm: Comm = None, *, op: Op = "sum", root: int = 0, algorithm: Way = "auto", out: Array = None
 ) -> Plan:
     """Bind a `reduce` to x, to be called often."""
-    return _running().run(comm, "plan_", "reduce", x, op, algorithm, out, root)
+    return _running.plan(comm, "reduce", x, op, algorithm, out, root)
 
 
 def broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Array:
     """Give every rank the root's x, in x or out, which is returned."""
-    return _running().run(comm, "", "broadcast", x, None, algorithm, out, root)
+    return _running.run(comm, "broadcast", x, None, algorithm, out, root)
 
 
 def ibroadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Work:
     """Start a `broadcast`."""
-    return _running().start(comm, "broadcast", x, None, algorithm, out, root)
+    return _running.start(comm, "broadcast", x, None, algorithm, out, root)
 
 
 def plan_broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Plan:
     """Bind a `broadcast` to x, to be called often."""
-    return _running().run(comm, "plan_", "broadcast", x, None, algorithm, out, root)
+    return _running.plan(comm, "broadcast", x, None, algorithm, out, root)
+
+
+def gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Array:
+    """Concatenate the x of all ranks along the first dimension, on the root; the other ranks return None.
+
+    The root returns a new array, or `out`, which may have any shape with `size` times the elements of x. The other
+    ranks' `out` is left as it is.
+    """
+    return _running.run(comm, "gather", x, None, algorithm, out, root)
+
+
+def igather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Work:
+    """Start a `gather`."""
+    return _running.start(comm, "gather", x, None, algorithm, out, root)
+
+
+def plan_gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Plan:
+    """Bind a `gather` to its arrays, to be called often."""
+    return _running.plan(comm, "gather", x, None, algorithm, out, root)
+
+
+def scatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Array:
+    """Split the root's x evenly along its first dimension, and return this rank's piece, in `out` or a new array.
+
+    Only the root's x is read. The other ranks pass None and an `out`, or an x of the same shape and type.
+    """
+    return _running.run(comm, "scatter", x, None, algorithm, out, root)
+
+
+def iscatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Work:
+    """Start a `scatter`."""
+    return _running.start(comm, "scatter", x, None, algorithm, out, root)
+
+
+def plan_scatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Plan:
+    """Bind a `scatter` to its arrays, to be called often."""
+    return _running.plan(comm, "scatter", x, None, algorithm, out, root)
+
+
+def alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array = None) -> Array:
+    """Split x evenly along its first dimension, and send piece r to rank r.
+
+    Returns the pieces received, in the order of the ranks: in `out`, which has the shape of x, or in a new array.
+    """
+    return _running.run(comm, "alltoall", x, None, algorithm, out)
+
+
+def ialltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array = None) -> Work:
+    """Start an `alltoall`."""
+    return _running.start(comm, "alltoall", x, None, algorithm, out)
+
+
+def plan_alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array = None) -> Plan:
+    """Bind an `alltoall` to its arrays, to be called often."""
+    return _running.plan(comm, "alltoall", x, None, algorithm, out)
+
+
+def allgatherv(
+    x: Array, comm: Comm = None, *, counts: Sequence[int] | None = None, algorithm: str = "auto", out: Array = None
+) -> Array:
+    """Concatenate arrays whose first dimensions differ from rank to rank, in `out` or a new array, on all ranks.
+
+    `counts` are the rows of every rank. If no rank passes them they are exchanged first. A scalar counts as one row.
+    """
+    from hpcdl.running import uneven
+
+    return uneven.run(comm, uneven.allgatherv, x, counts, algorithm, out)
+
+
+def alltoallv(
+    x: Array, counts: Sequence[int], comm: Comm = None, *, algorithm: str = "auto", out: Array = None
+) -> tuple[Array, list[int]]:
+    """Send the first `counts[0]` rows of x to rank 0, the next `counts[1]` to rank 1, and so on.
+
+    Returns the rows received, in `out` or a new array, and how many came from each rank.
+    """
+    from hpcdl.running import uneven
+
+    return uneven.run(comm, uneven.alltoallv, x, counts, algorithm, out)
 
 
 def barrier(comm: Comm = None) -> None:
     """Wait until all ranks have called it."""
-    _running().barrier(comm)
+    _running.barrier(comm)
 
 
 def ibarrier(comm: Comm = None) -> Work:
     """Start a `barrier`: its work is complete when all ranks have started theirs."""
-    return _running().start_barrier(comm)
+    return _running.start_barrier(comm)
 
 
 def plan_barrier(comm: Comm = None) -> Plan:
     """Bind a `barrier`, to be called often."""
-    return _running().run(comm, "plan_", "allreduce", bytearray(1), "max", "doubling")
+    return _running.plan(comm, "allreduce", bytearray(1), "max", "auto")
 
 
 def empty(shape: int | Sequence[int], dtype: str | type = "float32", comm: Comm = None) -> NDArray[Any]:
@@ -163,7 +242,9 @@ def empty(shape: int | Sequence[int], dtype: str | type = "float32", comm: Comm 
     """
     import numpy as np
 
-    lengths, memory, place = _running().room_for(shape, lambda: str(np.dtype(dtype)), comm)
+    from hpcdl.running.shared_arrays import room_for
+
+    lengths, memory, place = room_for(shape, lambda: str(np.dtype(dtype)), comm)
     return np.frombuffer(memory, dtype, math.prod(lengths), place).reshape(lengths)
 
 
@@ -207,14 +288,15 @@ def sent_bytes() -> int:
 
 def share(n: int, comm: Comm = None) -> slice:
     """The slice of n elements that is this rank's: the first n % size ranks have one more than the others."""
-    return slice(*_running().share(n, _channel(comm)))
+    own = _channel(comm)
+    return slice(*collectives.cut(collectives.Span(0, n), own.size)[own.rank])
 
 
 def algorithms() -> tuple[str, ...]:
     """The names that `algorithm=` takes.
 
-    "auto" chooses; "native" is MPI's own all-reduce, for comparison; "shared" sums in memory that the ranks of one node
-    share; "by_node:X" runs X between nodes, with X any of the names before by_node.
+    "auto" chooses; "native" is MPI's own all-reduce, for comparison; "shared" works in memory that the ranks of one
+    node share; "by_node:X" runs X between nodes, with X any of the names before by_node.
     """
     return (*collectives.ALGORITHMS, "shared", "native", "auto")
 
@@ -252,13 +334,23 @@ def _comm(comm: Comm) -> MPI.Comm:
 
 
 def _channel(comm: Comm) -> Channel:
-    return _running().channel(comm)
+    return _running.channel(comm)
 
 
-@cache
-def _running() -> Any:
-    # Importing mpi4py.MPI starts MPI. It is put off until here, the first collective: a data loader's worker process
-    # that imports this module must not start it.
-    from hpcdl.running import call
+class _NotImported:
+    """Stands for hpcdl.running.call until the first collective.
 
-    return call
+    Importing that starts MPI, which a data loader's worker process that imports this module must not.
+    """
+
+    def __getattr__(self, name: str) -> Any:
+        global _running
+        if name.startswith("_"):  # a tool that inspects this module
+            raise AttributeError(name)
+        from hpcdl.running import call
+
+        _running = call
+        return getattr(call, name)
+
+
+_running: Any = _NotImported()

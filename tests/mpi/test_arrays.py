@@ -309,7 +309,6 @@ def test_a_bad_argument_says_what_would_be_right(comm: MPI.Intracomm) -> None:
         ("allreduce", {"out": np.ones(4, np.float32)}, "out is of type float32 and x of type float64"),
         ("broadcast", {"root": 7}, "root 7"),
         ("broadcast", {"algorithm": "native"}, "native serves allreduce only; for broadcast take one of ring"),
-        ("broadcast", {"algorithm": "shared"}, "shared serves allreduce only; for broadcast take one of ring"),
         ("reduce_scatter", {"out": np.ones(9)}, "this rank's share of x has"),
     ):
         with pytest.raises((ValueError, TypeError), match=message):

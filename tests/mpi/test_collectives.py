@@ -143,7 +143,7 @@ def test_the_bits_of_all_ranks_are_combined(comm: MPI.Intracomm) -> None:
 def test_choose_names_an_algorithm_that_serves(comm: MPI.Intracomm) -> None:
     for collective, kind, dtype in product(COLLECTIVES, ("private", "shared", "device"), ("float32", "float16")):
         able = collectives.names(comm.size, collective)
-        if collective == "allreduce" and kind != "device":
+        if kind != "device":
             able.append("shared")
         for nbytes in (0, 8, 1 << 10, 1 << 20, 1 << 30):
             name = hpcdl.choose(nbytes, comm, collective=collective, kind=kind, dtype=dtype)
@@ -176,11 +176,10 @@ def test_what_is_sent_is_what_the_schedule_says(comm: MPI.Intracomm) -> None:
             assert sent(lambda plan=plan: (plan(), plan(), plan.start().wait())) == 3 * expected
 
 
-@pytest.mark.ranks(2)
 def test_16_bits_travel_as_they_are_added_and_shared_memory_sends_nothing(comm: MPI.Intracomm) -> None:
-    x = np.ones(4000, np.float16)
-    # The reducing half in float32, the other in float16.
-    assert sent(lambda: hpcdl.allreduce(x, comm, algorithm="ring")) == 2000 * 4 + 2000 * 2
-    assert sent(lambda: hpcdl.allreduce(x, comm, algorithm="direct")) == 2000 * 2 + 2000 * 2
+    x, elements = np.ones(6000, np.float16), 6000 - 6000 // comm.size
+    # Partial sums travel in float32, and two ranks have none.
+    assert sent(lambda: hpcdl.allreduce(x, comm, algorithm="ring")) == elements * (2 + (4 if comm.size > 2 else 2))
+    assert sent(lambda: hpcdl.allreduce(x, comm, algorithm="direct")) == elements * (2 + 2)
     shared = hpcdl.empty(4000, comm=comm)
     assert sent(lambda: hpcdl.allreduce(shared, comm)) == 0

@@ -20,7 +20,7 @@ import hpcdl
 from hpcdl import collectives
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.running import call as call_module
+from hpcdl.running import compiled
 
 pytestmark = [pytest.mark.gpu, pytest.mark.ranks(2, 4), pytest.mark.timeout(240)]
 
@@ -319,18 +319,28 @@ def test_whoever_waits_its_kernels_run_on_the_stream_of_the_call(
     assert added.streams == {stream.ptr}
 
 
-def test_a_second_call_on_the_same_array_binds_nothing(
+def test_a_second_call_of_a_signature_compiles_nothing(
     comm: MPI.Intracomm, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Unless another rank has to: then all do, and from then on nobody."""
-    bound, x = Asked(monkeypatch, cupy, call_module, "bind"), cupy.ones(1000, "float32")
-    for step, binds in enumerate((1, 0, 0, 1, 0)):
-        if step == 3 and comm.rank == 1:
-            x = cupy.array(x)
-        hpcdl.allreduce(x, comm)
-        assert len(bound.calls) == binds, f"call {step}"
-        bound.calls.clear()
-    assert (read(x) == comm.size**5).all()
+    made, x = Asked(monkeypatch, cupy, compiled, "Compiled"), cupy.ones(1000, "float32")
+    for form in ("plain", "i", "plan", "plain"):
+        x = call("allreduce", form, cupy.array(x), comm)
+    assert len(made.calls) == 1 and (read(x) == comm.size**4).all()
+
+
+def test_pieces_go_from_device_to_device(comm: MPI.Intracomm, library: Library) -> None:
+    ranks = np.arange(comm.size)
+    with library.stream():
+        x = library.ones(2 * comm.size)
+        library.work()
+        x *= comm.rank
+        assert type(swapped := hpcdl.alltoall(x, comm)) is type(x)
+        assert np.array_equal(read(swapped), ranks.repeat(2))
+        assert np.array_equal(read(hpcdl.scatter(swapped, comm)), [comm.rank] * 2)
+        assert np.array_equal(read(hpcdl.allgatherv(x[: comm.rank], comm)), ranks.repeat(ranks))
+        assert np.array_equal(read(hpcdl.alltoallv(x[: ranks.sum()], ranks, comm)[0]), ranks.repeat(comm.rank))
+        whole = hpcdl.gather(x[:1], comm)
+        assert whole is None if comm.rank else np.array_equal(read(whole), ranks)
 
 
 def test_a_kept_plan_keeps_no_array(comm: MPI.Intracomm, cupy: Any) -> None:

@@ -20,9 +20,8 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.ranks.channel import _channels, channel
-from hpcdl.running.call import KEPT_BYTES, KEPT_PLANS
 from hpcdl.running.messages import SEGMENT_BYTES, WINDOW
-from hpcdl.running.plan import Plan, _in_flight
+from hpcdl.running.plan import Plan, in_flight
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -67,9 +66,9 @@ def test_a_dropped_work_still_ends(comm: MPI.Intracomm) -> None:
         gc.collect()
     assert hpcdl.allreduce(np.ones(5), comm)[0] == comm.size
     hpcdl.barrier(comm)
-    for work in list(_in_flight):
+    for work in list(in_flight):
         work.wait()
-    assert not _in_flight
+    assert not in_flight
 
 
 def test_two_threads_on_communicators_of_their_own(comm: MPI.Intracomm) -> None:
@@ -173,7 +172,7 @@ def test_a_kept_plan_notices_that_its_array_has_changed(comm: MPI.Intracomm) -> 
 
 
 def test_some_ranks_may_keep_their_array_where_others_come_with_a_new_one(comm: MPI.Intracomm) -> None:
-    kept = {n: np.empty(n, np.float32) for n in (3, 30_000, 300_000)}  # handed in ahead at once, in pieces, not ahead
+    kept = {n: np.empty(n, np.float32) for n in (3, 30_000, 300_000)}
     for step in range(40):
         for n, mine in kept.items():
             x = np.empty(n, np.float32) if (step >> comm.rank) % 3 == 0 else mine
@@ -181,61 +180,15 @@ def test_some_ranks_may_keep_their_array_where_others_come_with_a_new_one(comm: 
             assert (hpcdl.allreduce(x, comm) == comm.size * step + sum(range(comm.size))).all()
 
 
-def test_arrays_may_die_while_their_plans_are_forgotten(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
-    living = [np.ones(3) for _ in range(4)]
-    for x in living:
-        hpcdl.allreduce(x, comm)
-    del x
-    own, close = channel(comm), Plan.close
-    monkeypatch.setattr(Plan, "close", lambda plan: (living.clear(), close(plan)))
-    own.forget_plans()
-    assert not own.kept
-
-
-@pytest.mark.ranks(1, 2)
-def test_kept_plans_keep_little_alive(comm: MPI.Intracomm) -> None:
-    kept = channel(comm).kept
-    large, out = np.ones((1000, 1000)), np.empty((1000, 1000))
-    watches = [weakref.ref(large), weakref.ref(out)]
-    hpcdl.allreduce(large, comm)
-    hpcdl.allreduce(large, comm, out=out)
-    hpcdl.allreduce(large[0, :5], comm)  # the view dies at once
-    assert len(kept) == 2
-    del large
-    assert not kept  # also that of the pair
-    del out
-    assert [watch() for watch in watches] == [None, None]
-
-    living = [np.ones(3) for _ in range(2 * KEPT_PLANS)]
-    for x in living:
-        hpcdl.allreduce(x, comm)
-    assert len(kept) == KEPT_PLANS
-    living.clear()
-    del x
-    assert not kept
-
-    long = np.ones(KEPT_BYTES // 8 + 1)
-    hpcdl.allreduce(long, comm, algorithm="doubling")  # with scratch as long as the array
-    assert len(kept) == (comm.size == 1)
-    torch = pytest.importorskip("torch", reason="torch is not installed")
-    weights = torch.ones(3, requires_grad=True)
-    product = weights * 2
-    watch = weakref.ref(product)
-    hpcdl.allreduce(product, comm)
-    del product
-    assert watch() is None
-
-
 def test_what_was_started_keeps_no_array_when_it_is_over(comm: MPI.Intracomm) -> None:
     gc.disable()
     try:
         for algorithm in hpcdl.algorithms():
-            if algorithm != "shared":
-                x = np.ones(1000)
-                watch = weakref.ref(x)
-                hpcdl.iallreduce(x, comm, algorithm=algorithm).wait()
-                del x
-                assert watch() is None, algorithm
+            x = np.ones(1000)
+            watch = weakref.ref(x)
+            hpcdl.iallreduce(x, comm, algorithm=algorithm).wait()
+            del x
+            assert watch() is None, algorithm
     finally:
         gc.enable()
 
@@ -329,20 +282,18 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
 def test_who_lacks_the_memory_is_every_ranks_error(
     shared: bool, comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For the arguments, or only for the scratch, when the others may have begun already."""
+    """For the result, or only for the scratch; and all can go on."""
     monkeypatch.setattr("hpcdl.settings.SHARED", shared)
     monkeypatch.setattr("hpcdl.watching.watch.TICK_S", 0.02)
     for error, form in product((MemoryError("no room for 8 bytes"), RuntimeError("no room for 8 bytes")), FORMS):
         own = comm.Dup()
         with monkeypatch.context() as patch:
             if comm.rank:
-                patch.setattr("hpcdl.arrays.vector.Vector.empty", Mock(side_effect=error))
-            with pytest.raises(hpcdl.UnsupportedArrayError, match=f"{type(error).__name__}: no room for 8 bytes"):
-                call("reduce_scatter", form, np.ones(2), own, out=np.ones(1))
-            hpcdl.barrier(own)  # all can go on
-            with pytest.raises(type(error) if comm.rank else hpcdl.RankEndedError):
-                call("allreduce", form, np.ones(3), own, algorithm="ring")
-        with pytest.raises(hpcdl.HpcdlError, match="go on with a new communicator"):
-            hpcdl.allreduce(np.ones(3), own)
+                patch.setattr("hpcdl.running.arguments.new_like", Mock(side_effect=error))
+                patch.setattr("hpcdl.running.host.new_scratch", Mock(side_effect=error))
+            for collective in ("alltoall", "allreduce"):
+                with pytest.raises(hpcdl.UnsupportedArrayError, match=f"{type(error).__name__}: no room for 8 bytes"):
+                    call(collective, form, np.ones(2), own, algorithm="direct")
+        assert hpcdl.allreduce(np.ones(3), own)[0] == 2
         own.Free()
     assert hpcdl.allreduce(np.ones(3), comm)[0] == 2

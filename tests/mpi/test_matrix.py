@@ -15,7 +15,6 @@ from pretended import on_nodes
 import hpcdl
 from hpcdl import collectives
 from hpcdl.cli.selftest.cases import Case, Shelf, cases
-from hpcdl.ranks.channel import channel
 
 
 @pytest.mark.timeout(120)
@@ -47,7 +46,7 @@ def test_every_two_circumstances_meet_on_nodes(comm: MPI.Intracomm) -> None:
 def test_what_cannot_be_served_is_refused_on_all_ranks_for_every_reason(comm: MPI.Intracomm) -> None:
     here, first = here_on(comm), dict[str, Case]()
     for case in cases(here, []):
-        for _, reason in refusals(case, here, channel(comm)):
+        for _, reason in refusals(case, here):
             first.setdefault(reason, case)
     assert len(first) >= 5
     check_all(comm, first.values())
@@ -93,8 +92,9 @@ def test_a_plan_is_right_again_and_again(comm: MPI.Intracomm) -> None:
 PIECES = {
     "running.messages.SEGMENT_BYTES": 1024,
     "running.in_memory.CHUNK_BYTES": 1024,
-    "running.in_memory.TILES_BYTES": 1024,
+    "running.in_memory.TILE_BYTES": 1024,
     "running.in_memory.WHOLE_BYTES": 64,
+    "running.compiled.WHOLE_BYTES": 64,
 }
 
 

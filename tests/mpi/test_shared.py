@@ -22,11 +22,8 @@ from pretended import on_nodes
 
 import hpcdl
 from hpcdl import collectives
-from hpcdl.arrays.vector import Vector
-from hpcdl.choosing import model as choice
-from hpcdl.collectives.catalogue import FLAT
-from hpcdl.ranks.meeting import Board
-from hpcdl.running import in_memory as inside
+from hpcdl.kernel import twin
+from hpcdl.kernel.instructions import ROOM
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -155,7 +152,7 @@ def test_a_forked_child_may_look_and_leave(comm: MPI.Intracomm) -> None:
 
 @pytest.mark.ranks(2, 3)
 def test_arrays_may_lie_anywhere_on_every_rank(comm: MPI.Intracomm) -> None:
-    n, last = 3000, comm.rank == comm.size - 1
+    n, last = 10_000, comm.rank == comm.size - 1
     y, z = hpcdl.empty(2 * n, "float32", comm), hpcdl.empty(2 * n, "float32", comm)
     turned, half = comm.Split(0, -comm.rank), comm.Split(comm.rank % 2)
     theirs = hpcdl.empty(2 * n, "float32", turned), hpcdl.empty(2 * n, "float32", half)
@@ -177,15 +174,10 @@ def test_arrays_may_lie_anywhere_on_every_rank(comm: MPI.Intracomm) -> None:
         "none at all": (y, y[comm.rank : comm.rank]),
     }
     for (name, (memory, x)), algorithm in product(places.items(), ("auto", "shared", "ring")):
-        in_place = name in ("alike", "none at all")
         for form in (*FORMS, "plain"):
             memory[...] = -1
             x[...] = comm.rank + 1
             outside = np.count_nonzero(memory == -1)
-            if form == "i" and algorithm == "shared" and not in_place:
-                with pytest.raises(ValueError, match=r"shared can be started on the arrays of hpcdl\.empty only"):
-                    call("allreduce", form, x, comm, algorithm=algorithm)
-                continue
             call("allreduce", form, x, comm, algorithm=algorithm)
             assert (x == total(comm) + comm.size).all(), f"{name}, {form}"
             assert np.count_nonzero(memory == -1) == outside, f"{name}, {form}"
@@ -194,12 +186,12 @@ def test_arrays_may_lie_anywhere_on_every_rank(comm: MPI.Intracomm) -> None:
 @pytest.mark.ranks(2, 3)
 def test_an_array_may_move_from_call_to_call(comm: MPI.Intracomm) -> None:
     """A plan was kept on some ranks, and not on others; for memory of one kind, and now it is another."""
-    y, own = hpcdl.empty(40, "float32", comm), np.zeros(40, np.float32)
+    y, own = hpcdl.empty((40, 1000), "float32", comm), np.zeros((40, 1000), np.float32)
     dice = np.random.default_rng(3)  # alike on all ranks
     held = [y[:10], own[:10], y[10:20], own[20::2]]
     for step in range(80):
         place = dice.integers(0, 5, comm.size)[comm.rank]
-        x = held[place] if place < 4 else np.empty(10, np.float32)
+        x = held[place] if place < 4 else np.empty((10, 1000), np.float32)
         x[...] = comm.rank + step
         assert (hpcdl.allreduce(x, comm) == total(comm) + comm.size * step).all()
 
@@ -217,18 +209,10 @@ def test_one_rank_may_work_in_place_and_another_not(comm: MPI.Intracomm) -> None
 
 def pause(monkeypatch: pytest.MonkeyPatch, pause_s: Callable[[], float]) -> None:
     """A rank pauses ahead of all that it copies and adds: were a gate missing, the others would run past it."""
-
-    def late(bind: Callable[..., Callable[[], object]]) -> Callable[..., Callable[[], object]]:
-        def bound(self: Vector, *arguments: Any) -> Callable[[], object]:
-            act = bind(self, *arguments)
-            return lambda: (time.sleep(pause_s()), act())
-
-        return bound
-
-    for name in ("combine", "copying"):
-        monkeypatch.setattr(Vector, name, late(getattr(Vector, name)))
-    put = Vector.put
-    monkeypatch.setattr(Vector, "put", lambda *arguments: (time.sleep(pause_s()), put(*arguments)))
+    for name in ("ranks.channel.Queue", "running.in_memory.Routine", "running.script.Routine"):
+        monkeypatch.setattr(f"hpcdl.{name}", getattr(twin, name.rpartition(".")[2]))
+    move = twin.Routine._move
+    monkeypatch.setattr(twin.Routine, "_move", lambda *arguments: (time.sleep(pause_s()), move(*arguments)))
 
 
 @pytest.mark.ranks(3)
@@ -240,7 +224,7 @@ def test_the_result_may_go_to_a_shared_array(comm: MPI.Intracomm, monkeypatch: p
         for source, target in ((x, y), (odd, y), (y, x), (y[: n // 2], y[n // 2 :])):
             for step in range(3):
                 source[...] = comm.rank + step
-                call("allreduce", form, source, comm, out=target, algorithm="auto" if form == "i" else "shared")
+                call("allreduce", form, source, comm, out=target, algorithm="shared")
                 assert (target == 3 + 3 * step).all() and (source == comm.rank + step).all()
 
 
@@ -248,8 +232,9 @@ def test_the_result_may_go_to_a_shared_array(comm: MPI.Intracomm, monkeypatch: p
 def test_calls_in_any_order_with_any_rank_slow(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between a plan's runs nothing but the gates keeps the others back."""
     slow = 0
-    for name, nbytes in (("CHUNK_BYTES", 1024), ("TILES_BYTES", 1024), ("WHOLE_BYTES", 64)):
+    for name, nbytes in (("CHUNK_BYTES", 1024), ("TILE_BYTES", 1024), ("WHOLE_BYTES", 64)):
         monkeypatch.setattr(f"hpcdl.running.in_memory.{name}", nbytes)
+    monkeypatch.setattr("hpcdl.running.compiled.WHOLE_BYTES", 64)
     dice = np.random.default_rng(comm.size)  # alike on all ranks
     shapes = {3: ("3", "2+1"), 4: ("4", "3+1")}[comm.size]
     pause(monkeypatch, lambda: 0.0005 if comm.rank == slow else 0)
@@ -280,7 +265,7 @@ def test_works_and_started_plans_end_in_any_order(comm: MPI.Intracomm) -> None:
             x[...] = comm.rank * k + turn
         works = [hpcdl.iallreduce(x, comm, algorithm="shared") for x in arrays]
         works += [plan.start() for plan in plans]
-        works.append(hpcdl.iallreduce(np.full(5000, turn), comm))  # by messages
+        works.append(hpcdl.iallreduce(np.full(5000, turn), comm, algorithm="ring"))
         if turn == 2:
             assert hpcdl.allreduce(np.ones(3), comm)[0] == 3
         order = np.random.default_rng([turn, comm.rank]).permutation(len(works))
@@ -294,7 +279,7 @@ def test_works_and_started_plans_end_in_any_order(comm: MPI.Intracomm) -> None:
 
 
 def test_more_works_than_the_board_has_room_for(comm: MPI.Intracomm) -> None:
-    y = hpcdl.empty((2 * Board.ROOM + 5, 10), "int64", comm)
+    y = hpcdl.empty((2 * ROOM + 5, 10), "int64", comm)
     for turn in range(3):
         y[...] = np.arange(len(y))[:, None] + comm.rank
         works = [hpcdl.iallreduce(row, comm, algorithm="shared") for row in y]
@@ -350,7 +335,7 @@ def test_numbers_are_added_in_the_order_of_the_ranks(comm: MPI.Intracomm) -> Non
         right = right.astype(dtype).tobytes()
         shared = hpcdl.empty(n, dtype, comm)
         for form, x in ((form, x) for form in FORMS for x in (shared, np.empty(n, dtype))):
-            for _ in range(2 if form != "i" or x is shared else 0):
+            for _ in range(2):
                 x[...] = every[comm.rank]
                 assert call("allreduce", form, x, comm, algorithm="shared").tobytes() == right, f"{n} {dtype}, {form}"
 
@@ -363,9 +348,8 @@ def test_the_form_of_a_call_changes_no_bit(comm: MPI.Intracomm) -> None:
         with on_nodes(comm, nodes) as duplicate:
             shared = hpcdl.empty(values.size, "float32", duplicate)
             for name in BY_NODE if nodes else [*collectives.names(comm.size), "shared"]:
-                # What is started goes through messages: by_node adds in another order there, and shared refuses to.
-                started = [] if name == "shared" else [("i",)]
-                for forms in [FORMS] if name in FLAT else [("plain", "plan"), *started]:
+                # Across nodes what is started goes through messages, and by_node adds in another order there.
+                for forms in [("plain", "plan"), ("i",)] if nodes else [FORMS]:
                     bits = set()
                     for form, x in product(forms, (np.empty_like(shared), shared if nodes else np.empty_like(shared))):
                         x[...] = values
@@ -399,7 +383,6 @@ def test_where_one_rank_gets_no_memory_none_does(comm: MPI.Intracomm, monkeypatc
     for what, ask in {
         "a board": lambda comm, y: hpcdl.barrier(comm),
         "an array": lambda comm, y: hpcdl.empty(5000, "float32", comm),
-        "a staging area": lambda comm, y: hpcdl.allreduce(own, comm, algorithm="shared"),
         "a plan's own area": lambda comm, y: hpcdl.plan_allreduce(own, comm, algorithm="shared")(),
         "a gate": lambda comm, y: hpcdl.plan_allreduce(y, comm, algorithm="shared")(),
     }.items():
@@ -456,7 +439,3 @@ def test_ranks_on_several_nodes_that_disagree_are_told(comm: MPI.Intracomm) -> N
                 hpcdl.allreduce(x, duplicate, algorithm="shared")
             assert (x == 1).all()
             assert (hpcdl.allreduce(np.ones(3), duplicate) == 3).all()
-
-
-def test_the_choice_knows_the_lengths_that_matter(comm: MPI.Intracomm) -> None:
-    assert (choice.WHOLE_BYTES, choice.CHUNK_BYTES) == (inside.WHOLE_BYTES, inside.CHUNK_BYTES)

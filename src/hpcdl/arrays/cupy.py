@@ -64,19 +64,6 @@ class CupyFamily(Family):
         with target.device:
             target[...] = source
 
-    def borrowed(self, flat: Array) -> Array:
-        """The same memory, which the new array does not keep."""
-        import cupy
-
-        memory = cupy.cuda.UnownedMemory(flat.data.ptr, flat.nbytes, None, flat.device.id)
-        return cupy.ndarray(flat.shape, flat.dtype, cupy.cuda.MemoryPointer(memory, 0))
-
-    def at(self, memory: Any, offset: int, size: int, dtype: str) -> Array:
-        raise AssertionError("a device array in host memory")
-
-    def unchanged(self, x: Array, look: Look) -> bool:
-        return self.look(x) == look
-
     def host(self, flat: Array) -> npt.NDArray[np.uint8] | None:
         return None
 
@@ -118,6 +105,9 @@ class CupyDevice:
 
     def bytes(self, lo: int, hi: int) -> object:
         return Pointer(self._bytes.data.ptr + lo, hi - lo, self._bytes)
+
+    def view(self, lo: int, hi: int, dtype: str) -> Array:
+        return self._bytes[lo:hi].view(dtype)
 
     def pinned(self, nbytes: int) -> npt.NDArray[np.uint8]:
         return np.frombuffer(self._cupy.cuda.alloc_pinned_memory(nbytes), np.uint8, nbytes)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
 import math
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
@@ -21,6 +20,8 @@ Action: TypeAlias = Callable[[], object]
 HALVES = ("float16", "bfloat16")
 INTEGERS = ("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64")
 TYPES = (*HALVES, "float32", "float64", *INTEGERS, "bool", "complex64", "complex128")
+ITEMSIZES = {name: 2 if name in HALVES else np.dtype(name).itemsize for name in TYPES}
+NUMPY_NAMES = {np.dtype(name): name for name in TYPES if name != "bfloat16"}
 
 
 class Look(NamedTuple):
@@ -67,6 +68,8 @@ class Device(Protocol):
 
     def bytes(self, lo: int, hi: int) -> object: ...  # what a CUDA-aware MPI may be handed
 
+    def view(self, lo: int, hi: int, dtype: str) -> Array: ...  # those bytes as a flat array of that type
+
     def pinned(self, nbytes: int) -> npt.NDArray[np.uint8]: ...  # page-locked host memory, for copies at full speed
 
     def download(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None: ...  # back when the bytes are there
@@ -88,16 +91,8 @@ class Family:
         """Copy source into target, which has the same shape, converting the type."""
         target[...] = source
 
-    def copying(self, target: Array, source: Array) -> Action:
-        """A bound `put`."""
-        return partial(self.put, target, source)
-
     def mark_changed(self, x: Array) -> None:
         """Tell the library that x was written to behind its back."""
-
-    def mortal(self, x: Array) -> Any:
-        """What can be watched, and dies with the memory of x at the latest."""
-        return x
 
 
 @cache
@@ -138,22 +133,6 @@ class NumpyFamily(Family):
     def put(self, target: Array, source: Array) -> None:
         with np.errstate(over="ignore"):  # a sum beyond float16's range is inf, as in any float16 arithmetic
             target[...] = source
-
-    def copying(self, target: Array, source: Array) -> Action:
-        return partial(np.copyto if target.dtype == source.dtype else self.put, target, source)
-
-    def at(self, memory: Any, offset: int, size: int, dtype: str) -> Array:
-        """A flat array in somebody's memory (an object with the buffer protocol), from the byte `offset` on."""
-        return np.frombuffer(memory, dtype, size, offset)
-
-    def unchanged(self, x: Array, look: Look) -> bool:
-        """Does x look as it did, when it was in C order? Asked at every call on an array whose plan was kept."""
-        # A quarter of the time of asking look: NumPy takes 1.7 us to put __array_interface__ together.
-        try:
-            address = ctypes.addressof(ctypes.c_char.from_buffer(x))
-        except TypeError:  # it is read-only now, or in another order
-            return False
-        return address == look.address and x.shape == look.shape and _name(x.dtype) == look.dtype
 
     def host(self, flat: Array) -> npt.NDArray[np.uint8] | None:
         """The bytes of a flat array if they lie in host memory, else None."""

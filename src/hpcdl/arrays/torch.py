@@ -10,8 +10,23 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl.arrays.cupy import Pointer
-from hpcdl.arrays.host import HALVES, Array, Device, Family, Look
+from hpcdl.arrays.host import HALVES, TYPES, Array, Device, Family, Look
 from hpcdl.errors import UnsupportedArrayError
+
+PLAIN_TENSORS: dict[type, Callable[[tuple[Any]], object]] = {}
+"""Once a tensor has come: the classes that hold just their memory, with what tells autograd that some have changed."""
+TORCH_NAMES: dict[Any, str] = {}
+"""The names of their types, except the complex ones: such a tensor may be a lazy conjugate."""
+
+
+@cache
+def _register() -> None:
+    import torch
+
+    TORCH_NAMES.update({getattr(torch, name): name for name in TYPES if "complex" not in name})
+    # torch.autograd.graph.increment_version only wraps this, and doubles its time.
+    increment = getattr(torch._C, "_increment_version", torch.autograd.graph.increment_version)
+    PLAIN_TENSORS.update(dict.fromkeys((torch.Tensor, torch.nn.Parameter), increment))
 
 
 @cache
@@ -47,6 +62,7 @@ class TorchFamily(Family):
     def look(self, x: Array) -> Look:
         import torch
 
+        _register()
         if x.layout is not torch.strided or x.is_quantized or x.device.type not in ("cpu", "cuda"):
             raise UnsupportedArrayError(
                 f"a torch tensor of layout {x.layout}, type {x.dtype} on {x.device}: "
@@ -103,30 +119,12 @@ class TorchFamily(Family):
         with torch.no_grad():
             target.copy_(torch.from_numpy(source) if isinstance(source, np.ndarray) else source)
 
-    def at(self, memory: Any, offset: int, size: int, dtype: str) -> Array:
-        import torch
-
-        kind = getattr(torch, dtype)
-        return torch.frombuffer(memory, dtype=kind, count=size, offset=offset) if size else torch.empty(0, dtype=kind)
-
-    def unchanged(self, x: Array, look: Look) -> bool:
-        """Does x look as it did? A third of the time of asking look; layout and device stay while the address does."""
-        return (
-            x.data_ptr() == look.address
-            and x.shape == look.shape
-            and _name(x.dtype) == look.dtype
-            and tuple([stride * look.itemsize for stride in x.stride()]) == look.strides
-        )
-
     def mark_changed(self, x: Array) -> None:
         import torch
 
         # Autograd would else use a saved tensor that holds other numbers by now, without a word.
         if not x.is_inference():
             torch.autograd.graph.increment_version(x)
-
-    def mortal(self, x: Array) -> Any:
-        return x.untyped_storage()  # a tensor that somebody watches torch.utils.swap_tensors refuses
 
     def host(self, flat: Array) -> npt.NDArray[np.uint8] | None:
         import torch
@@ -154,6 +152,9 @@ class TorchDevice:
 
     def bytes(self, lo: int, hi: int) -> object:
         return Pointer(self._bytes.data_ptr() + lo, hi - lo, self._bytes)
+
+    def view(self, lo: int, hi: int, dtype: str) -> Array:
+        return self._bytes[lo:hi].view(getattr(self._torch, dtype))
 
     def pinned(self, nbytes: int) -> npt.NDArray[np.uint8]:
         return self._torch.empty(nbytes, dtype=self._torch.uint8, pin_memory=True).numpy()

@@ -5,12 +5,12 @@ torch and CuPy are never imported here: whoever passes their arrays has done so.
 
 from __future__ import annotations
 
-import ctypes
+import math
 import sys
 from collections.abc import Iterable, Sequence
 from functools import partial
 from operator import index
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
@@ -22,17 +22,6 @@ from hpcdl.errors import UnsupportedArrayError
 
 AnyFamily: TypeAlias = NumpyFamily | TorchFamily | CupyFamily
 TORCH, CUPY = TorchFamily(), CupyFamily()
-
-UFUNCS = {
-    "sum": "add",
-    "mean": "add",
-    "prod": "multiply",
-    "min": "minimum",
-    "max": "maximum",
-    "band": "bitwise_and",
-    "bor": "bitwise_or",
-    "bxor": "bitwise_xor",
-}
 
 
 def family(x: Array) -> tuple[AnyFamily, Array]:
@@ -76,10 +65,6 @@ class Vector:
         """A new vector beside this one, of this type or another."""
         return Vector(self.family.empty(self.flat, size, dtype or self.dtype), dtype or self.dtype)
 
-    def at(self, memory: Any, offset: int, size: int) -> Array:
-        """A flat array of this vector's type in host memory that somebody shows."""
-        return self.family.at(memory, offset, size, self.dtype)
-
     def __getitem__(self, span: Span) -> Array:
         return self.flat[span.lo : span.hi]
 
@@ -87,24 +72,15 @@ class Vector:
         """Copy a flat array into the span."""
         self.family.put(self[span], source)
 
-    def copying(self, target: Array, source: Array) -> Action:
-        """A bound copy between flat arrays, of this type or another."""
-        return self.family.copying(target, source)
-
     def combine(self, ufunc: str, low: Array, high: Array, out: Array) -> Action:
         """A bound `out = ufunc(low, high)`."""
         return partial(self.family.ufunc(ufunc), low, high, out=out)
-
-    def widens(self, op: str) -> bool:
-        """Are its numbers added in float32, to be rounded once?"""
-        return self.dtype in HALVES and op not in ("min", "max")
 
 
 class Given(Vector):
     """Somebody's array as a vector in C order: its own memory, or a packed copy to be unpacked at the end."""
 
     def __init__(self, x: Array, *, writable: bool = True) -> None:
-        self.given = x
         self.owner, self.array = family(x)
         self.look = self.owner.look(self.array)
         if self.look.dtype not in TYPES:
@@ -134,19 +110,21 @@ class Given(Vector):
             self.owner.put(self.array, self._shaped)
         self.owner.mark_changed(self.array)
 
-    @property
-    def can_be_borrowed(self) -> bool:
-        """Is it an array's own memory, the host's or CuPy's, and the array one that can be watched?"""
-        known = type(self.given).__name__ in ("ndarray", "Tensor", "Parameter")
-        lends = self.host is not None or (self.family is CUPY and self.array is self.given)
-        return known and not self.packed and lends and self.size > 0
 
-    def borrowed(self) -> Vector:
-        """The same memory, not held on to: whoever uses it must know that the array still lives, and looks the same."""
-        if self.family is CUPY:
-            return Vector(CUPY.borrowed(self.flat), self.dtype)
-        memory = (ctypes.c_char * self.nbytes).from_address(self.look.address)
-        return Vector(self.at(memory, 0, self.size), self.dtype)
+def shape_of(x: Array) -> tuple[int, ...]:
+    """Return the shape of any array."""
+    return tuple(family(x)[1].shape)
+
+
+def new_like(x: Array, shape: Sequence[int]) -> Array:
+    """Return an uninitialised array of that shape, of the library, type and device of x."""
+    owner, array = family(x)
+    return owner.empty(array, math.prod(shape), lengths_of(shape, owner.look(array).dtype)[0]).reshape(shape)
+
+
+def widens(dtype: str, op: str | None) -> bool:
+    """Return whether such numbers are reduced in float32, to be rounded once."""
+    return dtype in HALVES and op in ("sum", "mean", "prod")
 
 
 def check_op(op: str | None, dtype: str) -> None:

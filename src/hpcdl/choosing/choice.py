@@ -31,6 +31,8 @@ def choose_for(
 
 @lru_cache(maxsize=4096)
 def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str:
+    if table is None and serves("shared", collective, shape, kind):
+        return "shared"  # as the built-in costs would say, after 100 times the time of a small call
     tuned = table and table.rule(collective, shape.sizes, dtype, kind)
     name = tuned.algorithm(nbytes) if tuned else None
     if name and serves(name, collective, shape, kind):

@@ -58,12 +58,11 @@ BUILT_IN = Links(
     memory=Link(alpha=1.2e-6, beta=1 / 22e9, gamma=0),
 )
 
-# As hpcdl.running.in_memory has them, which cannot be imported without MPI.
-WHOLE_BYTES, CHUNK_BYTES = 16 << 10, 2 << 20
+WHOLE_BYTES = 16 << 10
+"""In shared memory, up to here every rank adds up everything: one barrier and more adding is quicker than two."""
 
-# Longer private arrays have left the cache when they are copied back: `shared` was measured to take about twice as long
-# for each byte.
-CACHED_BYTES = 8 << 20
+CHUNK_BYTES = 128 << 10
+"""Private arrays pass through shared memory in chunks of this length, which stay in a core's second-level cache."""
 
 # Where the costs say the same within so much, the first is taken: in a ring each rank has one source and one target,
 # and it was measured to be quicker than halving's exchanges of the same bytes, on one node as between nodes.
@@ -87,7 +86,7 @@ def candidates(collective: str, shape: Shape, kind: str) -> tuple[str, ...]:
 def serves(name: str, collective: str, shape: Shape, kind: str) -> bool:
     """Can the algorithm of that name do it?"""
     if name == "shared":
-        return collective == "allreduce" and kind in HOST and shape.memory and len(shape.sizes) == 1 < shape.size
+        return kind in HOST and shape.memory and len(shape.sizes) == 1 < shape.size
     try:
         find(name, shape.size, collective, shape.nodes)
     except ValueError:
@@ -98,7 +97,7 @@ def serves(name: str, collective: str, shape: Shape, kind: str) -> bool:
 def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> float:
     """Seconds, by the model."""
     if name == "shared":
-        return seconds(shared_cost(shape.size, nbytes, kind), links.memory)
+        return seconds(shared_cost(shape.size, nbytes, kind), links.memory) / (1 if collective == "allreduce" else 2)
     allreduce = predicted(name, nbytes, shape.sizes, inside(name, shape, kind, links), links.between)
     if collective == "allreduce":
         return allreduce
@@ -118,14 +117,13 @@ def inside(name: str, shape: Shape, kind: str, links: Links) -> Link:
 
 
 def shared_cost(size: int, n: int, kind: str) -> Cost:
-    """What `shared` costs each rank: the flags it waits for where the ranks meet, the bytes it moves and adds.
+    """What an all-reduce by `shared` costs each rank: its barriers, and the bytes that it moves and adds.
 
     It reads its slice of all buffers and writes the sum into all of them. Private arrays are copied in and out besides,
-    chunk by chunk with a meeting each, and short ones at once.
+    chunk by chunk. A barrier counts as one flag seen, and as one more for every 16 ranks.
     """
+    barrier, added = 1 + size // 16, n * (size - 1) / size
     if kind == "shared" and n > WHOLE_BYTES:
-        return Cost(messages=2 * size, sent=2 * n, added=n * (size - 1) / size)
-    chunks = -(-n // CHUNK_BYTES)
-    meetings = 1 if n <= WHOLE_BYTES else 2 if chunks == 1 else chunks + 2
-    moved = 5 * n if n <= CACHED_BYTES else 10 * n
-    return Cost(messages=meetings * size, sent=moved, added=n * (size - 1) / size)
+        return Cost(messages=2 * barrier, sent=2 * n, added=added)
+    barriers = 1 if n <= WHOLE_BYTES else 2 * -(-n // (CHUNK_BYTES * size))
+    return Cost(messages=barriers * barrier, sent=4 * n, added=added)

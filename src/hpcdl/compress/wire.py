@@ -10,8 +10,6 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.collectives import Program, Round, Send, Span
-from hpcdl.collectives.schedule import Copy
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -53,7 +51,6 @@ class Wire:
         """Row r of `pieces` is for rank r; row r of what comes back is from rank r."""
         both, plan = self._plan(("swap", key), pieces, (2, *pieces.shape), _plan_swap)
         both[0].copy_(pieces)
-        both[1, self.rank].copy_(pieces[self.rank])
         self._timed(plan)
         return both[1]
 
@@ -87,16 +84,4 @@ def _plan_gather(rows: Tensor, comm: MPI.Intracomm) -> Plan:
 
 
 def _plan_swap(both: Tensor, comm: MPI.Intracomm) -> Plan:
-    """One round: each rank's row to its peer, and the peer's in the second half."""
-    from hpcdl.running.call import plan_program
-
-    _, size, each = both.shape
-
-    def row(half: int, rank: int) -> Span:
-        start = (half * size + rank) * each
-        return Span(start, start + each)
-
-    others = [rank for rank in range(size) if rank != comm.rank] if each else []
-    steps: Round = (*(Send(peer, row(0, peer)) for peer in others), *(Copy(peer, row(1, peer)) for peer in others))
-    program = Program([], Span(0, 0), [steps] if steps else [])
-    return plan_program(comm, f"plan_swap of {both.dtype} {size}x{each}", both, program)
+    return hpcdl.plan_alltoall(both[0], comm, out=both[1])

@@ -8,10 +8,12 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 
 from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown
+from hpcdl.kernel import Run
+from hpcdl.kernel.instructions import PENDING
 from hpcdl.ranks.channel import Channel, held
-from hpcdl.ranks.meeting import Check, Message
+from hpcdl.ranks.meeting import WHERE_BITS, Compared, Message, Queued, ask, code_of
 from hpcdl.ranks.memory import ROW_BYTES
-from hpcdl.watching.record import ENDED, About, Operation, begin, now
+from hpcdl.watching.record import CAME, ENDED, NUMBER, About, Operation, begin, now
 
 Result = TypeVar("Result")
 
@@ -30,22 +32,38 @@ def agree(
         refusal = refused(refusal)
         call = _said(refusal)
     mine = operation or begin(About(call, channel.key), 0, 0, None)
-    check = Check(channel, call)
+    question = None
     try:
-        if not check.ask(mine).soon():
-            yield check
-        check.end()
-        if not check.equal:
-            yield from disagree(check)
+        question = ask(channel, mine, code_of(call))
+        yield from answered(channel, mine, call, question)
         if refusal is not None:
             raise in_step(refusal)
-        return check.number
+        return int(mine[NUMBER])
     except BaseException as error:
-        channel.interrupt(error, check)
+        channel.interrupt(error, question)
         raise
     finally:
         if mine is not operation:
             mine[ENDED] = now()
+
+
+def answered(
+    channel: Channel, operation: Operation, call: str, question: Run | Compared
+) -> Generator[Any, None, tuple[int, int]]:
+    """Wait for all ranks' codes, and return the lowest and the highest. Raise on all ranks if their calls differ."""
+    if isinstance(question, Compared):
+        yield question
+        lowest, highest, operation[CAME] = question.answer()
+    else:
+        if question.state == PENDING:
+            if channel.board is None:
+                channel.poke()  # raises: the communicator was freed
+            assert channel.board is not None
+            yield Queued(channel.board, question, channel.poke)
+        lowest, highest, operation[CAME] = question.lowest, question.highest, question.met_ns
+    if (lowest ^ highest) >> WHERE_BITS:
+        yield from _disagree(channel, operation[NUMBER], call)
+    return lowest, highest
 
 
 def refused(error: Exception) -> ValueError | TypeError:
@@ -61,10 +79,9 @@ def _said(refusal: Exception) -> str:
     return f"{'unsupported' if isinstance(refusal, TypeError) else 'invalid'}: {refusal}"
 
 
-def disagree(check: Check) -> Generator[Any, None, NoReturn]:
+def _disagree(channel: Channel, number: int, call: str) -> Generator[Any, None, NoReturn]:
     """Exchange what every rank has called, and raise."""
-    channel: Any = check.channel
-    table = yield from _told(channel, check.number, check.call)
+    table = yield from _told(channel, number, call)
     _refuse(table)
     raise in_step(MismatchError(f"the ranks do not call the same collective:\n{shown(table)}", table))
 

@@ -10,18 +10,20 @@ import atexit
 import os
 import threading
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Generator
 from typing import Any, NoReturn, TypeVar
 
 from mpi4py import MPI
 
-from hpcdl import settings
+from hpcdl import kernel, settings
 from hpcdl.choosing import table
-from hpcdl.choosing.model import Shape
+from hpcdl.choosing.model import CHUNK_BYTES, Shape
 from hpcdl.errors import HpcdlError
+from hpcdl.kernel import Queue, fence
+from hpcdl.kernel.instructions import SLOTS
 from hpcdl.logs import warn
 from hpcdl.ranks.launch import wrong_size
-from hpcdl.ranks.meeting import WORD, Board, Gate
 from hpcdl.ranks.memory import Place, allocate, exchange, label, lent
 from hpcdl.ranks.nodes import group_by, parse_nodes
 from hpcdl.watching import watch
@@ -33,6 +35,9 @@ PLAIN, NUMBERED = 0, 16
 """The tag of all plain calls, as a rank makes one after the other, and messages between two ranks keep their order.
 Behind it is room for others of one kind each; from NUMBERED on every operation has a tag of its own."""
 
+MAX_SLOT_BYTES = 2 << 20
+"""A slot holds a chunk for each rank of the node; on a wide node the chunks are shorter."""
+
 ALONE = '[0,"",0,0,"",[]]'
 """What a rank that has nobody to be asked by says of itself."""
 
@@ -40,13 +45,10 @@ ALONE = '[0,"",0,0,"",[]]'
 class Channel(watch.Counted):
     """The private side of one communicator."""
 
-    board: Board | None = None
-    gate: Gate | None = None
-    """The plain calls' own."""
-    area: Any = None
-    """Where the plain calls' arrays pass through the memory of the node: one for all, as they come one by one."""
-    turn = 0
-    """By which of two buffers the next plain call hands in its numbers."""
+    queue: Queue | None = None
+    """Where this node's ranks run their calls in shared memory. A persistent plan has a queue of its own."""
+    board: Queue | None = None
+    """The same queue if all ranks are on this node: then they compare their calls there."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         super().__init__()
@@ -58,10 +60,13 @@ class Channel(watch.Counted):
         self.lock = threading.Lock()
         self._others: dict[str, MPI.Intracomm] = {}
         self._tags = (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - NUMBERED
-        self.kept: dict[tuple[object, ...], Any] = {}
-        """Plans of plain calls, for the next ones on the same arrays."""
+        self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
+        """Compiled plans by signature, the oldest first."""
+        self.cached_lines = 0
+        self.spare: list[Any] = []
+        """Scratch that no call uses now."""
         self.pinned: list[Any] = []
-        """What they take of pinned memory, at most one piece."""
+        """What blocking calls take of pinned memory, at most one piece."""
 
         card = own.card() if own else ALONE
         rows = [row.split("\n") for row in _now(exchange(self.wire, f"{os.getpid()} {_node()}\n{card}"))]
@@ -76,26 +81,28 @@ class Channel(watch.Counted):
         self.table = table.load(self.wire, self.size)
         self.no_memory = "" if settings.SHARED else "HPCDL_SHARED=0"
         """Why the ranks of a node share no memory; empty if they do, or nobody has tried yet."""
-        if len(self.nodes) == 1 < self.size and settings.SHARED:
-            self._meet_in_memory()
+        self.shape = Shape(tuple(map(len, self.nodes)), not self.no_memory)
+        """The communicator as the choice of an algorithm sees it; alike on all ranks."""
+        self.slot_bytes = min(MAX_SLOT_BYTES, CHUNK_BYTES * len(self.node))
+        if self.size == 1:
+            self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
+        elif len(self.nodes) < self.size and settings.SHARED:
+            self.queue = _now(self.new_queue(self.slot_bytes))
+            self.board = self.queue if len(self.nodes) == 1 else None
 
-    def _meet_in_memory(self) -> None:
-        memory = _now(allocate(self.wire, self.node, Board.END * WORD))
+    def new_queue(self, slot_bytes: int) -> Generator[MPI.Request, None, Queue | None]:
+        """Make a queue in new shared memory; None, after a warning, if any rank has none. A collective call."""
+        problem = "" if kernel.NATIVE or fence.AVAILABLE else f"rank {self.rank} has neither the C kernel nor libatomic"
+        memory = yield from allocate(self.wire, self.node, SLOTS + 2 * slot_bytes, problem)
         if isinstance(memory, str):
             self.refuse_memory(memory)
-            return
-        self.board = Board(memory, self.rank, self.poke, self.lock)
-        self.gate = Gate(memory, 0, self.rank, self.poke)
-
-    @property
-    def shape(self) -> Shape:
-        """The communicator as the choice of an algorithm sees it; alike on all ranks."""
-        return Shape(tuple(map(len, self.nodes)), not self.no_memory)
+            return None
+        return Queue(memory, self.node.index(self.rank), len(self.node), memory.part, slot_bytes)
 
     def refuse_memory(self, reason: str) -> None:
         """Go on without shared memory: all ranks have been given this reason."""
-        self.no_memory = reason
-        self.forget_plans()  # which meet in the memory; a rank whose array is new would not come
+        self.no_memory, self.shape = reason, self.shape._replace(memory=False)
+        self.forget_plans()  # which meet in the memory; a rank that compiles anew would not come
         if self.rank == 0:
             warn(f"no memory is shared between the ranks, so all goes through messages, which are slower ({reason})")
 
@@ -156,9 +163,9 @@ class Channel(watch.Counted):
 
     def close(self) -> None:
         """Free what is bound to the duplicate, and the duplicate itself (a collective call)."""
-        _Last.pair = None, None
+        _Last.pair = object(), None
         self.release()
-        self.board = self.gate = self.area = None
+        self.board = self.queue = None
         for comm in (*self._others.values(), self.wire):
             comm.Free()
 
@@ -166,12 +173,11 @@ class Channel(watch.Counted):
         """Free what can be freed without the other ranks."""
         for plan in list(self.plans):
             plan.close()
-        self.kept.clear()
+        self.forget_plans()
 
     def forget_plans(self) -> None:
-        """Close the kept plans: the next plain calls bind theirs anew."""
-        while self.kept:  # which an array that dies meanwhile takes its plan out of
-            self.kept.popitem()[1].close()
+        """Empty the cache of plans, and free the spare scratch."""
+        self.cache, self.cached_lines, self.spare = OrderedDict(), 0, []
 
 
 def _node() -> str:
@@ -200,17 +206,16 @@ _first = threading.Lock()
 class _Last:
     """The communicator that was asked for last, and its channel: to ask MPI takes half a microsecond."""
 
-    pair: tuple[object, Any] = None, None  # in one, as several threads ask
+    pair: tuple[object, Any] = object(), None  # in one, as several threads ask
 
 
 def channel(comm: MPI.Comm | None = None) -> Channel:
     """The channel of a communicator (COMM_WORLD by default); the first call on it is collective."""
-    if comm is None:
-        comm = MPI.COMM_WORLD
     known: Any
     last, known = _Last.pair
     if comm is last and not known.interrupted:
         return known  # type: ignore[no-any-return]
+    given, comm = comm, MPI.COMM_WORLD if comm is None else comm
     if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the communicator, so it must not call")
     if not isinstance(comm, MPI.Intracomm):
@@ -220,7 +225,7 @@ def channel(comm: MPI.Comm | None = None) -> Channel:
         known = _meet(comm)
     if known.interrupted:
         refuse()
-    _Last.pair = comm, known
+    _Last.pair = given, known
     return known  # type: ignore[no-any-return]
 
 

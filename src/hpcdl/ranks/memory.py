@@ -62,13 +62,15 @@ def exchange(wire: MPI.Intracomm, text: str) -> Generator[MPI.Request, None, lis
     return [bytes(row).rstrip(b"\0").decode(errors="replace") for row in rows]
 
 
-def allocate(wire: MPI.Intracomm, ranks: tuple[int, ...], part: int) -> Generator[MPI.Request, None, Memory | str]:
+def allocate(
+    wire: MPI.Intracomm, ranks: tuple[int, ...], part: int, problem: str = ""
+) -> Generator[MPI.Request, None, Memory | str]:
     """New memory, zeroed, with a part of so many bytes for each of this node's ranks: a collective call.
 
-    All ranks get one, or all get the reason why one of them could not.
+    All ranks get one, or all get the reason why one of them could not, which may be a `problem` known ahead.
     """
     part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
-    file, problem, memory = -1, "", None
+    file, memory = -1, None
     try:
         announced = ""
         if wire.rank in (0, ranks[0]):

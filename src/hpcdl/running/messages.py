@@ -1,25 +1,19 @@
-"""Schedules on the wire: writes a program's rounds as messages, and is the only place that sends what a schedule moves.
+"""Compile a schedule's rounds into a script of point-to-point messages.
 
-Requests are persistent: set up once, started at each run. Sends are started behind their round's receives, and nothing
-relies on buffer space at the other end.
+Sends are started after their round's receives, and nothing relies on buffer space at the other end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from types import MappingProxyType
-from typing import Any, NamedTuple
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
 
-from mpi4py import MPI
-
-from hpcdl.arrays.host import Action
-from hpcdl.arrays.vector import UFUNCS, Vector, segments
-from hpcdl.collectives import Algorithm, Copy, Program, Reduce, Round, Send, Span, Step
-from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.ranks.meeting import Awaited, Message
-from hpcdl.running.plan import Ground, Script
-from hpcdl.running.staging import Staging
+from hpcdl.arrays.vector import segments, widens
+from hpcdl.collectives import Algorithm, Copy, Program, Reduce, Send, Span, Step, overlap
+from hpcdl.kernel.instructions import Operand
+from hpcdl.running.script import RECEIVE, SEND, Piece, Region, Script
 
 MESSAGE_BYTES = 4 << 20
 """Longer messages are cut, on all ranks alike: MPI counts may be C ints, and what goes through pinned memory is copied
@@ -30,180 +24,232 @@ SEGMENT_BYTES, WINDOW = 1 << 20, 2
 still in the cache, the next comes in. Scratch is that long and no longer. The bits of the sum do not depend on it."""
 
 
-class Posted(NamedTuple):
-    """A message: how it is started, what is waited for, and what follows."""
+class Vectors(NamedTuple):
+    """Where a rank's numbers come from, and where its result goes."""
 
-    start: list[Action]
-    awaited: Awaited
-    then: list[Action]
-
-
-@dataclass
-class Stream:
-    """What comes from one peer in a round to be added, segment after segment, through some slots of scratch."""
-
-    first: int
-    room: int
-    """The elements of a slot."""
-    slots: int
-    segments: list[Posted] = field(default_factory=list)
-
-    @property
-    def end(self) -> int:
-        """Where the next stream's slots begin."""
-        return self.first + self.slots * self.room
-
-    def place(self, size: int) -> Span:
-        """Where the next segment goes."""
-        start = self.first + len(self.segments) % self.slots * self.room
-        return Span(start, start + size)
-
-
-class Messages:
-    """Writes rounds into a script, for one vector."""
-
-    def __init__(self, ground: Ground, script: Script, vector: Vector, tag: int, segment_bytes: int) -> None:
-        self._ground, self._script, self._vector, self._tag = ground, script, vector, tag
-        self._segment_bytes = segment_bytes
-        staged = vector.device is not None and not mpi_reads_devices()
-        self.staging = Staging(ground.wire, tag) if staged else None
-
-    def reduce(self, rounds: list[Round], sent: Vector, work: Vector, ufunc: str, *, ahead: bool) -> None:
-        """Rounds that add: `sent` is sent from, `work` is added to, and what is to be added arrives in scratch."""
-        longest = max(1, self._segment_bytes // sent.itemsize)
-        every = [_streams(steps, longest, ahead=ahead) for steps in rounds]
-        most = max((stream.end for streams in every for stream in streams.values()), default=0)
-        scratch = self._script.scratch(sent, most)
-
-        def add(peer: int, piece: Span, place: Span) -> Action:
-            mine, theirs = work[piece], scratch[place]
-            low, high = (theirs, mine) if peer < self._ground.rank else (mine, theirs)
-            return work.combine(ufunc, low, high, mine)
-
-        for steps, streams in zip(rounds, every, strict=True):
-            self._round(steps, sent, longest, streams, scratch, add)
-
-    def hand_out(self, rounds: list[Round]) -> None:
-        """Rounds that copy."""
-        for steps in rounds:
-            self._round(steps, self._vector, max(1, MESSAGE_BYTES // self._vector.itemsize))
-
-    def _round(
-        self,
-        steps: Round,
-        sent: Vector,
-        longest: int,
-        streams: Mapping[int, Stream] = MappingProxyType({}),
-        scratch: Vector | None = None,
-        add: Callable[[int, Span, Span], Action] | None = None,
-    ) -> None:
-        """One round: all is started, then waited for."""
-        starts: list[Action] = []
-        last: list[Action] = []
-        sends: list[Posted] = []
-        adding: list[Posted] = []
-        copying: list[Posted] = []
-        if self.staging:
-            self.staging.begin_round()
-        for step, piece in ((each, piece) for each in steps for piece in segments(each.span, longest)):
-            if isinstance(step, Send):
-                sends.append(self._message(sent, piece, step.peer, sends=True))
-            elif scratch is None or add is None or isinstance(step, Copy):
-                copying.append(self._message(sent, piece, step.peer))
-                starts += copying[-1].start
-            else:
-                stream = streams[step.peer]
-                place = stream.place(piece.size)
-                posted = self._message(scratch, place, step.peer)
-                # A sum may be put in place as soon as it is there, unless the old numbers are still being sent.
-                (last if _still_sent(step, steps) else posted.then).append(add(step.peer, piece, place))
-                # Where all slots are taken it is received when the one that was there before has been added.
-                free = len(stream.segments) < stream.slots
-                (starts if free else stream.segments[-stream.slots].then).extend(posted.start)
-                stream.segments.append(posted)
-                adding.append(posted)
-        self._script.do(*starts, *(action for posted in sends for action in posted.start))
-        # First what comes through slots: a peer may be kept waiting by them, and by nothing else.
-        for posted in (*adding, *copying, *sends):
-            self._script.wait(posted.awaited)
-            self._script.do(*posted.then)
-        self._script.do(*last)
-
-    def _message(self, vector: Vector, span: Span, peer: int, *, sends: bool = False) -> Posted:
-        """What must happen before MPI may touch the span, and the message."""
-        lo, hi, device = span.lo * vector.itemsize, span.hi * vector.itemsize, vector.device
-        self._script.sent_bytes += hi - lo if sends else 0
-        if device is not None and self.staging:
-            awaited = Message(self.staging.message(device, lo, hi, peer, sends=sends), self._ground.look)
-            return Posted([awaited.Start], awaited, [])
-        # A kernel may still write what is sent, or read the scratch that is received to.
-        first = [] if device is None else [device.synchronize]
-        memory: Any = vector.host[lo:hi] if vector.host is not None else device and device.bytes(lo, hi)
-        begin = self._ground.wire.Send_init if sends else self._ground.wire.Recv_init
-        awaited = self._script.message(begin([memory, hi - lo, MPI.BYTE], peer, self._tag))
-        return Posted([*first, awaited.Start], awaited, [])
-
-
-def _streams(steps: Round, longest: int, *, ahead: bool) -> dict[int, Stream]:
-    """How what is to be added comes from each peer of a round.
-
-    `ahead`: from several peers all of it is received at once, whatever scratch that takes. Two segments at a time keep
-    a peer waiting until this rank has come to it. Our own algorithms send all that such a round needs at once, so
-    nobody waits in a circle; a user's need not.
-    """
-    streams: dict[int, Stream] = {}
-    start, peers = 0, dict.fromkeys(step.peer for step in steps if isinstance(step, Reduce))
-    for peer in peers:
-        theirs = [step for step in steps if step.peer == peer and not isinstance(step, Send)]
-        pieces = [piece.size for step in theirs for piece in segments(step.span, longest)]
-        # Messages between two ranks keep their order, so what comes behind others of a peer is received behind them.
-        at_once = any(isinstance(step, Copy) or _still_sent(step, steps) for step in theirs)
-        slots = len(pieces) if at_once or (ahead and len(peers) > 1) else min(WINDOW, len(pieces))
-        streams[peer] = Stream(start, max(pieces, default=0), slots)
-        start = streams[peer].end
-    return streams
-
-
-def _still_sent(step: Step, steps: Round) -> bool:
-    """Is what the step adds to sent in the same round?"""
-    leaving = (other.span for other in steps if isinstance(other, Send))
-    return any(span.lo < step.span.hi and step.span.lo < span.hi for span in leaving)
+    n: int
+    source: Region
+    target: Region
+    held: Span
+    """The elements that the target has room for."""
+    summed: bool = False
+    """Whether the source is a partial sum, which may be added to."""
 
 
 def write(
-    ground: Ground,
     script: Script,
-    vector: Vector,
-    op: str | None,
     program: Program,
-    tag: int,
-    algorithm: Algorithm | None = None,
+    algorithm: Algorithm,
+    vectors: Vectors,
+    rank: int,
+    size: int,
+    divisor: int = 1,
     *,
-    partial: Vector | None = None,
-    pinned: list[Any] | None = None,
     devices: bool = False,
 ) -> None:
-    """Write down all that a program, made by this algorithm, does with a vector.
+    """Append what a rank does in its program. With `devices`, a kernel launch costs more than a cache can save."""
+    finished, final = program.finished, vectors.target
+    if script.op is not None:
+        kept = overlap(finished, vectors.held)
+        if kept.size < finished.size:
+            final = script.reserve(finished.size, first=finished.lo)
+        segment_bytes = MESSAGE_BYTES if devices else SEGMENT_BYTES
+        Reducing(script, algorithm, vectors, final, rank, size, divisor, segment_bytes).write(program)
+        script.move(vectors.target.at(kept.lo), (final.at(kept.lo),), kept.size)
+    for steps in program.handing:
+        sent = [(step.peer, (final.at(step.span.lo), step.span.size)) for step in steps if isinstance(step, Send)]
+        copies = (step for step in steps if not isinstance(step, Send))
+        received = [(step.peer, (vectors.target.at(step.span.lo), step.span.size)) for step in copies]
+        script.wait(*_posted(script, sent, received))
 
-    `partial` has this rank's share of the sum already; `pinned` is memory that other plans use, too, and none at the
-    same time. With `devices` all ranks' vectors are on one: there a kernel costs more than a cache can save.
+
+def write_pairwise(script: Script, sent: Sequence[Piece], received: Sequence[Piece], rank: int) -> None:
+    """Append one round in which a piece goes to each rank and one comes from each, the next neighbour first."""
+    peers = [*range(rank + 1, len(sent)), *range(rank)]
+    posted = _posted(script, [(peer, sent[peer]) for peer in peers], [(peer, received[peer]) for peer in peers[::-1]])
+    script.move(received[rank][0], (sent[rank][0],), sent[rank][1])
+    script.wait(*posted)
+
+
+def _posted(script: Script, sent: Iterable[tuple[int, Piece]], received: Iterable[tuple[int, Piece]]) -> list[int]:
+    """Start a round that only copies, and return its messages."""
+    script.begin_round()
+    return [
+        script.post(kind, (buffer, offset + lo * script.itemsize, False), hi - lo, peer)
+        for kind, pieces in ((RECEIVE, received), (SEND, sent))
+        for peer, ((buffer, offset, _), length) in pieces
+        for lo, hi in segments(Span(0, length), max(1, MESSAGE_BYTES // script.itemsize))
+    ]
+
+
+SOURCE, PARTIAL, FINAL = range(3)
+"""Where the newest value of some elements is."""
+
+
+class Reducing:
+    """Writes the rounds that add.
+
+    Nothing is copied ahead: the first addition to an element reads the source, and the last one divides, rounds and
+    writes the result. For that the vector is cut into intervals at the ends of all segments.
+
+    Partial sums of 16-bit floats are kept, and travel, in float32. To bound their scratch the vector is dealt into
+    stripes, block by block, and the rounds run for one stripe after the other. Each element still takes the same route.
     """
-    segment_bytes = MESSAGE_BYTES if devices else SEGMENT_BYTES
-    messages, finished = Messages(ground, script, vector, tag, segment_bytes), program.finished
-    raw, ahead = algorithm is not None and algorithm.raw, algorithm is not None and algorithm.own
-    if op is not None:
-        work = partial or vector
-        if partial is None and vector.widens(op):
-            # Partial sums travel and are added in float32 and are rounded once, by the owner of the span, who takes
-            # the rounded numbers himself. An algorithm that only ever sends a rank's own numbers sends 16 bits.
-            work = wide = script.scratch(vector, vector.size, "float32")
-            widened = finished if raw else Span(0, vector.size)
-            script.do(lambda: wide.put(widened, vector[widened]))
-        messages.reduce(program.reducing, vector if raw else work, work, UFUNCS[op], ahead=ahead)
-        if op == "mean":
-            script.do(work.combine("true_divide", work[finished], ground.size, work[finished]))
-        if work is not vector:
-            script.do(lambda: vector.put(finished, work[finished]))
-    messages.hand_out(program.handing)
-    if messages.staging and vector.device:
-        messages.staging.allocate(vector.device, [] if pinned is None else pinned)
+
+    def __init__(
+        self,
+        script: Script,
+        algorithm: Algorithm,
+        vectors: Vectors,
+        final: Region,
+        rank: int,
+        size: int,
+        divisor: int,
+        segment_bytes: int,
+    ) -> None:
+        self._script, self._source, self._final, self._rank, self._divisor = (
+            script,
+            vectors.source,
+            final,
+            rank,
+            divisor,
+        )
+        self._own, self._n, self._wide = algorithm.own, vectors.n, widens(script.dtype, script.op)
+        pair = size == 2 and not algorithm.own  # one addition, so there are no partial sums
+        self._wide_wire = self._wide and (vectors.summed or not (algorithm.raw or pair))
+        self._segment = max(1, segment_bytes // (4 if self._wide_wire else script.itemsize))
+        self._block, self._stripes = max(1, vectors.n), 1
+        self._partial: Region | None = None
+        if vectors.summed:
+            self._partial = vectors.source
+        elif not self._wide and vectors.held.size == vectors.n:
+            self._partial = vectors.target
+        elif self._wide and not pair and vectors.n > size * (block := WINDOW * max(1, segment_bytes // 4)):
+            self._block, self._stripes = block, -(-vectors.n // (size * block))
+        self._inbox: list[Operand] = []
+        """Scratch for one segment each."""
+
+    def write(self, program: Program) -> None:
+        """Append all rounds, and leave the finished span in its final place."""
+        spans = [step.span.size for steps in program.reducing for step in steps if isinstance(step, Reduce)]
+        self._inbox_length, self._finished = min(self._segment, max(spans, default=0)), program.finished
+        for stripe in range(self._stripes):
+            rounds = [[(step, [*self._cut(step.span, stripe)]) for step in steps] for steps in program.reducing]
+            pieces = [piece for steps in rounds for _, pieces in steps for piece in pieces]
+            finished = [*self._cut(program.finished, stripe)]
+            self._edges = sorted({edge for piece in (*pieces, *finished) for edge in piece})
+            self._numbers = {edge: number for number, edge in enumerate(self._edges)}
+            self._where = [SOURCE] * len(self._edges)
+            self._uses = Counter(interval for piece in pieces for interval in self._intervals(piece))
+            for steps in rounds:
+                self._round(steps)
+            for piece in finished:
+                for (lo, hi), where, _ in self._runs(piece):
+                    if where != FINAL:
+                        self._script.move(self._final.at(lo), (self._at(where, lo),), hi - lo, self._divisor)
+
+    def _round(self, steps: Sequence[tuple[Step, list[Span]]]) -> None:
+        script = self._script
+        sends = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
+        leaving = {interval for _, piece in sends for interval in self._intervals(piece)}
+        # A sum may be put in place as soon as it is there, unless the old numbers are still being sent. Then those
+        # after it wait too, to keep the order of the additions.
+        receives, late = [], False
+        for step, pieces in steps:
+            if not isinstance(step, Send):
+                late = late or any(not leaving.isdisjoint(self._intervals(piece)) for piece in pieces)
+                receives += [(step, piece, late) for piece in pieces]
+        # A window keeps a peer waiting until this rank has come to it. Our own algorithms send all that a round needs
+        # at once, so nobody waits in a circle; a user's need not. And messages between two ranks keep their order, so
+        # a peer's segments cannot wait for the window if others of its messages follow them.
+        peers = {step.peer for step, _, _ in receives}
+        at_once = {step.peer for step, _, late in receives if late or isinstance(step, Copy)}
+        at_once = peers if self._own and len(peers) > 1 else at_once
+        posted = {peer: deque[tuple[int, Operand]]() for peer in peers}
+        waiting, others, slots = {peer: deque[Span]() for peer in peers}, [], self._slots()
+
+        def receive(peer: int, piece: Span, slot: Operand) -> None:
+            posted[peer].append((script.post(RECEIVE, slot, piece.size, peer), slot))
+
+        script.begin_round()
+        for step, piece, _ in receives:
+            if isinstance(step, Copy):
+                others.append(script.post(RECEIVE, self._at(PARTIAL, piece.lo), piece.size, step.peer))
+                self._used(piece, PARTIAL)
+            elif step.peer in at_once or len(posted[step.peer]) < WINDOW:
+                receive(step.peer, piece, next(slots))
+            else:
+                waiting[step.peer].append(piece)
+        others += [script.post(SEND, self._to_send(piece), piece.size, peer) for peer, piece in sends]
+        last = []
+        # First what comes through a window: a peer may be kept waiting by that, and by nothing else.
+        for step, piece, late in receives:
+            if isinstance(step, Reduce):
+                message, slot = posted[step.peer].popleft()
+                script.wait(message)
+                if late:
+                    last.append((step.peer, piece, slot))
+                    continue
+                self._add(step.peer, piece, slot)
+                if waiting[step.peer]:
+                    receive(step.peer, waiting[step.peer].popleft(), slot)
+        script.wait(*others)
+        for peer, piece, slot in last:
+            self._add(peer, piece, slot)
+
+    def _to_send(self, piece: Span) -> Operand:
+        """Bring a piece into one place, in the type in which it travels, and return that place."""
+        runs = self._runs(piece)
+        untouched = self._source.wide == self._wide_wire and all(where == SOURCE for _, where, _ in runs)
+        to = SOURCE if untouched else PARTIAL
+        for (lo, hi), where, _ in runs:
+            self._script.move(self._at(to, lo), (self._at(where, lo),), hi - lo)
+        self._used(piece, to)
+        return self._at(to, piece.lo)
+
+    def _add(self, peer: int, piece: Span, slot: Operand) -> None:
+        buffer, offset, wide = slot
+        for run, where, last in self._runs(piece):
+            mine, to = self._at(where, run.lo), FINAL if last else PARTIAL
+            theirs = buffer, offset + (run.lo - piece.lo) * (4 if wide else self._script.itemsize), wide
+            terms = (theirs, mine) if peer < self._rank else (mine, theirs)
+            self._script.move(self._at(to, run.lo), terms, run.size, self._divisor if last else 1)
+            self._used(run, to)
+
+    def _cut(self, span: Span, stripe: int) -> Iterator[Span]:
+        """The segments of a span that belong to a stripe."""
+        period = self._block * self._stripes
+        for lo in range(span.lo // period * period + stripe * self._block, span.hi, period):
+            yield from segments(overlap(span, Span(lo, lo + self._block)), self._segment)
+
+    def _intervals(self, piece: Span) -> range:
+        return range(self._numbers[piece.lo], self._numbers[piece.hi])
+
+    def _runs(self, piece: Span) -> list[tuple[Span, int, bool]]:
+        """The parts of a piece that are alike in where they are, and in whether their next use finishes them."""
+        edges, (lo, hi), runs = self._edges, self._finished, []
+        for state, alike in groupby(
+            self._intervals(piece), lambda each: (self._where[each], self._uses[each] == 1 and lo <= edges[each] < hi)
+        ):
+            intervals = [*alike]
+            runs.append((Span(edges[intervals[0]], edges[intervals[-1] + 1]), *state))
+        return runs
+
+    def _used(self, piece: Span, where: int) -> None:
+        for interval in self._intervals(piece):
+            self._where[interval] = where
+            self._uses[interval] -= 1
+
+    def _at(self, where: int, element: int) -> Operand:
+        if where != PARTIAL:
+            return (self._source if where == SOURCE else self._final).at(element)
+        period = self._block * self._stripes
+        if self._partial is None:
+            self._partial = self._script.reserve(-(-self._n // period) * self._block, wide=self._wide)
+        return self._partial.at(element // period * self._block + element % self._block)
+
+    def _slots(self) -> Iterator[Operand]:
+        yield from self._inbox
+        while True:
+            self._inbox.append(self._script.reserve(self._inbox_length, wide=self._wide_wire).at(0))
+            yield self._inbox[-1]

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
 from hpcdl.arrays.host import HALVES
-from hpcdl.arrays.vector import UFUNCS, Vector
-from hpcdl.collectives import Span
+from hpcdl.arrays.vector import Vector
 from hpcdl.errors import UnsupportedArrayError
+from hpcdl.kernel import Routine
+from hpcdl.kernel.arithmetic import UFUNCS
+from hpcdl.kernel.instructions import Move
 from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.ranks.meeting import Agreed, Message
-from hpcdl.running.plan import Script
+from hpcdl.ranks.meeting import Message
+from hpcdl.running.plan import Steps
 
 OURS = {"sum": MPI.SUM, "min": MPI.MIN, "max": MPI.MAX, "prod": MPI.PROD}
 OURS |= {"band": MPI.BAND, "bor": MPI.BOR, "bxor": MPI.BXOR}
@@ -31,51 +33,53 @@ def op_name(op: Any) -> str:
     return name
 
 
-def write(channel: Channel, script: Script, vector: Vector, agreed: Agreed) -> None:
-    """Write down MPI's all-reduce; a plan's is a persistent one, where the MPI has them: all ranks set it up."""
-    op, wire, whole = str(agreed.call.op), channel.wire, Span(0, vector.size)
-    device = vector.device
-    memory = vector.flat if device is None else device.bytes(0, vector.nbytes)
-    arguments = (
-        MPI.IN_PLACE,
-        [memory, vector.size, MPI.Datatype.fromcode(np.dtype(vector.dtype).char)],
-        _mpi_op(op, vector.dtype),
-    )
-    if agreed.devices:
-        # The CUDA-aware Open MPI reduces device memory in the blocking form only; the other one crashes. MPI does not
-        # match one form with another, so where any rank has such memory all take this one.
-        script.do(*([device.synchronize] if device else []), partial(wire.Allreduce, *arguments))
-    else:
-        awaited = Message(Reduction(wire, arguments), channel.look)
-        if agreed.call.form == "plan_":
-            try:
-                awaited = script.message(wire.Allreduce_init(*arguments))
-            except NotImplementedError:  # they came with MPI 4
-                awaited = Message(Reduction(channel.other("plans"), arguments), channel.look)
-        script.do(awaited.Start)
-        script.wait(awaited)
-    if op == "mean":
-        script.do(vector.combine("true_divide", vector[whole], channel.size, vector[whole]))
-
-
 class Reduction:
-    """MPI's all-reduce where it is not persistent, as a request that can be started again."""
+    """MPI's all-reduce in place, on host memory or on a device's vector."""
 
-    def __init__(self, wire: Any, arguments: Any) -> None:
-        self._post = partial(wire.Iallreduce, *arguments)
+    persistent: MPI.Prequest | None = None
 
-    def Start(self) -> None:
-        """Post it."""
-        self._request = self._post()
+    def __init__(self, channel: Channel, host: Any, vector: Vector | None, n: int, dtype: str, op: str) -> None:
+        self._channel, self._wire, self._vector, self._mean = channel, channel.wire, vector, op == "mean"
+        self._memory = vector.device.bytes(0, vector.nbytes) if vector and vector.device else host
+        self._arguments: Any = (
+            MPI.IN_PLACE,
+            [self._memory, n, MPI.Datatype.fromcode(np.dtype(dtype).char)],
+            _mpi_op(op, dtype),
+        )
+        self._n, self._dtype = n, dtype
+        self.blocking = vector is not None
+        """The CUDA-aware Open MPI reduces device memory in the blocking form only; the other one crashes. MPI does not
+        match one form with another, so where any rank has such memory all take this one."""
 
-    def Test(self) -> bool:
-        """Is it there?"""
-        return bool(self._request.Test())
+    def persist(self) -> None:
+        """Prepare for runs in no fixed order among the communicator's other calls. All ranks call it."""
+        if not self.blocking:
+            try:
+                self.persistent = self._wire.Allreduce_init(*self._arguments)
+            except NotImplementedError:  # they came with MPI 4
+                self._wire = self._channel.other("plans")
+
+    def after(self, filling: Steps) -> Steps:
+        """Reduce, after the steps that fill the memory."""
+        yield from filling
+        vector, size = self._vector, self._channel.size
+        if vector and vector.device:
+            vector.device.synchronize()
+        if self.blocking:
+            self._wire.Allreduce(*self._arguments)
+        else:
+            if self.persistent:
+                self.persistent.Start()
+            yield Message(self.persistent or self._wire.Iallreduce(*self._arguments), self._channel.look)
+        if self._mean and vector:
+            vector.combine("true_divide", vector.flat, size, vector.flat)()
+        elif self._mean and self._n:
+            divide = Move((0, 0, False), ((0, 0, False),), self._n, size)
+            Routine([divide], self._dtype, "sum", self._n, 1).run((self._memory,))
 
 
-def check(vector: Vector, op: str | None) -> None:
+def check(dtype: str, op: str | None, *, device: bool) -> None:
     """UnsupportedArrayError: MPI's own all-reduce cannot take this."""
-    device, dtype = vector.device is not None, vector.dtype
     for refused, why in (
         (dtype in HALVES, f"MPI has no {dtype}, so native cannot add it; every other algorithm can"),
         (device and not mpi_reads_devices(), "this MPI is not CUDA-aware, so native cannot take a device array"),

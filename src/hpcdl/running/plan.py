@@ -1,8 +1,4 @@
-"""Plans and works: what a collective does, line by line, and who drives it.
-
-A plan's script is written once: some actions, something to wait for, and so on. Here is the one loop that reads it, and
-the few lines that wait.
-"""
+"""Persistent plans, and works in flight: who drives the steps of a collective, and how they are waited for."""
 
 from __future__ import annotations
 
@@ -14,12 +10,10 @@ from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
 
 from mpi4py import MPI
 
-from hpcdl.arrays.host import Action
-from hpcdl.arrays.vector import Vector
 from hpcdl.errors import in_step
 from hpcdl.ranks.channel import held, refuse
-from hpcdl.ranks.meeting import Awaited, Message
-from hpcdl.watching.record import ENDED, WAITS, About, Operation, begin, now, traffic
+from hpcdl.ranks.meeting import Awaited
+from hpcdl.watching.record import ENDED, WAITS, About, Operation, begin, now
 
 Result = TypeVar("Result")
 
@@ -42,37 +36,6 @@ class Ground(Protocol):
     def remember(self, number: int, runs: int) -> None: ...
 
 
-class Script:
-    """What a plan does, in the order in which it is written down here, and what it needs for that."""
-
-    def __init__(self, ground: Ground) -> None:
-        self._ground = ground
-        self.lines: list[tuple[list[Action], Awaited | None]] = [([], None)]
-        """Do this, then wait for that; nothing is waited for behind the last."""
-        self.requests: list[MPI.Prequest] = []
-        self.scratch_bytes = self.sent_bytes = 0
-
-    def do(self, *actions: Action) -> None:
-        """These come next."""
-        self.lines[-1][0].extend(actions)
-
-    def wait(self, awaited: Awaited) -> None:
-        """It goes on when this is there."""
-        self.lines[-1] = self.lines[-1][0], awaited
-        self.lines.append(([], None))
-
-    def scratch(self, vector: Vector, size: int, dtype: str | None = None) -> Vector:
-        """New memory beside the vector."""
-        scratch = vector.empty(size, dtype)
-        self.scratch_bytes += scratch.nbytes
-        return scratch
-
-    def message(self, request: MPI.Prequest) -> Message:
-        """A persistent request, freed with the plan."""
-        self.requests.append(request)
-        return Message(request, self._ground.look)
-
-
 NAMELESS = About("a collective", "")
 
 
@@ -85,57 +48,45 @@ class Plan:
 
     number = runs = 0
     """The operation that made it, and how often it has run since."""
+    scratch_bytes = 0
+    requests: Sequence[MPI.Prequest] = ()
+    """Freed with the plan."""
     check: Any = None
     arrays: Sequence[Any] = ()
     ahead: Sequence[Any] = ()
-    """Of one that is kept for the next call on the same arrays: the question to ask first, what tells them, and what
-    can be done ahead."""
+    """These three are unused; a released interface has them."""
 
     def __init__(
         self,
         ground: Ground,
-        scripts: Sequence[Script],
+        scripts: Sequence[Callable[[], Steps]],
         result: Callable[[], Any] = lambda: None,
         *,
         about: About | None = None,
         number: int = 0,
         stream: Callable[[], Any] | None = None,
     ) -> None:
-        """With several scripts they are taken in turns, where a run may begin while the last one ends elsewhere."""
+        """Each of the scripts gives the steps of one run; several are taken in turns."""
         self._ground, self._scripts, self.result = ground, scripts, result
         self.about, self.number = about, number  # None if its runs are part of another operation
         self._stream = stream
-        self.scratch_bytes = sum(script.scratch_bytes for script in scripts)
         self.state: Literal["idle", "in flight", "interrupted", "closed"] = "idle"
         ground.plans.add(self)
 
-    def steps(self, stream: Any = None, script: Script | None = None) -> Steps:
+    def steps(self, stream: Any = None, script: Callable[[], Steps] | None = None) -> Steps:
         """Run once. Yields what it cannot go on without; whoever drives it waits or tests as he likes.
 
         `stream` is the one that was current where the collective was called, if that was not here and now; `script` is
-        what is left to do, if something was done ahead.
+        what is left to do, if the run has begun already.
         """
         if self.state != "idle":
             self._refuse()
         self.state = "in flight"
-        script = script or self._scripts[self.runs % len(self._scripts)]
-        traffic.sent_bytes += script.sent_bytes
+        steps = (script or self._scripts[self.runs % len(self._scripts)])()
         if stream is None and self._stream:
             stream = self._stream()  # now: whoever drives this later may have another
         try:
-            for actions, awaited in script.lines:
-                if stream is None:
-                    for action in actions:
-                        try:  # noqa: SIM105  # suppress takes longer
-                            action()
-                        except (FloatingPointError, RuntimeWarning):
-                            pass  # NumPy raises it when all is done, if it was told to, on the rank that adds alone
-                else:
-                    with stream:
-                        for action in actions:
-                            action()
-                if awaited is not None and not awaited.soon():
-                    yield awaited
+            yield from steps if stream is None else on_stream(steps, stream)
         except BaseException as error:
             self._ground.interrupt(error, self)
             raise
@@ -178,10 +129,9 @@ class Plan:
         if self.state == "in flight":  # as after an error: MPI may still write to the buffers
             held.append(self._scripts)
         elif not MPI.Is_finalized():
-            for script in self._scripts:
-                for request in script.requests:
-                    request.Free()
-        self._scripts = []
+            for request in self.requests:
+                request.Free()
+        self._scripts = self.requests = ()
         if self.state != "closed" and self.about and self.runs:
             self._ground.remember(self.number, self.runs)
         self.state = "closed"
@@ -211,17 +161,18 @@ class Work:
     MPI makes no progress on its own: `is_completed` and `wait`, of this work or of another, do.
     """
 
+    _awaited: Awaited | None = None
+    _value: Any = None
+    _error: BaseException | None = None
+    _done = False
+
     def __init__(self, steps: Steps, operation: Operation, *, pass_first: bool = False, aside: bool = False) -> None:
         """If the first thing is to be passed it is waited for here and now. Who waits for others drives none aside."""
         self._steps, self._operation = steps, operation
         operation[WAITS] = 0
-        self._awaited: Awaited | None = None
-        self._value: Any = None
-        self._error: BaseException | None = None
-        self._done = False
         self._lock = threading.Lock()
         if not aside:
-            _in_flight.append(self)  # also keeps the array alive as long as MPI may write to it
+            in_flight[self] = None  # also keeps the array alive as long as MPI may write to it
         first = iter([pass_first])
         self._advance(lambda awaited: next(first, False) and wait(awaited, self))
 
@@ -251,13 +202,12 @@ class Work:
         finally:
             if self._done:
                 self._operation[ENDED] = now()
-                if self in _in_flight:
-                    _in_flight.remove(self)
+                in_flight.pop(self, None)
             self._lock.release()
 
     def is_completed(self) -> bool:
         """Is it done (or has it failed)? Does not wait, but makes what progress all works in flight can make now."""
-        for work in (self, *_in_flight):
+        for work in (self, *list(in_flight)):
             work._advance(_test)
         return self._done
 
@@ -277,7 +227,8 @@ class Work:
         return self._value
 
 
-_in_flight: list[Work] = []
+in_flight: dict[Work, None] = {}
+"""The works that whoever waits drives too, the oldest first."""
 
 
 def _test(awaited: Awaited) -> bool:
@@ -289,15 +240,28 @@ def wait(awaited: Awaited, me: Work | None = None) -> Literal[True]:
 
     What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
     """
-    if not _in_flight or (len(_in_flight) == 1 and _in_flight[0] is me):
+    if not in_flight or (len(in_flight) == 1 and me in in_flight):
         awaited.Wait()
         return True
     while not awaited.Test():
-        for work in list(_in_flight):
+        for work in list(in_flight):
             if work is not me:
                 work._advance(_test)
         time.sleep(0)  # the rank waited for may need this core
     return True
+
+
+def on_stream(steps: Steps, stream: Any) -> Steps:
+    """Take each of the steps under a device's stream, whichever is current where they are driven."""
+    try:
+        while True:
+            with stream:
+                awaited = next(steps)
+            yield awaited
+    except StopIteration as end:
+        return end.value
+    finally:
+        steps.close()
 
 
 def finish(steps: Generator[Any, None, Result], wait: Callable[[Any], object] = wait) -> Result:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,11 +24,20 @@ class Passage(NamedTuple):
     hi: int
 
 
+@dataclass
+class Route:
+    """Where the messages travel. The tag is known later than the memory is needed."""
+
+    wire: Any
+    tag: int = 0
+
+
 class Lane:
     """One round's messages to one peer, or from it. They begin in their order, each as soon as a piece is free."""
 
-    def __init__(self, wire: Any, peer: int, tag: int, *, sends: bool) -> None:
-        self._begin, self._to, self._sends = wire.Isend if sends else wire.Irecv, (peer, tag), sends
+    def __init__(self, route: Route, peer: int, *, sends: bool) -> None:
+        self._begin = route.wire.Isend if sends else route.wire.Irecv
+        self._route, self._peer, self._sends = route, peer, sends
         self.messages: list[Passage] = []
         self.pieces: list[npt.NDArray[np.uint8]] = []
         self.requests: list[MPI.Request] = []
@@ -54,7 +64,7 @@ class Lane:
             number = len(self.requests)
             if self._sends:
                 self._copy(number)
-            self.requests.append(self._begin([self._piece(number), MPI.BYTE], *self._to))
+            self.requests.append(self._begin([self._piece(number), MPI.BYTE], self._peer, self._route.tag))
 
     def _piece(self, number: int) -> npt.NDArray[np.uint8]:
         _, lo, hi = self.messages[number]
@@ -92,8 +102,8 @@ class Staged:
 class Staging:
     """The pinned memory that a plan's messages pass through, one round after the other."""
 
-    def __init__(self, wire: Any, tag: int) -> None:
-        self._wire, self._tag = wire, tag
+    def __init__(self, route: Route) -> None:
+        self._route = route
         self._rounds: list[dict[tuple[int, bool], Lane]] = []
 
     def begin_round(self) -> None:
@@ -103,7 +113,7 @@ class Staging:
     def message(self, device: Device, lo: int, hi: int, peer: int, *, sends: bool) -> Staged:
         """The next one to this peer, or from it."""
         lanes = self._rounds[-1]
-        lane = lanes.setdefault((peer, sends), Lane(self._wire, peer, self._tag, sends=sends))
+        lane = lanes.setdefault((peer, sends), Lane(self._route, peer, sends=sends))
         staged = Staged(lane, lanes)
         lane.messages.append(Passage(device, lo, hi))
         return staged
@@ -113,7 +123,7 @@ class Staging:
         lanes = [list(lanes.values()) for lanes in self._rounds]
         nbytes = max((sum(PIECES * lane.piece_bytes for lane in each) for each in lanes), default=0)
         if nbytes and (not ring or ring[0].size < nbytes):
-            # By powers of two: plans that are kept hold on to the shorter ones.
+            # By powers of two: so that it is replaced only a few times.
             ring[:] = [device.pinned(1 << (nbytes - 1).bit_length())]
         for each in lanes:
             place = 0

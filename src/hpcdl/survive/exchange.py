@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import cycle
 from typing import Any, NamedTuple, Protocol
 
 from mpi4py import MPI
@@ -12,8 +13,10 @@ from mpi4py import MPI
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Span
-from hpcdl.running.messages import MESSAGE_BYTES, write
-from hpcdl.running.plan import Plan, Script
+from hpcdl.running import host
+from hpcdl.running.messages import MESSAGE_BYTES, Vectors, write
+from hpcdl.running.plan import Plan
+from hpcdl.running.script import RECEIVE, SEND, Region, Script, X
 
 EXCHANGE_TAG, COPY_TAG = 1, 2
 
@@ -75,6 +78,29 @@ def placement(
     return moves
 
 
+class Persistent:
+    """A wire on which a script's messages are persistent requests, started in their order.
+
+    Open MPI frees other requests when they fail, and then may abort the survivors.
+    """
+
+    def __init__(self, wire: Any, script: Script, buffers: Sequence[Any]) -> None:
+        self.requests = [
+            (wire.Send_init if kind == SEND else wire.Recv_init)([buffers[buffer][lo:hi], MPI.BYTE], peer, EXCHANGE_TAG)
+            for kind, buffer, lo, hi, peer in script.lines
+            if kind in (SEND, RECEIVE)
+        ]
+        self._next = cycle(self.requests)
+
+    def Isend(self, *_: object) -> Any:
+        """Start the next message."""
+        request = next(self._next)
+        request.Start()
+        return request
+
+    Irecv = Isend
+
+
 class Exchange:
     """An all-reduce of `work`, which begins with what this rank puts in for itself and others.
 
@@ -104,10 +130,14 @@ class Exchange:
                 place = ground.members.index(source)
                 self._receives[rank] = slot, [wire.Recv_init(piece, place, COPY_TAG) for piece in _pieces(slot)]
         names, whole = range(len(ground.members)), Span(0, work.size)
-        script = Script(ground)
+        script, region = Script(work.dtype, op), Region(X, 0, work.itemsize)
         program = collectives.program("allreduce", algorithm, names, ground.rank, whole)
-        write(ground, script, work, op, program, EXCHANGE_TAG, algorithm)
-        self.plan = Plan(ground, [script])
+        divisor = ground.size if op == "mean" else 1
+        write(script, program, algorithm, Vectors(work.size, region, region, whole), ground.rank, len(names), divisor)
+        buffers = work.host, work.host, host.new_scratch(script.scratch_bytes)
+        persistent = replace(ground, wire=Persistent(wire, script, buffers))
+        self.plan = Plan(ground, [lambda: host.run(script, persistent, buffers, EXCHANGE_TAG)])
+        self.plan.requests = persistent.wire.requests
 
     def start(self) -> None:
         """Send the copies off; the all-reduce goes by the steps of the plan."""

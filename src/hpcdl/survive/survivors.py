@@ -42,9 +42,10 @@ from mpi4py import MPI
 
 from hpcdl import collectives, settings
 from hpcdl.arrays.host import HALVES, Array
-from hpcdl.arrays.vector import UFUNCS, Given, Vector, check_op
+from hpcdl.arrays.vector import Given, Vector, check_op
 from hpcdl.collectives import Span
 from hpcdl.errors import HpcdlError, MismatchError, RankFailedError, UnsupportedArrayError
+from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.ranks.nodes import group_by
 from hpcdl.running.native import op_name
 from hpcdl.running.plan import finish

@@ -61,7 +61,7 @@ def numbers(tensor: Tensor, op: str) -> Tensor:
 
 def run(group: NamedGroup, operation: Operation, collective: str, x: Any, op: str | None = None, **more: Any) -> Steps:
     """The steps of one of hpcdl's own collectives, by the group's algorithm for it."""
-    asked = Asked("", collective, x, op, group.algorithm(collective), **more)
+    asked = Asked(collective, x, op, group.algorithm(collective), **more)
     if op == "mean" and "int" in kind_of(x):
         return _truncated_mean(group, operation, asked)
     return steps(group.channel, operation, asked)
@@ -138,7 +138,10 @@ def all_gather(group: NamedGroup, outputs: Tensor | Sequence[Tensor], mine: Tens
         yield from run(group, operation, "allgather", given, out=torch.from_numpy(flat.bytes))
         flat.hand_back()
         return
-    if share_storage(given, outputs):  # as its own part of the whole, above all
+    if share_storage(given, outputs):
+        if is_part(given, outputs, group.channel.rank, size):  # as in sharded training
+            yield from run(group, operation, "allgather", outputs)
+            return
         given = given.clone()
     yield from run(group, operation, "allgather", given, out=outputs)
 
@@ -153,18 +156,22 @@ def reduce_scatter(
     if isinstance(inputs, Tensor):
         parts = [target.numel()] * size
         work = numbers(inputs, name).detach().resolve_conj().reshape(-1)
-        work = work.clone() if factor is None else scaled(work, factor)
     else:
         moves.check_count(inputs, size, "input_list")
         parts = [numbers(each, name).numel() for each in inputs]
         work = torch.cat([numbers(each, name).detach().reshape(-1) for each in inputs])
-        work = work if factor is None else scaled(work, factor)
+    work = work if factor is None else scaled(work, factor)
     if sum(parts) != work.numel() or parts[me] != target.numel() or target.dtype != work.dtype:
         raise ValueError(
             f"the input has {work.numel()} elements of {work.dtype} for {size} ranks, of which this one gets "
             f"{parts[me]}, and the output {target.numel()} of {target.dtype}"
         )
     if len(set(parts)) == 1:
+        integer_mean = name == "mean" and "int" in kind_of(work)
+        if work.device == target.device and not integer_mean and not share_storage(work, target):
+            yield from run(group, operation, "reduce_scatter", work, name, out=target)
+            return
+        work = work.clone()
         yield from run(group, operation, "reduce_scatter", work, name)
         put(target, work[me * parts[me] : (me + 1) * parts[me]])
         return
@@ -178,6 +185,13 @@ def put(tensor: Tensor, flat: Tensor) -> None:
     """Give a tensor its elements."""
     with torch.inference_mode(tensor.is_inference()):  # the thread that drives this may be in another mode
         tensor.detach().copy_(flat.detach().view(tensor.shape))
+
+
+def is_part(part: Tensor, whole: Tensor, rank: int, size: int) -> bool:
+    """Return whether one tensor is exactly that rank's share of the other."""
+    plain = all(each.is_contiguous() and not (each.is_conj() or each.is_neg()) for each in (part, whole))
+    fits = part.dtype == whole.dtype and part.numel() * size == whole.numel()
+    return plain and fits and part.data_ptr() == whole.data_ptr() + rank * part.nbytes
 
 
 def share_storage(one: Tensor, other: Tensor) -> bool:

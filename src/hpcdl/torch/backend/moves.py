@@ -1,7 +1,7 @@
 """What is only moved, not reduced, where ranks hold different things: messages, gather, scatter, all-to-all.
 
-Each function gives the steps of one operation. Tensors travel as bytes, so all types do. A collective begins with the
-agreement of all ranks, like those of hpcdl; a message between two ranks does not.
+Each function gives the steps of one operation. Tensors travel as bytes, so all types do. The collectives are hpcdl's
+all-to-all of unequal lengths, checked on all ranks; a message between two ranks is not.
 """
 
 from __future__ import annotations
@@ -17,13 +17,10 @@ from torch.distributed import DistBackendError
 from hpcdl.arrays.torch import lent
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.ranks.agreement import agree
-from hpcdl.ranks.channel import PLAIN
+from hpcdl.running import uneven
 from hpcdl.running.plan import Steps
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.watching.record import Operation, traffic
-
-TAG = PLAIN + 1
-"""Of the messages in collectives: those of one group come one after the other."""
+from hpcdl.watching.record import ABOUT, About, Operation, traffic
 
 MESSAGE_BYTES = 1 << 30
 """Longer ones are cut: MPI counts may be C ints."""
@@ -64,9 +61,6 @@ class Receive:
 
     source = property(lambda self: self._status.Get_source())
 
-    def Start(self) -> None:
-        """It is on its way."""
-
     def Test(self) -> bool:
         """Is it there?"""
         try:
@@ -96,31 +90,20 @@ def messages(size: int) -> Sequence[slice]:
     return [slice(lo, min(lo + MESSAGE_BYTES, size)) for lo in range(0, size + 1, MESSAGE_BYTES)]
 
 
-def exchange(group: NamedGroup, sends: dict[int, Flat], receives: dict[int, Flat]) -> Steps:
-    """One message to, and one from, each of these ranks; empty ones are not sent."""
-    wire, me = group.channel.wire, group.channel.rank
-    requests: list[Any] = []
-    for rank, flat in receives.items():
-        if rank == me:
-            flat.bytes[:] = sends[me].bytes
-        elif len(flat.bytes):
-            requests += [Receive(wire, flat.bytes[piece], rank, TAG) for piece in messages(len(flat.bytes))]
-    for rank, flat in sends.items():
-        if rank != me and len(flat.bytes):
-            requests += [wire.Isend(flat.bytes[piece], rank, TAG) for piece in messages(len(flat.bytes))]
-            traffic.sent_bytes += len(flat.bytes)
-    try:
-        yield from requests
-    except BaseException as error:
-        group.channel.interrupt(error, requests)
-        raise
+def exchange(
+    group: NamedGroup, operation: Operation, call: str, sends: dict[int, Flat], receives: dict[int, Flat]
+) -> Steps:
+    """Send a tensor to each of some ranks, and receive one from each of some."""
+    ranks = range(group.channel.size)
+    sent, received = ([flats[rank].bytes if rank in flats else b"" for rank in ranks] for flats in (sends, receives))
+    yield from uneven.exchange(group.channel, operation, call, sent, received)
     for flat in receives.values():
         flat.hand_back()
 
 
 def agreed(group: NamedGroup, operation: Operation, call: str) -> Steps:
     """Go on once all ranks have come to the same call. What one has raised ahead of it all raise: `steps.together`."""
-    operation[0].call = call
+    operation[ABOUT] = About(call, group.channel.key)
     yield from agree(group.channel, call, None, operation)
 
 
@@ -146,8 +129,7 @@ def gather(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, root: int
         check_count(outputs, size, "gather_list on the root")
         check_equal(outputs[me], mine)
     sends, receives = {root: Flat(mine)}, {rank: Flat(one) for rank, one in enumerate(outputs) if me == root}
-    yield from agreed(group, operation, f"gather of {kind_of(mine)} to {root}")
-    yield from exchange(group, sends, receives)
+    yield from exchange(group, operation, f"gather of {kind_of(mine)} to {root}", sends, receives)
 
 
 def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: int, operation: Operation) -> Steps:
@@ -159,8 +141,7 @@ def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: i
         check_count(inputs, size, "scatter_list on the root")
         check_equal(output, inputs[me])
     sends, receives = {rank: Flat(one) for rank, one in enumerate(inputs) if me == root}, {root: Flat(output)}
-    yield from agreed(group, operation, f"scatter of {kind_of(output)} from {root}")
-    yield from exchange(group, sends, receives)
+    yield from exchange(group, operation, f"scatter of {kind_of(output)} from {root}", sends, receives)
 
 
 def all_to_all(group: NamedGroup, outputs: Sequence[Tensor], inputs: Sequence[Tensor], operation: Operation) -> Steps:
@@ -171,8 +152,7 @@ def all_to_all(group: NamedGroup, outputs: Sequence[Tensor], inputs: Sequence[Te
     check_count(inputs, size, "the list of inputs")
     check_equal(outputs[me], inputs[me])
     sends, receives = dict(enumerate(map(Flat, inputs))), dict(enumerate(map(Flat, outputs)))
-    yield from agreed(group, operation, f"all_to_all of {kind_of(inputs[0])}")
-    yield from exchange(group, sends, receives)
+    yield from exchange(group, operation, f"all_to_all of {kind_of(inputs[0])}", sends, receives)
 
 
 def all_to_all_single(
@@ -192,8 +172,7 @@ def all_to_all_single(
     places = cut(result.detach(), output_splits, size, "output")
     check_equal(places[me], pieces[me])
     sends, receives = dict(enumerate(map(Flat, pieces))), dict(enumerate(map(Flat, places)))
-    yield from agreed(group, operation, f"all_to_all_single of {kind_of(given)}")
-    yield from exchange(group, sends, receives)
+    yield from exchange(group, operation, f"all_to_all_single of {kind_of(given)}", sends, receives)
     if result is not output:
         with torch.no_grad():
             output.copy_(result)
@@ -207,8 +186,7 @@ def all_gather_uneven(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor
     check_equal(outputs[me], mine)
     sends, receives = dict.fromkeys(range(size), Flat(mine)), dict(enumerate(map(Flat, outputs)))
     lengths = "+".join(str(each.numel()) for each in outputs)
-    yield from agreed(group, operation, f"all_gather of {kind_of(mine)}, {lengths} elements")
-    yield from exchange(group, sends, receives)
+    yield from exchange(group, operation, f"all_gather of {kind_of(mine)}, {lengths} elements", sends, receives)
 
 
 # ---- messages ------------------------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from threading import get_ident
 from torch.distributed import DistBackendError
 
 from hpcdl.errors import MismatchError
-from hpcdl.ranks.meeting import LOOKS, NAP_S, PATIENCE_S, Awaited, Meeting
+from hpcdl.ranks.meeting import NAP_S, PATIENCE_S, Awaited, Queued
 from hpcdl.running.plan import Steps, Work
 from hpcdl.watching.record import ABOUT, BEGAN, ENDED, WAITS, Operation, now
 
@@ -54,22 +54,17 @@ class Task:
         self._lock = threading.Lock()
         self._then: list[Callable[[], object]] = []
 
-    def ended(self, lane: Lane, looks: int) -> bool:
-        """Go on as far as it goes without waiting, or with so many looks at each meeting; has it ended?"""
+    def ended(self, lane: Lane) -> bool:
+        """Go on as far as it goes without waiting; has it ended?"""
         if self._work is None:
             assert self._steps is not None
             self._work = Work(self._steps, self.operation, aside=True)
             self.operation[WAITS] = self.operation[BEGAN]  # whoever has called it may wait in ways that nobody sees
 
         def passed(awaited: Awaited) -> bool:
-            if isinstance(awaited, Meeting):
-                for _ in range(looks):
-                    if awaited.there():
-                        break
-            if not awaited.Test():
-                return False
-            lane.moves += 1
-            return True
+            there = awaited.Test()
+            lane.moves += there or (isinstance(awaited, Queued) and awaited.moved)
+            return there
 
         return self._work.go_on(passed)
 
@@ -127,23 +122,23 @@ class Lane:
         self.tasks.appendleft(task)
         self.wait(task)
 
-    def advance(self, looks: int = 0) -> None:
-        """Go on as far as it goes without waiting, but for some looks, unless another thread is at it."""
+    def advance(self) -> None:
+        """Go on as far as it goes without waiting, unless another thread is at it."""
         if not self._lock.acquire(blocking=False):
             return
         outer, self._owner = self._owner, get_ident()
         try:
             # In a callback no more than the one that it has put in is run: it may put in another, ahead of the rest.
-            while self.tasks and self._advance(self.tasks[0], looks) and not outer:
+            while self.tasks and self._advance(self.tasks[0]) and not outer:
                 pass
         finally:
             self._owner = outer
             self._lock.release()
 
-    def _advance(self, task: Task, looks: int) -> bool:
+    def _advance(self, task: Task) -> bool:
         error: BaseException | None = None
         try:
-            if not task.ended(self, looks):
+            if not task.ended(self):
                 if time.monotonic() < task.deadline:
                     return False
                 error = DistBackendError(
@@ -174,7 +169,7 @@ class Lane:
         try:
             while not task.done:
                 before = self.moves
-                self.advance(LOOKS)
+                self.advance()
                 if task.done:
                     break
                 if until is not None and time.monotonic() > until:
@@ -251,7 +246,7 @@ class Progress:
                 self._wanted.clear()
         before = [lane.moves for lane in lanes]
         for lane in lanes:
-            lane.advance(LOOKS)
+            lane.advance()
         return before != [lane.moves for lane in lanes]
 
     def _run(self) -> None:

@@ -9,8 +9,9 @@ from torch import Tensor
 
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.running.plan import Steps
+from hpcdl.running.uneven import allgatherv
 from hpcdl.torch.backend.calls import op_of, run, scaled
-from hpcdl.torch.backend.moves import Flat, agreed, exchange, name_of
+from hpcdl.torch.backend.moves import Flat, agreed, name_of
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.watching.record import Operation
 
@@ -37,10 +38,11 @@ def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation)
     every = counts.tolist()
     parts = []
     for mine in (ours.indices().t().contiguous(), ours.values().contiguous()):  # a row for each element
-        rows = [mine if rank == me else mine.new_empty((count, *mine.shape[1:])) for rank, count in enumerate(every)]
-        sent, places = Flat(mine), {rank: Flat(each) for rank, each in enumerate(rows) if rank != me}
-        yield from exchange(group, dict.fromkeys(places, sent), places)
-        parts.append(torch.cat(rows))
+        parts.append(mine.new_empty((sum(every), *mine.shape[1:])))
+        whole, row_bytes = Flat(parts[-1]), mine.shape[1:].numel() * mine.element_size()
+        lengths = [count * row_bytes for count in every]
+        yield from allgatherv(group.channel, operation, Flat(mine).bytes, lengths, "auto", whole.bytes)
+        whole.hand_back()
     indices, values = parts
     if name == "mean":
         values = values / size

@@ -1,0 +1,181 @@
+"""From a call's arguments to its compiled plan and the buffers that this runs on."""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+from zlib import crc32
+
+import numpy as np
+from mpi4py import MPI
+from numpy import ndarray
+
+from hpcdl.arrays.host import NUMPY_NAMES, Array
+from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
+from hpcdl.arrays.vector import Given, new_like, shape_of, shares_memory
+from hpcdl.errors import UnsupportedArrayError
+from hpcdl.kernel import address, overlap
+from hpcdl.ranks.channel import Channel
+from hpcdl.ranks.meeting import DEVICE, IN_NODE, PRIVATE, WHERE
+from hpcdl.ranks.memory import lent
+from hpcdl.running.compiled import Compiled, compiled_for, of_kind
+from hpcdl.running.native import op_name
+from hpcdl.running.signature import rows_of_each, share
+
+Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
+"""The plan, its buffers, where they lie, what the call returns, and the arrays if they need more than their memory.
+
+A plain tuple, as a small call takes as long as making six named ones.
+"""
+
+_UNLIKE = frozenset(("reduce", "gather", "scatter", "alltoall"))
+"""The collectives in which ranks have different roles, or out may have to be made."""
+_REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter"))
+_at = MPI.buffer.fromaddress
+
+
+def bind(
+    own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
+) -> Bound:
+    """Return the call, bound. Raise ValueError or TypeError if this rank cannot take part.
+
+    Contiguous NumPy arrays and CPU tensors are only looked at. All else, and every mistake, is left to `bind_any`.
+    """
+    source, target, gets = _roles(own, collective, x, out, root) if collective in _UNLIKE else (x, out, True)
+    try:
+        if type(source) is ndarray and source.flags.carray:
+            dtype, first = NUMPY_NAMES[source.dtype], source
+        else:
+            dtype, first = _plain(source)
+        if target is None:
+            second, shape, result = first, None, source if gets else None
+        else:
+            if type(target) is ndarray and target.flags.carray:
+                other, second = NUMPY_NAMES[target.dtype], target
+            else:
+                other, second = _plain(target)
+            if other != dtype or overlap(first, second):
+                raise LookupError
+            shape, result = target.shape, target
+        if op is not None and type(op) is not str:
+            op = op_name(op)
+        signature = collective, dtype, source.shape, shape, op, algorithm, root, counts, "private"
+        compiled = own.cache.get(signature)
+    except (LookupError, RuntimeError, TypeError, ValueError):
+        signature = None
+    if signature is None:
+        return bind_any(own, collective, x, op, algorithm, out, root, counts)
+    if compiled is None:
+        _check_options(collective, op, algorithm, root)
+        compiled = compiled_for(own, signature)
+    if result is not second and gets:
+        PLAIN_TENSORS[type(result)]((result,))
+    if target is None and collective == "reduce_scatter":
+        result = source.reshape(-1)[slice(*share(compiled.n, own.rank, own.size))]
+    if compiled.may_be_shared and lent:
+        return _located(own, compiled, first, result, None)
+    return compiled, (first, second), PRIVATE, result, None
+
+
+def _plain(x: Array) -> tuple[str, Any]:
+    """Return the type and the memory of a contiguous CPU tensor. The caller keeps the tensor alive."""
+    if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
+        return TORCH_NAMES[x.dtype], _at(x.data_ptr(), x.nbytes)
+    raise LookupError
+
+
+def storage_of(x: Array) -> Any:
+    """Return what keeps the memory of x alive, even if a tensor is given other data while its call is in flight."""
+    return x.data if type(x) in PLAIN_TENSORS else x
+
+
+def bind_any(
+    own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
+) -> Bound:
+    """Return the call, bound to arrays of any library, layout and device."""
+    op = _check_options(collective, op, algorithm, root)
+    arrays = Arrays(own, collective, *_roles(own, collective, x, out, root))
+    source, target = arrays.x, arrays.target
+    shape, kind = None if target is source else target.look.shape, "device" if source.device else "private"
+    signature = collective, source.dtype, source.look.shape, shape, op, algorithm, root, counts, kind
+    compiled = compiled_for(own, signature)
+    if compiled.may_be_shared and not source.packed:
+        return _located(own, compiled, source.host, None, arrays)
+    return compiled, (source.host, target.host), DEVICE if source.device else PRIVATE, None, arrays
+
+
+def _check_options(collective: str, op: Any, algorithm: Any, root: Any) -> str | None:
+    """Check the types of the options, and return the name of the reduction."""
+    if not isinstance(root, (int, np.integer)):
+        raise ValueError(f"root must be the number of a rank, got {root!r}")
+    if not isinstance(algorithm, str) and not callable(algorithm):
+        raise ValueError(f"no algorithm is called {algorithm!r}: pass a name from hpcdl.algorithms(), or a function")
+    return op_name(op) if collective in _REDUCING else None
+
+
+def _roles(own: Channel, collective: str, x: Array, out: Array, root: int) -> tuple[Array, Array, bool]:
+    """Return the one or two arrays that this rank uses, and whether it gets a result."""
+    if collective == "scatter":
+        if out is None:
+            if x is None:
+                raise ValueError("scatter needs out, or an x of the root's shape and type, on every rank")
+            shape = shape_of(x)
+            out = new_like(x, (rows_of_each(shape, own.size), *shape[1:]))
+        return (x, out, True) if own.rank == root else (out, None, True)
+    if collective in ("reduce", "gather") and own.rank != root:
+        return x, None, False
+    if out is None and collective in ("gather", "alltoall"):
+        rows, *others = shape_of(x) or (1,)
+        out = new_like(x, (rows * own.size, *others) if collective == "gather" else shape_of(x))
+    return x, out, True
+
+
+def _located(own: Channel, compiled: Compiled, x: Any, result: Any, arrays: Arrays | None) -> Bound:
+    """Bind an all-reduce in place, to every rank's array if x lies in node-shared memory."""
+    nbytes = compiled.about.nbytes
+    place = own.find(address(x), nbytes)
+    if place is None:
+        return compiled, (x, x), PRIVATE, result, arrays
+    memory, offset = place
+    parts = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
+    where = IN_NODE + crc32(f"{memory.token} {offset}".encode()) % (WHERE - IN_NODE)
+    return of_kind(own, compiled, "shared"), (x, x, None, *parts), where, result, arrays
+
+
+class Arrays:
+    """The arrays of a call as flat vectors, which may be packed copies or lie on a device."""
+
+    def __init__(self, own: Channel, collective: str, x: Array, out: Array, gets: bool) -> None:
+        self.x = self.target = Given(x, writable=out is None and gets)
+        self._result = None if not gets else x if out is None else out
+        self._share: slice | None = None
+        if out is not None:
+            self.target = Given(out)
+            self._check_out(collective)
+        elif collective == "reduce_scatter":
+            self._share = slice(*share(self.x.size, own.rank, own.size))
+        self.stream = None if self.x.device is None else self.x.device.stream()
+        """The one on which the call was made."""
+
+    def _check_out(self, collective: str) -> None:
+        x, out = self.x, self.target
+        if out.dtype != x.dtype or (x.device and x.family) is not (out.device and out.family):
+            raise UnsupportedArrayError(
+                f"out is of type {out.dtype} and x of type {x.dtype}: they must be alike, and both in host memory or "
+                "both one library's device arrays"
+            )
+        if out.look == x.look and collective in ("allreduce", "reduce", "broadcast"):
+            self.x = out  # element for element the same memory
+        elif shares_memory(x, out) and (out.look != x.look or collective in ("alltoall", "alltoallv")) and x.size:
+            raise ValueError("out overlaps x: pass an array that does not, or no out")
+
+    def result(self) -> Any:
+        """Give the caller's array its new elements, and return what the call returns."""
+        result = self._result
+        if result is not None:
+            self.target.unpack()
+        if self._share is not None:
+            whole = self.x.array
+            result = (np.asarray(whole) if isinstance(whole, ndarray) else whole).reshape(-1)[self._share]  # no matrix
+        if self.x.device is not None:
+            self.x.device.synchronize()  # the scratch may go to another stream next
+        return result

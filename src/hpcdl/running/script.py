@@ -1,0 +1,87 @@
+"""Scripts: what one rank sends, receives, waits for and adds, in offsets into whichever buffers a call brings."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from hpcdl.arrays.host import ITEMSIZES
+from hpcdl.kernel import Routine
+from hpcdl.kernel.instructions import Move, Operand
+
+X, OUT, SCRATCH, MORE = range(4)
+"""The buffers of a call. From MORE on: every rank's array in node-shared memory, or the pieces of an all-to-all."""
+
+WAIT, SEND, RECEIVE, MOVE, NODE = range(5)
+LINE_BYTES = 64
+
+
+class Region(NamedTuple):
+    """Where the elements of the collective's vector lie in a buffer, which may hold only some of them."""
+
+    buffer: int
+    origin: int
+    """The byte at which element 0 is, or would be."""
+    itemsize: int
+    wide: bool = False
+    """Whether it holds float32 sums of 16-bit floats."""
+
+    def at(self, element: int) -> Operand:
+        """Return an element's place."""
+        return self.buffer, self.origin + element * self.itemsize, self.wide
+
+
+Piece = tuple[Operand, int]
+"""Where some elements begin, and how many they are."""
+
+
+class Script:
+    """The lines that a rank executes in order. Each is five values, to be unpacked quickly:
+
+    (SEND or RECEIVE, buffer, first byte, end byte, peer), (WAIT, number of the message, ...),
+    (MOVE, routine, its one move, ...), (NODE, routine for the node's queue, ...).
+    """
+
+    def __init__(self, dtype: str, op: str | None) -> None:
+        self.dtype, self.op, self.itemsize = dtype, op, ITEMSIZES[dtype]
+        self.lines: list[tuple[int, Any, Any, int, int]] = []
+        self.rounds: set[int] = set()
+        """The numbers of the messages with which a round begins."""
+        self.messages = self.scratch_bytes = self.sent_bytes = 0
+
+    def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:
+        """Return new scratch for `length` elements from the `first` on."""
+        itemsize, start = 4 if wide else self.itemsize, self.scratch_bytes
+        self.scratch_bytes += -(-length * itemsize // LINE_BYTES) * LINE_BYTES
+        return Region(SCRATCH, start - first * itemsize, itemsize, wide)
+
+    def begin_round(self) -> None:
+        """Mark that all earlier messages have been waited for."""
+        self.rounds.add(self.messages)
+
+    def post(self, kind: int, place: Operand, length: int, peer: int) -> int:
+        """Start a message, and return its number."""
+        buffer, lo, wide = place
+        nbytes = length * (4 if wide else self.itemsize)
+        self.lines.append((kind, buffer, lo, lo + nbytes, peer))
+        self.sent_bytes += nbytes if kind == SEND else 0
+        self.messages += 1
+        return self.messages - 1
+
+    def wait(self, *messages: int) -> None:
+        """Wait for messages."""
+        self.lines += [(WAIT, message, 0, 0, 0) for message in messages]
+
+    def move(self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1) -> None:
+        """Copy or reduce, unless there is nothing to do."""
+        if length and (sources != (target,) or divisor != 1):
+            move = Move(target, sources, length, divisor)
+            self.lines.append((MOVE, Routine([move], self.dtype, kernel_op(self.op), length, 1), move, 0, 0))
+
+    def in_node(self, routine: Routine) -> None:
+        """Run a routine together with the other ranks of the node."""
+        self.lines.append((NODE, routine, 0, 0, 0))
+
+
+def kernel_op(op: str | None) -> str:
+    """Return what the kernel reduces by; a mean is a sum with a divisor."""
+    return "sum" if op is None or op == "mean" else op

@@ -1,0 +1,113 @@
+"""A node's collectives in shared memory, played in one process by ranks with and without the C kernel."""
+
+import mmap
+from concurrent.futures import ThreadPoolExecutor
+from ctypes.util import find_library
+
+import numpy as np
+import pytest
+from kernels import native
+
+from hpcdl.collectives import Span, cut
+from hpcdl.kernel import fence, twin
+from hpcdl.kernel.instructions import DIFFERENT, DONE, PENDING, ROOM, SLOTS
+from hpcdl.running import in_memory
+from hpcdl.running.script import OUT, Region, X
+
+SLOT = 1024
+SOURCE, TARGET = Region(X, 0, 8), Region(OUT, 0, 8)
+
+
+def modules_of(ranks):
+    return [native() if letter == "c" else twin for letter in ranks]
+
+
+def queues_of(modules):
+    memory = mmap.mmap(-1, len(modules) * 2 * SLOTS)
+    return [module.Queue(memory, rank, len(modules), 2 * SLOTS, SLOT) for rank, module in enumerate(modules)]
+
+
+def one_call(name, node, xs, outs, root):
+    """A rank's routine, its buffers, and what its out must hold afterwards."""
+    n, me, total = xs.shape[1], node.me, xs.sum(0)
+    spans, right, buffers = cut(Span(0, n), node.size), outs[me].copy(), (xs[me], outs[me])
+    if name == "allreduce":
+        return node.allreduce(n, SOURCE, TARGET, 1), buffers, total
+    if name == "in place":
+        return node.in_place(spans[me], TARGET), (*buffers, None, *outs), outs.sum(0)
+    if name == "reduce":
+        return node.reduce(n, root, SOURCE, TARGET, 1), buffers, total if me == root else right
+    if name == "broadcast":
+        return node.allgather(node.all_at(root, n), SOURCE, TARGET), buffers, xs[root]
+    if name == "reduce_scatter":
+        right[slice(*spans[me])] = total[slice(*spans[me])]
+        return node.reduce_scatter(spans, SOURCE, TARGET), buffers, right
+    if name == "alltoall":
+        each = n // node.size
+        right[: each * node.size] = xs[:, me * each : (me + 1) * each].ravel()
+        pieces = ([(region.at(rank * each), each) for rank in range(node.size)] for region in (SOURCE, TARGET))
+        return node.pairwise(*pieces, each), buffers, right
+    return None, (), right
+
+
+def programs(modules, dice, monkeypatch):
+    """For each rank more calls than there is room for; in some, one rank makes another call than the rest."""
+    for name in ("CHUNK_BYTES", "TILE_BYTES", "WHOLE_BYTES", "STREAM_BYTES"):
+        monkeypatch.setattr(in_memory, name, 256)
+    names = ["allreduce", "in place", "reduce", "broadcast", "reduce_scatter", "alltoall", "barrier"]
+    size, calls = len(modules), [[] for _ in modules]
+    for _ in range(2 * ROOM + 9):
+        xs, outs = dice.integers(-999, 999, (2, size, dice.choice([0, 1, 7, 32, 33, 300])))
+        usual, other = dice.permutation(len(names))[:2].tolist()
+        root, odd = int(dice.integers(size)), int(dice.integers(6 * size))
+        for rank, module in enumerate(modules):
+            monkeypatch.setattr(in_memory, "Routine", module.Routine)
+            code, node = other if rank == odd else usual, in_memory.Node(rank, size, SLOT, "int64", "sum")
+            routine, buffers, right = one_call(names[code], node, xs, outs, root)
+            ends = (DIFFERENT, outs[rank].copy()) if odd < size else (DONE, right)
+            calls[rank].append(((code, routine, buffers), outs[rank], *ends))
+    return calls
+
+
+@pytest.mark.parametrize("ranks", ["cc", "nn", "cn", "ccc", "nnn", "ncncc"])
+def test_ranks_may_run_ahead_of_each_other_in_any_order(ranks, monkeypatch):
+    modules, dice = modules_of(ranks), np.random.default_rng(list(ranks.encode()))
+    calls, queues = programs(modules, dice, monkeypatch), queues_of(modules)
+    runs, checked = [[] for _ in ranks], [0] * len(ranks)
+    for turn in range(20_000):
+        rank = int(dice.integers(len(ranks)))
+        for call, *_ in calls[rank][len(runs[rank]) :][: ROOM + 5 if turn == 0 else int(dice.random() < 0.3)]:
+            runs[rank].append(queues[rank].start(*call, 0))
+        for run, (_, out, state, right) in [*zip(runs[rank], calls[rank], strict=False)][checked[rank] :]:
+            queues[rank].advance(run, 0)
+            if run.state == PENDING:
+                break
+            assert run.state == state and (out == right).all(), f"call {checked[rank]} of rank {rank}"
+            checked[rank] += 1
+        if min(checked) == len(calls[0]):
+            return
+    pytest.fail(f"the ranks are stuck at the calls {checked}")
+
+
+@pytest.mark.parametrize("ranks", ["cc", "ccn"])
+def test_a_rank_that_waits_releases_the_gil(ranks, monkeypatch):
+    """The ranks are threads here: one that kept the GIL would run out of patience before the others could come."""
+    modules = modules_of(ranks)
+
+    def play(queue, calls):
+        for call, out, state, right in calls:
+            run = queue.start(*call, 5 * 10**9)
+            assert run.met_ns
+            while run.state == PENDING:
+                assert queue.advance(run, 5 * 10**9)
+            assert run.state == state and (out == right).all()
+
+    with ThreadPoolExecutor(len(ranks)) as pool:
+        list(pool.map(play, queues_of(modules), programs(modules, np.random.default_rng(0), monkeypatch)))
+
+
+@pytest.mark.skipif(not find_library("atomic"), reason="there is no libatomic")
+def test_numpy_gets_a_real_barrier_where_the_processor_reorders():
+    barrier = fence.find("aarch64")
+    barrier()
+    assert barrier.func.__name__ == "atomic_thread_fence"
