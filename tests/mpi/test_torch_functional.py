@@ -1,4 +1,6 @@
-"""The all-reduce that gradients flow through."""
+"""The collectives that gradients flow through."""
+
+from functools import partial
 
 import numpy as np
 import pytest
@@ -8,6 +10,7 @@ from hpcdl.errors import MismatchError, UnsupportedArrayError
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.torch import functional  # noqa: E402
 from hpcdl.torch.functional import all_reduce  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -53,3 +56,51 @@ def test_what_one_rank_must_refuse_all_refuse(comm: MPI.Intracomm) -> None:
         with pytest.raises(error, match=words):
             all_reduce(odd if comm.rank == 1 else x, comm, op=op if comm.rank == 1 else "sum")
     assert (all_reduce(x, comm) == 2).all()
+
+
+def counts_of(rank, size):
+    return [(rank + 2 * peer) % 3 for peer in range(size)]
+
+
+def cases(size):
+    """By name: a rank's rows, our call, and the same in plain torch on all ranks' tensors."""
+    return {
+        "all_gather": (lambda r: 2, functional.all_gather, lambda xs, r: torch.cat(xs)),
+        "unequal all_gather": (lambda r: 2 * r, functional.all_gather, lambda xs, r: torch.cat(xs)),
+        "reduce_scatter": (lambda r: 2 * size, functional.reduce_scatter, lambda xs, r: sum(xs).tensor_split(size)[r]),
+        "unequal mean": (
+            lambda r: size + 1,
+            partial(functional.reduce_scatter, op="mean"),
+            lambda xs, r: (sum(xs) / size).tensor_split(size)[r],
+        ),
+        "all_to_all": (lambda r: size, functional.all_to_all, lambda xs, r: torch.stack([x[r] for x in xs])),
+        "unequal all_to_all": (
+            lambda r: sum(counts_of(r, size)),
+            lambda x, comm: functional.all_to_all(x, comm, counts=counts_of(comm.rank, size)),
+            lambda xs, r: torch.cat([x.split(counts_of(s, size))[r] for s, x in enumerate(xs)]),
+        ),
+        "gather": (lambda r: 2, partial(functional.gather, root=1), lambda xs, r: torch.cat(xs)[: 99 * (r == 1)]),
+        "scatter": (
+            lambda r: size,
+            partial(functional.scatter, root=1),
+            lambda xs, r: (xs[1] + 0 * sum(xs))[r : r + 1],
+        ),
+    }
+
+
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("name", cases(2))
+def test_results_and_two_derivatives_are_those_of_one_process(comm, name):
+    rows, ours, plain = cases(comm.size)[name]
+    dice = torch.Generator().manual_seed(0)
+    xs = [torch.randn(rows(r), 3, dtype=torch.float64, generator=dice).requires_grad_() for r in range(comm.size)]
+
+    def derivatives(inputs, results):
+        loss = sum(((rank + 1) * y**3).sum() for rank, y in results.items())
+        first = torch.autograd.grad(loss, inputs, create_graph=True)
+        return first, torch.autograd.grad(sum((each**2).sum() for each in first), inputs)
+
+    results, mine = {r: plain(xs, r) for r in range(comm.size)}, ours(xs[comm.rank], comm).mul_(1)
+    torch.testing.assert_close(mine, results[comm.rank])
+    for found, right in zip(derivatives([xs[comm.rank]], {comm.rank: mine}), derivatives(xs, results), strict=True):
+        torch.testing.assert_close(found[0], right[comm.rank])

@@ -11,6 +11,7 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.horovod.sets import WORLD, Handle
+from hpcdl.torch.functional import reduce_rows
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.objects import as_bytes, copy_from_root
 
@@ -40,9 +41,45 @@ def reduced(tensors: Tensors, op: str, comm: Any) -> Tensors:
     return tensors
 
 
+def _scattered(tensors: Tensors, op: str, comm: Any) -> Tensors:
+    """This rank's rows of each reduced tensor; the mean of integers is truncated."""
+    results = []
+    for each in tensors:
+        truncates = op == "mean" and not (each.is_floating_point() or each.is_complex())
+        counts = [len(rows) for rows in each.tensor_split(comm.size)]
+        mine = reduce_rows(each, counts, comm, "sum" if truncates else op)
+        results.append(mine.div_(comm.size, rounding_mode="trunc") if truncates else mine)
+    return results
+
+
 def with_zeros(alike: Any) -> None:
-    """Take part in the others' all-reduce."""
-    reduced([torch.zeros(shape, dtype=dtype, device=on) for shape, dtype, on in alike[1]], alike[0], WORLD.comm)
+    """Take part in the others' all-reduce or reduce-scatter."""
+    op, kinds, _, collective = alike
+    zeros = [torch.zeros(shape, dtype=dtype, device=on) for shape, dtype, on in kinds]
+    _REDUCTIONS[collective](zeros, op, WORLD.comm)
+
+
+_REDUCTIONS = {"allreduce": reduced, "reducescatter": _scattered}
+
+
+def _reduction(
+    collective: str,
+    tensors: Tensors,
+    name: str | None,
+    op: str,
+    process_set: Any,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> Handle:
+    if op == "adasum":
+        raise NotImplementedError(NO_ADASUM)
+    work = [_scaled(each.detach().clone(), prescale_factor) for each in tensors]
+
+    def run(_: Any) -> Tensors:
+        return [_scaled(each, postscale_factor) for each in _REDUCTIONS[collective](work, op, process_set.comm)]
+
+    handle: Handle = process_set.submit(op, name, run, (op, _kinds(work), postscale_factor, collective))
+    return handle
 
 
 def allreduce(
@@ -55,17 +92,10 @@ def allreduce(
     process_set: Any = WORLD,
 ) -> Started:
     """The mean over the ranks, or what `op` says."""
-    if op == "adasum":
-        raise NotImplementedError(NO_ADASUM)
     if op and average is not None:
         raise ValueError(f"op={op!r} and average={average} were both given: leave out average")
     op, factors = op or ("mean" if average is None or average else "sum"), (prescale_factor, postscale_factor)
-    work = [_scaled(each.detach().clone(), prescale_factor) for each in tensors]
-
-    def run(_: Any) -> Tensors:
-        return [_scaled(each, postscale_factor) for each in reduced(work, op, process_set.comm)]
-
-    handle = process_set.submit(op, name, run, (op, _kinds(work), postscale_factor))
+    handle = _reduction("allreduce", tensors, name, op, process_set, *factors)
     return handle, lambda gradients: allreduce(gradients, None, None, op, *factors, process_set)[0]()
 
 
@@ -75,18 +105,19 @@ def reducescatter(
     """This rank's rows of the mean or the sum; the first ranks get one more where they do not come out even."""
     _kinds(tensors, rows=True)
     named |= zip(("prescale_factor", "postscale_factor"), factors, strict=False)
-    (handle, _), size = allreduce(tensors, None, name, op, process_set=process_set, **named), process_set.size()
-    handle.then = lambda results: [each.tensor_split(size)[process_set.rank()].clone() for each in results]
+    handle, size = _reduction("reducescatter", tensors, name, op or "mean", process_set, **named), process_set.size()
     factor = named.get("prescale_factor", 1) * named.get("postscale_factor", 1) * (size if op == "sum" else 1)
     return handle, lambda gradients: allgather([factor * each for each in gradients], None, process_set)[0]()
 
 
 def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], comm: Any) -> Tensor:
     """So many rows of x to each rank, or all to all; and so many from each."""
-    out, row = torch.empty(sum(received), *x.shape[1:], dtype=x.dtype), x.shape[1:].numel() * x.element_size()
-    mine, theirs = as_bytes(x).cpu().numpy(), [as_bytes(out).numpy(), [row * each for each in received]]
-    comm.Allgatherv(mine, theirs) if sent is None else comm.Alltoallv([mine, [row * each for each in sent]], theirs)
-    return out.to(x.device)
+    out, row = x.new_empty(sum(received), *x.shape[1:]), x.shape[1:].numel() * x.element_size()
+    if sent is None:
+        hpcdl.allgatherv(as_bytes(x), comm, counts=[row * each for each in received], out=as_bytes(out))
+    else:
+        hpcdl.alltoallv(as_bytes(x), [row * each for each in sent], comm, out=as_bytes(out))
+    return out
 
 
 def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORLD) -> Started:

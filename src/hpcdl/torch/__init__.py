@@ -5,7 +5,7 @@ from hpcdl.torch.backend import monitored_barrier
 from hpcdl.torch.checkpoint import Checkpoint, CheckpointError, load_checkpoint, save_checkpoint
 from hpcdl.torch.decay import decay_groups
 from hpcdl.torch.exact import ExactGradients
-from hpcdl.torch.functional import all_reduce
+from hpcdl.torch.functional import all_gather, all_reduce, all_to_all, gather, reduce_scatter, scatter
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.growth import BatchGrowth
 from hpcdl.torch.lars import LARS
@@ -35,7 +35,9 @@ __all__ = [
     "GradScaler",
     "GradualWarmup",
     "SyncBatchNorm",
+    "all_gather",
     "all_reduce",
+    "all_to_all",
     "average_metrics",
     "backend",
     "broadcast_optimizer_state",
@@ -44,11 +46,14 @@ __all__ = [
     "convert_sync_batchnorm",
     "decay_groups",
     "empty",
+    "gather",
     "grouped_allreduce",
     "linear_scaled_lr",
     "load_checkpoint",
     "monitored_barrier",
+    "reduce_scatter",
     "save_checkpoint",
+    "scatter",
     "zeros",
 ]
 

@@ -1,13 +1,22 @@
-"""An all-reduce that autograd can go through."""
+"""Collectives that autograd can go through.
+
+Each is linear, so its gradient is another collective, and can be differentiated again. It is the gradient of the sum of
+all ranks' losses. Every rank must go backward through a call as often as the others, or they wait.
+"""
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
+import numpy as np
 import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.collectives import Span, cut
 from hpcdl.errors import UnsupportedArrayError
 
 if TYPE_CHECKING:
@@ -30,29 +39,122 @@ def all_reduce(x: Tensor, comm: MPI.Comm | None = None, *, op: str = "sum", algo
     The same rule as in torch.distributed.nn.functional.all_reduce, which has it from the chain rule: each rank's x adds
     to every rank's result.
     """
+    _check(x, comm, op)
+
+    def reduced(x: Tensor) -> Any:
+        # A clone is dense also where x is expanded: sum() hands back a gradient that is one element in memory.
+        return hpcdl.allreduce(x.resolve_conj().resolve_neg().clone(), comm, op=op, algorithm=algorithm)
+
+    return _linear(x, reduced, reduced)
+
+
+def all_gather(x: Tensor, comm: MPI.Comm | None = None) -> Tensor:
+    """Return the x of all ranks, concatenated along the first dimension, whose length may differ from rank to rank.
+
+    The gradient of x is the sum of all ranks' gradients of its rows. A scalar counts as one row.
+    """
+    _check(x, comm)
+    rows = x if x.dim() else x.reshape(1)
+    counts = hpcdl.allgather(np.array([len(rows)]), comm, out=np.empty(hpcdl.size(comm), int)).tolist()
+    return _linear(rows, *_gather_and_sum(counts, comm))
+
+
+def reduce_scatter(x: Tensor, comm: MPI.Comm | None = None, *, op: str = "sum") -> Tensor:
+    """Return this rank's rows, `hpcdl.share(len(x))`, of the sum or mean of the x of all ranks."""
+    _check(x, comm, op)
+    if not x.dim():
+        refuse(ValueError("reduce_scatter splits the first dimension, which a scalar lacks: pass x.reshape(1)"), comm)
+    counts = [span.size for span in cut(Span(0, len(x)), hpcdl.size(comm))]
+    gathered, summed = _gather_and_sum(counts, comm)
+    divisor = len(counts) if op == "mean" else 1
+    return _linear(x, partial(summed, op=op), lambda gradient: gathered(gradient / divisor))
+
+
+def all_to_all(x: Tensor, comm: MPI.Comm | None = None, *, counts: Sequence[int] | None = None) -> Tensor:
+    """Send `counts[r]` rows of x to rank r, or equally many to each; return those received, in the ranks' order."""
+    _check(x, comm)
+    if counts is None:
+        return _linear(x, partial(hpcdl.alltoall, comm=comm), partial(hpcdl.alltoall, comm=comm))
+    sent, received = copy.deepcopy(counts), list[int]()
+
+    def there(x: Tensor) -> Any:
+        result, received[:] = hpcdl.alltoallv(x, sent, comm)
+        return result
+
+    return _linear(x, there, lambda gradient: hpcdl.alltoallv(gradient, received, comm)[0])
+
+
+def gather(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor:
+    """Return the x of all ranks on the root, concatenated along the first dimension.
+
+    The other ranks get a tensor without rows. They go backward through it to get their gradients.
+    """
+    _check(x, comm)
+    rows = x if x.dim() else x.reshape(1)
+    shape = rows.shape
+
+    def gathered(x: Tensor) -> Any:
+        whole = hpcdl.gather(x, comm, root=root)
+        return x.new_empty(0, *shape[1:]) if whole is None else whole
+
+    return _linear(rows, gathered, lambda whole: hpcdl.scatter(whole, comm, root=root, out=whole.new_empty(shape)))
+
+
+def scatter(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor:
+    """Split the root's x evenly along its first dimension, and return this rank's piece.
+
+    The other ranks pass an x of the same shape, type and `requires_grad`. It is not read, and its gradient is zero.
+    """
+    _check(x, comm)
+    shape = x.shape
+
+    def gathered(piece: Tensor) -> Any:
+        whole = hpcdl.gather(piece, comm, root=root)
+        return piece.new_zeros(shape) if whole is None else whole
+
+    return _linear(x, partial(hpcdl.scatter, comm=comm, root=root), gathered)
+
+
+def reduce_rows(x: Tensor, counts: Sequence[int], comm: MPI.Comm | None, op: str = "sum") -> Tensor:
+    """Reduce the x of all ranks, of which rank r gets the next `counts[r]` rows in a new tensor."""
+    rank, mine = hpcdl.rank(comm), x.new_empty(counts[hpcdl.rank(comm)], *x.shape[1:])
+    if len(set(counts)) == 1:
+        hpcdl.reduce_scatter(x, comm, op=op, out=mine)
+        return mine
+    # The shares of a reduce-scatter are equal; padding to the longest piece could multiply the data by the ranks.
+    whole: Tensor = hpcdl.allreduce(x, comm, op=op, out=x.new_empty(x.shape))
+    return mine.copy_(whole.narrow(0, sum(counts[:rank]), counts[rank]))
+
+
+def _gather_and_sum(
+    counts: Sequence[int], comm: MPI.Comm | None
+) -> tuple[Callable[..., Tensor], Callable[..., Tensor]]:
+    return partial(hpcdl.allgatherv, comm=comm, counts=counts), partial(reduce_rows, counts=counts, comm=comm)
+
+
+def _check(x: Tensor, comm: MPI.Comm | None, op: str = "sum") -> None:
     if op not in OPS:
         refuse(ValueError(f"op is one of {', '.join(OPS)}, since others have no such gradient, not {op!r}"), comm)
     if not isinstance(x, Tensor):
         refuse(UnsupportedArrayError(f"x is a torch tensor, not {type(x).__name__}"), comm)
     if x.layout != torch.strided:
         refuse(UnsupportedArrayError(f"x is a dense tensor, not one of layout {x.layout}: use x.to_dense()"), comm)
-    result: Tensor = _AllReduce.apply(x, comm, op, algorithm)  # type: ignore[no-untyped-call]
+
+
+def _linear(x: Tensor, function: Callable[[Tensor], Tensor], adjoint: Callable[[Tensor], Tensor]) -> Tensor:
+    result: Tensor = _Linear.apply(x, function, adjoint)  # type: ignore[no-untyped-call]
     return result
 
 
-class _AllReduce(torch.autograd.Function):
+class _Linear(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, comm: MPI.Comm | None, op: str, algorithm: str) -> Tensor:
-        ctx.arguments = comm, op, algorithm
-        # A clone is dense also where x is expanded: sum() hands back a gradient that is one element in memory.
-        result = x.detach().resolve_conj().resolve_neg().clone()
-        hpcdl.allreduce(result, comm, op=op, algorithm=algorithm)
-        return result
+    def forward(ctx: Any, x: Tensor, function: Callable[[Tensor], Tensor], adjoint: Any) -> Tensor:
+        ctx.functions = adjoint, function
+        return function(x.detach()).detach()  # autograd forbids changing a view in place that was made here
 
     @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        comm, op, algorithm = ctx.arguments
-        return all_reduce(gradients[0], comm, op=op, algorithm=algorithm), None, None, None
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        return _linear(gradients[0], *ctx.functions), None, None
 
 
 def refuse(error: ValueError | TypeError, comm: MPI.Comm | None) -> NoReturn:
