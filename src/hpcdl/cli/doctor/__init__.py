@@ -102,6 +102,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
     own.tell("sending messages between nodes")
     links = {} if quick else probe.links(comm, nodes)
     seen: dict[str, Any] = {}
+    look(node.about_kernel)
     if comm.rank == mine[0]:
         look(launch.about_mpi, mpi)
         look(launch.about_cores, by, vendor, [ranks[rank].cores for rank in mine], os.cpu_count() or 1, os.environ)

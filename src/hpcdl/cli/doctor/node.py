@@ -74,6 +74,18 @@ def stale(folder: Path) -> dict[str, int]:
     return files
 
 
+def about_kernel() -> Iterator[Finding]:
+    """Which path copies and adds on this rank."""
+    from hpcdl import kernel, settings
+
+    seen = f"sums and copies run on {kernel.describe()}"
+    if kernel.NATIVE or not settings.KERNEL:
+        yield Finding(OK, "kernel", seen)
+    else:
+        do = "Install a C compiler and Python's headers (Debian: gcc python3-dev), then install hpcdl again"
+        yield Finding(NOTE, "kernel", f"{seen}: the same results, but slower", do)
+
+
 def about_memory(reason: str, detached: str) -> Iterator[Finding]:
     """Do the ranks of a node share memory? The reason is why not; detached says which ranks cannot see each other."""
     if detached:

@@ -194,6 +194,8 @@ def header(trainer: Trainer, given: argparse.Namespace) -> str:
     import torch
     from mpi4py import MPI
 
+    from hpcdl import kernel
+
     library = " ".join(MPI.Get_library_version().replace("Version:", "").split("\n")[0].split(",")[0].split())
     cut = f" in micro-batches of {trainer.micro_batch}" if trainer.micro_batch else ""
     words = [
@@ -207,6 +209,7 @@ def header(trainer: Trainer, given: argparse.Namespace) -> str:
         trainer.stepping,
         f"seed {trainer.seed}",
         *([str(trainer.pace)] if trainer.pace.step_s else []),
+        f"sums by {kernel.describe()}",
         library,
     ]
     return f"hpcdl train: {', '.join(words)}"

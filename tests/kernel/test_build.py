@@ -1,0 +1,84 @@
+"""The kernel under the sanitizers, the package without a compiler, and jobs where only some ranks have the kernel."""
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+from kernels import CAN_COMPILE, native
+from pages import ROOT
+
+from hpcdl.testing import run_ranks
+
+PROGRAM = """
+import hashlib, os, sys
+from mpi4py import MPI
+comm = MPI.COMM_WORLD
+os.environ["HPCDL_KERNEL"] = sys.argv[1][comm.rank]
+sys.path.insert(0, sys.argv[2])
+import numpy as np, hpcdl, hpcdl.kernel
+from kernels import awkward
+assert hpcdl.kernel.NATIVE == (sys.argv[1][comm.rank] == "1")
+digest, dice = hashlib.sha256(), np.random.default_rng(comm.rank)
+for dtype in "float16", "float32":
+    for x in np.empty(999, dtype), np.empty(200_001, dtype), hpcdl.empty(50_001, dtype):
+        values = awkward(dice, dtype, len(x))
+        for algorithm in "auto", "ring", "doubling":
+            for op in "mean", "min":
+                x[:] = values
+                digest.update(hpcdl.allreduce(x, op=op, algorithm=algorithm))
+os.write(1, f"{digest.hexdigest()}\\n".encode())
+"""
+
+
+def test_ranks_with_and_without_the_kernel_share_a_job_and_get_the_same_bits():
+    native()
+    digests = []
+    for switches in ("101", "010"):
+        done = run_ranks(3, "-c", PROGRAM, switches, str(ROOT / "tests"), timeout_s=120)
+        assert done.returncode == 0, done.stderr
+        digests += done.stdout.split()
+    assert digests == digests[:1] * 6
+
+
+def sources(folder):
+    shutil.copytree(ROOT / "src", folder / "src", ignore=shutil.ignore_patterns("*.so", "__pycache__", "*.egg-info"))
+    for name in ("setup.py", "README.md"):
+        shutil.copy(ROOT / name, folder)
+    return folder / "src"
+
+
+def output(*command, cwd=ROOT, **variables):
+    variables = os.environ | {"HPCDL_KERNEL": "1"} | variables
+    done = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout.strip()
+
+
+@pytest.mark.thorough
+def test_without_a_compiler_the_package_builds_and_says_that_it_runs_on_numpy(tmp_path):
+    pytest.importorskip("setuptools", reason="setuptools is not installed")
+    sources(tmp_path)
+    output(sys.executable, "setup.py", "build", "--build-lib", "built", cwd=tmp_path, CC="no-such-compiler")
+    done = run_ranks(2, "-m", "hpcdl", "doctor", "--quick", env={"PYTHONPATH": str(tmp_path / "built")})
+    assert "NumPy (the C kernel was not built)" in " ".join(done.stdout.split()), done.stdout + done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(not CAN_COMPILE, reason="there is no C compiler, or no Python.h")
+def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizers(tmp_path):
+    runtime = output("cc", "-print-file-name=libasan.so")
+    if not Path(runtime).exists():
+        pytest.skip("the compiler has no libasan.so")
+    folder = sources(tmp_path) / "hpcdl/kernel"
+    flags = ["-O1", "-std=gnu11", "-ffp-contract=off", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    include = f"-I{sysconfig.get_path('include')}"
+    output("cc", *flags, "-shared", "-fPIC", include, *folder.glob("*.c"), "-o", folder / "_native.so")
+    variables = {"LD_PRELOAD": runtime, "ASAN_OPTIONS": "detect_leaks=0", "PYTHONMALLOC": "malloc"}
+    tests = ["tests/kernel/test_arithmetic.py", "tests/kernel/test_queue.py", "-k", "not torch", "-s"]
+    program = "import sys, pytest, hpcdl.kernel._native as kernel; print(kernel.__file__); sys.exit(pytest.main())"
+    said = output(sys.executable, "-c", program, *tests, "-pno:cacheprovider", PYTHONPATH=tmp_path / "src", **variables)
+    assert said.startswith(str(folder))
