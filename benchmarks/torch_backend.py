@@ -111,6 +111,13 @@ def steps(comm: MPI.Intracomm, groups: dict[str, Any], rounds: int, repeats: int
     ]
 
 
+def start_process_group(comm: MPI.Intracomm) -> None:
+    """Make hpcdl the default process group, with a store that gloo can use too."""
+    folder = comm.bcast(tempfile.mkdtemp(prefix="hpcdl-bench-") if comm.rank == 0 else None)
+    store = dist.FileStore(os.path.join(folder, "store"), comm.size)
+    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=300))
+
+
 def main() -> None:
     """Measure; rank 0 writes JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -121,9 +128,7 @@ def main() -> None:
     options = parser.parse_args()
     comm = MPI.COMM_WORLD
     torch.set_num_threads(1)
-    folder = comm.bcast(tempfile.mkdtemp(prefix="hpcdl-bench-") if comm.rank == 0 else None)
-    store = dist.FileStore(os.path.join(folder, "store"), comm.size)
-    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=300))
+    start_process_group(comm)
     groups = {"hpcdl": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}
     rows = all_reduces(comm, groups, options.repeats, options.largest)
     rows += steps(comm, groups, options.rounds, options.repeats)
