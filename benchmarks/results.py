@@ -562,7 +562,7 @@ def introduction(measured: Outcomes) -> Iterator[str]:
         yield "Nothing was measured.\n"
         return
     dates = sorted(header["date"] for header in headers)
-    yield f"Made by `make bench` from {dates[0]} to {dates[-1]}; `benchmarks/standard.py` says what is run.\n"
+    yield f"Made by `make bench-standard` from {dates[0]} to {dates[-1]}; `benchmarks/standard.py` lists the runs.\n"
     machines = dict.fromkeys(outcome.machine for outcome in measured)
     versions = {name: version for header in headers for name, version in header["versions"].items()}
     software = [*dict.fromkeys(header["mpi"] for header in headers), *(f"{name} {versions[name]}" for name in versions)]

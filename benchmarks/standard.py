@@ -1,4 +1,4 @@
-"""The standard set of measurements on this machine, and RESULTS.md from it: `make bench`, about half an hour.
+"""The standard set of measurements on this machine, and RESULTS.md from it: `make bench-standard`, half an hour.
 
 Each measurement is a command of its own with a time limit; one that fails is told in RESULTS.md, and the rest goes on.
 """
@@ -108,24 +108,25 @@ def measure(measurement: Measurement) -> Outcome:
         problem = missing() if kind == "hosts" else ""
     if not problem:
         try:
-            problem, found = on_all_ranks(measurement, folder / "bin")
+            problem, found = on_all_ranks(measurement, folder / "bin", {})
         except (OSError, RuntimeError, ValueError) as error:  # no hosts could be brought up, no results were written
             problem = f"{type(error).__name__}: {' '.join(str(error).split())}"
     return Outcome(kind, mpi, ranks, variant, problem.replace("|", "/"), machine(), found["header"], found["results"])
 
 
-def on_all_ranks(measurement: Measurement, bin_dir: Path) -> tuple[str, dict[str, Any]]:
-    """What went wrong, empty if nothing did, and what was found."""
+def on_all_ranks(measurement: Measurement, bin_dir: Path, extra: Mapping[str, str]) -> tuple[str, dict[str, Any]]:
+    """What went wrong, empty if nothing did, and what was found; the ranks get the extra variables."""
     kind, mpi, ranks, words, _ = measurement
     with ExitStack() as stack:
         output = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "found.json"
         line = [str(bin_dir / "python"), *words, "--output", str(output)]
         if kind == "hosts":
-            hosts = stack.enter_context(Hosts(HOSTS, RATE))
-            line = hosts.mpiexec(mpi, bin_dir, int(ranks.partition("x")[2]), line)
+            count, per_host = map(int, ranks.split("x"))
+            hosts = stack.enter_context(Hosts(count, RATE))
+            line = hosts.mpiexec(mpi, bin_dir, per_host, line)
         else:
             line = [str(bin_dir / "mpiexec"), "-n", ranks, *line]
-        problem = run(line, variables(mpi))
+        problem = run(line, {**variables(mpi), **extra})
         return problem, NOTHING if problem else json.loads(output.read_text())
 
 

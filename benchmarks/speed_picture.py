@@ -1,0 +1,67 @@
+"""Draw the speed map as a heat map, one panel for each MPI."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from statistics import geometric_mean
+from typing import Any
+
+from results import MPIS
+from speed_rows import MAP
+
+from hpcdl.choosing.units import show_bytes
+
+LEFT, TOP, WIDTH, HEIGHT, GAP = 156, 72, 37, 22, 12  # pixels; three panels fit a README unscaled
+Cells = Sequence[Mapping[str, Any]]
+
+
+def show_ratio(ratio: float) -> str:
+    """Format a ratio in at most four characters."""
+    return f"{ratio:.{2 if ratio < 9.995 else 0}f}"
+
+
+def colour(ratio: float) -> str:
+    """Return blue up to 1 and orange above, deepest at a factor of 4. Even a narrow loss is clearly orange."""
+    pale, deep = ((255, 205, 150), (240, 105, 60)) if ratio > 1 else ((232, 241, 250), (105, 170, 220))
+    depth = min(1, abs(math.log(max(ratio, 0.25), 4)))
+    return "#" + "".join(f"{round(a + depth * (b - a)):02x}" for a, b in zip(pale, deep, strict=True))
+
+
+def text(x: float, y: float, content: str, bold: bool = False, anchor: str = "") -> str:
+    """Return an SVG text element, centred unless it has another anchor."""
+    style = (' font-weight="bold"' if bold else "") + (f' text-anchor="{anchor}"' if anchor else "")
+    return f'<text x="{x:g}" y="{y:g}"{style}>{content}</text>'
+
+
+def panel(title: str, cells: Cells, sizes: Sequence[int], left: int) -> Iterator[str]:
+    """Yield the SVG elements of one MPI."""
+    middle = left + len(sizes) * WIDTH / 2
+    yield text(middle, 17, title, bold=True)
+    yield text(middle, 33, f"geometric mean {geometric_mean(cell['ratio'] for cell in cells):.2f}")
+    for column, size in enumerate(sizes):
+        for y, word in zip((TOP - 19, TOP - 6), show_bytes(size).split(), strict=True):
+            yield text(left + (column + 0.5) * WIDTH, y, word)
+    for cell in cells:
+        x, y = left + sizes.index(cell["size"]) * WIDTH, TOP + list(MAP).index(cell["row"]) * HEIGHT
+        yield f'<rect x="{x}" y="{y}" width="{WIDTH - 1}" height="{HEIGHT - 1}" fill="{colour(cell["ratio"])}"/>'
+        yield text(x + WIDTH // 2, y + 15, show_ratio(cell["ratio"]), bold=cell["ratio"] > 1)
+
+
+def draw(maps: Mapping[str, Cells], file: Path) -> None:
+    """Write the SVG of each MPI's cells."""
+    sizes = sorted({cell["size"] for cells in maps.values() for cell in cells})
+    step = len(sizes) * WIDTH + GAP
+    width, height = max(640, LEFT + len(maps) * step), TOP + len(MAP) * HEIGHT + 28
+    legend = "hpcdl's time / MPI's time on 2 ranks. Blue: hpcdl is faster. Orange and bold: hpcdl is slower."
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
+        'font-family="Helvetica, Arial, sans-serif" font-size="12" text-anchor="middle" fill="#111">',
+        f'<rect width="{width}" height="{height}" fill="white"/>',
+        text(width / 2, height - 9, legend),
+        *(text(LEFT - 6, TOP + row * HEIGHT + 15, label, anchor="end") for row, label in enumerate(MAP.values())),
+    ]
+    for number, (mpi, cells) in enumerate(maps.items()):
+        lines += panel(MPIS[mpi], [cell for cell in cells if cell["row"] in MAP], sizes, LEFT + number * step)
+    file.write_text("\n".join([*lines, "</svg>\n"]))

@@ -1,0 +1,185 @@
+"""Write the page speed.md from the entries of results/speed.json."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from statistics import geometric_mean
+from typing import Any
+
+from results import MIB, MPIS, wrapped
+from speed_picture import Cells, show_ratio
+from speed_rows import MAP
+
+from hpcdl.choosing.units import show_bytes
+
+Entry = Mapping[str, Any]
+SMALL = 16 << 10
+MARGIN = 1.1
+"""The factor from which a difference between two launches is listed."""
+
+METHOD = (
+    "hpcdl and MPI (through mpi4py) take turns in the same processes, in blocks of up to 200 calls. A time is the "
+    "median over at least three blocks, on the slowest rank. Data is non-zero, finite and never denormal, and is "
+    "refilled outside the timing. Every element is checked after the first call and after the last block. A size is "
+    "that of the whole array, in float32 unless stated. MPI has no 16-bit sums, so float32 of as many bytes stands in. "
+    "A new (`fresh`) array is a new view at each call; a new tensor is a clone, and cloning is timed on both sides."
+)
+
+
+def table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Return a Markdown table."""
+    return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (titles, ["---"] * len(titles), *rows))
+
+
+def of(entries: Sequence[Entry], *parts: str) -> list[Entry]:
+    """Return the entries of these parts that have results."""
+    return [entry for entry in entries if entry["part"] in parts and "results" in entry]
+
+
+def suffix(entry: Entry) -> str:
+    """Return what marks a figure that was measured without the native kernel."""
+    return ", `HPCDL_KERNEL=0`" if entry["code"] == "no kernel" else ""
+
+
+def mean(cells: Cells) -> str:
+    """Return the geometric mean of the cells' ratios."""
+    return show_ratio(geometric_mean(cell["ratio"] for cell in cells))
+
+
+def listed(cells: Cells) -> str:
+    """List cells by row, with their sizes and ratios."""
+    rows = [
+        f"`{row}` " + ", ".join(f"{show_bytes(cell['size'])} ({show_ratio(cell['ratio'])})" for cell in some)
+        for row, some in groupby(cells, lambda cell: cell["row"])
+    ]
+    return "; ".join(rows) or "none"
+
+
+def overview(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the picture and its summary."""
+    rows = []
+    for entry in of(entries, "map"):
+        cells = [cell for cell in entry["results"] if cell["row"] in MAP]
+        auto = [cell for cell in cells if cell["row"] not in ("ring", "binary_blocks")]
+        gaps = [cell["us"] - cell["baseline_us"] for cell in auto if cell["size"] < SMALL]
+        large = sorted((cell for cell in auto if cell["size"] >= SMALL), key=lambda cell: cell["ratio"])
+        slower, gap = sum(cell["ratio"] > 1 for cell in cells), f"{max(gaps):+.1f} us" if gaps else "-"
+        rows.append([MPIS[entry["mpi"]], mean(cells), len(cells) - slower, slower, gap, listed(large[-1:])])
+    if rows:
+        yield "## Two ranks on one host"
+        yield "![hpcdl's time over MPI's, by call and size](results/speed-map.svg)"
+        worst = [f"worst of `auto` {side} {show_bytes(SMALL)}" for side in ("below", "from")]
+        yield table(["against", "geometric mean", "cells faster", "cells slower", *worst], rows)
+
+
+def other_calls(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the rows that are not in the picture."""
+    ratios = {
+        (f"`{cell['row']}`{suffix(entry)}", cell["size"], entry["mpi"]): cell["ratio"]
+        for entry in of(entries, "map", "fresh")
+        for cell in entry["results"]
+        if cell["row"] not in MAP
+    }
+    if not ratios:
+        return
+    rows, sizes, mpis = (list(dict.fromkeys(axis)) for axis in zip(*ratios, strict=True))
+
+    def shown(row: str, size: int) -> str:
+        return " / ".join(show_ratio(ratios[row, size, mpi]) if (row, size, mpi) in ratios else "-" for mpi in mpis)
+
+    yield "## Other calls"
+    yield f"Ratios on 2 ranks under {' / '.join(MPIS[mpi] for mpi in mpis)}. A row `a/b` compares two calls of hpcdl."
+    yield table(["call", *map(show_bytes, sizes)], ([row, *(shown(row, size) for size in sizes)] for row in rows))
+
+
+def figures(entry: Entry) -> Iterator[tuple[str, str]]:
+    """Yield the label and value of each figure of a job that is not a map."""
+    (row,) = entry["results"]
+    if entry["part"] == "lengths":
+        first, *_, last = (each / MIB for each in row["growth_bytes"])
+        count = row["lengths"]
+        yield "sum of a length not seen before, up to 4 KiB", f"{row['us']:.1f} us"
+        yield f"memory added after {count // 10:,} / {count:,} lengths", f"{first:.1f} / {last:.1f} MiB"
+    elif entry["part"] == "memory":
+        label = f"extra peak memory of a {show_bytes(row['size'])} bfloat16 sum, `{row['algorithm']}`"
+        yield label, f"{row['growth_bytes'] / MIB:.1f} MiB"
+    else:
+        yield "`fully_shard` step without communication", f"{row['step_ms']:.0f} ms"
+        yield "time added to it by hpcdl / by gloo", "{hpcdl_ms:.1f} / {gloo_ms:.1f} ms = {share:.2f}".format(**row)
+
+
+def costs(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the table of new lengths, memory and sharded training."""
+    rows: dict[str, dict[str, str]] = {}
+    for entry in of(entries, "lengths", "memory", "fully_shard"):
+        for label, value in figures(entry):
+            rows.setdefault(label + suffix(entry), {})[entry["mpi"]] = value
+    if rows:
+        yield "## Sharded training, new lengths and memory"
+        yield wrapped(
+            "On 2 ranks. The step trains 10 million parameters; without communication it runs over torch's fake "
+            "process group, which fills outputs by local copies. Memory is resident memory, the most of any rank."
+        )
+        yield table(["", *MPIS.values()], ([name, *(row.get(mpi, "-") for mpi in MPIS)] for name, row in rows.items()))
+
+
+def changes(current: Cells, release: Cells) -> Iterator[Entry]:
+    """Yield the cells that both have: `ratio` is the change in hpcdl's time, `relative` that in its ratio to MPI."""
+    before = {(cell["row"], cell["size"]): cell for cell in release}
+    for cell in current:
+        if old := before.get((cell["row"], cell["size"])):
+            yield {**cell, "ratio": cell["us"] / old["us"], "relative": cell["ratio"] / old["ratio"]}
+
+
+def more_ranks(entries: Sequence[Entry], release: str) -> Iterator[str]:
+    """Yield the comparison with the release, on more ranks and between hosts."""
+    runs = {(each["ranks"], each["mpi"], each["code"]): each["results"] for each in of(entries, "ranks", "hosts")}
+    rows = []
+    for (ranks, mpi, code), cells in runs.items():
+        if code == "current":
+            changed = list(changes(cells, runs.get((ranks, mpi, "release"), [])))
+            slower = [cell for cell in changed if min(cell["ratio"], cell["relative"]) > MARGIN]
+            compared = (mean(changed), listed(slower)) if changed else ("-", "-")
+            rows.append([ranks, MPIS[mpi], show_bytes(max(cell["size"] for cell in cells)), mean(cells), *compared])
+    if rows:
+        yield "## More ranks and several hosts"
+        yield wrapped(
+            f"Geometric means over the calls of the map, against MPI and against hpcdl's release `{release}`. 2x1 is "
+            "two hosts with one rank each. Hosts are network namespaces with 1 Gbit/s links, and all ranks share the "
+            "machine's cores. The release runs in a separate launch, so single cells are noisy. A cell is listed if "
+            f"both its time and its ratio to MPI rose by more than {MARGIN - 1:.0%}."
+        )
+        yield table(["ranks", "under", "up to", "time / MPI's", "time / release's", "slower than the release"], rows)
+
+
+def setting(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the dates, hardware and software."""
+    if measured := [entry for entry in entries if "results" in entry and entry["code"] != "release"]:
+        headers = [entry["header"] for entry in measured]
+        days = ", ".join(sorted({header["date"].split()[0] for header in headers}))
+        machines = "; ".join(dict.fromkeys(entry["machine"] for entry in measured))
+        software = [header["mpi"] for header in headers]
+        software += [f"{name} {version}" for header in headers for name, version in header["versions"].items()]
+        yield wrapped(f"Measured on {days}: {machines}. {', '.join(dict.fromkeys(software))}; no tuning table.")
+
+
+def page(entries: Sequence[Entry], release: str) -> str:
+    """Return the whole page."""
+    failed = [each for each in entries if "problem" in each]
+    paragraphs = [
+        "# Speed against MPI",
+        wrapped(
+            "A ratio is hpcdl's time over MPI's: below 1, hpcdl is faster. `make bench` writes this page and "
+            "[its data](results/speed.json); `mpiexec -n 2 python benchmarks/speed_map.py` prints one map."
+        ),
+        *setting(entries),
+        *(wrapped("Failed: {part}, {mpi}, {ranks} ranks, {code}: {problem}.".format(**each)) for each in failed),
+        *overview(entries),
+        *other_calls(entries),
+        *costs(entries),
+        *more_ranks(entries, release),
+        "## Method",
+        wrapped(METHOD),
+    ]
+    return "\n\n".join(paragraphs) + "\n"

@@ -1,0 +1,104 @@
+"""The speed benchmarks check their results and report what they measured. No test looks at how fast anything is."""
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+import hpcdl
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+sys.path.append(str(Path(__file__).resolve().parents[1] / "benchmarks"))
+
+# Modules that start MPI are imported inside the tests that run on ranks.
+import speed  # noqa: E402
+import speed_data  # noqa: E402
+from speed_rows import GROUPS, MAP, SIZES  # noqa: E402
+from speed_timing import WrongResultError, block  # noqa: E402
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("ranks", [2, 3, 8])
+def test_data_stays_normal_and_finite_through_the_longest_block(dtype: Any, ranks: int) -> None:
+    assert speed_data.pattern(0, dtype).min() >= torch.finfo(dtype).tiny
+    assert speed_data.summed(ranks, dtype, speed_data.max_sums(ranks, dtype)).isfinite().all()
+
+
+@pytest.mark.parametrize("factor", [0, 1.01, float("nan")])
+def test_one_wrong_element_is_noticed(factor: float) -> None:
+    x, values = torch.empty(2 * speed_data.PERIOD + 5), speed_data.pattern(0)
+    speed_data.fill(x, values)
+    assert speed_data.matches(x, values) and speed_data.matches(x[3:], values, offset=3)
+    x[-1] *= factor
+    assert not speed_data.matches(x, values)
+
+
+@pytest.mark.ranks(2, 3)
+def test_every_row_passes_its_check() -> None:
+    import speed_map
+
+    for row in filter(speed_map.available, GROUPS["all"]):
+        assert speed_map.measure(row, 1024, budget_s=0)["rounds"] == 3
+
+
+@pytest.mark.ranks(3)
+def test_the_expected_results_are_those_of_mpi() -> None:
+    from speed_cases import collective, comm
+
+    for row in ("alltoall", "gather", "scatter"):
+        contender = collective(row, 30, ours=False)
+        block(comm, contender, 1)
+        assert contender.correct(1)
+        contender.reset()
+        assert comm.rank or not contender.correct(1)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("row", "good_calls"), [("allreduce", 0), ("float16", 1), ("fresh_torch", 1), ("allgather", 1)]
+)
+def test_a_wrong_result_on_one_rank_stops_all(row: str, good_calls: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    import speed_map
+
+    name = "allgather" if row == "allgather" else "allreduce"
+    real, results = getattr(hpcdl, name), []
+
+    def faulty(x: Any, **options: Any) -> None:
+        results.append(real(x, **options))
+        if len(results) > good_calls and hpcdl.rank() == 1:
+            results[-1][-1] *= 2
+
+    monkeypatch.setattr(hpcdl, name, faulty)
+    when = "last block" if good_calls else "first call"
+    with pytest.raises(WrongResultError, match=rf"{when} of hpcdl: wrong result on ranks \[1\]"):
+        speed_map.measure(row, 1024, budget_s=0)
+
+
+def invented(job: speed.Job, *_: object) -> dict[str, Any]:
+    """A map with one losing cell, which the release did not lose."""
+    cells = [{"row": row, "size": size, "ratio": 0.5, "us": 1, "baseline_us": 2} for row in MAP for size in SIZES]
+    if job.code == "current":
+        cells[-1] |= {"ratio": 1.5, "us": 3}
+    header = {"date": "2026-01-01 00:00", "mpi": job.mpi, "versions": {}}
+    return job._asdict() | {"machine": "2 cores", "header": header, "results": cells}
+
+
+def test_parts_are_merged_and_losses_and_failures_are_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(speed, "unavailable", lambda job: "")
+    monkeypatch.setattr(speed, "measure", invented)
+    for part in ("map", "ranks"):
+        assert speed.main(["--folder", str(tmp_path), "--only", part]) == 0
+    monkeypatch.setattr(speed, "measure", lambda job, *_: job._asdict() | {"problem": "wrong result"})
+    assert speed.main(["--folder", str(tmp_path), "--only", "memory"]) == 1
+
+    entries = json.loads((tmp_path / "results" / "speed.json").read_text())
+    assert {entry["part"] for entry in entries.values()} == {"map", "ranks", "memory"}
+    page = (tmp_path / "speed.md").read_text()
+    assert "| MPICH | 0.51 | 71 | 1 | -1.0 us | `broadcast` 32 MiB (1.50) |" in page
+    assert "| 1.02 | `broadcast` 32 MiB (3.00) |" in page and "wrong result" in page
+    picture = ElementTree.parse(tmp_path / "results" / "speed-map.svg")
+    texts = [(each.text, each.get("font-weight")) for each in picture.iter()]
+    assert (texts.count(("0.50", None)), texts.count(("1.50", "bold"))) == (3 * 71, 3)
