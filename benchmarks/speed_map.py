@@ -26,7 +26,9 @@ from hpcdl.cli.arguments import parse_bytes
 def measure(row: str, nbytes: int, budget_s: float) -> dict[str, Any]:
     """Return one cell. Raise WrongResultError on all ranks if a result is wrong on any."""
     with ExitStack() as stack:
-        found = race(comm, *contenders(row, nbytes, stack), budget_s, f"{row}, {show_bytes(nbytes)}")
+        found = race(
+            comm, *contenders(row, nbytes, stack), budget_s, f"{row}, {show_bytes(nbytes)}", nbytes <= 16 << 10
+        )
     return {"row": row, "size": nbytes, **found}
 
 
@@ -55,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     option = parser.add_argument
     option("--rows", type=rows, default="all", help=f"groups ({', '.join(GROUPS)}) or {', '.join(GROUPS['all'])}")
     option("--sizes", type=sizes, default=SIZES, help="such as 16,256KiB,4MiB")
-    option("--seconds", type=float, default=0.15, help="time budget of a cell (%(default)s)")
+    option("--seconds", type=float, default=0.12, help="time budget of a cell (%(default)s)")
     option("--output", metavar="FILE", help="also write JSON")
     options = parser.parse_args(argv)
     torch.set_num_threads(1)

@@ -51,15 +51,21 @@ def block(comm: MPI.Intracomm, contender: Contender, calls: int, lead_in: int = 
     return took_s / calls
 
 
-def race(comm: MPI.Intracomm, ours: Contender, baseline: Contender, budget_s: float, what: str) -> dict[str, float]:
-    """Return both median times of the slowest rank, their ratio and the effort. Raise WrongResultError."""
+def race(
+    comm: MPI.Intracomm, ours: Contender, baseline: Contender, budget_s: float, what: str, short: bool
+) -> dict[str, float]:
+    """Return both median times of the slowest rank, their ratio and the effort. Raise WrongResultError.
+
+    Short calls are never timed singly: skew would make them look too long for longer blocks.
+    """
     both = {"hpcdl": ours, "baseline": baseline}
     for name, contender in both.items():
         block(comm, contender, 1)
         require(comm, contender.correct(1), f"{what}, first call of {name}")
 
-    began, calls, lead_in = perf_counter(), 1, 0
     limit = min(MAX_CALLS, ours.max_calls, baseline.max_calls)
+    calls, lead_in = (min(4, limit - LEAD_IN), LEAD_IN) if short else (1, 0)
+    began = perf_counter()
     rounds: list[dict[str, float]] = []
     while True:
         order = list(both)[:: -1 if len(rounds) % 2 else 1]

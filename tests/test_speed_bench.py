@@ -73,7 +73,8 @@ def test_a_wrong_result_on_one_rank_stops_all(row: str, good_calls: int, monkeyp
 
     monkeypatch.setattr(hpcdl, name, faulty)
     when = "last block" if good_calls else "first call"
-    with pytest.raises(WrongResultError, match=rf"{when} of hpcdl: wrong result on ranks \[1\]"):
+    wrong = "0, 1" if row == "float16" else "1"  # later in-place sums spread the fault
+    with pytest.raises(WrongResultError, match=rf"{when} of hpcdl: wrong result on ranks \[{wrong}\]"):
         speed_map.measure(row, 1024, budget_s=0)
 
 
