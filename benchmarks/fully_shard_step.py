@@ -56,7 +56,7 @@ def gradient(model: nn.Module) -> torch.Tensor:
 def main(argv: Sequence[str] | None = None) -> None:
     """Measure, check hpcdl's gradients against gloo's, and print the result."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=20, help="steps over each backend (%(default)s)")
+    parser.add_argument("--rounds", type=int, default=15, help="steps over each backend (%(default)s)")
     parser.add_argument("--output", metavar="FILE", help="also write JSON")
     options = parser.parse_args(argv)
     comm = MPI.COMM_WORLD

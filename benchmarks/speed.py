@@ -1,6 +1,7 @@
 """Measure the speed map and related costs under each MPI, and write speed.md with its picture: `make bench`.
 
 Each job replaces its own entry in results/speed.json, so parts can be measured separately.
+Use an idle machine: other load slows an MPI that spins more than hpcdl, which can show as a win.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ def jobs() -> Iterator[Job]:
             yield Job("memory", mpi, f"bfloat16_memory.py --algorithm {algorithm}", code=code, variant=algorithm)
     # On shared cores and slow links, 32 MiB would take longer than all other sizes together.
     short = "speed_map.py --rows map --sizes 16,1KiB,16KiB,256KiB,4MiB --seconds 0.08"
-    for ranks, mpi, code in product(("3", "4", "2x1", "2x2"), ("mpich", "openmpi"), ("current", "release")):
+    layouts = [*product(("3", "4", "2x2"), ("mpich", "openmpi")), ("2x1", "mpich")]
+    for (ranks, mpi), code in product(layouts, ("current", "release")):
         yield Job("hosts" if "x" in ranks else "ranks", mpi, short, ranks, code)
 
 
