@@ -1,0 +1,63 @@
+"""Programs written for a release, and the data it has stored, still work with this checkout.
+
+To add a release, run `python surface.py dump > COMMIT.json` at that commit and list the commit in RELEASES.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from pages import ROOT
+
+from hpcdl.testing import run_ranks
+
+RELEASES = [
+    "b8bc976",
+]
+HERE = Path(__file__).parent
+TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)]"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
+    command = [sys.executable, HERE / "surface.py", "check", HERE / f"{release}.json"]
+    done = subprocess.run(command, env=os.environ | importing(ROOT), capture_output=True, text=True, timeout=240)
+    assert (done.returncode, done.stdout) == (0, "0 missing\n"), done.stdout + done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(1900)
+@pytest.mark.parametrize("release", RELEASES)
+def test_data_stored_by_a_release_loads_and_leads_to_the_same_numbers(release: str, tmp_path: Path) -> None:
+    def run(tree: Path, *arguments: str, **variables: str) -> None:
+        env = importing(tree) | {"OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(tmp_path / "cache"), **variables}
+        done = run_ranks(2, *arguments, env=env, cwd=tmp_path, timeout_s=600)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    old = export(release, tmp_path / "old")
+    run(old, "-c", TRACED, HPCDL_TRACE="trace.json")
+    for tree, action in ((old, "write"), (ROOT, "read")):
+        run(tree, "-m", "hpcdl.run", str(HERE / "stored.py"), action)
+        cases = json.loads((tmp_path / f"{action}.json").read_text())
+        broken = [f"cannot {action} {name}: {problem}" for name, problem in cases.items() if problem]
+        assert cases and not broken, "\n".join(broken)
+
+
+def importing(tree: Path) -> dict[str, str]:
+    """Return the variables with which Python imports that tree's hpcdl instead of the installed one."""
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(tree / "src"), os.environ.get("PYTHONPATH")]))}
+
+
+def export(commit: str, folder: Path) -> Path:
+    """Unpack a commit into a new folder and return the folder. Skip the test if the history lacks the commit."""
+    verify = ["git", "rev-parse", "--quiet", "--verify", f"{commit}^{{commit}}"]
+    # Status 1 is an unknown commit; any other trouble with git fails the test below.
+    if not (ROOT / ".git").exists() or subprocess.run(verify, cwd=ROOT).returncode == 1:
+        pytest.skip(f"the git history lacks {commit}, as in a shallow clone or an archive")
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    folder.mkdir()
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    return folder
