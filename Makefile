@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-thorough test-all test-oldest planted test-gpu cluster-test check format bench bench-standard frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-oldest planted test-gpu cluster-test check format bench bench-standard frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -86,10 +86,13 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 test: $(READY) ## test all that is promised, on 2 and 3 ranks: five minutes
 	$(PYTHON) -m pytest $(TESTS) $(ARGS)
 
+test-rest: $(READY) ## run only the tests of test-thorough that make test leaves out
+	$(PYTHON) -m pytest --rest $(TESTS) $(ARGS)
+
 test-thorough: $(READY) ## run every test under one MPI, on 1 to 8 ranks: a quarter of an hour
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
-test-all: ## all there is: test-thorough, Open MPI, the oldest versions, lost ranks, torch's own tests, SLURM (root): half an hour
+test-all: ## all there is: test-thorough, Open MPI, the oldest versions, lost ranks, torch's own tests, SLURM (root): an hour
 	bash tests/all.sh
 
 test-oldest: ## test the torch layer with the oldest versions that setup.py promises, in .venv-oldest: minutes

@@ -34,6 +34,7 @@ LEFT_OUT = pytest.StashKey[int]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
+    parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -43,10 +44,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.all or is_rank():
         return
-    left = [item for item in items if is_thorough(item)]
-    config.stash[LEFT_OUT] = len(left)
+    left = [item for item in items if is_thorough(item) != config.option.rest]
+    if not config.option.rest:
+        config.stash[LEFT_OUT] = len(left)
     config.hook.pytest_deselected(items=left)
-    items[:] = [item for item in items if not is_thorough(item)]
+    items[:] = [item for item in items if is_thorough(item) == config.option.rest]
 
 
 def is_thorough(item: pytest.Item) -> bool:

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # `make test-oldest`: the torch layer with the oldest versions that setup.py promises, in .venv-oldest.
+# With --prepare it only installs the dependencies, which can run beside another installation of the checkout.
 set -eu
 cd "$(dirname "$0")/.."
 venv=.venv-oldest
 
-if [ ! "$venv/.ready" -nt setup.py ] || [ ! "$venv/.ready" -nt "$0" ]; then
+if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; then
     for python in python3.10 ~/.pyenv/versions/3.10.*/bin/python3 python3; do  # newer than 3.11, NumPy has no wheels
         "$python" -c 'import ensurepip' 2>/dev/null && break
     done
@@ -13,7 +14,7 @@ if [ ! "$venv/.ready" -nt setup.py ] || [ ! "$venv/.ready" -nt "$0" ]; then
     oldest=$(grep -oE '"(numpy|mpi4py|mpich|rich|torch)>=[^"]+' setup.py | tr -d '"' | sed 's/>=/==/')
     "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest pytest-timeout hypothesis tensorboardX \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
-    "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend --editable .
+    "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
     # On x86_64 this torch is linked with 3 GB of CUDA's libraries, none of which is called where there is no GPU: others
     # with the same names and functions do.
     (
@@ -25,6 +26,11 @@ if [ ! "$venv/.ready" -nt setup.py ] || [ ! "$venv/.ready" -nt "$0" ]; then
             gcc -shared -w -fno-builtin stubs.c -o "$name" -Wl,-soname,"$name" -Wl,--default-symver
         done
     )
+    touch "$venv/.prepared"
+fi
+[ "${1:-}" != --prepare ] || exit 0
+if [ ! -e "$venv/.ready" ]; then
+    "$venv/bin/pip" install --quiet --no-deps --editable .
     touch "$venv/.ready"
 fi
 exec "$venv/bin/python" -m pytest tests/mpi/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
