@@ -97,7 +97,7 @@ def test_gradients_are_known_by_their_bucket(comm: MPI.Intracomm) -> None:
 @pytest.fixture
 def tracer(monkeypatch: pytest.MonkeyPatch) -> Callable[..., trace.Tracer]:
     """Makes one, whose copy of all operations is given up behind the test."""
-    monkeypatch.setattr(record, "_keep", record.operations.append)
+    monkeypatch.setattr(record, "keep", record.operations.append)
     return lambda file, rank=0: trace.Tracer(str(file), rank, "here")
 
 

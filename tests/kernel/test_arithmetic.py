@@ -10,7 +10,7 @@ from kernels import awkward, native
 from hpcdl.arrays.host import HALVES, TYPES
 from hpcdl.kernel import twin
 from hpcdl.kernel.arithmetic import UFUNCS, stored_as
-from hpcdl.kernel.instructions import BARRIER, Move
+from hpcdl.kernel.instructions import BARRIER, PLAIN, PREFETCH, Move
 
 
 @pytest.fixture(params=["baseline", "avx2", "avx512"])
@@ -28,14 +28,14 @@ def ops_of(dtype):
     return ordered + ["band", "bor", "bxor"] * ("int" in dtype or dtype == "bool")
 
 
-def moved(module, terms, dtype, op, divisor=1, *, wide=False, offset=0, into=None, chunk=1 << 20, stream=False):
+def moved(module, terms, dtype, op, divisor=1, *, wide=False, offset=0, into=None, chunk=1 << 20, how=PLAIN):
     """The result of one move. Each buffer ends with its last element, so that a sanitizer sees any access beyond."""
     n, kind = len(terms[0]), np.dtype("float32") if wide else stored_as(dtype)
     arrays = [*terms, np.zeros(n, kind)]
     buffers = tuple(np.frombuffer(b"\xaa" * offset + each.tobytes(), np.uint8).copy() for each in arrays)
     operands = [(number, offset, dtype in HALVES and each.itemsize == 4) for number, each in enumerate(arrays)]
     target = operands[-1 if into is None else into]
-    move = Move(target, tuple(operands[:-1]), n, divisor, stream)
+    move = Move(target, tuple(operands[:-1]), n, divisor, how)
     module.Routine([move], dtype, op, chunk, n // chunk + 1).run(buffers)
     assert (buffers[target[0]][:offset] == 0xAA).all()
     return np.frombuffer(buffers[target[0]].tobytes()[offset:], arrays[target[0]].dtype)
@@ -44,7 +44,7 @@ def moved(module, terms, dtype, op, divisor=1, *, wide=False, offset=0, into=Non
 @pytest.mark.parametrize("dtype", TYPES)
 def test_both_paths_give_the_same_bits(kernel, dtype):
     dice = np.random.default_rng(TYPES.index(dtype))
-    for op, count, n in product(ops_of(dtype), (1, 2, 3, 5), (0, 1, 33, 515)):
+    for op, count, n in product(ops_of(dtype), (1, 2, 3, 5), (0, 1, 33, 515, 8259)):  # AVX-512 takes only the last
         for mixed in (False, True) if dtype in HALVES else (False,):
             terms = [awkward(dice, "float32" if mixed and dice.random() < 0.5 else dtype, n) for _ in range(count)]
             divides = op == "sum" and ("float" in dtype or "complex" in dtype)
@@ -53,8 +53,8 @@ def test_both_paths_give_the_same_bits(kernel, dtype):
                 "wide": mixed and dice.random() < 0.5,
                 "offset": int(dice.integers(64)),
                 "into": int(dice.integers(count)) if dice.random() < 0.5 else None,
-                "chunk": int(dice.choice([200, 1000])),
-                "stream": dice.random() < 0.5,
+                "chunk": int(dice.choice([200, 9000] if n < 999 else [9000])),
+                "how": int(dice.choice([PLAIN, PREFETCH])),
             }
             ours, reference = (moved(module, terms, dtype, op, **options) for module in (kernel, twin))
             assert ours.tobytes() == reference.tobytes(), (op, count, n, options)

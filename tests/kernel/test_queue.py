@@ -52,7 +52,7 @@ def one_call(name, node, xs, outs, root):
 
 def programs(modules, dice, monkeypatch):
     """For each rank more calls than there is room for; in some, one rank makes another call than the rest."""
-    for name in ("CHUNK_BYTES", "TILE_BYTES", "WHOLE_BYTES", "STREAM_BYTES"):
+    for name in ("CHUNK_BYTES", "TILE_BYTES", "WHOLE_BYTES", "PREFETCH_BYTES", "DIRECT_BYTES"):
         monkeypatch.setattr(in_memory, name, 256)
     names = ["allreduce", "in place", "reduce", "broadcast", "reduce_scatter", "alltoall", "barrier"]
     size, calls = len(modules), [[] for _ in modules]

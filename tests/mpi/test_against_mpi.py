@@ -19,7 +19,7 @@ pytestmark = pytest.mark.ranks(1, 2, 3, 4, 5)
 def small_pieces(monkeypatch):
     for name in ("SEGMENT_BYTES", "MESSAGE_BYTES"):
         monkeypatch.setattr(f"hpcdl.running.messages.{name}", 128)
-    for name in ("CHUNK_BYTES", "TILE_BYTES", "WHOLE_BYTES", "STREAM_BYTES"):
+    for name in ("CHUNK_BYTES", "TILE_BYTES", "WHOLE_BYTES", "PREFETCH_BYTES", "DIRECT_BYTES"):
         monkeypatch.setattr(f"hpcdl.running.in_memory.{name}", 128)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -13,8 +13,21 @@ from hpcdl.arrays.cupy import Pointer
 from hpcdl.arrays.host import HALVES, TYPES, Array, Device, Family, Look
 from hpcdl.errors import UnsupportedArrayError
 
-PLAIN_TENSORS: dict[type, Callable[[tuple[Any]], object]] = {}
-"""Once a tensor has come: the classes that hold just their memory, with what tells autograd that some have changed."""
+
+class TensorType(NamedTuple):
+    """What the quick paths need of a class of tensors."""
+
+    mark: Callable[[tuple[Any]], object]
+    """Tells autograd that these have changed."""
+    is_lazy: Callable[[Any], bool]
+    """Whether the memory holds other numbers than the tensor shows."""
+    exchange: Any
+    """DLPack's C interface, in the versions of torch that have it."""
+    dtypes: dict[Any, str]
+
+
+PLAIN_TENSORS: dict[type, TensorType] = {}
+"""Once a tensor has come: the classes that hold just their memory."""
 TORCH_NAMES: dict[Any, str] = {}
 """The names of their types, except the complex ones: such a tensor may be a lazy conjugate."""
 
@@ -26,7 +39,9 @@ def _register() -> None:
     TORCH_NAMES.update({getattr(torch, name): name for name in TYPES if "complex" not in name})
     # torch.autograd.graph.increment_version only wraps this, and doubles its time.
     increment = getattr(torch._C, "_increment_version", torch.autograd.graph.increment_version)
-    PLAIN_TENSORS.update(dict.fromkeys((torch.Tensor, torch.nn.Parameter), increment))
+    exchange = getattr(torch.Tensor, "__dlpack_c_exchange_api__", None)
+    plain = TensorType(increment, torch.Tensor.is_neg, exchange, TORCH_NAMES)
+    PLAIN_TENSORS.update(dict.fromkeys((torch.Tensor, torch.nn.Parameter), plain))
 
 
 @cache

@@ -21,11 +21,13 @@
 #include "vectors.h"
 #endif
 
+enum { AVX512 = 2, MIN_AVX512_LENGTH = 8192 };
+
 const InstructionSet instruction_sets[] = {
-    {"baseline", reduce_baseline, stream_baseline},
+    {"baseline", reduce_baseline, copy_baseline},
 #ifdef __x86_64__
-    {"avx2", reduce_avx2, stream_avx2},
-    {"avx512", reduce_avx512, stream_avx512},
+    {"avx2", reduce_avx2, copy_avx2},
+    {"avx512", reduce_avx512, copy_avx512},
 #endif
 };
 const InstructionSet *instruction_set = instruction_sets;
@@ -73,5 +75,7 @@ void reduce(Reduction r) {
         r.length *= 2;
     }
     if (r.type == BOOL && r.op == SUM) r.op = OR;
-    instruction_set->reduce(r);
+    /* After AVX-512 some processors run slower for a while, which costs more than a short reduction gains. */
+    bool too_short = instruction_set - instruction_sets == AVX512 && r.length < MIN_AVX512_LENGTH;
+    (instruction_set - too_short)->reduce(r);
 }

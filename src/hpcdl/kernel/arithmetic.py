@@ -22,7 +22,7 @@ UFUNCS = {
 }
 """What NumPy, CuPy and torch call each reduction."""
 
-TILE = 1 << 15
+TILE = 1 << 16
 """16-bit floats take several passes, over this many elements at a time so that they stay in the cache."""
 
 
@@ -37,7 +37,7 @@ def reduce(target: Numbers, sources: Sequence[Numbers], dtype: str, op: str, div
         if dtype in ("float16", "bfloat16"):
             for lo in range(0, len(target), TILE):
                 terms = [_widened(source[lo : lo + TILE]) for source in sources]
-                total = np.empty_like(terms[0])
+                total = terms[0] if sources[0].itemsize == 2 else np.empty_like(terms[0])
                 _fold(total, terms, op, divisor)
                 _round(target[lo : lo + TILE], total)
         elif target.dtype.kind == "c":
@@ -89,8 +89,7 @@ _FOR_FLOATS = {"sum": np.add, "prod": np.multiply, "min": _minimum, "max": _maxi
 def _widened(x: Numbers) -> Numbers:
     if x.dtype.kind == "f":
         return x.astype(np.float32, copy=False)
-    bits = x.astype(np.uint32)
-    bits <<= 16
+    bits: Numbers = np.left_shift(x, 16, dtype=np.uint32)
     return bits.view(np.float32)
 
 
@@ -100,7 +99,9 @@ def _round(target: Numbers, total: Numbers) -> None:
         target[:] = total
         return
     bits = total.view(np.uint32)
-    bits += (bits >> 16) & 1
+    odd = bits >> 16
+    odd &= 1
+    bits += odd
     bits += 0x7FFF
     bits >>= 16
     target[:] = bits

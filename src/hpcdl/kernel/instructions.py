@@ -4,6 +4,7 @@ A routine runs its instructions once for each chunk of the data, so its length d
 
 Every rank of a node has two slots in shared memory, which swap at each barrier: what a rank writes to its slot before a
 barrier, all can read from then until the next one. So a rank that is ahead never writes where another still reads.
+Two ranks also trade their slots at every second barrier: writing to lines that this core has just read is faster.
 """
 
 from __future__ import annotations
@@ -15,6 +16,13 @@ Operand: TypeAlias = tuple[int, int, bool]
 
 Buffers from 0 up are the caller's, and the offset advances with each chunk. Buffer `~rank` is that rank's slot, which
 holds one chunk at a time.
+"""
+
+PLAIN, PREFETCH, EXPOSE, PULL, PUSH = range(5)
+"""How a move copies. PREFETCH is a hint that the data is not in the cache.
+
+The others copy directly between two processes. EXPOSE writes the address of its source into a slot. After a barrier,
+another rank names that slot as the source of a PULL or the target of a PUSH.
 """
 
 
@@ -29,8 +37,7 @@ class Move(NamedTuple):
     sources: tuple[Operand, ...]
     length: int
     divisor: int = 1
-    stream: bool = False
-    """A hint that a copy should bypass the cache."""
+    how: int = PLAIN
 
 
 class Barrier(NamedTuple):
@@ -47,7 +54,7 @@ PENDING, DONE, DIFFERENT = range(3)
 
 # Each rank's part of the shared memory, in bytes; queue.c has the same numbers. Flags are 128 bytes apart, as
 # processors fetch cache lines in pairs.
-ARRIVED, COMPARED, POSTS, SLOTS = 0, 128, 256, 4096
+ARRIVED, COMPARED, POSTS, REFUSED, SLOTS = 0, 128, 256, 2048, 4096
 ROOM = 64
 """How many runs a rank can announce before the slowest rank has compared the first of them."""
 STAGE_BITS = 28

@@ -11,6 +11,7 @@
 
 typedef enum { F16, BF16, F32, F64, I8, I16, I32, I64, U8, U16, U32, U64, BOOL, C64, C128 } Type;
 typedef enum { SUM, PROD, MIN, MAX, AND, OR, XOR } Op;
+enum { PLAIN, PREFETCH, EXPOSE, PULL, PUSH }; /* as in instructions.py */
 
 /* ---- arithmetic.c */
 
@@ -32,7 +33,7 @@ typedef struct {
 typedef struct {
     const char *name;
     void (*reduce)(Reduction);
-    void (*stream)(char *target, const char *source, size_t bytes);
+    void (*prefetching_copy)(char *target, const char *source, size_t bytes);
 } InstructionSet;
 
 extern const InstructionSet instruction_sets[], *instruction_set;
@@ -50,7 +51,7 @@ typedef struct {
     Operand *operands; /* the target, then the sources; NULL for a barrier */
     int sources;
     Py_ssize_t length, divisor, chunk;
-    bool stream;
+    int how;
 } Instruction;
 
 typedef struct {
@@ -58,8 +59,9 @@ typedef struct {
     bool written;
 } Need;
 
-typedef struct {
+typedef struct Routine {
     PyObject_HEAD
+    struct Routine *direct;
     Instruction *instructions;
     Need *needs; /* of each buffer */
     Py_ssize_t count, buffers, chunk, chunks, slots, slot_bytes;
@@ -70,15 +72,53 @@ typedef struct {
 } Routine;
 
 typedef struct {
-    char *written, *read; /* rank 0's two slots */
+    char *first; /* rank 0's */
     Py_ssize_t stride;
 } Slots;
 
 extern PyTypeObject RoutineType;
+extern pid_t this_process;
 int acquire_buffers(const Routine *, PyObject *buffers, Py_buffer *views);
 void release_buffers(const Routine *, Py_buffer *views);
-void execute_move(const Routine *, const Instruction *, Py_ssize_t chunk, const Py_buffer *views, Slots);
+bool execute_move(const Routine *, const Instruction *, Py_ssize_t chunk, const Py_buffer *views, Slots written,
+                  Slots read);
 
 /* ---- queue.c */
 
+enum { PENDING, DONE, DIFFERENT };
+
+typedef struct Run {
+    PyObject_VAR_HEAD
+    struct Run *next;
+    Routine *routine;
+    unsigned long long number, code, lowest, highest;
+    long long met_ns;
+    Py_ssize_t chunk, instruction, stage;
+    int state;
+    bool waiting; /* at the barrier `instruction` */
+    bool executed;
+    Py_buffer views[];
+} Run;
+
 extern PyTypeObject QueueType, RunType;
+int64_t now_ns(void);
+PyObject *queue_start(PyObject *queue, PyObject *const *args, Py_ssize_t count);
+
+/* ---- record.c */
+
+typedef struct {
+    PyObject *about, *code;
+    int instruction;
+    unsigned long thread;
+    long long number, began_ns, met_ns, ended_ns;
+} Entry;
+
+void locate(Entry *, PyFrameObject *caller);
+void remember(Entry);
+PyObject *as_operation(Entry);
+PyObject *remembered(PyObject *module, PyObject *args);
+
+/* ---- shortcut.c */
+
+PyObject *configure_shortcut(PyObject *module, PyObject *args);
+PyObject *shortcut(PyObject *module, PyObject *const *args, Py_ssize_t count);

@@ -49,6 +49,9 @@ static PyModuleDef definition = {
     .m_methods = (PyMethodDef[]){
         {"address", address, METH_O, NULL},
         {"overlap", (PyCFunction)(void (*)(void))overlap, METH_FASTCALL, NULL},
+        {"shortcut", (PyCFunction)(void (*)(void))shortcut, METH_FASTCALL, NULL},
+        {"configure_shortcut", configure_shortcut, METH_VARARGS, NULL},
+        {"remembered", remembered, METH_NOARGS, NULL},
         {"instruction_sets", supported, METH_NOARGS, "Return those of this processor. The last one is used."},
         {"use", use, METH_O, "Switch to another instruction set, to test it."},
         {0},

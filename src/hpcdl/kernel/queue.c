@@ -9,37 +9,28 @@
 #include <structmember.h>
 
 /* As in instructions.py. */
-enum { PENDING, DONE, DIFFERENT };
-enum { ARRIVED = 0, COMPARED = 128, POSTS = 256, SLOTS = 4096, ROOM = 64, STAGE_BITS = 28 };
+enum { ARRIVED = 0, COMPARED = 128, POSTS = 256, REFUSED = 2048, SLOTS = 4096, ROOM = 64, STAGE_BITS = 28 };
 
-/* Poll for about the cost of a context switch, then yield the core between polls: the awaited rank may need it. */
-#define SPIN_NS 3000
+/* A rank that waits yields its core this often. If that takes long, another process wanted the core, perhaps the very
+   rank that is waited for: then it yields after each poll. */
+#define SPIN_NS 10000
+#define CROWDED_NS 4000
+static _Thread_local bool crowded;
+
 /* Long work returns to Python this often, which then handles signals. */
 #define SLICE_NS 50000000
-
-typedef struct Run {
-    PyObject_VAR_HEAD
-    struct Run *next;
-    Routine *routine;
-    unsigned long long number, code, lowest, highest;
-    long long met_ns;
-    Py_ssize_t chunk, instruction, stage;
-    int state;
-    bool waiting; /* at the barrier `instruction` */
-    Py_buffer views[];
-} Run;
 
 typedef struct {
     PyObject_HEAD
     Py_buffer memory;
     Py_ssize_t rank, size, part_bytes, slot_bytes;
-    uint64_t started, compared_by_all;
+    unsigned long long started, compared_by_all;
     Run *first, *last, *to_post, *to_compare;
-    int turn;
-    bool busy;
+    unsigned turn; /* how many barriers were passed */
+    bool busy, refused;
 } Queue;
 
-static int64_t now_ns(void) {
+int64_t now_ns(void) {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC, &time);
     return time.tv_sec * INT64_C(1000000000) + time.tv_nsec;
@@ -63,16 +54,19 @@ static size_t post_of(const Run *run) { return POSTS + 16 * (run->number % ROOM)
 
 /* Wait until a flag of every other rank has reached a value. A long wait releases the GIL into *thread. */
 static bool await(const Queue *self, size_t offset, uint64_t value, int64_t patience_ns, PyThreadState **thread) {
-    int64_t since = 0;
+    int64_t since = 0, yielded = 0, polls = 0;
     for (Py_ssize_t rank = 0; rank < self->size; rank++)
         while (rank != self->rank && (int64_t)(load(self, rank, offset) - value) < 0) { /* flags wrap round */
             if (patience_ns <= 0) return false;
+            if (++polls < 64) continue; /* reading the clock takes as long as these */
             int64_t time = now_ns();
-            if (!since) since = time;
+            if (!since) since = yielded = time;
             if (time - since >= patience_ns) return false;
-            if (time - since < SPIN_NS) continue;
+            if (!crowded && time - yielded < SPIN_NS) continue;
             if (!*thread) *thread = PyEval_SaveThread();
             sched_yield();
+            yielded = now_ns();
+            crowded = yielded - time > CROWDED_NS;
         }
     return true;
 }
@@ -111,26 +105,45 @@ static bool compare(Queue *self) {
     return true;
 }
 
+static Slots slots_at(const Queue *self, unsigned turn) {
+    char *first = (char *)self->memory.buf + SLOTS + turn % 2 * self->slot_bytes;
+    bool swapped = self->size == 2 && turn & 2;
+    return swapped ? (Slots){first + self->part_bytes, -self->part_bytes} : (Slots){first, self->part_bytes};
+}
+
+/* Whether any rank has refused direct copies in this run, or before. One that is ahead may have in a later run. */
+static bool is_refused(const Queue *self, const Run *run) {
+    for (Py_ssize_t rank = 0; rank < self->size; rank++)
+        if (load(self, rank, REFUSED) - 1 < run->number) return true;
+    return false;
+}
+
 static bool execute(Queue *self, Run *run, int64_t patience_ns) {
-    const Routine *routine = run->routine;
+    const Routine *routine = run->routine->direct && !self->refused ? run->routine->direct : run->routine;
     bool agreed = run->met_ns != 0, moved = false;
-    if (run->waiting && !agreed) return false;
-    char *slots = (char *)self->memory.buf + SLOTS;
+    if (run->executed || (run->waiting && !agreed)) return false;
     PyThreadState *thread = NULL;
-    int64_t until = routine->chunks > 1 ? now_ns() + SLICE_NS : 0;
+    int64_t until = run->routine->chunks > 1 ? now_ns() + SLICE_NS : 0;
     self->busy = true;
     while (run->chunk < routine->chunks) {
         if (run->instruction == routine->count) {
             run->instruction = 0;
             run->chunk++;
+            if (routine != run->routine && is_refused(self, run)) {
+                self->refused = true;
+                routine = run->routine;
+                run->chunk = 0;
+            }
             if (until && moved && now_ns() > until) break;
             continue;
         }
         const Instruction *instruction = &routine->instructions[run->instruction];
         if (instruction->operands) {
             if (!thread && routine->work_bytes > LONG_WORK_BYTES) thread = PyEval_SaveThread();
-            Slots now = {slots + self->turn * self->slot_bytes, slots + !self->turn * self->slot_bytes, self->part_bytes};
-            execute_move(routine, instruction, run->chunk, run->views, now);
+            Slots written = slots_at(self, self->turn), read = slots_at(self, self->turn - 1);
+            if ((instruction->how < PULL || !is_refused(self, run)) &&
+                !execute_move(routine, instruction, run->chunk, run->views, written, read))
+                store(self, REFUSED, run->number);
         } else if (instruction->chunk < 0 || instruction->chunk == run->chunk) {
             if (!run->waiting) {
                 store(self, ARRIVED, (run->number << STAGE_BITS) + ++run->stage);
@@ -138,13 +151,14 @@ static bool execute(Queue *self, Run *run, int64_t patience_ns) {
             }
             if (!agreed || !await(self, ARRIVED, (run->number << STAGE_BITS) + run->stage, patience_ns, &thread)) break;
             run->waiting = false;
-            self->turn = !self->turn;
+            self->turn++;
         }
         run->instruction++;
         moved = true;
     }
     if (thread) PyEval_RestoreThread(thread);
     self->busy = false;
+    run->executed = run->chunk == routine->chunks;
     return moved;
 }
 
@@ -165,7 +179,7 @@ static void drop_first(Queue *self) {
 static bool retire(Queue *self) {
     Run *run = self->first;
     if (!run || self->busy || !run->met_ns) return false;
-    if (run->routine && run->lowest == run->highest && run->chunk < run->routine->chunks) return false;
+    if (run->routine && run->lowest == run->highest && !run->executed) return false;
     run->state = run->lowest == run->highest ? DONE : DIFFERENT;
     drop_first(self);
     return true;
@@ -188,12 +202,12 @@ static bool advance(Queue *self, const Run *awaited, int64_t patience_ns) {
         if (awaited->state != PENDING || !run || self->busy) return moved;
         bool agreed = run->met_ns != 0;
         if (run->routine) moved |= execute(self, run, patience_ns);
-        if (agreed && run->chunk < run->routine->chunks) return moved;
+        if (agreed && !run->executed) return moved;
         if (!run->met_ns && !await_posts(self, patience_ns)) return moved;
     }
 }
 
-static PyObject *queue_start(PyObject *object, PyObject *const *args, Py_ssize_t count) {
+PyObject *queue_start(PyObject *object, PyObject *const *args, Py_ssize_t count) {
     Queue *self = (Queue *)object;
     if (count != 4 || (args[1] != Py_None && !Py_IS_TYPE(args[1], &RoutineType)))
         return PyErr_Format(PyExc_TypeError, "start takes a code, a routine or None, buffers and nanoseconds");
@@ -232,6 +246,7 @@ static PyObject *queue_advance(PyObject *self, PyObject *const *args, Py_ssize_t
 static PyObject *queue_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
     Queue *self = (Queue *)type->tp_alloc(type, 0);
     if (!self) return NULL;
+    this_process = getpid();
     if (PyArg_ParseTuple(args, "w*nnnn", &self->memory, &self->rank, &self->size, &self->part_bytes, &self->slot_bytes)) {
         if (0 <= self->rank && self->rank < self->size && SLOTS <= self->part_bytes &&
             self->part_bytes <= self->memory.len / self->size && 0 <= self->slot_bytes &&
@@ -262,6 +277,7 @@ PyTypeObject QueueType = {
         {"advance", (PyCFunction)(void (*)(void))queue_advance, METH_FASTCALL, NULL},
         {0},
     },
+    .tp_members = (PyMemberDef[]){{"started", T_ULONGLONG, offsetof(Queue, started), READONLY, NULL}, {0}},
 };
 
 PyTypeObject RunType = {

@@ -1,6 +1,8 @@
 /* Routines: instructions read once from Python, checked against the buffers of each run, and executed. */
 #include "kernel.h"
 
+#include <sys/uio.h>
+
 static const char *const TYPES[] = {"float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64",
                                     "uint8", "uint16", "uint32", "uint64", "bool", "complex64", "complex128"};
 static const Py_ssize_t ITEMSIZES[] = {2, 2, 4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 1, 8, 16};
@@ -10,6 +12,14 @@ static const char *const OPS[] = {"sum", "prod", "min", "max", "band", "bor", "b
 #define MAX_LENGTH (PY_SSIZE_T_MAX / 64)
 /* A move's sources are listed on the stack. */
 #define MAX_SOURCES 4096
+
+pid_t this_process; /* set with each queue, to spare a system call */
+
+/* What EXPOSE writes into a slot. */
+typedef struct {
+    pid_t process;
+    struct iovec memory;
+} Exposed;
 
 static int invalid(const char *what, PyObject *value) {
     PyErr_Format(PyExc_ValueError, "not %s: %R", what, value);
@@ -24,7 +34,8 @@ static int find(PyObject *name, const char *const *names, int count, const char 
 
 static bool is_length(Py_ssize_t value) { return 0 <= value && value <= MAX_LENGTH; }
 
-static int read_operand(Routine *self, PyObject *given, Operand *operand, Py_ssize_t length, bool written) {
+static int read_operand(Routine *self, PyObject *given, const Instruction *move, Operand *operand, bool written) {
+    Py_ssize_t length = move->length;
     int buffer, wide;
     if (!PyTuple_Check(given)) return invalid("an operand", given);
     if (!PyArg_ParseTuple(given, "inp", &buffer, &operand->offset, &wide)) return -1;
@@ -36,7 +47,9 @@ static int read_operand(Routine *self, PyObject *given, Operand *operand, Py_ssi
     self->work_bytes += (double)(length * operand->itemsize);
     if (buffer < 0) {
         self->slots = Py_MAX(self->slots, -operand->buffer);
-        self->slot_bytes = Py_MAX(self->slot_bytes, operand->offset + Py_MIN(length, self->chunk) * operand->itemsize);
+        Py_ssize_t bytes = Py_MIN(length, self->chunk) * operand->itemsize;
+        if (move->how >= EXPOSE) bytes = sizeof(Exposed);
+        self->slot_bytes = Py_MAX(self->slot_bytes, operand->offset + bytes);
         return 0;
     }
     if (buffer >= self->buffers) {
@@ -57,24 +70,38 @@ static int read_instruction(Routine *self, PyObject *given, Instruction *to) {
         return PyArg_ParseTuple(given, "n", &to->chunk) ? 0 : -1;
     }
     PyObject *target, *sources;
-    int stream;
-    if (!PyArg_ParseTuple(given, "OO!nnp", &target, &PyTuple_Type, &sources, &to->length, &to->divisor, &stream))
+    if (!PyArg_ParseTuple(given, "OO!nni", &target, &PyTuple_Type, &sources, &to->length, &to->divisor, &to->how))
         return -1;
     Py_ssize_t count = PyTuple_GET_SIZE(sources);
     if (count < 1 || count > MAX_SOURCES || !is_length(to->length) || to->divisor < 1) return invalid("a move", given);
     to->sources = (int)count;
-    to->stream = stream;
     if (!(to->operands = PyMem_Calloc(count + 1, sizeof(Operand)))) return PyErr_NoMemory(), -1;
     for (int i = 0; i <= count; i++)
-        if (read_operand(self, i ? PyTuple_GET_ITEM(sources, i - 1) : target, &to->operands[i], to->length, !i))
-            return -1;
+        if (read_operand(self, i ? PyTuple_GET_ITEM(sources, i - 1) : target, to, &to->operands[i], !i)) return -1;
+    if (to->how == PLAIN || to->how == PREFETCH) return 0;
+    bool one_slot = to->operands[to->how == PULL].buffer < 0 && to->operands[to->how != PULL].buffer >= 0;
+    return EXPOSE <= to->how && to->how <= PUSH && count == 1 && one_slot ? 0 : invalid("a move", given);
+}
+
+/* A run acquires its buffers once, for whichever of the two routines it executes. */
+static int adopt(Routine *self, PyObject *given) {
+    Routine *direct = (Routine *)given;
+    if (!Py_IS_TYPE(given, &RoutineType) || direct->chunks != 1 || direct->buffers > self->buffers)
+        return invalid("a routine of one chunk on the same buffers", given);
+    for (Py_ssize_t i = 0; i < direct->buffers; i++) {
+        self->needs[i].bytes = Py_MAX(self->needs[i].bytes, direct->needs[i].bytes);
+        self->needs[i].written |= direct->needs[i].written;
+    }
+    self->slots = Py_MAX(self->slots, direct->slots);
+    self->slot_bytes = Py_MAX(self->slot_bytes, direct->slot_bytes);
+    self->direct = (Routine *)Py_NewRef(given);
     return 0;
 }
 
 static int read_routine(Routine *self, PyObject *args) {
-    PyObject *given, *type_name, *op_name;
+    PyObject *given, *type_name, *op_name, *direct = Py_None;
     int type, op, failed = 0;
-    if (!PyArg_ParseTuple(args, "OUUnn", &given, &type_name, &op_name, &self->chunk, &self->chunks)) return -1;
+    if (!PyArg_ParseTuple(args, "OUUnn|O", &given, &type_name, &op_name, &self->chunk, &self->chunks, &direct)) return -1;
     if ((type = find(type_name, TYPES, COUNT(TYPES), "a type")) < 0) return -1;
     if ((op = find(op_name, OPS, COUNT(OPS), "a reduction")) < 0) return -1;
     if (self->chunk < 1 || self->chunks < 1 || self->chunks > MAX_LENGTH / self->chunk)
@@ -90,7 +117,7 @@ static int read_routine(Routine *self, PyObject *args) {
     for (Py_ssize_t i = 0; i < self->count && !failed; i++)
         failed = read_instruction(self, PyTuple_GET_ITEM(all, i), &self->instructions[i]);
     Py_DECREF(all);
-    return failed;
+    return failed || direct == Py_None ? failed : adopt(self, direct);
 }
 
 static PyObject *routine_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
@@ -104,6 +131,7 @@ static void routine_free(PyObject *object) {
     for (Py_ssize_t i = 0; i < self->count; i++) PyMem_Free(self->instructions[i].operands);
     PyMem_Free(self->instructions);
     PyMem_Free(self->needs);
+    Py_XDECREF(self->direct);
     Py_TYPE(object)->tp_free(object);
 }
 
@@ -130,26 +158,52 @@ int acquire_buffers(const Routine *self, PyObject *buffers, Py_buffer *views) {
     return 0;
 }
 
-/* Needs no GIL. */
-void execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk, const Py_buffer *views, Slots slots) {
+/* Copy between this process and the memory that another has exposed in a slot, if the system allows it. */
+static bool copy_directly(bool push, char *mine, const char *slot, size_t bytes) {
+    Exposed theirs;
+    memcpy(&theirs, slot, sizeof theirs);
+    size_t done = 0;
+#ifdef __linux__
+    while (done < bytes && theirs.memory.iov_len == bytes) { /* a call copies 2 GiB at most */
+        struct iovec here = {mine + done, bytes - done}, there = {(char *)theirs.memory.iov_base + done, bytes - done};
+        ssize_t copied = (push ? process_vm_writev : process_vm_readv)(theirs.process, &here, 1, &there, 1, 0);
+        if (copied <= 0) break;
+        done += copied;
+    }
+#else
+    (void)push, (void)mine;
+#endif
+    return done == bytes;
+}
+
+/* Returns false if a direct copy was refused. Needs no GIL. */
+bool execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk, const Py_buffer *views, Slots written,
+                  Slots read) {
     Py_ssize_t first = chunk * self->chunk, length = Py_MIN(self->chunk, move->length - first);
-    if (length <= 0) return;
+    if (length <= 0) return true;
     Array arrays[move->sources + 1];
     for (int i = 0; i <= move->sources; i++) {
         Operand operand = move->operands[i];
+        Slots slots = i || move->how == PUSH ? read : written;
         char *base = operand.buffer >= 0 ? (char *)views[operand.buffer].buf + first * operand.itemsize
-                                         : (i ? slots.read : slots.written) + ~operand.buffer * slots.stride;
+                                         : slots.first + ~operand.buffer * slots.stride;
         arrays[i] = (Array){base + operand.offset, operand.wide};
     }
     size_t bytes = length * move->operands[0].itemsize;
-    if (move->sources > 1 || move->divisor > 1 || arrays[0].wide != arrays[1].wide)
+    if (move->how == PULL) return copy_directly(false, arrays[0].at, arrays[1].at, bytes);
+    if (move->how == PUSH) return copy_directly(true, arrays[1].at, arrays[0].at, bytes);
+    if (move->how == EXPOSE) {
+        Exposed mine = {this_process, {arrays[1].at, bytes}};
+        memcpy(arrays[0].at, &mine, sizeof mine);
+    } else if (move->sources > 1 || move->divisor > 1 || arrays[0].wide != arrays[1].wide)
         reduce((Reduction){arrays[0], arrays + 1, move->sources, length, move->divisor, self->type, self->op, 0});
     else if (arrays[0].at == arrays[1].at)
-        return;
-    else if (move->stream)
-        instruction_set->stream(arrays[0].at, arrays[1].at, bytes);
+        return true;
+    else if (move->how == PREFETCH)
+        instruction_set->prefetching_copy(arrays[0].at, arrays[1].at, bytes);
     else
         memmove(arrays[0].at, arrays[1].at, bytes);
+    return true;
 }
 
 static PyObject *routine_run(PyObject *object, PyObject *buffers) {
@@ -163,7 +217,7 @@ static PyObject *routine_run(PyObject *object, PyObject *buffers) {
         PyThreadState *thread = self->work_bytes > LONG_WORK_BYTES ? PyEval_SaveThread() : NULL;
         for (Py_ssize_t chunk = 0; chunk < self->chunks; chunk++)
             for (Py_ssize_t i = 0; i < self->count; i++)
-                execute_move(self, &self->instructions[i], chunk, views, (Slots){NULL, NULL, 0});
+                execute_move(self, &self->instructions[i], chunk, views, (Slots){NULL, 0}, (Slots){NULL, 0});
         if (thread) PyEval_RestoreThread(thread);
         release_buffers(self, views);
     }

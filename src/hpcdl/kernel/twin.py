@@ -10,6 +10,7 @@ from time import perf_counter_ns
 from typing import Any
 
 import numpy as np
+from numpy import frombuffer
 
 from hpcdl.kernel import arithmetic
 from hpcdl.kernel.fence import fence
@@ -20,6 +21,7 @@ from hpcdl.kernel.instructions import (
     DONE,
     PENDING,
     POSTS,
+    REFUSED,
     ROOM,
     SLOTS,
     STAGE_BITS,
@@ -30,6 +32,8 @@ from hpcdl.kernel.instructions import (
 
 WORD, MASK, NEGATIVE = 8, (1 << 64) - 1, 1 << 63
 FLOAT32 = np.dtype("float32")
+POLLS = range(16)
+"""Polling a flag this often takes as long as coming back to it."""
 SPIN_NS = 10_000
 """How long to poll before yielding the core between polls."""
 
@@ -45,9 +49,23 @@ def overlap(one: Any, other: Any) -> bool:
 
 
 class Routine:
-    """Instructions on elements of one type, run `chunks` times, each time on the next `chunk` elements of each move."""
+    """Instructions on elements of one type, run `chunks` times, each time on the next `chunk` elements of each move.
 
-    def __init__(self, instructions: Sequence[Instruction], dtype: str, op: str, chunk: int, chunks: int, /) -> None:
+    `direct` does the same by direct copies between two barriers, and is tried first. Systems may forbid those, and this
+    implementation makes none. After any rank has refused one, all ranks of the queue run the instructions instead.
+    """
+
+    def __init__(
+        self,
+        instructions: Sequence[Instruction],
+        dtype: str,
+        op: str,
+        chunk: int,
+        chunks: int,
+        direct: Routine | None = None,
+        /,
+    ) -> None:
+        self._direct = direct
         self._instructions, self._dtype, self._op = instructions, dtype, op
         self._chunk, self._chunks, self._stored = chunk, chunks, arithmetic.stored_as(dtype)
 
@@ -58,6 +76,9 @@ class Routine:
 
     def stages(self, buffers: tuple[Any, ...], queue: Any) -> Iterator[bool]:
         """Execute the instructions, and yield at each barrier."""
+        if self._direct and not queue.refused:
+            yield from (True, True)
+            queue.refused = True
         for chunk in range(self._chunks):
             first = chunk * self._chunk
             for instruction in self._instructions:
@@ -68,18 +89,20 @@ class Routine:
                     self._move(instruction, first, buffers, queue)
 
     def _move(self, move: Move, first: int, buffers: tuple[Any, ...], queue: Any) -> None:
-        length, views = min(self._chunk, move.length - first), list[arithmetic.Numbers]()
-        for buffer, offset, wide in (move.target, *move.sources):
-            kind = FLOAT32 if wide else self._stored
+        target, sources, length, divisor, _ = move
+        length, stored, views = min(self._chunk, length - first), self._stored, []
+        slots = queue and queue.slots[queue.turn]
+        for buffer, offset, wide in (target, *sources):
+            kind = FLOAT32 if wide else stored
             if buffer >= 0:
-                views.append(np.frombuffer(buffers[buffer], kind, length, offset + first * kind.itemsize))
+                views.append(frombuffer(buffers[buffer], kind, length, offset + first * kind.itemsize))
             else:
-                views.append(np.frombuffer(queue.slots[queue.turn ^ bool(views)][~buffer], kind, length, offset))
-        target, *sources = views
-        if len(sources) == 1 == move.divisor and target.dtype is sources[0].dtype:
-            target[:] = sources[0]
+                views.append(frombuffer(slots[~buffer], kind, length, offset))
+            slots = queue and queue.slots[queue.turn - 1]
+        if len(sources) == 1 == divisor and target[2] == wide:
+            views[0][...] = views[1]
         else:
-            arithmetic.reduce(target, sources, self._dtype, self._op, move.divisor)
+            arithmetic.reduce(views[0], views[1:], self._dtype, self._op, divisor)
 
 
 class Run:
@@ -113,15 +136,17 @@ class Queue:
             [whole[other * part_bytes + SLOTS + turn * slot_bytes :][:slot_bytes] for other in range(size)]
             for turn in (0, 1)
         ]
-        self.turn = self._started = self._compared_by_all = 0
+        self.slots += [slots[::-1] if size == 2 else slots for slots in self.slots]
+        self.refused, self._words[self._mine + REFUSED // WORD] = False, 1  # from the first run on
+        self.turn = self.started = self._compared_by_all = 0
         self._to_post, self._to_compare, self._to_execute = deque[Run](), deque[Run](), deque[Run]()
         self._starting, self._advancing = threading.Lock(), threading.Lock()
 
     def start(self, code: int, routine: Routine | None, buffers: tuple[Any, ...], patience_ns: int, /) -> Run:
         """Append a run, which without a routine only compares codes, and `advance` it."""
         with self._starting:
-            self._started += 1
-            run = Run(self._started, code, routine.stages(buffers, self) if routine else None)
+            self.started += 1
+            run = Run(self.started, code, routine.stages(buffers, self) if routine else None)
             if routine:
                 self._to_execute.append(run)
             self._to_post.append(run)
@@ -154,10 +179,15 @@ class Queue:
             while self._to_post and self._post(self._to_post[0]):
                 self._to_compare.append(self._to_post.popleft())
                 moved = True
-            while self._to_compare and self._compare(self._to_compare[0]):
-                self._to_compare.popleft()
+            executing, comparing = self._to_execute, self._to_compare
+            if executing and not executing[0].stage:  # hand in while the other ranks' posts arrive
+                moved |= self._execute(executing[0])
+            while comparing and self._compare(comparing[0]):
+                comparing.popleft()
                 moved = True
-            return bool(self._to_execute and self._execute(self._to_execute[0])) or moved
+            while executing and self._execute(executing[0]):
+                moved = True
+            return moved
         finally:
             self._advancing.release()
 
@@ -200,10 +230,13 @@ class Queue:
             if not run.met_ns:
                 return False
             for other in self._others:
-                if (words[other + ARRIVED // WORD] - flag) & NEGATIVE:  # flags wrap round
+                for _ in POLLS:
+                    if not (words[other + ARRIVED // WORD] - flag) & NEGATIVE:  # flags wrap round
+                        break
+                else:
                     return False
             fence()
-            self.turn ^= 1
+            self.turn = (self.turn + 1) % 4
         if not next(run.stages, False):
             return bool(run.met_ns) and self._end(run, DONE)
         run.stage += 1

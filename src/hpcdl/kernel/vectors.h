@@ -16,6 +16,8 @@ typedef uint16_t Halves __attribute__((vector_size(WIDTH / 2)));
 /* Whole vectors, then the rest as one that is padded with zeros. */
 #define EACH_VECTOR(step, lanes, r, ...) do { \
     size_t i = 0; \
+    if (r.divisor == 1) /* known to the compiler in this loop */ \
+        for (; i + (lanes) <= r.length; i += (lanes)) step(r, i, lanes, ##__VA_ARGS__); \
     for (; i + (lanes) <= r.length; i += (lanes)) step(r, i, lanes, ##__VA_ARGS__); \
     if (i < r.length) step(r, i, r.length - i, ##__VA_ARGS__); \
 } while (0)
@@ -34,6 +36,17 @@ typedef uint16_t Halves __attribute__((vector_size(WIDTH / 2)));
 
 /* ---- float32 and float64 */
 
+INLINE VECTOR(double) NAME(one_nan_double)(VECTOR(double) x) { return SELECT(x != x, (VECTOR(double)){0} + NAN, x); }
+
+INLINE Floats NAME(one_nan_float)(Floats x) {
+    Floats nan = (Floats){0} + NAN;
+#if WIDTH == 64
+    return _mm512_mask_mov_ps(x, _mm512_cmp_ps_mask(x, x, _CMP_UNORD_Q), nan);
+#else
+    return SELECT(x != x, nan, x);
+#endif
+}
+
 #define FLOATING(T) \
     INLINE VECTOR(T) NAME(combine_##T)(Op op, VECTOR(T) a, VECTOR(T) b) { \
         if (op == SUM) return a + b; \
@@ -43,8 +56,7 @@ typedef uint16_t Halves __attribute__((vector_size(WIDTH / 2)));
     } \
     INLINE VECTOR(T) NAME(finish_##T)(VECTOR(T) total, Reduction r) { \
         if (r.divisor != 1) total = r.reciprocal ? total * (T)r.reciprocal : total / (T)(int64_t)r.divisor; \
-        VECTOR(T) nan = (VECTOR(T)){0} + (T)NAN; \
-        return SELECT(total != total, nan, total); \
+        return NAME(one_nan_##T)(total); \
     } \
     INLINE void NAME(step_##T)(Reduction r, size_t i, size_t lanes) { \
         size_t at = i * sizeof(T), bytes = lanes * sizeof(T); \
@@ -122,8 +134,12 @@ INLINE Halves NAME(to_float16)(Floats floats) {
 /* The result is in the high half of each lane. */
 INLINE Bits NAME(to_bfloat16)(Floats floats) { return (Bits)floats + 0x7fff + ((Bits)floats >> 16 & 1); }
 
+/* With this much arithmetic between two loads, the processor does not look far enough ahead by itself. */
+#define PREFETCH_AFTER(at) __builtin_prefetch((const void *)((uintptr_t)(at) + 1024))
+
 INLINE Floats NAME(widened)(Array array, size_t i, size_t lanes, Type type, bool mixed) {
     if (mixed && array.wide) return LOAD(Floats, array.at + 4 * i, 4 * lanes);
+    PREFETCH_AFTER(array.at + 2 * i);
     Halves halves = LOAD(Halves, array.at + 2 * i, 2 * lanes);
     return type == F16 ? NAME(from_float16)(halves) : (Floats)(__builtin_convertvector(halves, Bits) << 16);
 }
@@ -144,6 +160,7 @@ INLINE void NAME(step_halves)(Reduction r, size_t i, size_t lanes, Type type, bo
 
 /* A lane holds two bfloat16, each the high half of a float32: a shift and a mask widen them, without shuffles. */
 INLINE void NAME(step_bfloat16)(Reduction r, size_t i, size_t lanes) {
+    for (int s = 0; s < r.count; s++) PREFETCH_AFTER(r.sources[s].at + 2 * i);
     Bits pairs = LOAD(Bits, r.sources[0].at + 2 * i, 2 * lanes);
     Floats low = (Floats)(pairs << 16), high = (Floats)(pairs & 0xffff0000);
     for (int s = 1; s < r.count; s++) {
@@ -179,21 +196,20 @@ static TARGET void NAME(reduce)(Reduction r) {
     }
 }
 
-/* A copy whose stores bypass the cache, so the target's old contents are not read first. */
-static TARGET void NAME(stream)(char *target, const char *source, size_t bytes) {
+/* For long copies that do not overlap. The processor's own prefetching stops at the end of each page. */
+static TARGET void NAME(copy)(char *target, const char *source, size_t bytes) {
+    enum { LINE = 64, AHEAD = 2048 };
     size_t done = 0;
-#if WIDTH > 16
-    done = Py_MIN(bytes, -(uintptr_t)target % 64);
-    memcpy(target, source, done);
-    for (; done + WIDTH <= bytes; done += WIDTH)
-#if WIDTH == 64
-        _mm512_stream_si512((void *)(target + done), LOAD(__m512i, source + done, WIDTH));
-#else
-        _mm256_stream_si256((void *)(target + done), LOAD(__m256i, source + done, WIDTH));
-#endif
-    _mm_sfence(); /* a release does not order such stores */
-#endif
-    memcpy(target + done, source + done, bytes - done);
+    for (; done + AHEAD < bytes; done += LINE) {
+        __builtin_prefetch(source + done + AHEAD, 0, 2);
+        __builtin_prefetch(target + done + AHEAD, 1);
+#pragma GCC unroll 4
+        for (size_t i = 0; i < LINE; i += WIDTH) {
+            Bits bits = LOAD(Bits, source + done + i, WIDTH);
+            memcpy(target + done + i, &bits, WIDTH);
+        }
+    }
+    memmove(target + done, source + done, bytes - done);
 }
 
 #undef WIDTH

@@ -26,6 +26,7 @@ from hpcdl.logs import warn
 from hpcdl.ranks.launch import wrong_size
 from hpcdl.ranks.memory import Place, allocate, exchange, label, lent
 from hpcdl.ranks.nodes import group_by, parse_nodes
+from hpcdl.ranks.pending import keep_past_exit
 from hpcdl.watching import watch
 from hpcdl.watching.record import ENDED, About, begin, now
 
@@ -50,6 +51,9 @@ class Channel(watch.Counted):
     board: Queue | None = None
     """The same queue if all ranks are on this node: then they compare their calls there."""
 
+    asked = 0
+    """How many operations have begun, where no board counts them."""
+
     def __init__(self, comm: MPI.Intracomm) -> None:
         super().__init__()
         own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
@@ -69,11 +73,13 @@ class Channel(watch.Counted):
         """What blocking calls take of pinned memory, at most one piece."""
 
         card = own.card() if own else ALONE
-        rows = [row.split("\n") for row in _now(exchange(self.wire, f"{os.getpid()} {_node()}\n{card}"))]
+        rows = [
+            row.split("\n") for row in _now(exchange(self.wire, f"{os.getpid()} {_node()}\n{kernel.NATIVE:d}\n{card}"))
+        ]
         operation[ENDED] = now()
-        self.peers = [watch.parse(card) for _, card in rows]
+        self.peers = [watch.parse(card) for _, _, card in rows]
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
-        self.members = tuple(member for member, _ in rows)
+        self.members = tuple(member for member, _, _ in rows)
         """The processes, by rank."""
         self.nodes: tuple[tuple[int, ...], ...] = group_by([member.partition(" ")[2] for member in self.members])
         """The ranks of each node."""
@@ -83,12 +89,20 @@ class Channel(watch.Counted):
         """Why the ranks of a node share no memory; empty if they do, or nobody has tried yet."""
         self.shape = Shape(tuple(map(len, self.nodes)), not self.no_memory)
         """The communicator as the choice of an algorithm sees it; alike on all ranks."""
-        self.slot_bytes = min(MAX_SLOT_BYTES, CHUNK_BYTES * len(self.node))
+        self.native = all(rows[rank][1] == "1" for rank in self.node)
+        """Whether all ranks of this node have the C kernel. It changes how long chunks are, and no bit."""
+        self.slot_bytes = min(MAX_SLOT_BYTES, CHUNK_BYTES * len(self.node)) if self.native else MAX_SLOT_BYTES
         if self.size == 1:
             self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
         elif len(self.nodes) < self.size and settings.SHARED:
             self.queue = _now(self.new_queue(self.slot_bytes))
             self.board = self.queue if len(self.nodes) == 1 else None
+
+    @property
+    def begun(self) -> int:  # type: ignore[override]
+        """The number of the last operation."""
+        board = self.board
+        return self.asked if board is None else board.started
 
     def new_queue(self, slot_bytes: int) -> Generator[MPI.Request, None, Queue | None]:
         """Make a queue in new shared memory; None, after a warning, if any rank has none. A collective call."""
@@ -165,6 +179,7 @@ class Channel(watch.Counted):
         """Free what is bound to the duplicate, and the duplicate itself (a collective call)."""
         _Last.pair = object(), None
         self.release()
+        self.asked = self.begun
         self.board = self.queue = None
         for comm in (*self._others.values(), self.wire):
             comm.Free()
@@ -199,6 +214,7 @@ def _now(steps: Generator[MPI.Request, None, Result]) -> Result:
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
 held: list[object] = []
 """What MPI may still write to, as a collective on it was interrupted."""
+keep_past_exit(held)
 _keyval = MPI.KEYVAL_INVALID
 _first = threading.Lock()
 

@@ -15,7 +15,7 @@ from hpcdl.kernel import Queue, Routine, Run
 from hpcdl.kernel.instructions import PENDING
 from hpcdl.watching.record import NUMBER, Operation, now
 
-LOOKS = 30
+LOOKS = 12
 """How often to look before giving the core away between looks. With a core for every rank more looks gain nothing;
 where ranks share cores, with each other or with anything else, they hold up those they wait for."""
 
@@ -124,13 +124,21 @@ class Compared(Message):
 
 
 def ask(
-    channel: Any, operation: Operation, code: int, routine: Routine | None = None, buffers: tuple[Any, ...] = ()
+    channel: Any,
+    operation: Operation,
+    code: int,
+    routine: Routine | None = None,
+    buffers: tuple[Any, ...] = (),
+    patience_ns: int = 0,
 ) -> Run | Compared:
     """Start comparing the ranks' codes, as the communicator's next operation.
 
     On one node a routine can go with it, which runs if the codes are equal.
     """
     with channel.lock:  # with two threads, the number and the place in the order must go together
-        operation[NUMBER] = channel.begun = channel.begun + 1
         board: Queue | None = channel.board
-        return Compared(channel, code) if board is None else board.start(code, routine, buffers, 0)
+        if board is None:
+            operation[NUMBER] = channel.asked = channel.asked + 1
+            return Compared(channel, code)
+        operation[NUMBER] = board.started + 1
+        return board.start(code, routine, buffers, patience_ns)

@@ -14,9 +14,14 @@ if TYPE_CHECKING:
 
 Request = TypeVar("Request", bound="MPI.Request")
 
+
+def keep_past_exit(thing: object) -> None:
+    """Never free it: MPI_Finalize still delivers messages, and mpi4py calls it after Python has cleared its modules."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+
+
 _pending: dict[int, tuple[MPI.Request, tuple[object, ...]]] = {}
-# MPI_Finalize still delivers messages, and mpi4py calls it after Python has cleared its modules.
-ctypes.pythonapi.Py_IncRef(ctypes.py_object(_pending))
+keep_past_exit(_pending)
 
 
 def keep_alive(request: Request, *buffers: object) -> Request:

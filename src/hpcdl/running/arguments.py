@@ -45,22 +45,22 @@ def bind(
         if type(source) is ndarray and source.flags.carray:
             dtype, first = NUMPY_NAMES[source.dtype], source
         else:
-            dtype, first = _plain(source)
+            dtype, first = _plain_tensor(source)
         if target is None:
             second, shape, result = first, None, source if gets else None
         else:
             if type(target) is ndarray and target.flags.carray:
                 other, second = NUMPY_NAMES[target.dtype], target
             else:
-                other, second = _plain(target)
+                other, second = _plain_tensor(target)
             if other != dtype or overlap(first, second):
-                raise LookupError
+                raise ValueError
             shape, result = target.shape, target
         if op is not None and type(op) is not str:
             op = op_name(op)
         signature = collective, dtype, source.shape, shape, op, algorithm, root, counts, "private"
         compiled = own.cache.get(signature)
-    except (LookupError, RuntimeError, TypeError, ValueError):
+    except (KeyError, TypeError, ValueError):
         signature = None
     if signature is None:
         return bind_any(own, collective, x, op, algorithm, out, root, counts)
@@ -68,7 +68,7 @@ def bind(
         _check_options(collective, op, algorithm, root)
         compiled = compiled_for(own, signature)
     if result is not second and gets:
-        PLAIN_TENSORS[type(result)]((result,))
+        PLAIN_TENSORS[type(result)].mark((result,))
     if target is None and collective == "reduce_scatter":
         result = source.reshape(-1)[slice(*share(compiled.n, own.rank, own.size))]
     if compiled.may_be_shared and lent:
@@ -76,11 +76,14 @@ def bind(
     return compiled, (first, second), PRIVATE, result, None
 
 
-def _plain(x: Array) -> tuple[str, Any]:
-    """Return the type and the memory of a contiguous CPU tensor. The caller keeps the tensor alive."""
-    if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
-        return TORCH_NAMES[x.dtype], _at(x.data_ptr(), x.nbytes)
-    raise LookupError
+def _plain_tensor(x: Array) -> tuple[str, Any]:
+    """Return the type and memory of a contiguous CPU tensor, which the caller keeps alive; else TypeError."""
+    try:
+        if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
+            return TORCH_NAMES[x.dtype], _at(x.data_ptr(), x.nbytes)
+    except (KeyError, RuntimeError):  # an unusual type or layout
+        pass
+    raise TypeError
 
 
 def storage_of(x: Array) -> Any:

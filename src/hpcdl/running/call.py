@@ -1,11 +1,12 @@
 """The road of every call, in all its forms: bind it to its cached plan, compare it with the other ranks', run it.
 
-On one node the kernel compares and runs in one step. Where that ends a call, `run` and `start` return straight away;
-whatever is left goes on in `_remaining`. Importing this starts MPI.
+On one node the kernel compares and runs in one step, and for a cached plan `shortcut` leads straight there. Whatever is
+left goes on in `_remaining`. Importing this starts MPI.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator
 from contextlib import nullcontext
 from functools import partial
@@ -21,12 +22,15 @@ from hpcdl.kernel.instructions import DONE, PENDING
 from hpcdl.ranks.agreement import agree, answered, together
 from hpcdl.ranks.channel import PLAIN, Channel, channel
 from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Compared, ask
-from hpcdl.running import persistent
+from hpcdl.running import host, persistent
 from hpcdl.running.arguments import Bound, bind, bind_any, storage_of
 from hpcdl.running.compiled import Compiled, of_kind
 from hpcdl.running.execution import Execution
-from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish, in_flight, on_stream
+from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish, in_flight, on_stream, wait
+from hpcdl.running.shortcut import shortcut
 from hpcdl.watching.record import ABOUT, CAME, ENDED, NUMBER, WAITS, About, Operation, begin, now
+
+_TO_OR_FROM_ROOT = frozenset(("reduce", "gather", "scatter"))
 
 
 class Asked(NamedTuple):
@@ -46,25 +50,33 @@ class Asked(NamedTuple):
 def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Any:
     """Make a blocking call, and return its result."""
     own = channel(comm)
+    if not in_flight:
+        source, target, result = x, out, x if out is None else out
+        if collective in _TO_OR_FROM_ROOT and own.rank != root:
+            source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
+        try:
+            begun = shortcut(own.board, own.cache, collective, source, op, algorithm, target, root, KERNEL_WAIT_NS)
+            if begun is True:
+                return result
+            if begun is not None:
+                _go_on(own, *begun)
+                return result
+        except BaseException as error:
+            own.interrupt(error, x, out)
+            raise
     try:
         bound = compiled, buffers, where, result, arrays = bind(own, collective, x, op, algorithm, out, root)
         execution = Execution(own, "", compiled, buffers, arrays) if compiled.script else None
     except Exception as error:
         return finish(agree(own, "", error))
-    operation, board = begin(compiled.about, 0, 0, 2), own.board
+    operation = begin(compiled.about, 0, 0, 2)
     try:
-        question: Run | Compared
-        if board is None or in_flight:
-            question = ask(own, operation, compiled.code | where, compiled.routine, buffers)
-        else:
-            operation[NUMBER] = own.begun = own.begun + 1
-            question = board.start(compiled.code | where, compiled.routine, buffers, KERNEL_WAIT_NS)
-            if question.state == DONE and arrays is None:
-                operation[CAME] = question.met_ns
-                if execution:
-                    finish(execution.run(PLAIN, None))
-                    execution.release()
-                return result
+        question = ask(
+            own, operation, compiled.code | where, compiled.routine, buffers, 0 if in_flight else KERNEL_WAIT_NS
+        )
+        if execution is None and arrays is None and isinstance(question, Run) and question.state == DONE:
+            operation[CAME] = question.met_ns
+            return result
         return finish(_remaining(own, operation, "", bound, execution, question))
     except BaseException as error:
         own.interrupt(error, x, bound, execution)
@@ -73,13 +85,36 @@ def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: An
         operation[ENDED] = now()
 
 
+def _go_on(own: Channel, compiled: Compiled, buffers: tuple[Any, ...], operation: Operation, question: Run) -> None:
+    """Finish a blocking call that the shortcut has begun."""
+    script = compiled.script
+    try:
+        if script is not None and question.state == DONE:
+            scratch = host.take_scratch(own.spare, script.scratch_bytes)
+            for awaited in host.run(script, own, (*buffers, scratch), PLAIN):
+                wait(awaited)
+            host.return_scratch(own.spare, scratch)
+        else:
+            execution = Execution(own, "", compiled, buffers, None) if script else None
+            finish(_remaining(own, operation, "", (compiled, buffers, PRIVATE, None, None), execution, question))
+    finally:
+        operation[ENDED] = now()
+
+
 def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Work:
     """Start a non-blocking call."""
     own = channel(comm)
-    board = own.board
+    held = x if out is None and type(x) is ndarray else (storage_of(x), storage_of(out))
+    if collective not in _TO_OR_FROM_ROOT:
+        try:
+            if begun := shortcut(own.board, own.cache, collective, x, op, algorithm, out, root, 0):
+                return _QueuedWork(own, begun, x if out is None else out, held)
+        except BaseException as error:
+            own.interrupt(error, held)
+            raise
     try:
         bound = compiled, buffers, where, result, arrays = bind(own, collective, x, op, algorithm, out, root)
-        if board is None and where != DEVICE and own.queue is not None:
+        if own.board is None and where != DEVICE and own.queue is not None:
             # by_node enters the node's queue again after its messages, which ranks would do in different orders.
             compiled, where = of_kind(own, compiled, "mixed"), PRIVATE
             bound = compiled, buffers, where, result, arrays
@@ -89,12 +124,7 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
         return Work(agree(own, "", error, operation), operation, pass_first=algorithm == "native")
     about, code = compiled.started
     operation = begin(about, 0, 0, 2)
-    held = None if out is None and type(x) is ndarray else (storage_of(x), storage_of(out))
     try:
-        if board is not None and execution is None and arrays is None:
-            operation[NUMBER] = own.begun = own.begun + 1
-            queued = board.start(code | where, compiled.routine, buffers, 0)
-            return _QueuedWork(own, operation, bound, queued, held)
         question = ask(own, operation, code | where, compiled.routine, buffers)
         steps = _remaining(own, operation, "i", bound, execution, question, held)
         if about.algorithm == "native":
@@ -109,42 +139,40 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
 class _QueuedWork(Work):
     """A call that is one run of the kernel. Its steps are only made if that takes long, or the ranks differ."""
 
-    def __init__(self, own: Channel, operation: Operation, bound: Bound, queued: Run, held: object) -> None:
-        self._operation, self._lock = operation, Lock()
-        self._call: Any = own, bound, queued, held
-        operation[WAITS] = 0
+    def __init__(self, own: Channel, begun: tuple[Any, ...], result: Any, held: object) -> None:
+        begun[2][WAITS] = 0
+        self._unclaimed = [(own, begun, result, held)]  # popping is atomic, and cheaper than a lock
         in_flight[self] = None
 
-    def _advance(self, passed: Any) -> None:
-        if self._call is not None and not self._ended(0):
-            return
-        if not self._done:
-            super()._advance(passed)
-
     def wait(self) -> None:
-        if self._call is not None:
-            self._ended(KERNEL_WAIT_NS)
-        if not self._done or self._error is not None:
+        if not self._claim(KERNEL_WAIT_NS):
+            while not self._done and not hasattr(self, "_steps"):
+                time.sleep(0)  # another thread has claimed it
             super().wait()
 
-    def _ended(self, patience_ns: int) -> bool:
-        """End the work if the kernel can, or else make its steps. Return False if another thread is at it."""
-        if not self._lock.acquire(False):
+    def _advance(self, passed: Any) -> None:
+        if not self._claim(0) and hasattr(self, "_steps"):
+            super()._advance(passed)
+
+    def _claim(self, patience_ns: int) -> bool:
+        """The first time, end the work if the kernel can, or else make its steps. Return whether it ended so."""
+        try:
+            own, (compiled, buffers, operation, queued), result, held = self._unclaimed.pop()
+        except IndexError:
             return False
         try:
-            if self._call is not None:
-                (own, bound, queued, held), operation = self._call, self._operation
-                if own.board is not None:
-                    own.board.advance(queued, patience_ns)
-                if queued.state == DONE:
-                    operation[CAME], operation[ENDED], self._value, self._done = queued.met_ns, now(), bound[3], True
-                    del in_flight[self]
-                else:
-                    self._steps = _remaining(own, operation, "i", bound, None, queued, held)
-                self._call = None
-            return True
-        finally:
-            self._lock.release()
+            if own.board is not None:
+                own.board.advance(queued, patience_ns)
+        finally:  # also after Ctrl-C
+            self._operation = operation
+            if queued.state == DONE:
+                operation[CAME], operation[ENDED] = queued.met_ns, now()
+                self._value, self._done = result, True
+                del in_flight[self]
+            else:
+                bound, self._lock = (compiled, buffers, PRIVATE, result, None), Lock()
+                self._steps = _remaining(own, operation, "i", bound, None, queued, held)
+        return self._done and self._error is None
 
 
 def plan(

@@ -16,7 +16,8 @@ from hpcdl.collectives import Span, cut
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import Routine
 from hpcdl.ranks.channel import Channel
-from hpcdl.ranks.meeting import code_of
+from hpcdl.ranks.meeting import PRIVATE, code_of
+from hpcdl.ranks.memory import lent
 from hpcdl.running import by_node, messages, native
 from hpcdl.running.in_memory import Node
 from hpcdl.running.messages import Vectors
@@ -26,6 +27,9 @@ from hpcdl.watching.record import About
 
 CACHED_PLANS, CACHED_LINES = 512, 200_000
 """The bounds of a communicator's cache. A plan holds no array, scratch or request: 2 kB, and 300 bytes a line."""
+
+SURE_BYTES = 2 << 20
+"""A repeated call may take so much scratch after the check, when a failure could no longer be shared with all ranks."""
 
 
 class Compiled:
@@ -44,7 +48,7 @@ class Compiled:
         asked = "auto" if call.algorithm == "auto" else _named(own, call)
         shares = own.queue is not None and not own.no_memory and call.kind in HOST
         name = _chosen(own, call, nbytes, shares=shares)
-        self.signature, self.n = call, n
+        self.signature, self.n, self._rank = call, n, own.rank
         if name == "shared":
             self.routine, self.in_memory = _routine(own, call, n), True
         else:
@@ -65,6 +69,20 @@ class Compiled:
     def started(self) -> tuple[About, int]:
         """Those of the non-blocking form."""
         return self.named("i")
+
+    @cached_property
+    def shortcut(self) -> tuple[Any, ...] | None:
+        """What kernel/shortcut.c needs: the routine, whether an array is written, what rules the shortcut out if it is
+        true, and the record and code of the blocking and the non-blocking form."""
+        call, (started, code) = self.signature, self.started
+        returns_a_view = call.collective == "reduce_scatter" and call.out is None
+        if returns_a_view or self.about.algorithm == "native":
+            return None
+        writes = call.collective not in ("reduce", "gather") or self._rank == call.root
+        unless = lent if self.may_be_shared else False
+        if self.script and self.script.scratch_bytes > SURE_BYTES:
+            return None
+        return self.routine, writes, unless, self.about, self.code | PRIVATE, started, code | PRIVATE
 
     def _write(self, own: Channel, script: Script, name: Any, *, shares: bool) -> str:
         """Write the script, and return the algorithm's own name."""
@@ -149,7 +167,7 @@ def _chosen(own: Channel, call: Signature, nbytes: int, *, shares: bool) -> Any:
 
 
 def _node(own: Channel, call: Signature) -> Node:
-    return Node(own.node.index(own.rank), len(own.node), own.slot_bytes, call.dtype, call.op)
+    return Node(own.node.index(own.rank), len(own.node), own.slot_bytes, call.dtype, call.op, native=own.native)
 
 
 def _routine(own: Channel, call: Signature, n: int) -> Routine:
@@ -159,7 +177,7 @@ def _routine(own: Channel, call: Signature, n: int) -> Routine:
         spans, itemsize = _gathered(call), ITEMSIZES[call.dtype]
         return node.allgather(spans, Region(X, -spans[rank].lo * itemsize, itemsize), Region(OUT, 0, itemsize))
     if collective in PAIRWISE:
-        return node.pairwise(*_pieces(call, n, rank, size))
+        return node.pairwise(*_pieces(call, n, rank, size), push=collective == "gather")
     source, target = _regions(call, n, rank, size)
     divisor = size if call.op == "mean" else 1
     if call.kind == "shared":

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 from hpcdl.ranks.channel import Channel
@@ -12,6 +14,9 @@ from hpcdl.running.compiled import Compiled
 from hpcdl.running.device import OnDevice
 from hpcdl.running.plan import Steps
 from hpcdl.running.script import MORE, OUT, SCRATCH, X
+
+MAX_PERSISTENT = 1000
+"""The most persistent requests of one plan: MPICH 4 has 2**18 in all."""
 
 
 class Execution:
@@ -47,6 +52,16 @@ class Execution:
         else:
             steps = self._device.run(tag)
         return steps if self.native is None else self.native.after(steps)
+
+    def persist(self, tag: int, queue: Any) -> tuple[Callable[[], Steps], list[Any]]:
+        """Prepare for many runs. Return what gives the steps of one, and the requests to free. All ranks call it."""
+        if self.native:
+            self.native.persist()
+            return partial(self.run, tag, queue), [self.native.persistent] if self.native.persistent else []
+        if self._device or self._script.messages > MAX_PERSISTENT:
+            return partial(self.run, tag, queue), []
+        bound = host.Persistent(self._script, self._own, self._buffers, tag, queue)
+        return bound.run, bound.requests
 
     def release(self) -> None:
         """Hand the scratch to later calls; no message may be pending."""

@@ -9,34 +9,39 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hpcdl.arrays.host import ITEMSIZES
+from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.choosing.model import CHUNK_BYTES, WHOLE_BYTES
 from hpcdl.collectives import Span, cut
 from hpcdl.kernel import Routine
-from hpcdl.kernel.instructions import BARRIER, Barrier, Instruction, Move, Operand
+from hpcdl.kernel.instructions import BARRIER, EXPOSE, PLAIN, PREFETCH, PULL, PUSH, Barrier, Instruction, Move, Operand
 from hpcdl.running.script import LINE_BYTES, MORE, Piece, Region, kernel_op
 
 TILE_BYTES = 16 << 10
 """In place, a tile of the sum is copied to the other ranks while it is in the first-level cache."""
 
-STREAM_BYTES = 4 << 20
-"""From this length on a result that is only written bypasses the cache, in which it would not stay anyway."""
+PREFETCH_BYTES = 1 << 20
+"""From this length on a piece is not in a core's own cache. Prefetching it was faster than stores that bypass that."""
+
+DIRECT_BYTES = 64 << 10
+"""From this length on two ranks copy straight between their arrays: one copy less pays for a system call."""
 
 
 class Node:
     """Writes the routines of rank `me` among the `size` ranks of a node, for elements of one type."""
 
-    def __init__(self, me: int, size: int, slot_bytes: int, dtype: str, op: str | None) -> None:
+    def __init__(self, me: int, size: int, slot_bytes: int, dtype: str, op: str | None, *, native: bool = True) -> None:
+        """Unless all ranks have the `native` kernel, each move and each addition costs more than a cache saves."""
+        self._native, chunk_bytes = native, CHUNK_BYTES * (1 if native else 8)
         self.me, self.size, self._dtype, self._op = me, size, dtype, kernel_op(op)
         self._itemsize = itemsize = ITEMSIZES[dtype]
-        self._cell = min(CHUNK_BYTES, slot_bytes // size // LINE_BYTES * LINE_BYTES) // itemsize
+        self._cell = min(chunk_bytes, slot_bytes // size // LINE_BYTES * LINE_BYTES) // itemsize
         """The elements of a chunk where a slot holds one for each rank."""
-        self._chunk = (CHUNK_BYTES if size == 2 else min(slot_bytes, CHUNK_BYTES * size)) // itemsize
+        self._chunk = min(slot_bytes, chunk_bytes * (1 if size == 2 else size)) // itemsize
         """The same where it holds only one."""
 
     def allreduce(self, n: int, source: Region, target: Region, divisor: int) -> Routine:
         """Short vectors, and any of two ranks, each rank adds up whole: that takes one barrier instead of two."""
-        if self.size > 2 and n * self._itemsize > WHOLE_BYTES:
+        if self._shares_work(n):
             return self._by_owners(n, source, target, divisor)
         mine = source.at(0)
         total = Move(target.at(0), self._terms(mine, 0), n, divisor)
@@ -44,7 +49,7 @@ class Node:
 
     def reduce(self, n: int, root: int, source: Region, target: Region, divisor: int) -> Routine:
         """As `allreduce`, but only the root takes the result."""
-        if self.size > 2 and n * self._itemsize > WHOLE_BYTES:
+        if self._shares_work(n):
             return self._by_owners(n, source, target if self.me == root else None, divisor)
         return self.reduce_scatter(self.all_at(root, n), source, target, divisor)
 
@@ -56,32 +61,47 @@ class Node:
     def allgather(self, spans: Sequence[Span], source: Region, target: Region) -> Routine:
         """Each rank gets every rank's span."""
         (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]
-        stream = sum(lengths) * self._itemsize >= STREAM_BYTES
-        moves: list[Instruction] = [Move((~self.me, 0, False), (source.at(lo),), hi - lo), BARRIER]
-        if source != target:
-            moves.append(Move(target.at(lo), (source.at(lo),), hi - lo, 1, stream))
+        longest, mine = max(lengths), source.at(lo)
+        how, direct = self._how(longest), None
+        own = [Move(target.at(lo), (mine,), hi - lo, 1, how)] if source != target else []
+        moves: list[Instruction] = [Move((~self.me, 0, False), (mine,), hi - lo, 1, how), BARRIER, *own]
         for rank in self._others():
             if lengths[rank]:
-                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, False),), lengths[rank], 1, stream))
-        return self._routine(moves, self._chunk, max(lengths))
+                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, False),), lengths[rank], 1, how))
+        if self.size == 2 and longest * self._itemsize >= DIRECT_BYTES:
+            theirs = spans[1 - self.me]
+            pushed = (longest - min(lengths)) // 2  # of the longer span, so that both ranks copy as much
+            pushes = (pushed, 0) if hi - lo == longest else (0, pushed)
+            direct = self._direct((mine, hi - lo), (target.at(theirs.lo), theirs.size), *pushes, own, longest)
+        return self._routine(moves, self._chunk, longest, direct)
 
-    def pairwise(self, sent: Sequence[Piece], received: Sequence[Piece], longest: int) -> Routine:
-        """A piece goes to each rank, and one comes from each; none between any two ranks is longer than `longest`."""
-        me, cell_bytes, others = self.me, self._cell * self._itemsize, self._others()
-        stream = sum(length for _, length in received) * self._itemsize >= STREAM_BYTES
-        moves: list[Instruction] = [Move((~me, to * cell_bytes, False), sent[to][:1], sent[to][1]) for to in others]
-        moves.append(BARRIER)
-        for rank in (me, *others):
-            place, length = received[rank]
-            moves.append(
-                Move(place, (sent[me][0] if rank == me else (~rank, me * cell_bytes, False),), length, 1, stream)
-            )
-        return self._routine(moves, self._cell, longest)
+    def pairwise(
+        self, sent: Sequence[Piece], received: Sequence[Piece], longest: int, *, push: bool = False
+    ) -> Routine:
+        """A piece goes to each rank, and one comes from each; none between any two ranks is longer than `longest`.
+
+        With `push`, direct copies are the sender's work.
+        """
+        me, cell_bytes, how, direct = self.me, self._cell * self._itemsize, self._how(longest), None
+        own = Move(received[me][0], sent[me][:1], sent[me][1], 1, how)
+        moves: list[Instruction] = [
+            *(Move((~me, to * cell_bytes, False), sent[to][:1], sent[to][1], 1, how) for to in self._others()),
+            BARRIER,
+            own,
+            *(
+                Move(received[at][0], ((~at, me * cell_bytes, False),), received[at][1], 1, how)
+                for at in self._others()
+            ),
+        ]
+        if self.size == 2 and longest * self._itemsize >= DIRECT_BYTES:
+            leaving, coming = sent[1 - me], received[1 - me]
+            direct = self._direct(leaving, coming, push * leaving[1], push * coming[1], [own], longest)
+        return self._routine(moves, self._cell, longest, direct)
 
     def in_place(self, mine: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True) -> Routine:
         """Add up my span of all ranks' arrays in `total`, and copy that into the other ranks' arrays."""
         parts = tuple((MORE + rank, mine.lo * self._itemsize, False) for rank in range(self.size))
-        tile, place = TILE_BYTES // self._itemsize, total.at(mine.lo)
+        tile, place = TILE_BYTES * (1 if self._native else 32) // self._itemsize, total.at(mine.lo)
         moves: list[Instruction] = [Barrier(0), Move(place, parts, mine.size, divisor)] if add else []
         if copy:
             moves += [Move(parts[rank], (place,), mine.size) for rank in self._others()]
@@ -93,6 +113,9 @@ class Node:
         spans = [Span(0, 0)] * self.size
         spans[root] = Span(0, n)
         return spans
+
+    def _shares_work(self, n: int) -> bool:
+        return n * self._itemsize > WHOLE_BYTES and (self.size > 2 or (not self._native and self._dtype in HALVES))
 
     def _by_owners(self, n: int, source: Region, target: Region | None, divisor: int) -> Routine:
         """Each rank adds up its share into its slot, from which those with a target copy it."""
@@ -111,6 +134,24 @@ class Node:
         terms = self._terms(source.at(spans[me].lo), me * cell_bytes)
         return [*moves, BARRIER, Move(total, terms, spans[me].size, divisor)]
 
+    def _direct(self, sent: Piece, received: Piece, push: int, pushed: int, own: list[Move], longest: int) -> Routine:
+        """Two ranks exchange pieces. I write the first `push` elements of mine, the other `pushed`; the rest is read."""
+        mine, theirs = ~self.me, ~(1 - self.me)
+        source, target = (Region(*place[:2], self._itemsize) for place, _ in (sent, received))
+        moves: list[Instruction] = [
+            Move((mine, 0, False), (source.at(push),), sent[1] - push, 1, EXPOSE),
+            Move((mine, LINE_BYTES, False), (target.at(0),), pushed, 1, EXPOSE),
+            BARRIER,
+            *own,
+            Move(target.at(pushed), ((theirs, 0, False),), received[1] - pushed, 1, PULL),
+            Move((theirs, LINE_BYTES, False), (source.at(0),), push, 1, PUSH),
+            BARRIER,
+        ]
+        return self._routine(moves, longest, longest)
+
+    def _how(self, length: int) -> int:
+        return PREFETCH if length * self._itemsize >= PREFETCH_BYTES else PLAIN
+
     def _terms(self, mine: Operand, offset: int) -> tuple[Operand, ...]:
         terms = [(~rank, offset, False) for rank in range(self.size)]
         terms[self.me] = mine
@@ -120,5 +161,7 @@ class Node:
         """The next rank first, so that no rank is everybody's first."""
         return [*range(self.me + 1, self.size), *range(self.me)]
 
-    def _routine(self, instructions: Sequence[Instruction], chunk: int, longest: int) -> Routine:
-        return Routine(instructions, self._dtype, self._op, chunk, -(-longest // chunk) or 1)
+    def _routine(
+        self, instructions: Sequence[Instruction], chunk: int, longest: int, direct: Routine | None = None
+    ) -> Routine:
+        return Routine(instructions, self._dtype, self._op, chunk, -(-longest // chunk) or 1, direct)

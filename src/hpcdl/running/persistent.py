@@ -34,16 +34,16 @@ def make(
         assert queue is not None
         return _InNode(own, number, about, arrays, queue, partial(queue.start, 0, compiled.routine, buffers))
 
-    def steps() -> Steps:
-        arrays.x.pack()
-        return (yield from execution.run(own.tag(number), queue))
+    run, requests = execution.persist(own.tag(number), queue)
 
-    device = arrays.x.device
+    def packing() -> Steps:
+        arrays.x.pack()
+        yield from run()
+
+    steps, device = packing if arrays.x.packed else run, arrays.x.device
     plan = Plan(own, [steps], arrays.result, about=about, number=number, stream=device.stream if device else None)
     plan.scratch_bytes = compiled.script.scratch_bytes if compiled.script else 0
-    if execution.native:
-        execution.native.persist()
-        plan.requests = [execution.native.persistent] if execution.native.persistent else []
+    plan.requests = requests
     return plan
 
 

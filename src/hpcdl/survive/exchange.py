@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import cycle
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
 from mpi4py import MPI
@@ -13,10 +12,11 @@ from mpi4py import MPI
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Span
+from hpcdl.ranks.channel import held as abandoned
 from hpcdl.running import host
 from hpcdl.running.messages import MESSAGE_BYTES, Vectors, write
 from hpcdl.running.plan import Plan
-from hpcdl.running.script import RECEIVE, SEND, Region, Script, X
+from hpcdl.running.script import Region, Script, X
 
 EXCHANGE_TAG, COPY_TAG = 1, 2
 
@@ -78,29 +78,6 @@ def placement(
     return moves
 
 
-class Persistent:
-    """A wire on which a script's messages are persistent requests, started in their order.
-
-    Open MPI frees other requests when they fail, and then may abort the survivors.
-    """
-
-    def __init__(self, wire: Any, script: Script, buffers: Sequence[Any]) -> None:
-        self.requests = [
-            (wire.Send_init if kind == SEND else wire.Recv_init)([buffers[buffer][lo:hi], MPI.BYTE], peer, EXCHANGE_TAG)
-            for kind, buffer, lo, hi, peer in script.lines
-            if kind in (SEND, RECEIVE)
-        ]
-        self._next = cycle(self.requests)
-
-    def Isend(self, *_: object) -> Any:
-        """Start the next message."""
-        request = next(self._next)
-        request.Start()
-        return request
-
-    Irecv = Isend
-
-
 class Exchange:
     """An all-reduce of `work`, which begins with what this rank puts in for itself and others.
 
@@ -135,9 +112,9 @@ class Exchange:
         divisor = ground.size if op == "mean" else 1
         write(script, program, algorithm, Vectors(work.size, region, region, whole), ground.rank, len(names), divisor)
         buffers = work.host, work.host, host.new_scratch(script.scratch_bytes)
-        persistent = replace(ground, wire=Persistent(wire, script, buffers))
-        self.plan = Plan(ground, [lambda: host.run(script, persistent, buffers, EXCHANGE_TAG)])
-        self.plan.requests = persistent.wire.requests
+        persistent = host.Persistent(script, ground, buffers, EXCHANGE_TAG)
+        self.plan = Plan(ground, [persistent.run])
+        self.plan.requests = persistent.requests
 
     def start(self) -> None:
         """Send the copies off; the all-reduce goes by the steps of the plan."""
@@ -157,6 +134,8 @@ class Exchange:
     def close(self) -> None:
         """Free what is MPI's no more."""
         self.plan.close()
+        if not self._idle:
+            abandoned.append(self._requests())  # they own the buffers that MPI may still use
         for request in self._requests() if self._idle else ():
             request.Free()
         self._sends, self._receives = [], {}

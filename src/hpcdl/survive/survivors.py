@@ -292,6 +292,9 @@ class Survivors:
             self._members.revoke()
             self._members.keep(exchange)
             return False
+        except BaseException:
+            self._members.keep(exchange)
+            raise
         operation.result, operation.finished = exchange.work, self._members.generation
         # By now a copy that does not arrive is no matter, but the buffers must be free before the next operation.
         arrived, well = exchange.copies(self._members.wait)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from threading import get_ident
@@ -67,7 +67,11 @@ class Traffic:
 traffic = Traffic()
 
 operations: deque[Operation] = deque(maxlen=LENGTH)
-_keep = operations.append
+keep = operations.append
+readers: list[deque[Operation]] = []
+"""Who gets every operation as it begins."""
+other_records: list[Callable[[], list[Operation]]] = []
+"""Each returns operations that have ended and were recorded elsewhere: by the C kernel, while there are no readers."""
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 _LIBRARIES = (_PACKAGE, os.path.dirname(os.__file__) + os.sep, "<frozen")
@@ -86,7 +90,7 @@ def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
         frame = _user(frame)
     time = now()
     operation = [about, number, run, frame.f_code, frame.f_lasti, get_ident(), time, 0, time, 0]
-    _keep(operation)
+    keep(operation)
     return operation
 
 
@@ -110,14 +114,15 @@ def describe(operation: Operation) -> str:
 
 def in_flight() -> Iterator[Operation]:
     """What has begun and not ended, the oldest first."""
-    for operation in snapshot():
+    for operation in copied(operations):
         if not operation[ENDED]:
             yield operation
 
 
 def snapshot() -> list[Operation]:
     """All that is remembered, the oldest first."""
-    return copied(operations)
+    others = [operation for read in other_records for operation in read()]
+    return sorted(copied(operations) + others, key=lambda operation: operation[BEGAN])[-LENGTH:]
 
 
 def copied(things: Iterable[Thing]) -> list[Thing]:
@@ -131,14 +136,14 @@ def copied(things: Iterable[Thing]) -> list[Thing]:
 
 def copy_to(other: deque[Operation]) -> None:
     """Hand every operation to this one too, as it begins."""
-    global _keep
-    keep, copy = operations.append, other.append
+    global keep
+    remember, copy = operations.append, other.append
 
     def both(operation: Operation) -> None:
-        keep(operation)
+        remember(operation)
         copy(operation)
 
-    _keep = both
+    keep, readers[:] = both, [other] if other.maxlen != 0 else []
 
 
 def whereabouts(frame: FrameType) -> str:

@@ -17,6 +17,7 @@ from torch.distributed import DistBackendError
 from hpcdl.arrays.torch import lent
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.ranks.agreement import agree
+from hpcdl.ranks.channel import held
 from hpcdl.running import uneven
 from hpcdl.running.plan import Steps
 from hpcdl.torch.backend.named import NamedGroup
@@ -192,12 +193,21 @@ def all_gather_uneven(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor
 # ---- messages ------------------------------------------------------------------------------------------------------
 
 
+def awaited(requests: list[Any]) -> Steps:
+    """Wait for the requests. They own their buffers, so they are kept if the waiting is given up."""
+    try:
+        yield from requests
+    except BaseException:
+        held.append(requests)
+        raise
+
+
 def send(group: NamedGroup, tensor: Tensor, rank: int, tag: int) -> Steps:
     """One message."""
     flat = Flat(tensor)
     requests = [group.comm.Isend(flat.bytes[piece], rank, tag) for piece in messages(len(flat.bytes))]
     traffic.sent_bytes += len(flat.bytes)
-    yield from requests
+    yield from awaited(requests)
 
 
 def receive(group: NamedGroup, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
@@ -206,10 +216,10 @@ def receive(group: NamedGroup, tensor: Tensor, rank: int, tag: int, source: list
     pieces = messages(len(flat.bytes))
     if rank == MPI.ANY_SOURCE:
         first = Receive(group.comm, flat.bytes[pieces[0]], rank, tag)
-        yield first
+        yield from awaited([first])
         rank, pieces = first.source, pieces[1:]  # one that is cut in pieces comes from one rank
     # All are posted at once: a later receive would get what belongs to this one.
-    yield from [Receive(group.comm, flat.bytes[piece], rank, tag) for piece in pieces]
+    yield from awaited([Receive(group.comm, flat.bytes[piece], rank, tag) for piece in pieces])
     flat.hand_back()
     source.append(rank)
 

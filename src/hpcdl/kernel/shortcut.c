@@ -1,0 +1,150 @@
+/* The first steps of a call whose plan is cached, which in Python take longer than a small collective itself: read the
+   arrays' signature, find the plan, start it in the queue, and record the operation. It decides nothing; any call that
+   it does not recognise is left untouched. running/shortcut.py has the contract. */
+#include "kernel.h"
+
+#include "dlpack.h"
+
+#define NAMES(X) X(shortcut) X(dtype) X(keep) X(private)
+#define DECLARE(name) static PyObject *name##_name;
+NAMES(DECLARE)
+
+static PyObject *array_type, *dtype_names, *tensor_types, *record, *readers, *get_frame;
+
+PyObject *configure_shortcut(PyObject *Py_UNUSED(module), PyObject *args) {
+#define INTERN(name) if (!(name##_name = PyUnicode_InternFromString(#name))) return NULL;
+    NAMES(INTERN)
+    Py_INCREF(args); /* for good */
+    if (!PyArg_ParseTuple(args, "OO!O!OO!O", &array_type, &PyDict_Type, &dtype_names, &PyDict_Type, &tensor_types,
+                          &record, &PyList_Type, &readers, &get_frame))
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+typedef struct {
+    PyObject *dtype, *shape, *buffer;
+    PyObject *mark; /* borrowed; tells a tensor's library that it has changed */
+    uintptr_t low, high;
+} Seen;
+
+static void forget(Seen *seen) {
+    Py_XDECREF(seen->dtype);
+    Py_XDECREF(seen->shape);
+    Py_XDECREF(seen->buffer);
+}
+
+static bool set_length(PyObject *shape, int axis, long long length) {
+    PyObject *number = PyLong_FromLongLong(length);
+    PyTuple_SET_ITEM(shape, axis, number);
+    return number != NULL;
+}
+
+static bool see_array(PyObject *x, Seen *seen) {
+    PyObject *dtype = PyObject_GetAttr(x, dtype_name);
+    if (!dtype) return false;
+    seen->dtype = Py_XNewRef(PyDict_GetItemWithError(dtype_names, dtype));
+    Py_DECREF(dtype);
+    Py_buffer view;
+    if (!seen->dtype || PyObject_GetBuffer(x, &view, PyBUF_CONTIG)) return false;
+    seen->buffer = Py_NewRef(x);
+    seen->low = (uintptr_t)view.buf;
+    seen->high = seen->low + view.len;
+    bool well = (seen->shape = PyTuple_New(view.ndim)) != NULL;
+    for (int axis = 0; well && axis < view.ndim; axis++) well = set_length(seen->shape, axis, view.shape[axis]);
+    PyBuffer_Release(&view);
+    return well;
+}
+
+enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's TensorType */
+
+static bool see_tensor(PyObject *x, PyObject *const *type, Seen *seen) {
+    const DLExchange *exchange = PyCapsule_GetPointer(type[EXCHANGE], "dlpack_exchange_api");
+    if (!exchange || exchange->major != 1 || !exchange->describe) return false;
+    PyObject *lazy = PyObject_CallOneArg(type[IS_LAZY], x);
+    PyObject *dtype = lazy == Py_False ? PyObject_GetAttr(x, dtype_name) : NULL;
+    if (dtype) seen->dtype = Py_XNewRef(PyDict_GetItemWithError(type[DTYPES], dtype));
+    Py_XDECREF(lazy);
+    Py_XDECREF(dtype);
+    DLTensor tensor;
+    if (!seen->dtype || exchange->describe(x, &tensor) || tensor.device_type != DL_CPU || !tensor.data) return false;
+    if (!(seen->shape = PyTuple_New(tensor.ndim))) return false;
+    int64_t elements = 1;
+    for (int axis = tensor.ndim - 1; axis >= 0; elements *= tensor.shape[axis--]) {
+        if (tensor.strides && tensor.shape[axis] > 1 && tensor.strides[axis] != elements) return false;
+        if (!set_length(seen->shape, axis, tensor.shape[axis])) return false;
+    }
+    seen->mark = type[MARK];
+    seen->low = (uintptr_t)tensor.data + tensor.byte_offset;
+    seen->high = seen->low + elements * (tensor.type_bits / 8);
+    return (seen->buffer = PyMemoryView_FromMemory((char *)seen->low, seen->high - seen->low, PyBUF_WRITE)) != NULL;
+}
+
+/* Whether x is contiguous, writable, in host memory and of a known type. If not, an error may be set. */
+static bool see(PyObject *x, Seen *seen) {
+    if ((PyObject *)Py_TYPE(x) == array_type) return see_array(x, seen);
+    PyObject *type = PyDict_GetItemWithError(tensor_types, (PyObject *)Py_TYPE(x));
+    return type && PyTuple_Check(type) && PyTuple_GET_SIZE(type) == TENSOR_FIELDS &&
+           see_tensor(x, PySequence_Fast_ITEMS(type), seen);
+}
+
+enum { BOARD, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, ARGUMENTS };
+enum { ROUTINE, WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + 2, FIELDS = STARTED + 2 }; /* of Compiled.shortcut */
+
+/* Each new reference goes into `owned`, to be dropped at the end. */
+#define OWN(name, value) PyObject *name = *owned++ = (value); if (!name) return NULL
+
+static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObject **owned, bool *begun) {
+    bool in_place = args[OUT] == Py_None, blocking = PyObject_IsTrue(args[PATIENCE]) > 0;
+    if (!Py_IS_TYPE(args[BOARD], &QueueType) || !see(args[X], x)) return NULL;
+    if (!in_place && (!see(args[OUT], out) || out->dtype != x->dtype || (x->low < out->high && out->low < x->high)))
+        return NULL;
+    OWN(signature, PyTuple_Pack(9, args[COLLECTIVE], x->dtype, x->shape, in_place ? Py_None : out->shape, args[OP],
+                                args[ALGORITHM], args[ROOT], Py_None, private_name));
+    OWN(compiled, Py_XNewRef(PyDict_GetItemWithError(args[CACHE], signature)));
+    OWN(entry, PyObject_GetAttr(compiled, shortcut_name));
+    if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS) return NULL;
+    PyObject **fields = PySequence_Fast_ITEMS(entry), **form = fields + (blocking ? BLOCKING : STARTED);
+    if (PyObject_IsTrue(fields[UNLESS]) || (!blocking && fields[ROUTINE] == Py_None)) return NULL;
+    PyObject *target = args[in_place ? X : OUT], *mark = (in_place ? x : out)->mark;
+    if (mark && fields[WRITES] == Py_True) {
+        OWN(targets, PyTuple_Pack(1, target));
+        OWN(marked, PyObject_CallOneArg(mark, targets));
+    }
+    OWN(buffers, PyTuple_Pack(2, x->buffer, in_place ? x->buffer : out->buffer));
+    OWN(depth, PyLong_FromLong(2));
+    OWN(caller, PyObject_CallOneArg(get_frame, depth));
+
+    *begun = true;
+    Entry call = {.began_ns = now_ns()};
+    OWN(started, queue_start(args[BOARD], (PyObject *[]){form[1], fields[ROUTINE], buffers, args[PATIENCE]}, 4));
+    const Run *run = (Run *)started;
+    bool ended = blocking && run->state == DONE && fields[ROUTINE] != Py_None;
+    call.about = Py_NewRef(form[0]);
+    call.number = run->number;
+    call.met_ns = run->met_ns;
+    call.ended_ns = ended ? now_ns() : 0;
+    locate(&call, (PyFrameObject *)caller);
+    if (ended && !PyList_GET_SIZE(readers)) return remember(call), Py_NewRef(Py_True);
+    OWN(operation, as_operation(call));
+    OWN(kept, PyObject_CallMethodOneArg(record, keep_name, operation));
+    return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, compiled, buffers, operation, started);
+}
+
+PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != ARGUMENTS || !get_frame)
+        return PyErr_Format(PyExc_TypeError, "shortcut takes %d arguments, after configure_shortcut", ARGUMENTS);
+    Seen x = {0}, out = {0};
+    PyObject *owned[16] = {0};
+    bool begun = false;
+    PyObject *result = start_cached(args, &x, &out, owned, &begun);
+    for (int i = 0; owned[i]; i++) Py_DECREF(owned[i]);
+    forget(&x);
+    forget(&out);
+    if (result || begun) return result;
+    /* An unusual argument, which Python explains. Other errors, such as a signal handler's, are passed on. */
+    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_ValueError) && !PyErr_ExceptionMatches(PyExc_TypeError) &&
+        !PyErr_ExceptionMatches(PyExc_RuntimeError) && !PyErr_ExceptionMatches(PyExc_BufferError))
+        return NULL;
+    PyErr_Clear();
+    Py_RETURN_NONE;
+}
