@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-oldest planted test-gpu cluster-test check format bench bench-standard frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted test-gpu cluster-test check format bench bench-standard frameworks large-batch compression survive-demo survive-soak survive-cost torch-suite sgd-variants docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -94,6 +94,10 @@ test-thorough: $(READY) ## run every test under one MPI, on 1 to 8 ranks: a quar
 
 test-all: ## all there is: test-thorough, Open MPI, the oldest versions, lost ranks, torch's own tests, SLURM (root): an hour
 	bash tests/all.sh
+
+test-numpy: TESTS = $(patsubst %,tests/mpi/test_%.py,against_mpi agreement arrays collectives lifetime plan_cache shared)
+test-numpy: $(READY) ## test the collectives without the C kernel
+	HPCDL_KERNEL=0 $(PYTHON) -m pytest $(TESTS) $(ARGS)
 
 test-oldest: ## test the torch layer with the oldest versions that setup.py promises, in .venv-oldest: minutes
 	bash tests/oldest.sh $(ARGS)

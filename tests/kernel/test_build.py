@@ -12,6 +12,7 @@ from kernels import CAN_COMPILE, native
 from pages import ROOT
 
 from hpcdl.testing import run_ranks
+from hpcdl.testing.launch import mpiexec
 
 PROGRAM = """
 import hashlib, os, sys
@@ -27,9 +28,15 @@ for dtype in "float16", "float32":
     for x in np.empty(999, dtype), np.empty(200_001, dtype), hpcdl.empty(50_001, dtype):
         values = awkward(dice, dtype, len(x))
         for algorithm in "auto", "ring", "doubling":
-            for op in "mean", "min":
+            for op in "mean", "min", "mean":
                 x[:] = values
                 digest.update(hpcdl.allreduce(x, op=op, algorithm=algorithm))
+if sys.argv[3:]:
+    import torch
+    for n in [0, 1, 100_001] * 3 + [3] * 600:
+        x = torch.ones(n, 2, dtype=torch.bfloat16)
+        assert (hpcdl.iallreduce(hpcdl.broadcast(x), out=hpcdl.allreduce(x.clone())).result() == 2).all()
+    assert len(hpcdl.watching.record.snapshot()) == 1000
 os.write(1, f"{digest.hexdigest()}\\n".encode())
 """
 
@@ -82,3 +89,7 @@ def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizer
     program = "import sys, pytest, hpcdl.kernel._native as kernel; print(kernel.__file__); sys.exit(pytest.main())"
     said = output(sys.executable, "-c", program, *tests, "-pno:cacheprovider", PYTHONPATH=tmp_path / "src", **variables)
     assert said.startswith(str(folder))
+    variables |= {"PYTHONPATH": str(tmp_path / "src"), "UCX_MEM_EVENTS": "no"}  # UCX would hook malloc too
+    settings = [f"{name}={value}" for name, value in variables.items()]
+    said = output(*mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests", "torch")
+    assert len(said.split()) == 2 and len(set(said.split())) == 1

@@ -10,7 +10,7 @@ from kernels import native
 
 from hpcdl.collectives import Span, cut
 from hpcdl.kernel import fence, twin
-from hpcdl.kernel.instructions import DIFFERENT, DONE, PENDING, ROOM, SLOTS
+from hpcdl.kernel.instructions import DIFFERENT, DONE, PENDING, REFUSED, ROOM, SLOTS
 from hpcdl.running import in_memory
 from hpcdl.running.script import OUT, Region, X
 
@@ -111,3 +111,24 @@ def test_numpy_gets_a_real_barrier_where_the_processor_reorders():
     barrier = fence.find("aarch64")
     barrier()
     assert barrier.func.__name__ == "atomic_thread_fence"
+
+
+@pytest.mark.parametrize("refusing", [0, 1])
+def test_a_direct_copy_that_the_system_refuses_goes_through_the_slots(refusing, monkeypatch):
+    modules, memory = modules_of("cc"), mmap.mmap(-1, 4 * SLOTS)
+    monkeypatch.setattr(in_memory, "Routine", modules[0].Routine)
+    queues = [module.Queue(memory, rank, 2, 2 * SLOTS, SLOT) for rank, module in enumerate(modules)]
+    words = memoryview(memory).cast("Q")
+    for number in range(2):
+        xs, outs = np.random.default_rng(number).integers(999, size=(2, 2, 20_000))
+        runs = {}
+        for rank in (1 - refusing, refusing):
+            node = in_memory.Node(rank, 2, SLOT, "int64", None)
+            runs[rank] = queues[rank].start(0, *one_call("broadcast", node, xs, outs, 0)[:2], 0)
+            if number == 0 and rank != refusing:  # it has exposed its arrays; now their address is 0
+                for exposed in (0, 64):
+                    words[((2 * rank + 1) * SLOTS + exposed) // 8 + 1] = 0
+        for turn in range(1000):
+            queues[turn % 2].advance(runs[turn % 2], 0)
+        assert [run.state for run in runs.values()] == [DONE] * 2 and (outs == xs[0]).all()
+        assert words[(2 * refusing * SLOTS + REFUSED) // 8] == 1

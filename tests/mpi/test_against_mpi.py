@@ -79,7 +79,10 @@ def test_gather_scatter_and_alltoall(comm):
                 right = np.concatenate(on.allgather(x) if name == "gather" else on.alltoall(np.split(x, on.size)))
             out = laid_out(mine, np.zeros_like(right)) if mine.random() < 0.5 else None
             unused = name == "scatter" and on.rank != root and out is not None
-            result = call(name, form, None if unused else x, on, out=out, **options)
+            for _ in range(alike.choice([1, 2])):  # the second finds its plan cached
+                if out is not None:
+                    out[...] = 0
+                result = call(name, form, None if unused else x, on, out=out, **options)
             if name == "gather" and on.rank != root:
                 assert result is None and (out is None or not out.any())
             else:

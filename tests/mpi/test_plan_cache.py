@@ -1,7 +1,9 @@
 """A plan belongs to a signature: it is compiled once, holds no array, and the cache is bounded."""
 
+import sys
 import tracemalloc
 import weakref
+from contextlib import nullcontext
 from itertools import product
 from unittest.mock import Mock
 
@@ -12,6 +14,7 @@ from cases import FORMS, call
 import hpcdl
 from hpcdl.ranks.channel import channel
 from hpcdl.running import compiled, host
+from hpcdl.watching import record
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 pytestmark = pytest.mark.ranks(2)
@@ -88,3 +91,46 @@ def test_the_scratch_of_16_bit_sums_does_not_grow_with_the_array(comm):
     for algorithm in ("auto", "ring", "folded", "binary_blocks", "direct"):
         with hpcdl.plan_allreduce(x, comm, algorithm=algorithm) as plan:
             assert plan.scratch_bytes <= (0 if algorithm == "auto" else 16 << 20), algorithm
+
+
+def test_a_cached_plan_is_not_taken_for_an_array_that_only_looks_alike(comm):
+    """Each call is made twice, because the second may enter through the kernel's shortcut."""
+    values = torch.arange(4.0).view(2, 2)
+    for _, form in product(range(2), ("plain", "i")):
+        for x in (values.clone(), values.T.contiguous().T, torch._neg_view(-values), np.asfortranarray(values.numpy())):
+            result = call("allreduce", form, x if comm.rank else values.clone(), comm)
+            assert result.tolist() == (2 * values).tolist()
+        memory, read_only = np.ones(8, "f4"), np.frombuffer(bytes(16), "f4").reshape(2, 2)
+        call("allreduce", form, memory[:4], comm, out=memory[4:])
+        for x, out in (
+            *((each, None) for each in (read_only, values.to_sparse(), values.to("meta"), torch.ones(1).expand(2, 2))),
+            (memory[:4], memory[3:7]),
+            (memory[:4], np.ones(4, "i4")),
+        ):
+            with pytest.raises((hpcdl.UnsupportedArrayError, ValueError)):
+                call("allreduce", form, x, comm, out=out)
+        saved = values.clone().requires_grad_().exp()
+        call("allreduce", form, saved, comm)
+        with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+            saved.sum().backward()
+
+
+@pytest.mark.ranks(2, 3)
+def test_cached_calls_that_differ_are_one_error_and_change_no_array(comm):
+    names = ("allreduce", "broadcast", "allgather", "reduce")
+    for n, form, algorithm in product((3, 200_000), ("plain", "i"), ("auto", "ring")):
+        for usual, other in [*zip(names, names, strict=True), *zip(names, names[::-1], strict=True)]:
+            x = np.full(n, comm.rank + 1.0)
+            with nullcontext() if usual == other else pytest.raises(hpcdl.MismatchError, match=other):
+                call(other if comm.rank else usual, form, x, comm, algorithm=algorithm)
+            assert usual == other or (x == comm.rank + 1).all()
+
+
+def test_cached_calls_are_in_the_record_in_their_order(comm):
+    for _ in range(3):
+        hpcdl.allreduce(np.ones(3), comm)
+        line = sys._getframe().f_lineno - 1
+        hpcdl.barrier(comm)
+    said = [record.describe(each) for each in record.snapshot()[-6::2]]
+    call = f"allreduce sum of float64 3 by auto, called at test_plan_cache.py:{line}"
+    assert said == [f"operation {number}, {call}" for number in (1, 3, 5)]

@@ -21,7 +21,7 @@
 #include "vectors.h"
 #endif
 
-enum { AVX512 = 2, MIN_AVX512_LENGTH = 8192 };
+enum { AVX512 = 2, MIN_AVX512_LENGTH = 8000 };
 
 const InstructionSet instruction_sets[] = {
     {"baseline", reduce_baseline, copy_baseline},

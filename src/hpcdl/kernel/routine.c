@@ -176,6 +176,14 @@ static bool copy_directly(bool push, char *mine, const char *slot, size_t bytes)
     return done == bytes;
 }
 
+/* NumPy's long arrays begin 16 bytes into a cache line: unless the start is peeled off, every store touches two. */
+static void reduce_aligned(const Routine *self, const Instruction *move, Array *arrays, size_t length) {
+    size_t head = length < 8192 ? 0 : -(uintptr_t)arrays[0].at % 64 / move->operands[0].itemsize;
+    if (head) reduce((Reduction){arrays[0], arrays + 1, move->sources, head, move->divisor, self->type, self->op, 0});
+    for (int i = 0; i <= move->sources; i++) arrays[i].at += head * move->operands[i].itemsize;
+    reduce((Reduction){arrays[0], arrays + 1, move->sources, length - head, move->divisor, self->type, self->op, 0});
+}
+
 /* Returns false if a direct copy was refused. Needs no GIL. */
 bool execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk, const Py_buffer *views, Slots written,
                   Slots read) {
@@ -196,7 +204,7 @@ bool execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk
         Exposed mine = {this_process, {arrays[1].at, bytes}};
         memcpy(arrays[0].at, &mine, sizeof mine);
     } else if (move->sources > 1 || move->divisor > 1 || arrays[0].wide != arrays[1].wide)
-        reduce((Reduction){arrays[0], arrays + 1, move->sources, length, move->divisor, self->type, self->op, 0});
+        reduce_aligned(self, move, arrays, length);
     else if (arrays[0].at == arrays[1].at)
         return true;
     else if (move->how == PREFETCH)

@@ -87,6 +87,15 @@ static bool see(PyObject *x, Seen *seen) {
            see_tensor(x, PySequence_Fast_ITEMS(type), seen);
 }
 
+/* The ranges are the values of a dict. */
+static bool is_within(uintptr_t address, PyObject *ranges) {
+    PyObject *range;
+    for (Py_ssize_t position = 0; PyDict_Next(ranges, &position, NULL, &range);)
+        if (PyLong_AsSize_t(PyTuple_GET_ITEM(range, 0)) <= address && address < PyLong_AsSize_t(PyTuple_GET_ITEM(range, 1)))
+            return true;
+    return false;
+}
+
 enum { BOARD, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, ARGUMENTS };
 enum { ROUTINE, WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + 2, FIELDS = STARTED + 2 }; /* of Compiled.shortcut */
 
@@ -104,7 +113,7 @@ static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObjec
     OWN(entry, PyObject_GetAttr(compiled, shortcut_name));
     if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS) return NULL;
     PyObject **fields = PySequence_Fast_ITEMS(entry), **form = fields + (blocking ? BLOCKING : STARTED);
-    if (PyObject_IsTrue(fields[UNLESS]) || (!blocking && fields[ROUTINE] == Py_None)) return NULL;
+    if (is_within(x->low, fields[UNLESS]) || (!blocking && fields[ROUTINE] == Py_None)) return NULL;
     PyObject *target = args[in_place ? X : OUT], *mark = (in_place ? x : out)->mark;
     if (mark && fields[WRITES] == Py_True) {
         OWN(targets, PyTuple_Pack(1, target));

@@ -24,7 +24,7 @@ from hpcdl.kernel import Queue, fence
 from hpcdl.kernel.instructions import SLOTS
 from hpcdl.logs import warn
 from hpcdl.ranks.launch import wrong_size
-from hpcdl.ranks.memory import Place, allocate, exchange, label, lent
+from hpcdl.ranks.memory import Place, allocate, exchange, label, lent, lent_ranges
 from hpcdl.ranks.nodes import group_by, parse_nodes
 from hpcdl.ranks.pending import keep_past_exit
 from hpcdl.watching import watch
@@ -67,6 +67,8 @@ class Channel(watch.Counted):
         self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
         """Compiled plans by signature, the oldest first."""
         self.cached_lines = 0
+        self.writers: dict[tuple[str, str | None], Any] = {}
+        """What writes this node's routines, by type and reduction."""
         self.spare: list[Any] = []
         """Scratch that no call uses now."""
         self.pinned: list[Any] = []
@@ -124,6 +126,8 @@ class Channel(watch.Counted):
         """Let `find` know of memory that users' arrays lie in."""
         memory.members = self.members
         lent.add(memory)
+        lent_ranges[memory.token] = memory.address, memory.address + len(memory)
+        weakref.finalize(memory, lent_ranges.pop, memory.token).atexit = False
 
     def find(self, address: int, nbytes: int) -> Place | None:
         """Where so many bytes lie in memory that this node's ranks share, and that is of this communicator's

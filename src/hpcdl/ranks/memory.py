@@ -124,6 +124,8 @@ def opened(announced: str) -> int:
 
 lent: weakref.WeakSet[Any] = weakref.WeakSet()
 """All such memory that this process knows of: `Memory`, or what behaves like it."""
+lent_ranges: dict[int, tuple[int, int]] = {}
+"""Where each begins and ends, by its token."""
 
 
 class Place(NamedTuple):

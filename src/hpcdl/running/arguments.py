@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Any, TypeAlias
-from zlib import crc32
 
 import numpy as np
 from mpi4py import MPI
@@ -16,7 +15,7 @@ from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.meeting import DEVICE, IN_NODE, PRIVATE, WHERE
-from hpcdl.ranks.memory import lent
+from hpcdl.ranks.memory import lent_ranges
 from hpcdl.running.compiled import Compiled, compiled_for, of_kind
 from hpcdl.running.native import op_name
 from hpcdl.running.signature import rows_of_each, share
@@ -71,7 +70,7 @@ def bind(
         PLAIN_TENSORS[type(result)].mark((result,))
     if target is None and collective == "reduce_scatter":
         result = source.reshape(-1)[slice(*share(compiled.n, own.rank, own.size))]
-    if compiled.may_be_shared and lent:
+    if compiled.may_be_shared and lent_ranges:
         return _located(own, compiled, first, result, None)
     return compiled, (first, second), PRIVATE, result, None
 
@@ -140,7 +139,7 @@ def _located(own: Channel, compiled: Compiled, x: Any, result: Any, arrays: Arra
         return compiled, (x, x), PRIVATE, result, arrays
     memory, offset = place
     parts = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
-    where = IN_NODE + crc32(f"{memory.token} {offset}".encode()) % (WHERE - IN_NODE)
+    where = IN_NODE + (memory.token + offset) % (WHERE - IN_NODE)
     return of_kind(own, compiled, "shared"), (x, x, None, *parts), where, result, arrays
 
 

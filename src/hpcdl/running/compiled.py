@@ -17,7 +17,7 @@ from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import Routine
 from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.meeting import PRIVATE, code_of
-from hpcdl.ranks.memory import lent
+from hpcdl.ranks.memory import lent_ranges
 from hpcdl.running import by_node, messages, native
 from hpcdl.running.in_memory import Node
 from hpcdl.running.messages import Vectors
@@ -57,7 +57,9 @@ class Compiled:
             self.lines = len(script.lines)
         self.about = About(call.describe(asked), own.key, nbytes, name)
         self.code = code_of(self.about.call)
-        self.may_be_shared = shares and call.collective == "allreduce" and call.out is None and nbytes > WHOLE_BYTES
+        self.may_be_shared = (
+            nbytes > WHOLE_BYTES and self.in_memory and call.collective == "allreduce" and call.out is None
+        )
         """Whether it pays to find out if the array lies in node-shared memory."""
 
     def named(self, form: str) -> tuple[About, int]:
@@ -72,14 +74,14 @@ class Compiled:
 
     @cached_property
     def shortcut(self) -> tuple[Any, ...] | None:
-        """What kernel/shortcut.c needs: the routine, whether an array is written, what rules the shortcut out if it is
-        true, and the record and code of the blocking and the non-blocking form."""
+        """What kernel/shortcut.c needs: the routine, whether an array is written, the addresses at which x needs
+        another plan, and the record and code of the blocking and the non-blocking form."""
         call, (started, code) = self.signature, self.started
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
         if returns_a_view or self.about.algorithm == "native":
             return None
         writes = call.collective not in ("reduce", "gather") or self._rank == call.root
-        unless = lent if self.may_be_shared else False
+        unless = lent_ranges if self.may_be_shared else {}
         if self.script and self.script.scratch_bytes > SURE_BYTES:
             return None
         return self.routine, writes, unless, self.about, self.code | PRIVATE, started, code | PRIVATE
@@ -161,13 +163,19 @@ def _chosen(own: Channel, call: Signature, nbytes: int, *, shares: bool) -> Any:
     """Return the algorithm that was asked for, or what `auto` takes. It depends only on what all ranks know."""
     if call.algorithm not in ("auto", "shared") or (call.algorithm == "shared" and shares):
         return call.algorithm
+    if shares and own.board is not None and (own.table is None or call.collective in PAIRWISE):
+        return "shared"
     if call.collective in PAIRWISE:
-        return "shared" if shares and len(own.nodes) == 1 else "direct"
+        return "direct"
     return choose_for(call.collective, nbytes, own.shape, call.dtype, call.kind, own.table)
 
 
 def _node(own: Channel, call: Signature) -> Node:
-    return Node(own.node.index(own.rank), len(own.node), own.slot_bytes, call.dtype, call.op, native=own.native)
+    node: Node | None = own.writers.get((call.dtype, call.op))
+    if node is None:
+        node = Node(own.node.index(own.rank), len(own.node), own.slot_bytes, call.dtype, call.op, native=own.native)
+        own.writers[call.dtype, call.op] = node
+    return node
 
 
 def _routine(own: Channel, call: Signature, n: int) -> Routine:
@@ -192,10 +200,13 @@ def _routine(own: Channel, call: Signature, n: int) -> Routine:
     return node.allgather(spans, source, target)
 
 
+_WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
+
+
 def _regions(call: Signature, n: int, rank: int, size: int) -> tuple[Region, Region]:
     """Where the vector lies in x and in the result."""
     itemsize = ITEMSIZES[call.dtype]
-    source = Region(X, 0, itemsize)
+    source = _WHOLE_X[itemsize]
     if call.out is None:
         return source, source
     if call.collective == "allgather":

@@ -38,14 +38,17 @@ class Node:
         """The elements of a chunk where a slot holds one for each rank."""
         self._chunk = min(slot_bytes, chunk_bytes * (1 if size == 2 else size)) // itemsize
         """The same where it holds only one."""
+        slots = [(~rank, 0, False) for rank in range(size)]
+        self._before, self._slot, self._after = slots[:me], slots[me], slots[me + 1 :]
 
     def allreduce(self, n: int, source: Region, target: Region, divisor: int) -> Routine:
         """Short vectors, and any of two ranks, each rank adds up whole: that takes one barrier instead of two."""
         if self._shares_work(n):
             return self._by_owners(n, source, target, divisor)
         mine = source.at(0)
-        total = Move(target.at(0), self._terms(mine, 0), n, divisor)
-        return self._routine([Move((~self.me, 0, False), (mine,), n), BARRIER, total], self._chunk, n)
+        terms = (*self._before, mine, *self._after)
+        moves = Move(self._slot, (mine,), n), BARRIER, Move(target.at(0), terms, n, divisor)
+        return self._routine(moves, self._chunk, n)
 
     def reduce(self, n: int, root: int, source: Region, target: Region, divisor: int) -> Routine:
         """As `allreduce`, but only the root takes the result."""
@@ -135,7 +138,7 @@ class Node:
         return [*moves, BARRIER, Move(total, terms, spans[me].size, divisor)]
 
     def _direct(self, sent: Piece, received: Piece, push: int, pushed: int, own: list[Move], longest: int) -> Routine:
-        """Two ranks exchange pieces. I write the first `push` elements of mine, the other `pushed`; the rest is read."""
+        """Two ranks exchange pieces. I write `push` elements of mine, the other rank `pushed`; the rest is read."""
         mine, theirs = ~self.me, ~(1 - self.me)
         source, target = (Region(*place[:2], self._itemsize) for place, _ in (sent, received))
         moves: list[Instruction] = [

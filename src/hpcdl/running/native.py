@@ -26,6 +26,8 @@ OPS = ("sum", "mean", "min", "max", "prod", "band", "bor", "bxor")
 
 def op_name(op: Any) -> str:
     """Our name of a reduction. ValueError: it has none."""
+    if type(op) is str and op in OPS:
+        return op
     name = next((name for name, theirs in OURS.items() if op == theirs), None) if isinstance(op, MPI.Op) else op
     if name not in OPS:
         theirs = ", ".join(f"MPI.{name.upper()}" for name in OURS)

@@ -58,7 +58,8 @@ class Signature(NamedTuple):
         """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto"."""
         if isinstance(self.counts, str):
             return self.counts
-        collective, shape = self.collective, "x".join(map(str, self.common_shape)) or "()"
+        collective, lengths = self.collective, self.common_shape
+        shape = str(lengths[0]) if len(lengths) == 1 else "x".join(map(str, lengths)) or "()"
         if collective == "alltoallv":
             shape = f"in pieces of up to {self.counts.longest}"
         elif collective == "allgatherv":
