@@ -47,7 +47,7 @@ def test_what_is_chosen_can_serve() -> None:
             assert choose_for(collective, nbytes, shape, kind=kind) in able
         # shared is for the all-reduce of one node that has memory.
         meets = shape.memory and len(shape.sizes) == 1 < shape.size and kind in ("private", "shared")
-        assert ("shared" in able) == serves("shared", collective, shape, kind) == (meets)
+        assert ("shared" in able) == serves("shared", collective, shape, kind) == meets
         # MPI's own, and the family that is there to be compared with, are never chosen.
         assert not any("native" in name or "by_master" in name for name in able)
     assert "by_master" in collectives.names(4, nodes=((0, 1), (2, 3)))

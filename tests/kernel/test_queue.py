@@ -3,12 +3,14 @@
 import mmap
 from concurrent.futures import ThreadPoolExecutor
 from ctypes.util import find_library
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from kernels import native
 
 from hpcdl.collectives import Span, cut
+from hpcdl.errors import HpcdlError
 from hpcdl.kernel import fence, twin
 from hpcdl.kernel.instructions import DIFFERENT, DONE, PENDING, REFUSED, ROOM, SLOTS
 from hpcdl.running import in_memory
@@ -132,3 +134,18 @@ def test_a_direct_copy_that_the_system_refuses_goes_through_the_slots(refusing, 
             queues[turn % 2].advance(runs[turn % 2], 0)
         assert [run.state for run in runs.values()] == [DONE] * 2 and (outs == xs[0]).all()
         assert words[(2 * refusing * SLOTS + REFUSED) // 8] == 1
+
+
+def test_a_move_that_was_interrupted_never_counts_as_done(monkeypatch):
+    monkeypatch.setattr(in_memory, "Routine", twin.Routine)
+    queues, (xs, outs) = queues_of([twin, twin]), np.ones((2, 2, 1000), int)
+    calls = [one_call("allreduce", in_memory.Node(rank, 2, SLOT, "int64", "sum"), xs, outs, 0)[:2] for rank in (0, 1)]
+    runs = [[queue.start(0, *call, 0) for _ in range(2)] for queue, call in zip(queues, calls, strict=True)]
+    with monkeypatch.context() as patch:
+        patch.setattr(twin.arithmetic, "reduce", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            queues[0].advance(runs[0][1], 0)
+    with pytest.raises(HpcdlError, match="interrupted half-way"):
+        queues[0].advance(runs[0][0], 0)
+    queues[1].advance(runs[1][0], 0)
+    assert runs[0][0].state == runs[1][0].state == PENDING

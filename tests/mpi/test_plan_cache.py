@@ -134,3 +134,21 @@ def test_cached_calls_are_in_the_record_in_their_order(comm):
     said = [record.describe(each) for each in record.snapshot()[-6::2]]
     call = f"allreduce sum of float64 3 by auto, called at test_plan_cache.py:{line}"
     assert said == [f"operation {number}, {call}" for number in (1, 3, 5)]
+
+
+def test_a_call_that_the_ranks_refuse_does_not_count_as_a_change(comm):
+    for _, form in product(range(3), ("plain", "i")):
+        x = torch.zeros(3 + comm.rank, requires_grad=True)
+        saved = x.exp()
+        with pytest.raises(hpcdl.MismatchError):
+            call("allreduce", form, saved, comm)
+        saved.sum().backward()
+        assert (x.grad == 1).all()
+
+
+def test_a_root_may_be_any_integer_and_a_share_of_an_inference_tensor_may_be_changed(comm):
+    for root, form in product((torch.tensor(1), np.array(1), np.int8(1), 1), FORMS):
+        assert call("broadcast", form, np.full(2, comm.rank), comm, root=root).tolist() == [1, 1]
+        with torch.inference_mode():
+            x = torch.ones(4)
+        assert call("reduce_scatter", form, x, comm).add_(1).tolist() == [3, 3]

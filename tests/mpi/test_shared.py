@@ -439,3 +439,15 @@ def test_ranks_on_several_nodes_that_disagree_are_told(comm: MPI.Intracomm) -> N
                 hpcdl.allreduce(x, duplicate, algorithm="shared")
             assert (x == 1).all()
             assert (hpcdl.allreduce(np.ones(3), duplicate) == 3).all()
+
+
+def test_small_plans_take_no_descriptor_and_little_memory(comm: MPI.Intracomm) -> None:
+    def mapped_bytes() -> int:
+        rows = [row.split()[0].split("-") for row in Path("/proc/self/maps").read_text().splitlines() if "shm/#" in row]
+        return sum(int(end, 16) - int(start, 16) for start, end in rows)
+
+    hpcdl.barrier(comm)
+    files, before = opened(), mapped_bytes()
+    plans = [make(np.ones(4), comm) for make in (hpcdl.plan_broadcast, hpcdl.plan_reduce_scatter) * 10]
+    assert [plan()[0] for plan in plans] == [1, 2] * 10
+    assert opened() <= files and mapped_bytes() - before <= len(plans) * comm.size * 2 * os.sysconf("SC_PAGESIZE")

@@ -527,3 +527,13 @@ def test_the_profiler_shows_collectives_with_their_shapes(world: Any, comm: MPI.
         dist.broadcast(torch.ones(7), 0, async_op=True).wait()
     shapes = {event.name: event.input_shapes for event in seen.events()}
     assert shapes["hpcdl:all_reduce"] == [[2, 5]] and shapes["hpcdl:broadcast"] == [[7]]
+
+
+@pytest.mark.ranks(2, 3)
+def test_an_all_to_all_may_work_in_place_and_a_wrong_length_is_every_ranks_error(world, comm):
+    for n in (1, 100_000):
+        x = torch.full((comm.size, n), comm.rank)
+        with pytest.raises(ValueError, match="rank 1 sends 8 bytes, and the output for it has 16"):
+            dist.all_to_all([x.new_ones(1 + (r - comm.rank == 1)) for r in range(comm.size)], [*x[:, 0].clone()])
+        dist.all_to_all_single(x, x)
+        assert (x == torch.arange(comm.size)[:, None]).all()

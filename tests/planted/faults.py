@@ -56,8 +56,8 @@ FAULTS = [Fault(*row) for row in [
     # ---- the executor
     ("a third message's scratch lies over the second's",
      "running/script.py", "mpi/test_against_mpi",
-     "self.scratch_bytes += -(",
-     "self.scratch_bytes = -("),
+     "self.scratch_bytes += ",
+     "self.scratch_bytes = "),
     ("the next segment comes in before the last one was added",
      "running/messages.py", "mpi/test_against_mpi",
      "receive(step.peer, piece, next(slots))",

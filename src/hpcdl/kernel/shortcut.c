@@ -114,11 +114,6 @@ static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObjec
     if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS) return NULL;
     PyObject **fields = PySequence_Fast_ITEMS(entry), **form = fields + (blocking ? BLOCKING : STARTED);
     if (is_within(x->low, fields[UNLESS]) || (!blocking && fields[ROUTINE] == Py_None)) return NULL;
-    PyObject *target = args[in_place ? X : OUT], *mark = (in_place ? x : out)->mark;
-    if (mark && fields[WRITES] == Py_True) {
-        OWN(targets, PyTuple_Pack(1, target));
-        OWN(marked, PyObject_CallOneArg(mark, targets));
-    }
     OWN(buffers, PyTuple_Pack(2, x->buffer, in_place ? x->buffer : out->buffer));
     OWN(depth, PyLong_FromLong(2));
     OWN(caller, PyObject_CallOneArg(get_frame, depth));
@@ -128,6 +123,11 @@ static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObjec
     OWN(started, queue_start(args[BOARD], (PyObject *[]){form[1], fields[ROUTINE], buffers, args[PATIENCE]}, 4));
     const Run *run = (Run *)started;
     bool ended = blocking && run->state == DONE && fields[ROUTINE] != Py_None;
+    PyObject *target = args[in_place ? X : OUT], *mark = (in_place ? x : out)->mark;
+    if (ended && mark && fields[WRITES] == Py_True) {
+        OWN(targets, PyTuple_Pack(1, target));
+        OWN(marked, PyObject_CallOneArg(mark, targets));
+    }
     call.about = Py_NewRef(form[0]);
     call.number = run->number;
     call.met_ns = run->met_ns;

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy import frombuffer
 
+from hpcdl.errors import HpcdlError
 from hpcdl.kernel import arithmetic
 from hpcdl.kernel.fence import fence
 from hpcdl.kernel.instructions import (
@@ -127,6 +128,8 @@ class Queue:
     Each rank announces a code with each run. The routine passes its first barrier only if all codes are equal.
     """
 
+    _broken = False
+
     def __init__(self, memory: Any, rank: int, size: int, part_bytes: int, slot_bytes: int, /) -> None:
         whole = memoryview(memory)
         self._words = whole.cast("Q")
@@ -172,6 +175,8 @@ class Queue:
         return moved
 
     def _step(self) -> bool:
+        if self._broken:
+            raise HpcdlError("a collective on this communicator was interrupted half-way: go on with a new one")
         if not self._advancing.acquire(False):
             return False  # another thread does the work
         try:
@@ -188,6 +193,9 @@ class Queue:
             while executing and self._execute(executing[0]):
                 moved = True
             return moved
+        except BaseException:
+            self._broken = True  # a move may be half done: no flag must tell the other ranks that it is complete
+            raise
         finally:
             self._advancing.release()
 

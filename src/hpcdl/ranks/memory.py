@@ -7,6 +7,7 @@ left behind in /dev/shm, not by a kill either.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import mmap
 import os
@@ -22,6 +23,11 @@ from hpcdl.ranks.pending import keep_alive
 from hpcdl.watching.record import boot
 
 ROW_BYTES = 512
+MAP_FIXED = 0x10
+
+_mmap = ctypes.CDLL(None, use_errno=True).mmap
+_mmap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+_mmap.restype = ctypes.c_void_p
 
 
 class Memory(mmap.mmap):
@@ -88,7 +94,7 @@ def allocate(
                     file = opened(rows[ranks[0]])
                 os.posix_fallocate(file, ranks.index(wire.rank) * part, part)
                 # With all pages mapped at once: else the first collective would fault on each page of every rank.
-                memory = Memory(file, part * len(ranks), flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+                memory = _mapped(file, part * len(ranks))
         except OSError as error:
             problem = f"rank {wire.rank}: {part * len(ranks):,} bytes in /dev/shm: {error}"
         # Also the barrier behind which the file may be closed.
@@ -100,7 +106,16 @@ def allocate(
         return problems[0]
     memory.ranks, memory.part, memory.token = ranks, part, json.loads(rows[0])[3]
     memory.places = {rank: number * part for number, rank in enumerate(ranks)}
+    return memory
+
+
+def _mapped(file: int, nbytes: int) -> Memory:
+    """Map a file over an anonymous mapping. Python's own mmap of a file would keep a descriptor as long as it lives."""
+    memory = Memory(-1, nbytes, flags=mmap.MAP_PRIVATE)
     memory.address = np.frombuffer(memory, np.uint8).__array_interface__["data"][0]
+    access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | mmap.MAP_POPULATE | MAP_FIXED
+    if _mmap(memory.address, nbytes, access, flags, file, 0) != memory.address:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return memory
 
 

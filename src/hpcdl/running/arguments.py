@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import index
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -10,7 +11,7 @@ from numpy import ndarray
 
 from hpcdl.arrays.host import NUMPY_NAMES, Array
 from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
-from hpcdl.arrays.vector import Given, new_like, shape_of, shares_memory
+from hpcdl.arrays.vector import Given, family, new_like, shape_of, shares_memory
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.ranks.channel import Channel
@@ -39,6 +40,7 @@ def bind(
 
     Contiguous NumPy arrays and CPU tensors are only looked at. All else, and every mistake, is left to `bind_any`.
     """
+    root = root if type(root) is int else _root(root)
     source, target, gets = _roles(own, collective, x, out, root) if collective in _UNLIKE else (x, out, True)
     try:
         if type(source) is ndarray and source.flags.carray:
@@ -64,12 +66,10 @@ def bind(
     if signature is None:
         return bind_any(own, collective, x, op, algorithm, out, root, counts)
     if compiled is None:
-        _check_options(collective, op, algorithm, root)
+        _check_options(collective, op, algorithm)
         compiled = compiled_for(own, signature)
-    if result is not second and gets:
-        PLAIN_TENSORS[type(result)].mark((result,))
     if target is None and collective == "reduce_scatter":
-        result = source.reshape(-1)[slice(*share(compiled.n, own.rank, own.size))]
+        result = family(source)[1].reshape(-1)[slice(*share(compiled.n, own.rank, own.size))]
     if compiled.may_be_shared and lent_ranges:
         return _located(own, compiled, first, result, None)
     return compiled, (first, second), PRIVATE, result, None
@@ -85,6 +85,13 @@ def _plain_tensor(x: Array) -> tuple[str, Any]:
     raise TypeError
 
 
+def written(result: Any) -> Any:
+    """Return the result of a call without `Arrays`, and tell autograd that it has changed if it is a tensor."""
+    if type(result) in PLAIN_TENSORS:
+        PLAIN_TENSORS[type(result)].mark((result,))
+    return result
+
+
 def storage_of(x: Array) -> Any:
     """Return what keeps the memory of x alive, even if a tensor is given other data while its call is in flight."""
     return x.data if type(x) in PLAIN_TENSORS else x
@@ -94,7 +101,7 @@ def bind_any(
     own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
     """Return the call, bound to arrays of any library, layout and device."""
-    op = _check_options(collective, op, algorithm, root)
+    op, root = _check_options(collective, op, algorithm), _root(root)
     arrays = Arrays(own, collective, *_roles(own, collective, x, out, root))
     source, target = arrays.x, arrays.target
     shape, kind = None if target is source else target.look.shape, "device" if source.device else "private"
@@ -105,10 +112,15 @@ def bind_any(
     return compiled, (source.host, target.host), DEVICE if source.device else PRIVATE, None, arrays
 
 
-def _check_options(collective: str, op: Any, algorithm: Any, root: Any) -> str | None:
+def _root(root: Any) -> int:
+    try:
+        return index(root)
+    except TypeError:
+        raise ValueError(f"root must be the number of a rank, got {root!r}") from None
+
+
+def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:
     """Check the types of the options, and return the name of the reduction."""
-    if not isinstance(root, (int, np.integer)):
-        raise ValueError(f"root must be the number of a rank, got {root!r}")
     if not isinstance(algorithm, str) and not callable(algorithm):
         raise ValueError(f"no algorithm is called {algorithm!r}: pass a name from hpcdl.algorithms(), or a function")
     return op_name(op) if collective in _REDUCING else None

@@ -6,7 +6,6 @@ left goes on in `_remaining`. Importing this starts MPI.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Generator
 from contextlib import nullcontext
 from functools import partial
@@ -23,10 +22,11 @@ from hpcdl.ranks.agreement import agree, answered, together
 from hpcdl.ranks.channel import PLAIN, Channel, channel
 from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Compared, ask
 from hpcdl.running import host, persistent
-from hpcdl.running.arguments import Bound, bind, bind_any, storage_of
+from hpcdl.running.arguments import Bound, bind, bind_any, storage_of, written
 from hpcdl.running.compiled import Compiled, of_kind
 from hpcdl.running.execution import Execution
 from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish, in_flight, on_stream, wait
+from hpcdl.running.script import whole_lines
 from hpcdl.running.shortcut import shortcut
 from hpcdl.watching.record import ABOUT, CAME, ENDED, NUMBER, WAITS, About, Operation, begin, now
 
@@ -60,7 +60,7 @@ def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: An
                 return result
             if begun is not None:
                 _go_on(own, *begun)
-                return result
+                return written(result)
         except BaseException as error:
             own.interrupt(error, x, out)
             raise
@@ -76,7 +76,7 @@ def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: An
         )
         if execution is None and arrays is None and isinstance(question, Run) and question.state == DONE:
             operation[CAME] = question.met_ns
-            return result
+            return written(result)
         return finish(_remaining(own, operation, "", bound, execution, question))
     except BaseException as error:
         own.interrupt(error, x, bound, execution)
@@ -140,39 +140,51 @@ class _QueuedWork(Work):
     """A call that is one run of the kernel. Its steps are only made if that takes long, or the ranks differ."""
 
     def __init__(self, own: Channel, begun: tuple[Any, ...], result: Any, held: object) -> None:
-        begun[2][WAITS] = 0
-        self._unclaimed = [(own, begun, result, held)]  # popping is atomic, and cheaper than a lock
+        self._operation, self._lock = begun[2], Lock()
+        self._operation[WAITS] = 0
+        self._call: Any = own, begun, result, held
         in_flight[self] = None
 
     def wait(self) -> None:
-        if not self._claim(KERNEL_WAIT_NS):
-            while not self._done and not hasattr(self, "_steps"):
-                time.sleep(0)  # another thread has claimed it
+        if self._call is not None:
+            self._try(KERNEL_WAIT_NS)
+        if not self._done or self._error is not None:
             super().wait()
 
     def _advance(self, passed: Any) -> None:
-        if not self._claim(0) and hasattr(self, "_steps"):
+        if self._call is not None:
+            self._try(0)
+        if self._call is None and not self._done:
             super()._advance(passed)
 
-    def _claim(self, patience_ns: int) -> bool:
-        """The first time, end the work if the kernel can, or else make its steps. Return whether it ended so."""
+    def _try(self, patience_ns: int) -> None:
+        """End the work if the kernel can, or else make its steps; unless another thread is at it."""
+        if not self._lock.acquire(False):
+            return
         try:
-            own, (compiled, buffers, operation, queued), result, held = self._unclaimed.pop()
-        except IndexError:
-            return False
-        try:
+            if self._call is None:
+                return
+            own, (compiled, buffers, operation, queued), result, held = self._call
             if own.board is not None:
                 own.board.advance(queued, patience_ns)
-        finally:  # also after Ctrl-C
-            self._operation = operation
             if queued.state == DONE:
                 operation[CAME], operation[ENDED] = queued.met_ns, now()
-                self._value, self._done = result, True
-                del in_flight[self]
+                self._value, self._done = written(result), True
+                in_flight.pop(self, None)
             else:
-                bound, self._lock = (compiled, buffers, PRIVATE, result, None), Lock()
+                bound = compiled, buffers, PRIVATE, result, None
                 self._steps = _remaining(own, operation, "i", bound, None, queued, held)
-        return self._done and self._error is None
+            self._call = None
+        except BaseException as error:
+            call, self._call, self._error, self._done = self._call, None, error, True
+            self._operation[ENDED] = now()
+            in_flight.pop(self, None)
+            if call is not None:
+                call[0].interrupt(error, call)
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+        finally:
+            self._lock.release()
 
 
 def plan(
@@ -193,7 +205,8 @@ def plan(
         question = ask(own, operation, code | where)
         lowest, highest = finish(answered(own, operation, about.call, question))
         if lowest == highest and compiled.in_memory:
-            queue = finish(own.new_queue(0 if compiled.signature.kind == "shared" else own.slot_bytes))
+            slot_bytes = min(own.slot_bytes, len(own.node) * whole_lines(about.nbytes))
+            queue = finish(own.new_queue(0 if compiled.signature.kind == "shared" else slot_bytes))
         if lowest != highest or (compiled.in_memory and queue is None):
             compiled, execution = finish(_by_messages(own, operation, "plan_", bound, lowest))
         return persistent.make(own, operation[NUMBER], compiled, buffers, arrays, execution, queue)
@@ -250,7 +263,9 @@ def _remaining(
             steps = execution.run(own.tag(operation[NUMBER]) if form else PLAIN, own.queue)
             yield from on_stream(steps, arrays.stream) if arrays and arrays.stream else steps
             execution.release()
-        if arrays is not None:
+        if arrays is None:
+            written(result)
+        else:
             with arrays.stream or nullcontext():
                 result = arrays.result()
         if move and lowest == highest:

@@ -57,9 +57,8 @@ class Compiled:
             self.lines = len(script.lines)
         self.about = About(call.describe(asked), own.key, nbytes, name)
         self.code = code_of(self.about.call)
-        self.may_be_shared = (
-            nbytes > WHOLE_BYTES and self.in_memory and call.collective == "allreduce" and call.out is None
-        )
+        in_place = shares and call.collective == "allreduce" and call.out is None
+        self.may_be_shared = nbytes > WHOLE_BYTES and in_place and (self.in_memory or asked == "auto")
         """Whether it pays to find out if the array lies in node-shared memory."""
 
     def named(self, form: str) -> tuple[About, int]:

@@ -14,7 +14,7 @@ from hpcdl.choosing.model import CHUNK_BYTES, WHOLE_BYTES
 from hpcdl.collectives import Span, cut
 from hpcdl.kernel import Routine
 from hpcdl.kernel.instructions import BARRIER, EXPOSE, PLAIN, PREFETCH, PULL, PUSH, Barrier, Instruction, Move, Operand
-from hpcdl.running.script import LINE_BYTES, MORE, Piece, Region, kernel_op
+from hpcdl.running.script import LINE_BYTES, MORE, Piece, Region, kernel_op, whole_lines
 
 TILE_BYTES = 16 << 10
 """In place, a tile of the sum is copied to the other ranks while it is in the first-level cache."""
@@ -85,7 +85,7 @@ class Node:
 
         With `push`, direct copies are the sender's work.
         """
-        me, cell_bytes, how, direct = self.me, self._cell * self._itemsize, self._how(longest), None
+        me, cell_bytes, how, direct = self.me, self._cell_bytes(longest), self._how(longest), None
         own = Move(received[me][0], sent[me][:1], sent[me][1], 1, how)
         moves: list[Instruction] = [
             *(Move((~me, to * cell_bytes, False), sent[to][:1], sent[to][1], 1, how) for to in self._others()),
@@ -130,7 +130,7 @@ class Node:
         return self._routine(moves, self._cell, spans[0].size)
 
     def _to_owners(self, spans: Sequence[Span], source: Region, total: Operand, divisor: int) -> list[Instruction]:
-        me, cell_bytes = self.me, self._cell * self._itemsize
+        me, cell_bytes = self.me, self._cell_bytes(max([hi - lo for lo, hi in spans]))
         moves = [
             Move((~me, to * cell_bytes, False), (source.at(spans[to].lo),), spans[to].size) for to in self._others()
         ]
@@ -151,6 +151,9 @@ class Node:
             BARRIER,
         ]
         return self._routine(moves, longest, longest)
+
+    def _cell_bytes(self, longest: int) -> int:
+        return whole_lines(min(self._cell, longest) * self._itemsize)
 
     def _how(self, length: int) -> int:
         return PREFETCH if length * self._itemsize >= PREFETCH_BYTES else PLAIN

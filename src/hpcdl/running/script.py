@@ -51,7 +51,7 @@ class Script:
     def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:
         """Return new scratch for `length` elements from the `first` on."""
         itemsize, start = 4 if wide else self.itemsize, self.scratch_bytes
-        self.scratch_bytes += -(-length * itemsize // LINE_BYTES) * LINE_BYTES
+        self.scratch_bytes += whole_lines(length * itemsize)
         return Region(SCRATCH, start - first * itemsize, itemsize, wide)
 
     def begin_round(self) -> None:
@@ -80,6 +80,11 @@ class Script:
     def in_node(self, routine: Routine) -> None:
         """Run a routine together with the other ranks of the node."""
         self.lines.append((NODE, routine, 0, 0, 0))
+
+
+def whole_lines(nbytes: int) -> int:
+    """Round up to whole cache lines."""
+    return -(-nbytes // LINE_BYTES) * LINE_BYTES
 
 
 def kernel_op(op: str | None) -> str:

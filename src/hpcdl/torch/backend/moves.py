@@ -16,6 +16,7 @@ from torch.distributed import DistBackendError
 
 from hpcdl.arrays.torch import lent
 from hpcdl.errors import UnsupportedArrayError
+from hpcdl.kernel import overlap
 from hpcdl.ranks.agreement import agree
 from hpcdl.ranks.channel import held
 from hpcdl.running import uneven
@@ -43,6 +44,7 @@ class Flat:
         # One element alone may have any stride.
         self._flat = self._flat.as_strided((plain.numel(),), (1,))
         self.bytes = lent(self._flat.view(torch.uint8))
+        self.storage = self._flat.untyped_storage().data_ptr()
 
     def hand_back(self) -> None:
         """The bytes have changed: let the tensor have them."""
@@ -97,6 +99,10 @@ def exchange(
     """Send a tensor to each of some ranks, and receive one from each of some."""
     ranks = range(group.channel.size)
     sent, received = ([flats[rank].bytes if rank in flats else b"" for rank in ranks] for flats in (sends, receives))
+    storages = {flat.storage for flat in receives.values()}
+    for rank, flat in sends.items():
+        if flat.storage in storages and any(overlap(flat.bytes, other) for other in received):
+            sent[rank] = flat.bytes.copy()  # an all-to-all in place would write over what is still to be sent
     yield from uneven.exchange(group.channel, operation, call, sent, received)
     for flat in receives.values():
         flat.hand_back()
