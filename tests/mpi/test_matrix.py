@@ -48,7 +48,7 @@ def test_what_cannot_be_served_is_refused_on_all_ranks_for_every_reason(comm: MP
     for case in cases(here, []):
         for _, reason in refusals(case, here):
             first.setdefault(reason, case)
-    assert len(first) >= 5
+    assert len(first) >= (4 if comm.size == 2 else 5)  # halving takes two ranks
     check_all(comm, first.values())
 
 

@@ -209,8 +209,8 @@ def header(trainer: Trainer, given: argparse.Namespace) -> str:
         trainer.stepping,
         f"seed {trainer.seed}",
         *([str(trainer.pace)] if trainer.pace.step_s else []),
-        f"sums by {kernel.describe()}",
         library,
+        f"sums by {kernel.describe()}",
     ]
     return f"hpcdl train: {', '.join(words)}"
 
