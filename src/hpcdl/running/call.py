@@ -69,20 +69,32 @@ def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: An
         execution = Execution(own, "", compiled, buffers, arrays) if compiled.script else None
     except Exception as error:
         return finish(agree(own, "", error))
-    operation = begin(compiled.about, 0, 0, 2)
+    operation, question = begin(compiled.about, 0, 0, 2), None
+    patience_ns = 0 if in_flight else KERNEL_WAIT_NS
     try:
-        question = ask(
-            own, operation, compiled.code | where, compiled.routine, buffers, 0 if in_flight else KERNEL_WAIT_NS
-        )
-        if execution is None and arrays is None and isinstance(question, Run) and question.state == DONE:
-            operation[CAME] = question.met_ns
+        question = ask(own, operation, compiled.code | where, compiled.routine, buffers, patience_ns)
+        if arrays is None and _agreed(operation, question):
+            if execution is not None:
+                for awaited in execution.run(PLAIN, own.queue):
+                    wait(awaited)
+                execution.release()
             return written(result)
         return finish(_remaining(own, operation, "", bound, execution, question))
     except BaseException as error:
-        own.interrupt(error, x, bound, execution)
+        own.interrupt(error, x, bound, execution, question)
         raise
     finally:
         operation[ENDED] = now()
+
+
+def _agreed(operation: Operation, question: Run | Compared) -> bool:
+    """Return whether a blocking call is known to be alike on all ranks, without the cost of making its steps."""
+    if isinstance(question, Compared):
+        wait(question)
+        lowest, highest, operation[CAME] = question.answer()
+        return lowest == highest
+    operation[CAME] = question.met_ns
+    return question.state == DONE
 
 
 def _go_on(own: Channel, compiled: Compiled, buffers: tuple[Any, ...], operation: Operation, question: Run) -> None:
@@ -139,52 +151,48 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
 class _QueuedWork(Work):
     """A call that is one run of the kernel. Its steps are only made if that takes long, or the ranks differ."""
 
+    _has_steps = False
+
     def __init__(self, own: Channel, begun: tuple[Any, ...], result: Any, held: object) -> None:
-        self._operation, self._lock = begun[2], Lock()
+        self._own, self._operation = own, begun[2]
         self._operation[WAITS] = 0
-        self._call: Any = own, begun, result, held
+        self._call = [(begun, result, held)]  # one thread gets to pop it, which is cheaper than a lock
         in_flight[self] = None
 
     def wait(self) -> None:
-        if self._call is not None:
-            self._try(KERNEL_WAIT_NS)
-        if not self._done or self._error is not None:
+        if not self._try(KERNEL_WAIT_NS):
             super().wait()
 
     def _advance(self, passed: Any) -> None:
-        if self._call is not None:
+        if self._call:
             self._try(0)
-        if self._call is None and not self._done:
+        if self._has_steps:
             super()._advance(passed)
 
-    def _try(self, patience_ns: int) -> None:
-        """End the work if the kernel can, or else make its steps; unless another thread is at it."""
-        if not self._lock.acquire(False):
-            return
+    def _try(self, patience_ns: int) -> bool:
+        """The first time, end the work if the kernel can, or else make its steps. Return whether it ended so."""
+        own, call = self._own, self._call[:]
         try:
-            if self._call is None:
-                return
-            own, (compiled, buffers, operation, queued), result, held = self._call
+            try:
+                (compiled, buffers, operation, queued), result, held = self._call.pop()
+            except IndexError:
+                return False
             if own.board is not None:
                 own.board.advance(queued, patience_ns)
             if queued.state == DONE:
                 operation[CAME], operation[ENDED] = queued.met_ns, now()
-                self._value, self._done = written(result), True
-                in_flight.pop(self, None)
-            else:
-                bound = compiled, buffers, PRIVATE, result, None
-                self._steps = _remaining(own, operation, "i", bound, None, queued, held)
-            self._call = None
+                self._value, self._done = result if type(result) is ndarray else written(result), True
+                del in_flight[self]
+                return True
+            bound, self._lock = (compiled, buffers, PRIVATE, result, None), Lock()
+            self._steps, self._has_steps = _remaining(own, operation, "i", bound, None, queued, held), True
         except BaseException as error:
-            call, self._call, self._error, self._done = self._call, None, error, True
-            self._operation[ENDED] = now()
+            self._error, self._done, self._operation[ENDED] = error, True, now()
             in_flight.pop(self, None)
-            if call is not None:
-                call[0].interrupt(error, call)
+            own.interrupt(error, call)
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
-        finally:
-            self._lock.release()
+        return False
 
 
 def plan(

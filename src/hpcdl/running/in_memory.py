@@ -25,6 +25,9 @@ PREFETCH_BYTES = 1 << 20
 DIRECT_BYTES = 64 << 10
 """From this length on two ranks copy straight between their arrays: one copy less pays for a system call."""
 
+UNCACHED_BYTES = 8 << 20
+"""Where both ranks gather this much, the slots win again: each reads its own piece from main memory only once."""
+
 
 class Node:
     """Writes the routines of rank `me` among the `size` ranks of a node, for elements of one type."""
@@ -71,7 +74,11 @@ class Node:
         for rank in self._others():
             if lengths[rank]:
                 moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, False),), lengths[rank], 1, how))
-        if self.size == 2 and longest * self._itemsize >= DIRECT_BYTES:
+        if (
+            self.size == 2
+            and longest * self._itemsize >= DIRECT_BYTES
+            and min(lengths) * self._itemsize < UNCACHED_BYTES
+        ):
             theirs = spans[1 - self.me]
             pushed = (longest - min(lengths)) // 2  # of the longer span, so that both ranks copy as much
             pushes = (pushed, 0) if hi - lo == longest else (0, pushed)
