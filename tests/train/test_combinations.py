@@ -30,6 +30,8 @@ EXAMPLES = {
     "clip-norm": " 1.0",
     "low-momentum": " 0.5",
     "servers": " 2",
+    "split": " 2",
+    "audit": " 0.1",
     "shard": " optimizer",
     "compress-masking": " False",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -17,9 +18,11 @@ from torch.distributed.tensor.parallel import ColwiseParallel, ParallelStyle, Ro
 
 from hpcdl.arrays.device import HOST, Device, device_of
 from hpcdl.compress.updates import Compress, UpdateCompression
-from hpcdl.compress.wire import Wire
+from hpcdl.sgd.replica_sum import ReplicaSum
+from hpcdl.sgd.replica_sum import own as own
 from hpcdl.sgd.stage_link import Link, Message, Packed, pack
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
+from hpcdl.torch.ddp.reducer import MIB
 from hpcdl.torch.meshes import group_mesh
 
 if TYPE_CHECKING:
@@ -169,12 +172,31 @@ def is_split(tensor: Tensor) -> bool:
     return isinstance(tensor, DTensor) and not tensor.placements[0].is_replicate()
 
 
-def own(tensor: Tensor) -> Tensor:
-    """This rank's part of what may be split among several."""
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
-
-
 # ---- training ----------------------------------------------------------------------------------------------------
+
+
+class PassHooks:
+    """Contexts around a stage's passes. What they leave in `note` goes to the micro-batch's next pass."""
+
+    def forward(self, number: int, note: dict[str, Any]) -> AbstractContextManager[object]:
+        """Enclose a micro-batch's forward pass, and on the last stage its loss."""
+        return nullcontext()
+
+    def backward(
+        self, number: int, note: dict[str, Any], inputs: list[Tensor]
+    ) -> AbstractContextManager[list[tuple[Tensor, Tensor]]]:
+        """Enclose its backward pass to these inputs. Give further tensors to start from, each with its gradient."""
+        return nullcontext([])
+
+
+class _Overlap(PassHooks):
+    def __init__(self, replicas: ReplicaSum | None, last: int) -> None:
+        self._replicas, self._last = replicas, last
+
+    @contextmanager
+    def backward(self, number: int, note: dict[str, Any], inputs: list[Tensor]) -> Iterator[list[Any]]:
+        with self._replicas.overlapping() if self._replicas and number == self._last else nullcontext():
+            yield []
 
 
 class Pipeline:
@@ -188,8 +210,9 @@ class Pipeline:
     share a parameter. With `device`, the stage is moved there. Raises ValueError on all ranks for an invalid argument,
     or a model that cannot be cut or split so.
 
-    `compress` and `wire_dtype` apply to the sum over replicas, with error feedback (see `UpdateCompression`), except
-    for sparse gradients and those of shared parameters. They require the backend "hpcdl".
+    The sum over replicas goes in buckets of up to `bucket_cap_mb` MiB, which with `overlap` start during the last
+    micro-batch's backward pass. `compress` and `wire_dtype` apply to it, with error feedback (see `UpdateCompression`),
+    except for sparse gradients and those of shared parameters. They require the backend "hpcdl".
     """
 
     def __init__(
@@ -204,10 +227,16 @@ class Pipeline:
         device: str | torch.device | None = None,
         compress: Compress = None,
         wire_dtype: torch.dtype | None = None,
+        bucket_cap_mb: float = 25.0,
+        overlap: bool = False,
     ) -> None:
         replicas, stages, parts = mesh.shape
         if schedule not in SCHEDULES:
             raise ValueError(f"schedule must be one of {', '.join(SCHEDULES)}, got {schedule!r}")
+        if not 0 < bucket_cap_mb < math.inf:
+            raise ValueError(f"bucket_cap_mb must be a positive number, got {bucket_cap_mb}")
+        if not isinstance(overlap, bool):
+            raise ValueError(f"overlap must be True or False, got {overlap!r}")
         least = stages if schedule == "1f1b" else 1
         if micro_batches < least:
             raise ValueError(f"{schedule} on {stages} stages needs {least} micro-batches or more, not {micro_batches}")
@@ -223,7 +252,6 @@ class Pipeline:
             raise ValueError('compress and wire_dtype require MPI: make the group by init_process_group("hpcdl")')
         self.loss_scale = 1.0
         """What the loss is multiplied by. Residuals are kept without it, as it may change."""
-        self._wire: Wire | None = None
         self.mesh, self.micro_batches = mesh, micro_batches
         self._loss, self._schedule, self._pace, self._steps = loss, schedule, pace, 0
         self.computed_s = 0.0
@@ -249,7 +277,9 @@ class Pipeline:
             split(self.stage, group_mesh(mesh.mesh.get_group("part"), HOST.type), self._tied)
         self.link = Link(mesh.mesh.get_group("stage"), torch.device(_device(self.stage).name))
         """To the other stages of this replica."""
-        self._data = data if replicas > 1 else None
+        across = [each for each, its in self._tied.items() if len(its) > 1]
+        options: dict[str, Any] = {"bucket_bytes": int(bucket_cap_mb * MIB), "overlap": overlap}
+        self._replicas = ReplicaSum(self.stage, data, across, self.compression, **options) if replicas > 1 else None
 
     @property
     def first(self) -> bool:
@@ -288,28 +318,47 @@ class Pipeline:
         All stages pass as many `inputs`; the first one uses them. The last one calls `loss(number, output)`. The
         forward pass of a micro-batch and its loss run in the context `within(number)`.
         """
+        if self._replicas:
+            self._replicas.begin(self.loss_scale)
+        losses = self.passes(inputs, loss, within, _Overlap(self._replicas, len(inputs) - 1))
+        self.sum_tied()
+        if self._replicas:
+            self._replicas.finish()
+        return losses
+
+    def passes(
+        self,
+        inputs: Sequence[Any],
+        loss: Callable[[int, Any], Tensor],
+        within: Callable[[int], AbstractContextManager[Any]],
+        hooks: PassHooks,
+    ) -> list[Tensor]:
+        """Run the forward and backward passes of `run`, each inside these hooks, and sum nothing."""
         count, here = len(inputs), self.mesh.stage
         ahead = count if self._schedule == "gpipe" else min(count, self.mesh.shape[1] - here - 1)
-        pending: deque[tuple[list[Tensor], list[Tensor]]] = deque()  # what each forward pass got and gave
+        pending: deque[tuple[int, list[Tensor], list[Tensor]]] = deque()  # what each forward pass got and gave
         losses: list[Tensor] = []
 
         def forward(number: int, sending: Packed | None) -> Packed | None:
-            got = Message(inputs[number], []) if self.first else self.link.receive(here - 1, sending)
-            with self._computing(1 / 3 / count), within(number):
-                output = self.stage(got.value)
-                packed = pack(loss(number, output) if self.last else output)
-            pending.append((got.differentiable, packed.differentiable))
+            got = Message((inputs[number], {}), []) if self.first else self.link.receive(here - 1, sending)
+            value, note = got.value
+            with self._computing(1 / 3 / count), within(number), hooks.forward(number, note):
+                output = self.stage(value)
+                output = loss(number, output) if self.last else output
+            packed = pack(output if self.last else (output, note))
+            pending.append((number, got.differentiable, packed.differentiable))
             if self.last:
                 losses.append(packed.tensors[0].detach())
             return None if self.last else packed
 
         def backward(sending: Packed | None) -> Packed | None:
-            got, gave = pending.popleft()
-            gradients = [*map(torch.ones_like, gave)] if self.last else self.link.receive(here + 1, sending).value
-            with self._computing(2 / 3 / count):
-                if used := [pair for pair in zip(gave, gradients, strict=True) if pair[1] is not None]:
+            number, got, gave = pending.popleft()
+            came = ([*map(torch.ones_like, gave)], {}) if self.last else self.link.receive(here + 1, sending).value
+            gradients, note = came
+            with self._computing(2 / 3 / count), hooks.backward(number, note, got) as more:
+                if used := [pair for pair in (*zip(gave, gradients, strict=True), *more) if pair[1] is not None]:
                     torch.autograd.backward([each for each, _ in used], [gradient for _, gradient in used])
-            return None if self.first else pack([each.grad for each in got])
+            return None if self.first else pack(([each.grad for each in got], note))
 
         for number in range(ahead):
             if output := forward(number, None):
@@ -323,9 +372,6 @@ class Pipeline:
             if gradient := backward(None):
                 self.link.send(here - 1, gradient)
         self._steps += 1
-        self._sum_tied()
-        if self._data is not None:
-            self._sum_replicas()
         return losses
 
     @torch.no_grad()
@@ -352,7 +398,7 @@ class Pipeline:
         self.computed_s += perf_counter() - began
 
     @torch.no_grad()
-    def _sum_tied(self) -> None:
+    def sum_tied(self) -> None:
         """Sum each shared parameter's gradients on the first stage that has it, so that all get the same bits."""
         for each, (first, *others) in self._tied.items():
             if not others or not each.requires_grad:
@@ -368,45 +414,6 @@ class Pipeline:
             each.grad = mine
             for other in others:
                 self.link.send(other, pack(mine))
-
-    @torch.no_grad()
-    def _sum_replicas(self) -> None:
-        """Sum the gradients of all replicas of this stage. A parameter that none has used keeps None."""
-        trainable = [each for each in self.stage.parameters() if each.requires_grad]
-        found = [_NONE if each.grad is None else _SPARSE if each.grad.is_sparse else _DENSE for each in trainable]
-        kinds = torch.tensor([*found, _NONE], device=HOST.name)
-        dist.all_reduce(kinds, dist.ReduceOp.MAX, self._data)
-        under_way, compressed, names = [], {}, {each: name for name, each in self.stage.named_parameters()}
-        for each, kind in zip(trainable, kinds.tolist(), strict=False):
-            if kind == _NONE:
-                continue
-            gradient = torch.zeros_like(each) if each.grad is None else each.grad
-            gradient = gradient.to_dense() if gradient.is_sparse else gradient
-            # The stages that share a parameter must get the same bits.
-            if self.compression and kind == _DENSE and len(self._tied.get(each, ())) < 2:
-                each.grad, compressed[names[each]] = gradient, own(gradient)
-            else:
-                under_way.append(
-                    (each, kind, gradient, dist.all_reduce(own(gradient), group=self._data, async_op=True))
-                )
-        for each, kind, gradient, work in under_way:
-            work.wait()
-            each.grad = gradient.to_sparse(1) if kind == _SPARSE else gradient
-        if self.compression:
-            self._sum_compressed(self.compression, compressed)
-
-    def _sum_compressed(self, compression: UpdateCompression, gradients: dict[str, Tensor]) -> None:
-        group: Any = self._data
-        if self._wire is None or self._wire.algorithm != group.algorithm("allreduce"):
-            self._wire = Wire(group.channel.other("updates"), group.algorithm("allreduce"))
-        for each in gradients.values():
-            each.div_(self.loss_scale)
-        compression.mean(gradients, self._wire)
-        for each in gradients.values():
-            each.mul_(self.loss_scale * self._wire.size)
-
-
-_NONE, _SPARSE, _DENSE = range(3)
 
 
 def _check_whole(model: nn.Module, cuts: Sequence[nn.Module]) -> None:

@@ -25,6 +25,7 @@ class Pipelined(Trainer):
     - `split`: the number of ranks among which each linear layer is split.
     - `pipeline_schedule`: 1f1b or gpipe.
     - `algorithm`: the all-reduce; by default, auto.
+    - `bucket_cap_mb`, `overlap`, `shard`: as in `PipelineConfig`.
     """
 
     strategy: PipelineStrategy
@@ -40,11 +41,22 @@ class Pipelined(Trainer):
         split: int = 1,
         pipeline_schedule: str = "1f1b",
         algorithm: str | None = None,
+        bucket_cap_mb: float = 25.0,
+        overlap: str | bool = "auto",
+        shard: str | None = None,
         batch_size: int | None = None,
         micro_batch: int | None = None,
         **options: Any,
     ) -> None:
-        mode = PipelineConfig(stages=stages, split=split, pipeline_schedule=pipeline_schedule, algorithm=algorithm)
+        mode = PipelineConfig(
+            stages=stages,
+            split=split,
+            pipeline_schedule=pipeline_schedule,
+            algorithm=algorithm,
+            bucket_cap_mb=bucket_cap_mb,
+            overlap=overlap,
+            shard=shard,
+        )
         super().__init__(task, comm, model, mode=mode, batch_size=batch_size, micro_batch=micro_batch, **options)
 
     @property

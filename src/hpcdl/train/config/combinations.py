@@ -48,8 +48,17 @@ REFUSED: dict[str, dict[str, str]] = {
     "mode local": OWN_STEPS,
     "mode diloco": OWN_STEPS | NO_MOMENTUM,
     "mode federated": OWN_STEPS | dict.fromkeys(("same-result", "survive"), SYNC_ONLY),
-    "mode pipeline": dict.fromkeys(("same-result", "survive", "shard", "bucket-cap-mb", "overlap"), SYNC_ONLY)
-    | {"compare": "no rank has the whole model to train alone"},
+    "mode pipeline": {
+        "survive": "a failed rank's stage and the activations in flight would be lost: use --checkpoint and --resume",
+        "shard model": "the stages divide the model, and its shards would be gathered again for each micro-batch: use "
+        "more --stages, or --split",
+        "same-result": SYNC_ONLY,
+        "compare": "no rank has the whole model to train alone",
+    },
+    "split": {
+        "shard optimizer": "a sharded optimiser cuts whole tensors, and a split layer has none: use more --stages, or "
+        "a larger --split, which divides the optimiser too",
+    },
     "same-result": INTEGER_SUMS,
     "survive": INTEGER_SUMS
     | {"shard": "a failed rank's shard would be lost", "compare": "the number of ranks may change during the run"},

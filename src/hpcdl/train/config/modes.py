@@ -59,6 +59,16 @@ def _shard() -> Any:
     )
 
 
+def _bucket_cap_mb() -> Any:
+    return option(25.0, POSITIVE, "gradients are reduced in buckets of up to this many MiB")
+
+
+def _overlap() -> Any:
+    return option(
+        "auto", OVERLAP, "overlap the reduction with backward, on a thread; auto: if the rank has a spare core"
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class ModeConfig:
     """The base class of the modes' options."""
@@ -111,10 +121,8 @@ class SyncConfig(CompressedConfig):
 
     name, strategy = "sync", f"{STRATEGIES}.sync:SyncStrategy"
     algorithm: str | Callable[..., Any] | None = _algorithm()
-    bucket_cap_mb: float = option(25.0, POSITIVE, "gradients are reduced in buckets of up to this many MiB")
-    overlap: str | bool = option(
-        "auto", OVERLAP, "overlap the reduction with backward, on a thread; auto: if the rank has a spare core"
-    )
+    bucket_cap_mb: float = _bucket_cap_mb()
+    overlap: str | bool = _overlap()
     exchange: str = option("flat", one_of("flat", "by_node"), "compress among all ranks, or only between nodes")
     shard: str | None = _shard()
 
@@ -321,6 +329,14 @@ class PipelineConfig(CompressedConfig):
     split: int = option(1, POSITIVE_INT, "tensor-parallel size: linear layers are split among N ranks")
     pipeline_schedule: str = option("1f1b", one_of("1f1b", "gpipe"), "the order of forward and backward passes")
     algorithm: str | Callable[..., Any] | None = _algorithm()
+    bucket_cap_mb: float = _bucket_cap_mb()
+    overlap: str | bool = _overlap()
+    shard: str | None = _shard()
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not isinstance(self.overlap, str):
+            object.__setattr__(self, "overlap", "on" if self.overlap else "off")
 
     def check_ranks(self, ranks: int) -> None:
         """The ranks must make whole replicas."""

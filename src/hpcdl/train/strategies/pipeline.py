@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 import torch
@@ -22,6 +22,8 @@ from torch.distributed.tensor.experimental import implicit_replication
 import hpcdl.torch
 from hpcdl.arrays.device import Device
 from hpcdl.logs import logger
+from hpcdl.ranks.channel import channel
+from hpcdl.ranks.launch import cores_per_rank
 from hpcdl.ranks.verdict import together
 from hpcdl.sgd.pipeline import Mesh, Pipeline, mesh_of, own
 from hpcdl.sgd.stage_link import pack
@@ -33,6 +35,7 @@ from hpcdl.train.checks import check_task
 from hpcdl.train.config import PipelineConfig
 from hpcdl.train.consistency import spread
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
+from hpcdl.train.fields import changed, flag
 from hpcdl.train.loss import Loss, cross_entropy
 from hpcdl.train.output import Streamed, save_output
 from hpcdl.train.placement import total_of
@@ -50,7 +53,14 @@ from hpcdl.train.strategies.compressed_updates import (
     update_compression,
 )
 from hpcdl.train.strategies.own_steps import algorithm_of, algorithm_state
-from hpcdl.train.strategies.pipeline_state import StagedModel, StagedOptimizer, gathered, load_stage_optimizer, skeleton
+from hpcdl.train.strategies.pipeline_state import (
+    ShardedStageOptimizer,
+    StagedModel,
+    StagedOptimizer,
+    gathered,
+    load_stage_optimizer,
+    skeleton,
+)
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -72,6 +82,8 @@ class PipelineStrategy(Strategy):
     name = "pipeline"
     is_lockstep = True
     pipeline: Pipeline
+    overlaps = False
+    _sharded: ShardedStageOptimizer | None = None
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
@@ -96,19 +108,40 @@ class PipelineStrategy(Strategy):
         groups = [each for each in groups if isinstance(each, ProcessGroupHpcdl)]
         for group in groups if algorithm else ():
             group.set_algorithm(algorithm)
-        mode, algorithm = self.mode, algorithm or (groups[0].algorithm("allreduce") if groups else "auto")
-        self.algorithm = algorithm
+        self.algorithm = algorithm or (groups[0].algorithm("allreduce") if groups else "auto")
+        self._describe()
+
+    def _describe(self) -> None:
+        mode, algorithm = self.mode, getattr(self.algorithm, "__name__", self.algorithm)
         self.summary = described(
             f"{self.data_size} replicas x {mode.stages} stages x {mode.split} parts of layers, "
-            f"{mode.pipeline_schedule} with {self._count} micro-batches, {getattr(algorithm, '__name__', algorithm)}",
+            f"{'sharded optimiser, ' * bool(mode.shard)}{self._reduction()}"
+            f"{mode.pipeline_schedule} with {self._count} micro-batches, {algorithm}",
             self.compression,
         )
+
+    def _reduction(self) -> str:
+        buckets = f"buckets of {self.mode.bucket_cap_mb:g} MiB, overlap {'on' if self.overlaps else 'off'}, "
+        return buckets if self.data_size > 1 else ""
+
+    @property
+    def replicas_comm(self) -> MPI.Intracomm:
+        """The ranks that hold the same part of the same stage. Its first use is a collective call."""
+        comm, each = self.comm, self.mode.stages * self.mode.split
+        split = partial(comm.Split, comm.rank % each, comm.rank)
+        return channel(comm).other(f"replicas of {each} ranks", cast("Callable[[], MPI.Intracomm]", split))
 
     # ---- building ------------------------------------------------------------------------------------------------
 
     def setup(self, make_model: Callable[..., nn.Module], device: Device) -> nn.Module:
         """Build the model, and keep this rank's stage, whose layers have the names that they have in the whole."""
         whole = make_model(place=self.config.device is None)  # which then only looks where the model is
+        mode, has_spare_core = self.mode, cores_per_rank(self.comm) > 1
+        self.overlaps = mode.overlap == "on" or (mode.overlap == "auto" and (has_spare_core or not device.is_host))
+        self._describe()
+        asked = [name for name, _ in changed(mode) if name in ("bucket_cap_mb", "overlap", "shard")]
+        if asked and self.data_size == 1:
+            logger.info("%s applies among replicas, and these ranks are only one", flag(asked[0]))
         with together(self.comm):  # one stage may not fit on its GPU
             self.pipeline = Pipeline(
                 whole,
@@ -119,6 +152,8 @@ class PipelineStrategy(Strategy):
                 pace=self.config.make_pace(),
                 device=None if self.config.device is None else device.name,
                 compress=self.compression,
+                bucket_cap_mb=mode.bucket_cap_mb,
+                overlap=self.overlaps,
             )
         self.model = skeleton(whole, self.pipeline.stage)
         placed = zip(self.model._modules.items(), self.pipeline.stage_of, strict=True)
@@ -170,7 +205,19 @@ class PipelineStrategy(Strategy):
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Clip and scale by the gradients of all stages."""
-        return _StageLearner(self, optimizer)
+        return StageLearner(self, self._shard(optimizer))
+
+    def _shard(self, optimizer: torch.optim.Optimizer, **options: Any) -> torch.optim.Optimizer:
+        """Return the optimiser, with --shard divided among the replicas of this stage."""
+        if not self.mode.shard:
+            return optimizer
+        replicas = self.replicas_comm
+        with together(self.comm, ValueError):
+            try:
+                self._sharded = ShardedStageOptimizer(optimizer, self.module, replicas, **options)
+            except TypeError as error:
+                raise ValueError(f"--shard optimizer: {error}") from error
+        return self._sharded.sharded
 
     @property
     def random_stream(self) -> int:
@@ -226,7 +273,7 @@ class PipelineStrategy(Strategy):
         sums = {"seconds": perf_counter() - began, "waited_s": waited_s, "loss": 0.0, "counted": 0.0, "seen": 0.0}
         if self.compression and before:
             sums |= byte_sums(self.compression)
-            sums["waited_s"] -= sums["compressing_s"]
+            sums["waited_s"] = max(0.0, waited_s - sums["compressing_s"])  # which overlap may have hidden
             if not taken:  # another stage may have overflowed
                 self.compression.restore(before)
         if self.comm.rank == 0:
@@ -268,17 +315,14 @@ class PipelineStrategy(Strategy):
     def spread(self) -> float:
         """Return the largest difference of a parameter between replicas."""
         values = nn.ParameterList(nn.Parameter(own(each.detach()), False) for each in self.module.parameters())
-        replicas = self.comm.Split(self.mesh.stage * self.mode.split + self.mesh.part, self.comm.rank)
-        apart = spread(values, replicas)
-        replicas.Free()
-        return max(self.group.gather(apart))
+        return max(self.group.gather(spread(values, self.replicas_comm)))
 
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def stateful(self) -> dict[str, Any]:
         """The model and the optimiser are saved by stage, in the layout of the whole."""
-        staged = {"model": StagedModel(self.model, self.pipeline), "optimizer": StagedOptimizer(self.learner.optimizer)}
-        return super().stateful() | staged
+        optimizer = self._sharded or StagedOptimizer(self.learner.optimizer)
+        return super().stateful() | {"model": StagedModel(self.model, self.pipeline), "optimizer": optimizer}
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """Add the compression, and with it the stages, by which residuals are kept."""
@@ -313,7 +357,7 @@ class PipelineStrategy(Strategy):
         save_output(directory, self.model, self.task, comm=self.comm, state=state)
 
 
-class _StageLearner(Learner):
+class StageLearner(Learner):
     """Steps one stage, with the gradient norm and the overflow check of the whole model."""
 
     def __init__(self, strategy: PipelineStrategy, optimizer: torch.optim.Optimizer) -> None:

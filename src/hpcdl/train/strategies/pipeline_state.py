@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from itertools import chain
-from typing import Any
+from contextlib import AbstractContextManager
+from itertools import chain, count
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +17,11 @@ from hpcdl.sgd.pipeline import Pipeline, is_split, own
 from hpcdl.sgd.stage_link import pack
 from hpcdl.torch.checkpoint import SavedTensor, Shard, read_into
 from hpcdl.torch.checkpoint.lazy import allocated, mapped
-from hpcdl.torch.optimizer_state import load_state, parameters_of
+from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, load_state, parameters_of
+from hpcdl.torch.sharded import ShardedOptimizer
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 
 def skeleton(model: nn.Module, stage: nn.Module) -> nn.Module:
@@ -67,7 +72,10 @@ class StagedModel(nn.Module):
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Have this stage's tensors filled."""
-        for name, value in self._own.items():
+        # Not the tensors of `_own`: a sharded optimiser may show other memory while it is overwritten.
+        for name, value in self.state_dict().items():
+            if name not in self._own:
+                continue
             if name.rpartition(".")[2] == "_extra_state":
                 self.get_submodule(name.rpartition(".")[0]).set_extra_state(allocated(state[name]))
             else:
@@ -100,6 +108,54 @@ class StagedOptimizer:
         load_state(self.optimizer, state | {"state": empty})
         for number, each in saved.items():  # only now, as the optimiser may have copied the tensors
             _read_state(each, self.optimizer.state[self._own[number]])
+
+
+class ShardedStageOptimizer:
+    """Shards the optimiser of a skeleton among this stage's replicas, and saves it in the layout of the whole.
+
+    Constructing it is a collective call, and leaves only this stage's parameters in the optimiser's groups.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, stage: nn.Module, comm: MPI.Comm, **options: Any) -> None:
+        self.optimizer, self._whole = optimizer, [group["params"] for group in optimizer.param_groups]
+        self._numbers = [number for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta]
+        for each in parameters_of(optimizer):
+            if each.is_meta:
+                optimizer.state.pop(each, None)
+        for group in optimizer.param_groups:
+            group["params"] = [each for each in group["params"] if not each.is_meta]
+        self.sharded = ShardedOptimizer(optimizer, stage, comm=comm, reduced=True, **options)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The groups, with the parameters of all stages."""
+        return [group | {"params": its} for group, its in zip(self.optimizer.param_groups, self._whole, strict=True)]
+
+    def sharded_state_dict(self) -> dict[str, Any]:
+        """Return the groups, and this rank's shard of the state."""
+        return _renumbered(self.sharded.sharded_state_dict(), dict(enumerate(self._numbers)), self.param_groups)
+
+    def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
+        """Have this rank's shard of the state filled."""
+        numbers = {number: place for place, number in enumerate(self._numbers)}
+        self.sharded.load_sharded_state_dict(_renumbered(state, numbers, self.optimizer.param_groups))
+
+    def overwriting_parameters(self) -> AbstractContextManager[None]:
+        """Have a checkpoint's parameters loaded into the one copy that the replicas on a node share."""
+        return self.sharded.overwriting_parameters()
+
+
+def _renumbered(saved: dict[str, Any], numbers: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return an optimiser's state dict for these groups. Parameters that are not in `numbers` are left out."""
+    places, found = count(), dict(saved)
+    found["param_groups"] = [
+        options | {"params": [next(places) for _ in group["params"]]}
+        for options, group in zip(saved["param_groups"], groups, strict=True)
+    ]
+    for name in {"state", MASTER_WEIGHTS} & saved.keys():
+        kept = (key for key in saved[name] if key in numbers or not isinstance(key, int))
+        found[name] = {numbers.get(key, key): saved[name][key] for key in kept}
+    return found
 
 
 def load_stage_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
