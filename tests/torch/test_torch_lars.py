@@ -260,3 +260,20 @@ def test_bad_arguments_are_refused_with_what_would_be_right() -> None:
     for name, value in (("lr", "0.1"), ("lr", torch.tensor(0.1)), ("lr", None), ("exclude", 1)):
         with pytest.raises(TypeError, match=f"^{name} is .*(LARS takes a number|must be a function)"):
             LARS([w], **{"lr": 1.0, name: value})
+
+
+def test_nesterov_momentum_is_that_of_sgd_and_a_state_without_the_option_has_none() -> None:
+    ours, theirs = network(), network()
+    options: dict[str, Any] = {"momentum": 0.8, "weight_decay": 0.1, "nesterov": True}
+    optimizer = LARS(ours.parameters(), 0.1, trust_coefficient=None, **options)
+    for net, each in ((ours, optimizer), (theirs, torch.optim.SGD(theirs.parameters(), 0.1, **options))):
+        for step in range(4):
+            backward(net, step)
+            each.step()
+    torch.testing.assert_close(ours.state_dict(), theirs.state_dict())
+    released = optimizer.state_dict()
+    del released["param_groups"][0]["nesterov"]
+    optimizer.load_state_dict(released)
+    assert optimizer.param_groups[0]["nesterov"] is False
+    with pytest.raises(ValueError, match="nesterov needs a momentum above 0"):
+        LARS(ours.parameters(), 0.1, momentum=0, nesterov=True)

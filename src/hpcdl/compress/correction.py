@@ -43,8 +43,12 @@ def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
             f"with optimizer=, DGC uses the optimiser's momentum, but {name} has {theirs:g} and DGC "
             f"{method.momentum:g}: give both the same"
         )
-    if method.nesterov and not isinstance(inner, SGD):
-        raise ValueError(f"DGC(nesterov=True) needs SGD, got {name}, which has no Nesterov momentum")
+    if method.nesterov and not is_linear:
+        raise ValueError(f"DGC(nesterov=True) needs SGD or LARS, got {name}, which has no Nesterov momentum")
+    if isinstance(inner, LARS):  # it keeps the momentum of the decay, and at density 1 all of it
+        method.nesterov |= _common(inner, "nesterov")
+        for group in (inner.defaults, *inner.param_groups):
+            group["nesterov"] = method.nesterov
     if isinstance(inner, SGD):
         return _OfSGD(method, optimizer)
     if isinstance(inner, LARS) and method.final_density < 1:

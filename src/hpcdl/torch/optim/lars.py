@@ -42,6 +42,7 @@ class LARS(Optimizer):
     The gradient must be the average over all ranks, of the whole parameter, and not scaled for fp16: call
     `scaler.unscale_(optimizer)`, then clip, then `scaler.step(optimizer)`.
 
+    - `nesterov`: Nesterov momentum, as SGD has it: w = w - momentum v - lr ratio (g + weight_decay w), with the new v.
     - `exclude`: returns whether a parameter is excluded from the adaptation. By default one-dimensional ones are:
       biases and batch normalisation. They get plain momentum without weight decay.
     - `exclude_lr`: their learning rate, by default a hundredth of `lr`. The full rate of a large batch costs accuracy.
@@ -69,6 +70,7 @@ class LARS(Optimizer):
         eps: float = 1e-8,
         exclude: Callable[[Tensor], bool] = one_dimensional,
         exclude_lr: float | None = None,
+        nesterov: bool = False,
     ) -> None:
         defaults = {
             "lr": lr,
@@ -78,9 +80,15 @@ class LARS(Optimizer):
             "eps": eps,
             "exclude": exclude,
             "exclude_lr": exclude_lr,
+            "nesterov": nesterov,
         }
         _check(defaults)
         super().__init__(params, defaults)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        for group in self.param_groups:  # the releases' have no such option
+            group.setdefault("nesterov", False)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """As torch's, which then is cut into adapted and excluded parameters."""
@@ -127,7 +135,10 @@ class LARS(Optimizer):
         assert parameter.grad is not None
         if group["weight_decay"] or "momentum_buffer" in self.state.get(parameter, ()):
             buffer = self._buffer(parameter).mul_(group["momentum"])
-            parameter.sub_(buffer.addcmul_(parameter, rate, value=group["weight_decay"]))
+            buffer.addcmul_(parameter, rate, value=group["weight_decay"])
+            if group["nesterov"]:
+                parameter.mul_(1 - group["weight_decay"] * rate)
+            parameter.sub_(buffer, alpha=group["momentum"] if group["nesterov"] else 1)
         parameter.sub_(parameter.grad)
 
     def _buffer(self, parameter: Tensor) -> Tensor:
@@ -147,6 +158,8 @@ def _check(group: dict[str, Any]) -> None:
             raise TypeError(f"{name} is {value!r}, a {type(value).__name__}: LARS takes {right}")
         if not fits(float(value)):
             raise ValueError(f"{name} is {value}: LARS takes {right}")
+    if group["nesterov"] and not group["momentum"]:
+        raise ValueError("nesterov needs a momentum above 0")
     if not callable(group["exclude"]):
         raise TypeError(
             f"exclude is {group['exclude']!r}: it must be a function that tells of a parameter whether it is excluded"
@@ -200,7 +213,12 @@ def _move(weights: list[Tensor], gradients: list[Tensor], buffers: list[Tensor],
     if weight_decay:
         torch._foreach_addcmul_(buffers, weights, rates, value=sign * weight_decay)
     torch._foreach_addcmul_(buffers, gradients, rates, value=sign)
-    if momentum:
+    if momentum and group["nesterov"]:
+        if weight_decay:
+            torch._foreach_addcmul_(weights, weights, rates, value=-weight_decay)
+        torch._foreach_addcmul_(weights, gradients, rates, value=-1)
+        torch._foreach_sub_(weights, buffers, alpha=momentum)
+    elif momentum:
         torch._foreach_sub_(weights, buffers)
 
 

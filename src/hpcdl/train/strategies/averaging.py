@@ -18,6 +18,7 @@ from hpcdl.sgd import ElasticAveraging, Gossip, LocalSGD
 from hpcdl.sgd.averaging.base import Averaging, CompressedAveraging
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.train.config import ElasticConfig, GossipConfig, LocalConfig
 from hpcdl.train.data import Batches, GlobalBatch
@@ -310,10 +311,10 @@ class ElasticStrategy(CompressedAveragingStrategy):
         return ElasticAveraging(self.model, self.comm, algorithm=algorithm_of(mode.algorithm), **options)
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
-        """Use Nesterov's momentum, which makes it EAMSGD, unless the task brings its own optimiser."""
+        """Use Nesterov's momentum, which makes it EAMSGD, unless the optimiser is LARS or the task's own."""
         optimizer = super().make_optimizer(module)
         for group in () if has_users_optimizer(self) else optimizer.param_groups:
-            if group.get("momentum") and "nesterov" in group:
+            if group.get("momentum") and "nesterov" in group and not isinstance(optimizer, LARS):
                 group["nesterov"] = True
         return optimizer
 
