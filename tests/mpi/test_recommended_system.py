@@ -43,11 +43,12 @@ def trained(comm, mode, recipe, case=CASE, **options):
     return result.model
 
 
-def dgc(density, algorithm="binary_blocks", **options):
-    return SyncConfig(compress=DGCConfig(density=density, warmup_epochs=1), algorithm=algorithm, **options)
+def dgc(density, algorithm="binary_blocks", nesterov=False, **options):
+    method = DGCConfig(density=density, warmup_epochs=1, nesterov=nesterov)
+    return SyncConfig(compress=method, algorithm=algorithm, **options)
 
 
-def lars_step(model, velocities, lr, decay):
+def lars_step(model, velocities, lr, decay, nesterov=False):
     """You et al. 2017, algorithm 1; vectors get plain momentum at a hundredth of the rate."""
     with torch.no_grad():
         for name, w in model.named_parameters():
@@ -55,11 +56,19 @@ def lars_step(model, velocities, lr, decay):
             if w.ndim > 1:
                 step = lr * 0.001 * w.norm() / (w.grad.norm() + decay * w.norm() + 1e-8) * (w.grad + decay * w)
             velocities[name] = 0.9 * velocities.get(name, 0) + step
-            w -= velocities[name]
+            w -= step + 0.9 * velocities[name] if nesterov else velocities[name]
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"exchange": "by_node", "bucket_cap_mb": 2e-4}, {"shard": "optimizer"}], ids=str
+    "options",
+    [
+        {},
+        {"exchange": "by_node", "bucket_cap_mb": 2e-4},
+        {"shard": "optimizer"},
+        {"nesterov": True},
+        {"nesterov": True, "shard": "optimizer"},
+    ],
+    ids=str,
 )
 @pytest.mark.parametrize("density", [1.0, ALMOST])
 def test_when_everything_is_sent_it_is_dense_lars(comm, density, options):
@@ -83,7 +92,7 @@ def test_when_everything_is_sent_it_is_dense_lars(comm, density, options):
     for lr, batch in zip(rates, (each for n in range(3) for each in epoch_of(case, None, n)), strict=True):
         model.zero_grad()
         case.mean_loss(model, batch)[0].backward()
-        lars_step(trainable, velocities, lr, 0.01)
+        lars_step(trainable, velocities, lr, 0.01, "nesterov" in options)
     assert_same_model(result.model, model)
 
 
@@ -151,15 +160,16 @@ def test_loss_scaling_and_skipped_steps_leave_no_trace(comm):
     torch.testing.assert_close(*ends, rtol=1e-5, atol=1e-7)
 
 
-@pytest.mark.parametrize("precision", ["bf16", "fp16"])
-def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, folder, precision, monkeypatch):
+@pytest.mark.parametrize(("precision", "nesterov"), [("bf16", False), ("fp16", False), ("fp32", True)])
+def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, folder, precision, nesterov, monkeypatch):
+    named, kept = dgc(0.05, nesterov=nesterov), dgc(0.05, None, nesterov)
     monkeypatch.setattr(oracle, "WIDTH", 32)  # smaller layers are sent whole
     recipe, options = LARGE | {"schedule": "step", "milestones": (1, 2)}, {"case": SINGLE, "precision": precision}
     recipe |= {"warmup_steps": 2}
     with on_nodes(comm, "+".join("1" * comm.size)) as among:
-        whole = trained(among, dgc(0.05), recipe, **options)
-        fit(SINGLE.task(), config(dgc(0.05), recipe, checkpoint=folder, **options), among, callbacks=[Stop(6)])
-        run = Run(SINGLE.task(), config(dgc(0.05, None), recipe, checkpoint=folder, resume=True, **options), among)
+        whole = trained(among, named, recipe, **options)
+        fit(SINGLE.task(), config(named, recipe, checkpoint=folder, **options), among, callbacks=[Stop(6)])
+        run = Run(SINGLE.task(), config(kept, recipe, checkpoint=folder, resume=True, **options), among)
         assert run.strategy.compressed.compression.wire.algorithm == "binary_blocks"
         assert_same_model(run.fit().model, whole, 0)
         assert run.resumed_from.step == 6 and run.history[-1].residual > 0
@@ -195,7 +205,7 @@ def test_dgc_with_adam_is_top_k(comm):
     [
         (DGC(momentum=0.5), lambda each: light(LARS)(each, 1.0), "LARS has 0.9 and DGC 0.5"),
         (DGC(), lambda each: light(torch.optim.SGD)(each, 1.0), "SGD has 0 and DGC 0.9"),
-        (DGC(nesterov=True), lambda each: light(LARS)(each, 1.0), "no Nesterov momentum"),
+        (DGC(nesterov=True), lambda each: light(torch.optim.AdamW)(each), "no Nesterov momentum"),
         (DGC(), lambda each: light(torch.optim.SGD)(each, 1.0, 0.9, 0.1), "without dampening"),
     ],
 )

@@ -208,3 +208,27 @@ def test_what_contradicts_it_or_cannot_be_is_refused(arguments: str, line: str) 
 def test_a_fault_counts_ranks_from_0() -> None:
     with pytest.raises(ValueError, match="must be non-negative"):
         Fault(-1, 0)
+
+
+@loses_ranks
+@needs_torch
+@pytest.mark.thorough
+def test_federated_rounds_lose_and_gain_ranks_and_resume_to_the_same_model(data: str, tmp_path: Path) -> None:
+    words = f"--data {data} --batch-size 16 --mode federated --clients 6 --compress topk --checkpoint {tmp_path}"
+    first = trained(3, f"{words}/parts --epochs 2 --survive --replace --fault 0:40")
+    assert re.search(r"rank 0 was lost in round \d+", first.stderr) and "rank 3 joined" in first.stderr, first
+    twice = f"import sys; from hpcdl.cli.main import main; main(); main([*sys.argv[1:-1], '{tmp_path}/whole'])"
+    done = trained(1, f"--epochs 3 --same-result --resume {words}/parts", ("-c", twice))
+    resumed, whole = re.findall("sha256 of the model: .*", done.stdout)
+    assert "resuming from" in done.stderr and resumed == whole
+
+
+@loses_ranks
+@needs_torch
+@pytest.mark.thorough
+def test_compare_measures_the_ranks_that_are_left_also_if_one_fails_meanwhile(data: str, tmp_path: Path) -> None:
+    start = ("-c", PLANTED.replace("== 4", "== 3").replace("WHAT", "raise KeyError('fed up')"))
+    done = trained(4, f"--survive --compare --data {data} --max-steps 3 --fault 0:10 --status {tmp_path}/status", start)
+    assert (tmp_path / "status").read_text() == "0\n" and "lost ranks 1, left 3" in done.stdout, done
+    found = re.search(r"; 2 ranks \(after 2 failed\) trained (\S+) times .* (\d+) samples/s, not (\d+)$", done.stdout)
+    assert found and float(found[1]) == pytest.approx(int(found[2]) / int(found[3]), abs=0.06), done

@@ -12,10 +12,12 @@ from hpcdl.train.config import (
     DGCConfig,
     GossipConfig,
     ParameterServerConfig,
+    SameResultFederatedConfig,
     SyncConfig,
     TrainConfig,
 )
 from hpcdl.train.config.combinations import REFUSED
+from hpcdl.train.config.flat import from_options
 
 EXAMPLES = {
     "compress": " topk",
@@ -83,10 +85,23 @@ def test_python_gets_the_refusal_of_the_command(words, make):
         "--mode local --overlap auto --schedule constant",
         *(f"--mode {mode} --device cuda" for mode in ("gossip", "parameter-server", "federated", "pipeline")),
         "--survive --device cuda",
+        "--survive --compare",
+        "--compress dgc --compress-nesterov --optimizer lars",
     ],
 )
 def test_harmless_combinations_are_accepted(words):
     request(words)
+
+
+@pytest.mark.parametrize("variant", ["--same-result --audit 0.5", "--survive --replace"])
+def test_federated_rounds_may_be_reproducible_and_compressed_but_not_sharded_or_compared(variant):
+    words = f"--mode federated --clients 7 {variant} --compress topk --wire-dtype float16"
+    config = request(words).config
+    assert isinstance(config.mode, SameResultFederatedConfig) and config.mode.clients == 7
+    assert from_options(config.options()) == config
+    for more in ("--shard optimizer", "--compare", "--overlap on"):
+        with pytest.raises(ConfigError, match=f"--mode federated cannot be combined with {more}: "):
+            request(f"{words} {more}")
 
 
 def test_the_pages_of_the_options_are_up_to_date():

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from hpcdl.sgd.averaging.elastic import ElasticAveraging
     from hpcdl.sgd.averaging.gossip import Gossip
     from hpcdl.sgd.diloco.streaming import DiLoCo
+    from hpcdl.sgd.federated.exact import ExactFederatedAveraging
     from hpcdl.sgd.federated.rounds import FederatedAveraging, Round
     from hpcdl.sgd.pipeline import Pipeline, cut, layers, mesh_of, split
     from hpcdl.sgd.server.remedies import DelayCompensation, staleness_aware
@@ -28,6 +29,7 @@ __all__ = [
     "DelayCompensation",
     "DiLoCo",
     "ElasticAveraging",
+    "ExactFederatedAveraging",
     "FederatedAveraging",
     "Gossip",
     "LocalSGD",
@@ -54,6 +56,7 @@ _ABOUT_TORCH = {
     "averaging.base": ("LocalSGD",),
     "averaging.elastic": ("ElasticAveraging",),
     "diloco.streaming": ("DiLoCo",),
+    "federated.exact": ("ExactFederatedAveraging",),
     "federated.rounds": ("FederatedAveraging", "Round"),
     "averaging.gossip": ("Gossip",),
     "pipeline": ("Pipeline", "cut", "layers", "mesh_of", "split"),

@@ -47,6 +47,11 @@ def sha256_of(model: nn.Module) -> str:
     return digest.hexdigest()
 
 
+def hash_line(model: nn.Module) -> str:
+    """Return the last line of a bitwise reproducible run."""
+    return f"sha256 of the model: {sha256_of(model)}"
+
+
 def _pieces(tensor: Tensor) -> Iterator[Tensor]:
     """Yield a tensor's elements in C order, at most CHUNK at a time."""
     tensor = tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import deepcopy
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
 
 from hpcdl.cli.agreed import rest
+from hpcdl.errors import RankFailedError
+from hpcdl.logs import logger
 from hpcdl.torch.exact import ExactGradients
 from hpcdl.torch.learner import Learner
 from hpcdl.train.strategies.exact import ExactStrategy
@@ -22,22 +24,44 @@ DURATION_S, TURN = 1.0, 3
 """How long it measures, and the steps of a turn."""
 
 
-def compare(run: Run) -> None:
-    """Measure and print the speed-up (a collective call). It trains the model further, so save that first."""
-    batches = run.strategy.make_batches()
+def compare(run: Run, remark: str = "") -> bool:
+    """Measure and print the speed-up (a collective call). It trains the model further, so save that first.
+
+    Return False, and print nothing, if a rank has failed meanwhile. `remark` follows the number of ranks.
+    """
+    batches, ranks = run.strategy.make_batches(), run.strategy.ranks
     try:
         batch = next(iter(batches))
         together_s, alone_s = _time_steps(run, batch)
     finally:
         batches.close()
+    if run.strategy.ranks != ranks:
+        return False
     if run.is_main:
         last = run.history[-1] if run.history else {}
         learnt = f"test accuracy {last['accuracy']:.1%}; " if "accuracy" in last else ""
         print(
-            f"{learnt}{run.comm.size} ranks trained {alone_s / together_s:.1f} times as fast as one alone: "
+            f"{learnt}{ranks} ranks{remark} trained {alone_s / together_s:.1f} times as fast as one alone: "
             f"{batch.samples / together_s:.0f} samples/s, not {batch.samples / alone_s:.0f}",
             flush=True,
         )
+    return True
+
+
+def compare_survivors(run: Run) -> None:
+    """Compare the ranks that are left after a run with --survive, and again if one of them fails meanwhile."""
+    strategy: Any = run.strategy
+    run.callbacks = []  # the run is over, and its log closed
+    try:
+        while strategy.ranks > 1:
+            lost = len(strategy.survivors.lost)
+            if compare(run, f" (after {lost} failed)" if lost else ""):
+                return
+    except RankFailedError as error:  # the model is complete all the same
+        logger.warning("--compare: %s", error)
+    else:
+        if strategy.survivors.lost:
+            logger.warning("--compare: only one rank is left, so there is nothing to compare")
 
 
 def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
@@ -45,7 +69,7 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
 
     They take turns, and the fastest step of each counts, as other load on the machine only slows them.
     """
-    comm, strategy = run.comm, run.strategy
+    strategy, group = run.strategy, run.strategy.group
     run.learner.scheduler = None  # which has reached its end
     strategy.training_mode()
     step_alone = _step_alone(run, batch)
@@ -58,12 +82,16 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
         return perf_counter() - began
 
     together, alone, end = list[float](), list[float](), perf_counter() + DURATION_S
-    while comm.bcast(len(alone) <= TURN or perf_counter() < end):
-        comm.Barrier()  # all are awake
+    while True:
+        goes_on, turn_s = group.gather((len(alone) <= TURN or perf_counter() < end, sum(alone[-TURN:])))[0]
+        if not goes_on:
+            return min(together), min(alone)
         together += [timed(lambda: strategy.step(batch)) for _ in range(TURN)]
-        alone += [timed(step_alone if comm.rank == 0 else lambda: None) for _ in range(TURN)]
-        rest(comm)
-    return min(together), min(alone)
+        alone += [timed(step_alone if group.rank == 0 else lambda: None) for _ in range(TURN)]
+        if not strategy.fails_alone:
+            rest(run.comm)
+        elif group.rank:  # survivors wait without sleeping, perhaps on rank 0's core
+            sleep(turn_s)
 
 
 def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:

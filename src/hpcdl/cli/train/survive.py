@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from hpcdl.cli.train.resolve import Request
     from hpcdl.cli.train.words import CommandLine
     from hpcdl.train.loop import Run
+    from hpcdl.train.strategies.survive import AmongSurvivors
     from hpcdl.train.task import Task
 
 
@@ -30,12 +31,10 @@ def has_parent() -> bool:
 
 def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
     """Train as one of the first ranks of a run with --survive. This ends the process, unless it raises Refused."""
-    from hpcdl.train.strategies.survive import SurviveStrategy
+    made: list[AmongSurvivors] = []
 
-    made: list[SurviveStrategy] = []
-
-    def make_strategy(config: Any) -> SurviveStrategy:
-        made.append(SurviveStrategy(task, config, comm))
+    def make_strategy(config: Any) -> AmongSurvivors:
+        made.append(config.mode.strategy_class()(task, config, comm))
         return made[0]
 
     try:
@@ -44,7 +43,7 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
         for strategy in made:
             strategy.survivors.close()
         raise
-    return fit_alone(run)
+    return fit_alone(run, request.compare)
 
 
 def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
@@ -55,20 +54,20 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
 
         survivors = Survivors.join(faults=early.given.get("fault", ()))
         configure(survivors)  # type: ignore[arg-type]
-        from hpcdl.train.strategies.survive import SurviveStrategy, handed_over
+        from hpcdl.train.strategies.survive import handed_over
 
         state = handed_over(survivors)
         request, task = load(comm, line, early, threads=state["threads"])
-        _fit_and_leave(
-            build(comm, request, task, lambda config: SurviveStrategy(task, config, survivors, handed=state))
-        )
+        kind = request.config.mode.strategy_class()
+        run = build(comm, request, task, lambda config: kind(task, config, survivors, handed=state))
+        _fit_and_leave(run, request.compare)
 
     return _alone(act)
 
 
-def fit_alone(run: Run) -> int:
+def fit_alone(run: Run, compares: bool = False) -> int:
     """Train to the end, and end this process without waiting for the others."""
-    return _alone(partial(_fit_and_leave, run))
+    return _alone(partial(_fit_and_leave, run, compares))
 
 
 def _alone(act: Callable[[], NoReturn]) -> int:
@@ -80,12 +79,16 @@ def _alone(act: Callable[[], NoReturn]) -> int:
     return 1  # not reached: that hook is hpcdl.survive's
 
 
-def _fit_and_leave(run: Run) -> NoReturn:
+def _fit_and_leave(run: Run, compares: bool) -> NoReturn:
     from hpcdl.survive import leave
 
     strategy: Any = run.strategy
     status, file = run.fit().status, getattr(run.config.mode, "status", None)
     if hasattr(strategy, "survivors"):
+        if compares and status == 0:
+            from hpcdl.cli.train.compare import compare_survivors
+
+            compare_survivors(run)
         strategy.survivors.close()
         if file and run.is_main and not strategy.failed:
             try:

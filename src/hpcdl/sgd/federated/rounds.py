@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -30,7 +31,7 @@ from hpcdl.torch.versions import VERSION, version_of
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Train: TypeAlias = Callable[[int, list[Numbers]], tuple[float, float]]
+Train: TypeAlias = Callable[[int, list[Numbers]], tuple[float, ...]]
 
 
 class Round(NamedTuple):
@@ -42,6 +43,17 @@ class Round(NamedTuple):
     samples: int  # of those that have: by these the mean is weighted
     steps: int  # taken by the client that took most
     loss: float  # the mean over all samples that they were trained on; NaN if there were none, or if nothing came of it
+
+
+class Work(NamedTuple):
+    """What the clients of a round have to do."""
+
+    number: int
+    sizes: dict[int, int]  # of the clients that report
+    seen: int  # the samples of all their batches
+    train: Callable[[int], tuple[float, ...]]  # one client; returns its loss and its weight first
+    before: dict[str, Tensor]  # the model, without its frozen parameters
+    uploaded: list[str]  # the names of the tensors whose changes are compressed
 
 
 class FederatedAveraging:
@@ -109,6 +121,8 @@ class FederatedAveraging:
         """The sum of the clients' weights in the last round."""
         self.waited_s = 0.0
         """What this rank has spent in adding up, and waiting for others to."""
+        self._done_at = 0.0
+        """When this rank had trained its last client."""
         broadcast_parameters(model, comm)
         self._wire = own.wire
         self._comm, self.algorithm, self.drop_last = comm, algorithm, drop_last
@@ -158,37 +172,13 @@ class FederatedAveraging:
         before = {name: each.detach().clone() for name, each in tensors.items() if name not in frozen}
         changes = {name: torch.zeros_like(before[name]) for name, each in tensors.items() if is_averaged(each)}
         uploads = self.uploads
-        uploaded = {name: changes.pop(name) for name in parameters_in(tensors) if uploads and name in changes}
-        # The loss, the weight, and with compression each client's weight.
-        sums = torch.zeros(2 + len(self.clients) * bool(uploads), dtype=torch.float64, device=HOST.name)
-        with together(self._wire, HpcdlError):
-            for client in uploads.begin(reporting) if uploads else play(sizes, self.size)[self.rank]:
-                weight = 0.0
-                try:
-                    loss, weight = (train or self._train)(client, self._batches(client, number)[:max_steps])
-                    sums[:2] += sums.new_tensor([loss, weight])
-                    if uploads and weight:
-                        sums[2 + client] = weight / max(1, seen)
-                        uploads.send(client, {name: tensors[name].detach() - before[name] for name in uploaded})
-                except Exception as error:
-                    raise HpcdlError(
-                        f"round {number} has failed, and the model is unchanged: client {client} of "
-                        f"{sizes[client]} samples: {type(error).__name__}: {error}"
-                    ) from error
-                finally:
-                    tensors = tensors_of(self.model)  # a module may have replaced a buffer
-                    with torch.no_grad():
-                        for name, change in changes.items():
-                            # Their sum is rounded less than that of the parameters, and where nobody reports it is 0.
-                            change.add_(_change(tensors[name], before[name]), alpha=weight / max(1, seen))
-                        for name, values in before.items():
-                            tensors[name].copy_(values)
-            began = time.perf_counter()
-        self._exchange(changes, sums)
-        total, self.weight, *weights = sums.tolist()
-        if uploads:
-            uploads.add(uploaded, weights, self.algorithm)
-            changes |= uploaded
+        uploaded = [name for name in parameters_in(tensors) if uploads and name in changes]
+
+        def train_one(client: int) -> tuple[float, ...]:
+            return (train or self._train)(client, self._batches(client, number)[:max_steps])
+
+        total, self.weight = self._add_up(Work(number, sizes, seen, train_one, before, uploaded), changes)
+        tensors = tensors_of(self.model)  # a module may have replaced a buffer
         finite = all(map(is_finite, changes.values()))
         if finite and self.weight:
             with torch.no_grad():
@@ -196,9 +186,54 @@ class FederatedAveraging:
                     tensors[name].add_(change, alpha=seen / self.weight)
             if uploads:
                 uploads.commit()
-        self.waited_s += time.perf_counter() - began
+        self.waited_s += time.perf_counter() - self._done_at
         loss = total / self.weight if self.weight and finite else math.nan
         return Round(number, tuple(chosen), tuple(lost), sum(sizes.values()), max(map(len, planned), default=0), loss)
+
+    def _add_up(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
+        """Train the clients, and add to zeros each one's change times its weight over `work.seen` (a collective call).
+
+        Return the sums of their losses and of their weights.
+        """
+        uploads, before, seen = self.uploads, work.before, work.seen
+        whole = {name: each for name, each in changes.items() if name not in work.uploaded}
+        # The loss, the weight, and with compression each client's weight.
+        sums = torch.zeros(2 + len(self.clients) * bool(uploads), dtype=torch.float64, device=HOST.name)
+        with together(self._wire, HpcdlError):
+            for client in uploads.begin([*work.sizes]) if uploads else play(work.sizes, self.size)[self.rank]:
+                with self._client(work, client):
+                    loss, weight = work.train(client)
+                    sums[:2] += sums.new_tensor([loss, weight])
+                    tensors = tensors_of(self.model)
+                    if uploads and weight:
+                        sums[2 + client] = weight / max(1, seen)
+                        uploads.send(client, {name: tensors[name].detach() - before[name] for name in work.uploaded})
+                    with torch.no_grad():
+                        for name, change in whole.items():
+                            # Their sum is rounded less than that of the parameters, and where nobody reports it is 0.
+                            change.add_(change_of(tensors[name], before[name]), alpha=weight / max(1, seen))
+            self._done_at = time.perf_counter()
+        self._exchange(whole, sums)
+        total, weight, *weights = sums.tolist()
+        if uploads:
+            uploads.add({name: changes[name] for name in work.uploaded}, weights, self.algorithm)
+        return total, weight
+
+    @contextmanager
+    def _client(self, work: Work, client: int) -> Iterator[None]:
+        """Lend the model to a client, and restore it afterwards."""
+        try:
+            with self._named(work, client):
+                yield
+        finally:
+            tensors = tensors_of(self.model)  # a module may have replaced a buffer
+            with torch.no_grad():
+                for name, values in work.before.items():
+                    tensors[name].copy_(values)
+
+    def _named(self, work: Work, client: int) -> AbstractContextManager[None]:
+        """Return a context that names the round and the client in an error."""
+        return _failing(work, client)
 
     def _exchange(self, changes: dict[str, Tensor], sums: Tensor) -> None:
         """Sum the weighted changes of each rank's clients, and their losses and weights, over the ranks."""
@@ -243,7 +278,18 @@ class FederatedAveraging:
         self.rounds, self.steps = state["rounds"], state["steps"]
 
 
-def _change(now: Tensor, before: Tensor) -> Tensor:
+@contextmanager
+def _failing(work: Work, client: int) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        raise HpcdlError(
+            f"round {work.number} has failed, and the model is unchanged: client {client} of "
+            f"{work.sizes[client]} samples: {type(error).__name__}: {error}"
+        ) from error
+
+
+def change_of(now: Tensor, before: Tensor) -> Tensor:
     """Return the difference; that of a buffer is 0 where it is unchanged, also in a mask of infinities."""
     return now - before if isinstance(now, nn.Parameter) else torch.where(now == before, 0, now - before)
 

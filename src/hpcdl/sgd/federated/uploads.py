@@ -27,14 +27,17 @@ class Uploads:
         self._homes = [set(each) for each in play(dict(enumerate(sizes)), comm.size)]
         self.states: dict[int, dict[str, Any]] = {}
         """Of each of this rank's clients that has reported, as `UpdateCompression.state_dict` returns it."""
-        self._new: dict[int, dict[str, Any]] = {}
+        self.new: dict[int, dict[str, Any]] = {}
+        """The states that this round's clients have after `commit`."""
+        self.played: list[list[int]] = []
+        """This round's clients, by the rank that has their states."""
         self._messages: dict[int, Tensor] = {}
 
     def begin(self, reporting: Sequence[int]) -> list[int]:
         """Begin a round of these clients, and return those that this rank simulates."""
-        self._played = [[client for client in reporting if client in home] for home in self._homes]
-        self._new, self._messages = {}, {}
-        return self._played[self._comm.rank]
+        self.played = [[client for client in reporting if client in home] for home in self._homes]
+        self.new, self._messages = {}, {}
+        return self.played[self._comm.rank]
 
     def send(self, client: int, changes: Mapping[str, Tensor]) -> None:
         """Encode a client's changes."""
@@ -42,10 +45,16 @@ class Uploads:
         if client in self.states:
             sender.restore(self.states[client])
         self._messages[client] = message = sender.encode(changes, sender=client)
-        self._new[client] = on_host(sender.state_dict())  # those of many clients would fill a GPU
+        self.new[client] = on_host(sender.state_dict())  # those of many clients would fill a GPU
         counted.sent_bytes += len(message)
         counted.dense_bytes += sum(each.nbytes for each in changes.values())
         counted.seconds += sender.seconds
+
+    def received(self, client: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return what the message that a client has sent on this rank stands for, instead of keeping it for `add`."""
+        changes = {name: torch.zeros_like(each) for name, each in like.items()}
+        self.compression.add(self._messages.pop(client), changes)
+        return changes
 
     def add(self, totals: Mapping[str, Tensor], weights: Sequence[float], algorithm: str) -> None:
         """Add all messages to zeros, times each client's weight (a collective call).
@@ -53,17 +62,17 @@ class Uploads:
         They are gathered and added in the order of the clients, unless a sum of dense vectors sends fewer bytes.
         """
         comm, compression, nbytes = self._comm, self.compression, self.compression.nbytes(totals)
-        most, messages = max(map(len, self._played)), self._messages
+        most, messages = max(map(len, self.played)), self._messages
         gathers = comm.size * most * nbytes <= 2 * sum(each.nbytes for each in totals.values())
         with closing(Wire(comm, algorithm)) as wire:
             if gathers and most:
                 own = torch.zeros(most, nbytes, dtype=torch.uint8, device=HOST.name)
-                for row, client in zip(own, self._played[comm.rank], strict=False):
+                for row, client in zip(own, self.played[comm.rank], strict=False):
                     row.copy_(messages.get(client, row))
                 rows = wire.gather("uploads", own.view(-1)).view(comm.size, most, nbytes)
                 messages = {
                     client: rows[rank, number]
-                    for rank, played in enumerate(self._played)
+                    for rank, played in enumerate(self.played)
                     for number, client in enumerate(played)
                 }
             for client in sorted(messages):
@@ -74,8 +83,8 @@ class Uploads:
 
     def commit(self) -> None:
         """The round has changed the model, so the clients keep their new residuals."""
-        self.states = self.states | self._new
-        self._new, self._messages = {}, {}
+        self.states = self.states | self.new
+        self.new, self._messages = {}, {}
 
     def gathered(self, states: Mapping[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
         """Return the states of all ranks' clients, given this rank's (a collective call)."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -50,6 +51,21 @@ class Everybody:
         with together(self._comm, FaultyRankError):
             if error:
                 raise error
+
+
+def try_gather(among: Among, value: Any) -> list[Any] | None:
+    """Return all members' values in their order, by all-reduces alone. None on all of them if one was lost."""
+    mine, place = np.frombuffer(pickle.dumps(value), np.uint8), among.members.index(among.rank)
+    lengths = np.zeros(len(among.members), np.int64)
+    lengths[place] = len(mine)
+    if not among.reduce(torch.from_numpy(lengths), "sum"):
+        return None
+    ends = lengths.cumsum()
+    every = np.zeros(ends[-1], np.uint8)
+    every[ends[place] - len(mine) : ends[place]] = mine
+    if not among.reduce(torch.from_numpy(every), "max"):
+        return None
+    return [pickle.loads(each.tobytes()) for each in np.split(every, ends[:-1])]
 
 
 def host_vector(values: Sequence[float]) -> Tensor:

@@ -29,8 +29,10 @@ from hpcdl.train.config.modes import (
     ParameterServerConfig,
     PipelineConfig,
     SameResultConfig,
+    SameResultFederatedConfig,
     ServedConfig,
     SurviveConfig,
+    SurviveFederatedConfig,
     SyncConfig,
 )
 from hpcdl.train.config.run import PaceConfig, TrainConfig
@@ -62,9 +64,11 @@ __all__ = [
     "QSGDConfig",
     "RandomKConfig",
     "SameResultConfig",
+    "SameResultFederatedConfig",
     "ServedConfig",
     "SignSGDConfig",
     "SurviveConfig",
+    "SurviveFederatedConfig",
     "SyncConfig",
     "TernGradConfig",
     "TopKConfig",

@@ -33,9 +33,10 @@ NO_MOMENTUM = dict.fromkeys(
     ("compress-nesterov", "compress-masking"), "distances between models are sent, and DGC keeps no momentum for them"
 )
 SYNC_ONLY = "it is implemented for --mode sync only"
+BY_SAMPLES = "depends on which samples it has, and so on the world size, except with --mode federated"
 INTEGER_SUMS = {
-    "compress": "what a rank leaves out depends on which samples it has, and so on the world size",
-    "wire-dtype": "how a rank's sum is rounded depends on which samples it has, and so on the world size",
+    "compress": f"what a rank leaves out {BY_SAMPLES}",
+    "wire-dtype": f"how a rank's sum is rounded {BY_SAMPLES}",
     "bucket-cap-mb": "buckets only serve to overlap, and exact sums start after the last micro-batch",
     "overlap on": "the ranks can only agree on the fixed-point scale once all micro-batches are done",
 }
@@ -47,7 +48,7 @@ REFUSED: dict[str, dict[str, str]] = {
     "mode gossip": OWN_STEPS | NO_MOMENTUM | {"algorithm": "the mode has no all-reduce"},
     "mode local": OWN_STEPS,
     "mode diloco": OWN_STEPS | NO_MOMENTUM,
-    "mode federated": OWN_STEPS | dict.fromkeys(("same-result", "survive"), SYNC_ONLY),
+    "mode federated": {name: why for name, why in OWN_STEPS.items() if name not in ("same-result", "survive")},
     "mode pipeline": {
         "survive": "a failed rank's stage and the activations in flight would be lost: use --checkpoint and --resume",
         "shard model": "the stages divide the model, and its shards would be gathered again for each micro-batch: use "
@@ -60,8 +61,7 @@ REFUSED: dict[str, dict[str, str]] = {
         "a larger --split, which divides the optimiser too",
     },
     "same-result": INTEGER_SUMS,
-    "survive": INTEGER_SUMS
-    | {"shard": "a failed rank's shard would be lost", "compare": "the number of ranks may change during the run"},
+    "survive": INTEGER_SUMS | {"shard": "a failed rank's shard would be lost"},
     "shard model": {
         "same-result": "exact sums need the whole gradient on every rank: use --shard optimizer",
         "compress": "error feedback needs a whole gradient on every rank: use --wire-dtype, or --shard optimizer",
@@ -76,13 +76,16 @@ REFUSED: dict[str, dict[str, str]] = {
     "compress fp16": {"wire-dtype bfloat16": "both set the dtype of all that is sent"},
     "compress bf16": {"wire-dtype float16": "both set the dtype of all that is sent"},
     "compress signsgd": {"clip-norm": "all majority votes have the same norm: add --compress-feedback"},
-    "compress-nesterov": {f"optimizer {name}": "only SGD has Nesterov momentum" for name in (*ADAPTIVE, "lars")},
+    "compress-nesterov": {f"optimizer {name}": "only SGD and LARS have Nesterov momentum" for name in ADAPTIVE},
     "compress-masking": {f"optimizer {name}": "DGC keeps no momentum for it, so none is masked" for name in ADAPTIVE},
     "schedule cyclic": {"warmup-epochs": STARTS_LOW, "warmup-steps": STARTS_LOW},
     "schedule onecycle": {"warmup-epochs": STARTS_LOW, "warmup-steps": STARTS_LOW},
     "warmup-steps": {"warmup-epochs": "both set the length of the warm-up"},
 }
-UNLESS = {("compress signsgd", "clip-norm"): ("compress-feedback", "mode")}
+UNLESS = {
+    ("compress signsgd", "clip-norm"): ("compress-feedback", "mode"),
+    **{(one, other): ("mode federated",) for one in ("same-result", "survive") for other in ("compress", "wire-dtype")},
+}
 """The options that give a refused pair a meaning."""
 
 

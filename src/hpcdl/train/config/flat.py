@@ -7,7 +7,7 @@ from typing import Any
 
 from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.compression import COMPRESSIONS, PREFIX
-from hpcdl.train.config.modes import ALIASES, MODES, VARIANTS, CustomConfig, ModeConfig, SameResultConfig
+from hpcdl.train.config.modes import ALIASES, MODE_VARIANTS, MODES, VARIANTS, CustomConfig, ModeConfig, SameResultConfig
 from hpcdl.train.config.run import PaceConfig, TrainConfig
 from hpcdl.train.fields import SWITCH, ConfigError, Option, Rule, flag, listed, one_of, options_of
 from hpcdl.train.recipe import Recipe
@@ -66,9 +66,9 @@ def from_options(options: Mapping[str, Any]) -> TrainConfig:
     check_combinations({name: value for name, value in left.items() if value != OPTIONS[name].default})
     del left["mode"]
     variants = [name for name in VARIANTS if left.pop(name, False)]
-    if variants and mode != "sync":
+    if variants and (mode, variants[-1]) not in MODE_VARIANTS:
         raise ConfigError(f"{flag(variants[0])} cannot be combined with --mode {mode}", variants[0], "mode")
-    kind = VARIANTS[variants[-1]] if variants else MODES.get(mode, CustomConfig)
+    kind = MODE_VARIANTS[mode, variants[-1]] if variants else MODES.get(mode, CustomConfig)
     own = _take(left, kind) | ({"source": mode} if kind is CustomConfig else {})
     if method := left.pop("compress", None):
         if "compress" not in kind.__dataclass_fields__:

@@ -143,14 +143,15 @@ class SyncConfig(CompressedConfig):
 
 @dataclass(frozen=True, kw_only=True)
 class SameResultConfig(ModeConfig):
-    """Bitwise reproducible at any world size: the gradients of a step's micro-batches are summed as integers."""
+    """Bitwise reproducible at any world size: micro-batches' gradients or clients' updates are summed as integers."""
 
     name, strategy = "same-result", f"{STRATEGIES}.exact:ExactStrategy"
     audit: float = option(
         0.0,
         FRACTION,
-        "detect silent data corruption: another rank recomputes this fraction of the micro-batches, such as 0.01. A "
-        "mismatch names the rank, host and parameter, and ends the run; with --survive it continues without that rank",
+        "detect silent data corruption: another rank recomputes this fraction of the micro-batches or federated "
+        "clients, such as 0.01. A mismatch names the rank, host and parameter, and ends the run; with --survive it "
+        "continues without that rank",
     )
     algorithm: str | Callable[..., Any] | None = _algorithm()
     shard: str | None = _shard()
@@ -321,6 +322,20 @@ class FederatedConfig(CompressedConfig):
 
 
 @dataclass(frozen=True, kw_only=True)
+class SameResultFederatedConfig(FederatedConfig, SameResultConfig):
+    """Federated averaging that is bitwise reproducible at any world size: --mode federated --same-result."""
+
+    strategy = f"{STRATEGIES}.federated_exact:ExactFederatedStrategy"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SurviveFederatedConfig(SameResultFederatedConfig, SurviveConfig):
+    """As that, and the others train a failed rank's clients again: --mode federated --survive."""
+
+    strategy = f"{STRATEGIES}.survive:SurviveFederatedStrategy"
+
+
+@dataclass(frozen=True, kw_only=True)
 class PipelineConfig(CompressedConfig):
     """Pipeline and tensor parallelism: each replica of the model is cut into stages on several ranks."""
 
@@ -388,3 +403,9 @@ MODES: dict[str, type[ModeConfig]] = {
 ALIASES = {"easgd": "elastic"}
 VARIANTS: dict[str, type[ModeConfig]] = {"same_result": SameResultConfig, "survive": SurviveConfig}
 """The kinds of synchronous training that a flag of their own selects; a later one includes the earlier ones."""
+MODE_VARIANTS: dict[tuple[str, str], type[ModeConfig]] = {
+    **{("sync", name): kind for name, kind in VARIANTS.items()},
+    ("federated", "same_result"): SameResultFederatedConfig,
+    ("federated", "survive"): SurviveFederatedConfig,
+}
+"""What those flags select in each mode that has them."""

@@ -161,7 +161,7 @@ class TrainConfig:
             found |= changed(self.pace)
         if variant := [name for name, kind in VARIANTS.items() if isinstance(mode, kind)]:
             found[variant[-1]] = True
-        elif not isinstance(mode, SyncConfig):
+        if not (isinstance(mode, SyncConfig) or mode.name in (each.name for each in VARIANTS.values())):
             found["mode"] = mode.source if isinstance(mode, CustomConfig) else mode.name
         if method := getattr(mode, "compress", None):
             found["compress"] = method.name

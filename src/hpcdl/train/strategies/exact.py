@@ -15,7 +15,7 @@ from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.checks import check_task
 from hpcdl.train.config import MICRO_BATCHES
-from hpcdl.train.consistency import sha256_of
+from hpcdl.train.consistency import hash_line
 from hpcdl.train.data import Batches, GlobalBatch, make_batches
 from hpcdl.train.loss import Loss
 from hpcdl.train.placement import total_of
@@ -110,7 +110,7 @@ class ExactStrategy(Strategy):
     def report(self, seconds: float) -> tuple[list[str], str | None]:
         """Add a hash of the model, which is the same for any number of ranks."""
         lines, problem = super().report(seconds)
-        return [*lines, f"sha256 of the model: {sha256_of(self.module)}"], problem
+        return [*lines, hash_line(self.module)], problem
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """The result depends on the micro-batches too."""

@@ -102,11 +102,9 @@ class FederatedStrategy(Strategy):
         model, mode, config, samples = super().setup(make_model, device), self.mode, self.config, self.task.train
         indices = samples.indices
         parts = deal(labels_of(samples, mode.skew), mode.clients, skew=mode.skew, seed=config.seed)
-        self.averaging = FederatedAveraging(
+        self.averaging = self.make_averaging(
             model,
             [indices[part] for part in parts],
-            self.task.mean_loss,
-            self.comm,
             optimizer=self.make_optimizer,
             batch_size=self.batch_size,
             fraction=mode.fraction,
@@ -134,9 +132,13 @@ class FederatedStrategy(Strategy):
             logger.info("the DataLoader's num_workers is not used: each client loads its own batches")
         return model
 
+    def make_averaging(self, model: nn.Module, clients: list[Numbers], **options: Any) -> FederatedAveraging:
+        """Return what runs the rounds."""
+        return FederatedAveraging(model, clients, self.task.mean_loss, self.comm, **options)
+
     def make_batches(self) -> Batches:
         """Return batches of a client's size, for the checks at the start: clients draw their own."""
-        return make_batches(self.task, self.config, 0, 1, batch_size=self.batch_size, group=self.group)
+        return make_batches(self.task, self.config, 0, 1, batch_size=self.batch_size, group=self.start_group)
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Leave the momentum to DGC if it keeps it."""
@@ -179,7 +181,7 @@ class FederatedStrategy(Strategy):
         new = {name: total - earlier.sums.get(name, 0) for name, total in totals.items()}
         skipped = int(new.pop("skipped"))
         # Every rank knows the sums of all clients, and reports an equal part of them.
-        sums = {name: total / self.comm.size for name, total in new.items()} | byte_sums(self.compression)
+        sums = {name: total / self.group.size for name, total in new.items()} | byte_sums(self.compression)
         sums |= {"seconds": perf_counter() - began, "waited_s": averaging.waited_s - waited_s}
         epoch = progress.epoch if self._cut else int(min((samples + seen) // length, progress.epochs or math.inf))
         lr = float(schedule[-1][0]["lr"]) if schedule else lr
@@ -207,12 +209,15 @@ class FederatedStrategy(Strategy):
         """With fp16, continue from the lowest loss scale of any client. Return the most steps that one has skipped."""
         if self.config.precision != "fp16":
             return 0
-        skipped: int = max(self.group.gather(self._overflows))
+        skipped = self._most_overflows()
         scale, good = self._scale[0], self._scale[1] + steps
         if skipped or good >= SCALE_GROWTH_STEPS:
             scale, good = max(1.0, scale * 0.5**skipped) if skipped else 2 * scale, 0
         self._scale, self._overflows = (scale, good), 0
         return skipped
+
+    def _most_overflows(self) -> int:
+        return max(self.group.gather(self._overflows))
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
         """Add the compression ratio of the clients' uploads."""
@@ -233,7 +238,7 @@ class FederatedStrategy(Strategy):
                 self.learner.advance()
         return found
 
-    def _train(self, number: int, schedule: Schedule, client: int, batches: list[Numbers]) -> tuple[float, float]:
+    def _train(self, number: int, schedule: Schedule, client: int, batches: list[Numbers]) -> tuple[float, ...]:
         """Train one client with a new optimiser. Return the sum of its targets' losses, and their number."""
         averaging, learner = self.averaging, self.make_learner(self.make_optimizer(self.model))
         learner.scaler = own_scaler(self, init_scale=self._scale[0], growth_interval=len(batches) + 1)
@@ -248,7 +253,7 @@ class FederatedStrategy(Strategy):
             micro_batches = self._micro_batches(indices, seed_of(self.config.seed, "client", client, number, step))
             loss, count = accumulate(self, micro_batches, len(indices), seeded=True)
             correct(self, len(indices), count)
-            averaging.pace.wait(self.comm.rank, averaging.steps, began)
+            averaging.pace.wait(averaging.rank, averaging.steps, began)
             if learner.update(loss):
                 total, targets = total + loss, targets + count
             else:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 from torch import Tensor
 
 from hpcdl.errors import HpcdlError, RankFailedError
 from hpcdl.survive.survivors import Lost, Survivors
+from hpcdl.torch.exact.among import try_gather
 
 
 class Change(NamedTuple):
@@ -39,7 +38,7 @@ class Members:
         """The ranks that are left."""
         return self.survivors.members
 
-    def reduce(self, x: Tensor | np.ndarray[Any, Any], op: str) -> bool:
+    def reduce(self, x: Tensor, op: str) -> bool:
         """All-reduce in place. Return False on all members if one has failed meanwhile."""
         try:
             self.survivors.allreduce(x, op)
@@ -73,22 +72,9 @@ class MemberGroup:
 
     def gather(self, value: Any) -> list[Any]:
         """Return all members' values in their order."""
-        mine = np.frombuffer(pickle.dumps(value), np.uint8)
-        while (found := self._try(mine)) is None:
+        while (found := try_gather(self._among, value)) is None:
             pass
         return found
-
-    def _try(self, mine: np.ndarray[Any, Any]) -> list[Any] | None:
-        rank, lengths = self.rank, np.zeros(self.size, np.int64)
-        lengths[rank] = len(mine)
-        if not self._among.reduce(lengths, "sum"):
-            return None
-        ends = lengths.cumsum()
-        every = np.zeros(ends[-1], np.uint8)
-        every[ends[rank] - len(mine) : ends[rank]] = mine
-        if not self._among.reduce(every, "max"):
-            return None
-        return [pickle.loads(each.tobytes()) for each in np.split(every, ends[:-1])]
 
 
 class UnchangedGroup:

@@ -20,6 +20,7 @@ from hpcdl.errors import FaultyRankError, HpcdlError
 from hpcdl.logs import logger
 from hpcdl.survive.survivors import Survivors
 from hpcdl.torch.checkpoint import CheckpointError
+from hpcdl.torch.exact import Among
 from hpcdl.torch.nested import moved
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.versions import VERSION, version_of
@@ -30,15 +31,16 @@ from hpcdl.train.group import Alone, Group
 from hpcdl.train.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.state import go_to, position_of
-from hpcdl.train.strategies.base import StopFlag, T
+from hpcdl.train.strategies.base import StopFlag, Strategy, T
 from hpcdl.train.strategies.exact import ExactStrategy
+from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
 from hpcdl.train.strategies.members import Change, MemberGroup, Members, UnchangedGroup, handed_over, listed
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task import Task
 
-__all__ = ["Change", "SurviveStrategy", "handed_over", "make_survivors"]
+__all__ = ["AmongSurvivors", "Change", "SurviveFederatedStrategy", "SurviveStrategy", "handed_over", "make_survivors"]
 
 
 def make_survivors(config: TrainConfig, comm: MPI.Intracomm) -> Survivors:
@@ -53,8 +55,10 @@ def make_survivors(config: TrainConfig, comm: MPI.Intracomm) -> Survivors:
         raise ValueError(f"--algorithm {algorithm}: {error}") from error
 
 
-class SurviveStrategy(ExactStrategy):
+class AmongSurvivors(Strategy):
     """One member's part in such a run. Its `comm` is COMM_SELF, as no communicator outlives a failure.
+
+    It goes before a strategy that communicates only through `among` and `group`, and calls `_completed` after a step.
 
     - `among`: a communicator, or `Survivors`. Whoever makes the strategy closes `survivors` at the end.
     - `start`: starts so many ranks in place of failed ones, and returns those that have joined. With the mode's
@@ -64,6 +68,7 @@ class SurviveStrategy(ExactStrategy):
 
     fails_alone = True
     is_lockstep = False
+    among: Among | None
     failed = False
     """Whether too few ranks were left."""
 
@@ -85,7 +90,6 @@ class SurviveStrategy(ExactStrategy):
         self.survivors, self._members = among, Members(among)
         self._group = MemberGroup(self._members)
         self.among, self.group = self._members, self._group
-        self.summary += " among the survivors"
         if start is None and getattr(config.mode, "replace", False):
             start = partial(among.grow, arguments=["-m", "hpcdl", *sys.argv[1:]])
         self._start, self._first = start, among.size
@@ -107,6 +111,7 @@ class SurviveStrategy(ExactStrategy):
     def start(self) -> None:
         """Go to where the others are, if this rank joins."""
         super().start()
+        self.summary += " among the survivors"
         if (handed := self._handed) is not None:
             self._handed = None
             self.join(handed)
@@ -132,12 +137,10 @@ class SurviveStrategy(ExactStrategy):
             yield result
             self._replace()
 
-    def step(self, batch: GlobalBatch) -> StepResult:
-        """Take a step with all that are there."""
-        result = super().step(batch)
+    def _completed(self, where: str) -> None:
+        """All members have taken part in a step, or in a round."""
         self._unproven.difference_update(self.survivors.members)
-        self._tell(f"step {self.learner.steps}")
-        return result
+        self._tell(where)
 
     def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
         """None: a signal makes a rank fail."""
@@ -257,3 +260,22 @@ class SurviveStrategy(ExactStrategy):
                 if failure:
                     raise failure[0](failure[1])
                 return done
+
+
+class SurviveStrategy(AmongSurvivors, ExactStrategy):
+    """Synchronous steps among the survivors."""
+
+    def step(self, batch: GlobalBatch) -> StepResult:
+        """Take a step with all that are there."""
+        result = super().step(batch)
+        self._completed(f"step {self.learner.steps}")
+        return result
+
+
+class SurviveFederatedStrategy(AmongSurvivors, ExactFederatedStrategy):
+    """The others train a failed rank's clients of that round again."""
+
+    def _round(self) -> StepResult:
+        result = super()._round()
+        self._completed(f"round {self.averaging.rounds}")
+        return result

@@ -1,0 +1,68 @@
+"""Sums that do not depend on their order, of terms whose size is not known beforehand.
+
+`WholeSums` takes its scale from the step before, and has the terms computed again if that does not suit. Here every
+number is cut at the same binary places into bins, and a tensor's two highest bins in use are summed as integers. That
+takes twice the memory, but one pass and no state. After Demmel and Nguyen 2015, Parallel Reproducible Summation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import frexp, isfinite
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+BITS = 40
+"""Of a bin. A sum keeps at least as many below its tensor's largest term."""
+MOST_TERMS = 2 ** (63 - BITS)
+LOWEST, NOT_FINITE = -20, 100
+"""Numbers of bins: float64 can scale to all from the lowest on, and has none as high as the other."""
+
+
+class BinnedSums:
+    """This rank's part of the sums of tensors by name, on the host.
+
+    After the last `add`, all ranks `align` to each other's `tops`, all-reduce `words`, and read each `total`.
+    """
+
+    def __init__(self, like: Mapping[str, Tensor]) -> None:
+        lengths = [2 * each.numel() * (1 + each.is_complex()) for each in like.values()]
+        flat = np.zeros(max(1, sum(lengths)), np.int64)
+        self.words = torch.from_numpy(flat)
+        self._words = dict(zip(like, np.split(flat, np.cumsum(lengths, dtype=int)), strict=False))
+        self.tops = dict.fromkeys(like, LOWEST)
+        """Each tensor's high words count multiples of 2**(BITS * top)."""
+
+    def add(self, name: str, tensor: Tensor, weight: float = 1.0) -> None:
+        """Add a tensor times a weight."""
+        real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+        with np.errstate(all="ignore"):
+            values = real.detach().cpu().double().numpy().ravel() * weight
+            if largest := float(np.abs(values).max(initial=0.0)):
+                self.align({name: (frexp(largest)[1] - 1) // BITS if isfinite(largest) else NOT_FINITE})
+            if self.tops[name] != NOT_FINITE:
+                high, low = self._bins(name)
+                rest, whole = np.modf(values * 2.0 ** (-BITS * self.tops[name]))
+                high += whole.astype(np.int64)
+                low += (rest * 2.0**BITS).astype(np.int64)  # towards 0, so a bin does not depend on those below it
+
+    def align(self, tops: Mapping[str, int]) -> None:
+        """Move up to these bins where they are higher. The words are then as if they had been there from the start."""
+        for name, top in tops.items():
+            if (shift := top - self.tops[name]) > 0:
+                high, low = self._bins(name)
+                low[:] = high if shift == 1 else 0
+                high[:], self.tops[name] = 0, top
+
+    def total(self, name: str, out: Tensor) -> None:
+        """Write a sum to a tensor. It is all NaN if a term was not finite."""
+        (high, low), top = self._bins(name), self.tops[name]
+        values = torch.from_numpy(high + low * 2.0**-BITS) * (np.nan if top == NOT_FINITE else 2.0 ** (BITS * top))
+        out.copy_((values.view(torch.complex128) if out.is_complex() else values).view(out.shape))
+
+    def _bins(self, name: str) -> list[NDArray[Any]]:
+        return np.split(self._words[name], 2)

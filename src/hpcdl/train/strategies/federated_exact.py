@@ -1,0 +1,58 @@
+"""Federated averaging with --same-result, which gives the same bits on any number of ranks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from hpcdl.sgd import ExactFederatedAveraging
+from hpcdl.sgd.federated.clients import Numbers
+from hpcdl.torch.exact import Among
+from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.train.checks import check_task
+from hpcdl.train.consistency import hash_line
+from hpcdl.train.loss import Loss
+from hpcdl.train.strategies.federated import FederatedStrategy, Schedule
+
+
+class ExactFederatedStrategy(FederatedStrategy):
+    """The rounds are those of `hpcdl.sgd.ExactFederatedAveraging`. Its checkpoints are those of its base class."""
+
+    is_reproducible = True
+    among: Among | None = None
+    """Who takes part, if that may change."""
+    averaging: ExactFederatedAveraging
+
+    @property
+    def random_stream(self) -> int:
+        """One for all ranks: each client has a seed of its own."""
+        return 0
+
+    def make_averaging(self, model: nn.Module, clients: list[Numbers], **options: Any) -> ExactFederatedAveraging:
+        """Sum exactly."""
+        if self.among:  # they have no broadcast of their own
+            broadcast_parameters(model, self.start_comm)
+        options |= {"audit": getattr(self.mode, "audit", 0.0), "among": self.among}
+        return ExactFederatedAveraging(model, clients, self.task.mean_loss, self.comm, **options)
+
+    def make_loss(self) -> Loss:
+        """Also check that the data is reproducible."""
+        return check_task(self.task, self.model, self.batches, self.start_group, same_result=True)
+
+    def start(self) -> None:
+        """Complete the summary."""
+        self.summary += ", exact sums"
+
+    def _train(self, number: int, schedule: Schedule, client: int, batches: list[Numbers]) -> tuple[float, ...]:
+        """Add the skipped steps, which so reach all ranks with the client's change."""
+        self._overflows = 0
+        return *super()._train(number, schedule, client, batches), self._overflows
+
+    def _most_overflows(self) -> int:
+        return int(max((skipped for *_, skipped in self.averaging.outcomes.values()), default=0))
+
+    def report(self, seconds: float) -> tuple[list[str], str | None]:
+        """Add a hash of the model, which is the same for any number of ranks."""
+        lines, problem = super().report(seconds)
+        return [*lines, hash_line(self.module)], problem
