@@ -204,7 +204,7 @@ class ServedConfig(CompressedConfig):
 class ParameterServerConfig(ServedConfig):
     """Asynchronous SGD: servers hold the parameters; workers fetch them and push gradients without waiting."""
 
-    name, strategy = "parameter-server", f"{STRATEGIES}.server:ParameterServerStrategy"
+    name, strategy = "parameter-server", f"{STRATEGIES}.server_modes:ParameterServerStrategy"
     servers: int = option(1, POSITIVE_INT, "number of server ranks, each with a shard of the parameters")
     fetch_every: int = option(1, POSITIVE_INT, "a worker fetches the parameters every N steps")
     push_every: int = option(1, POSITIVE_INT, "a worker pushes the sum of its gradients every N steps")
@@ -236,7 +236,7 @@ class ParameterServerConfig(ServedConfig):
 class BackupWorkersConfig(ServedConfig):
     """Rank 0 holds the parameters, and steps once enough gradients have arrived; those of stragglers are dropped."""
 
-    name, strategy = "backup-workers", f"{STRATEGIES}.server:BackupWorkersStrategy"
+    name, strategy = "backup-workers", f"{STRATEGIES}.server_modes:BackupWorkersStrategy"
     backups: int = option(1, NATURAL, "number of workers that a step does not wait for")
 
     def check_ranks(self, ranks: int) -> None:

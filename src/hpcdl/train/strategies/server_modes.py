@@ -1,0 +1,95 @@
+"""The two modes with servers: what each decides about the gradients that arrive."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import torch
+from mpi4py import MPI
+from torch import nn
+
+from hpcdl.sgd import DelayCompensation, staleness_aware
+from hpcdl.sgd.server.order import Order, asynchronous, softsync_group, with_backups
+from hpcdl.train.config import BackupWorkersConfig, ParameterServerConfig, TrainConfig
+from hpcdl.train.strategies.own_steps import has_users_optimizer
+from hpcdl.train.strategies.server import ServedStrategy
+
+if TYPE_CHECKING:
+    from hpcdl.train.task import Task
+
+STRENGTHS = {"constant": 0.04, "adaptive": 2.0}
+"""Of delay compensation: Zheng et al. 2016, arXiv 1609.08326, section 6."""
+DECAY = 0.95
+
+
+class ParameterServerStrategy(ServedStrategy):
+    """Asynchronous SGD: workers fetch parameters and push gradients, and none waits for another."""
+
+    name = "parameter-server"
+    asynchronous = True
+
+    def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
+        assert isinstance(config.mode, ParameterServerConfig)
+        mode = self.mode = config.mode
+        mode.check_ranks(comm.size)
+        gradients = softsync_group(mode.softsync, comm.size - mode.servers)
+        super().__init__(task, config, comm, servers=mode.servers, gradients=gradients, summed=mode.push_every)
+        self._strength = mode.compensation or STRENGTHS.get(mode.compensate or "", 0.0)
+        words = [_counted(self.servers, "server"), _counted(self.workers, "worker")]
+        words += [
+            f"fetch every {_counted(mode.fetch_every, 'step')}",
+            f"push every {_counted(mode.push_every, 'step')}",
+        ]
+        words += [f"{gradients} gradients an update"] * (gradients > 1)
+        words += [f"staleness bound {mode.staleness_bound}"] * (mode.staleness_bound is not None)
+        words += [f"warm start of {mode.warm_start}"] * bool(mode.warm_start)
+        words += ["learning rate divided by staleness"] * mode.stale_rate
+        words += [f"{mode.compensate} delay compensation {self._strength:g}"] * bool(self._strength)
+        self.summary = ", ".join(words)
+
+    def decisions(self) -> tuple[Callable[[range, bool], Order], dict[str, Any]]:
+        """Apply gradients as they arrive. Each worker clips its own."""
+        mode, decay = self.mode, DECAY if self.mode.compensate == "adaptive" else None
+        bound = math.inf if mode.staleness_bound is None else mode.staleness_bound
+        return asynchronous(bound, mode.softsync, mode.warm_start), {
+            "servers": mode.servers,
+            "n_fetch": mode.fetch_every,
+            "n_push": mode.push_every,
+            "clip_norm": self.config.clip_norm,
+            "rate": staleness_aware if mode.stale_rate else None,
+            "compensate": DelayCompensation(self._strength, decay) if self._strength else None,
+        }
+
+    def _optimizer_of(self, module: nn.Module) -> torch.optim.Optimizer:
+        """Replace a default momentum by twice the learning rate, as asynchrony acts like momentum.
+
+        On MNIST-5k, 3 workers reached 67 to 80 % in 10 epochs with momentum 0.9, and 94.6 % in 8 epochs so.
+        """
+        optimizer, recipe = super()._optimizer_of(module), self.recipe
+        for group in () if has_users_optimizer(self) or recipe.momentum is not None else optimizer.param_groups:
+            if group.get("momentum"):
+                group |= {"momentum": 0.0, "lr": group["lr"] * (1 if recipe.lr else 2)}
+        return optimizer
+
+
+class BackupWorkersStrategy(ServedStrategy):
+    """Synchronous SGD in which rank 0 makes each step of the first gradients that arrive."""
+
+    name = "backup-workers"
+
+    def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
+        assert isinstance(config.mode, BackupWorkersConfig)
+        config.mode.check_ranks(comm.size)
+        self.backups = config.mode.backups
+        super().__init__(task, config, comm, servers=1, gradients=comm.size - 1 - self.backups)
+        self.summary = f"1 server, {_counted(self.workers, 'worker')}, {self.backups} of them backups"
+
+    def decisions(self) -> tuple[Callable[[range, bool], Order], dict[str, Any]]:
+        """Drop late gradients. The server clips the mean of the others."""
+        return with_backups(self.backups), {"by_version": True, "clip_update_norm": self.config.clip_norm}
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
