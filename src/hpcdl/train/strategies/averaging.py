@@ -23,6 +23,7 @@ from hpcdl.torch.optimizer_state import load_state
 from hpcdl.train.config import ElasticConfig, GossipConfig, LocalConfig
 from hpcdl.train.data import Batches, GlobalBatch
 from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -33,15 +34,7 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.own_steps import (
-    accumulate,
-    algorithm_of,
-    algorithm_state,
-    correct,
-    even_batches,
-    has_users_optimizer,
-    own_scaler,
-)
+from hpcdl.train.strategies.own_steps import accumulate, correct, even_batches, has_users_optimizer, own_scaler
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -25,6 +25,7 @@ from hpcdl.train.data import Batches, MicroBatch, Samples, make_batches
 from hpcdl.train.data.batches import split
 from hpcdl.train.data.randomness import seed_of
 from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -35,7 +36,7 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.own_steps import accumulate, algorithm_of, algorithm_state, correct, own_scaler
+from hpcdl.train.strategies.own_steps import accumulate, correct, own_scaler
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -57,14 +57,3 @@ def has_users_optimizer(strategy: Strategy) -> bool:
     """Return whether the optimiser is one that the user has written, which a mode must not adjust."""
     task = strategy.task
     return bool(task.optimizer and not (task.is_built_in or task.is_released or strategy.recipe.optimizer))
-
-
-def algorithm_of(configured: Any, saved: dict[str, Any] | None = None) -> Any:
-    """Return the all-reduce algorithm: the configured one, else that of the resumed run, else auto."""
-    # Checkpoints without one are of a release whose default it was.
-    return configured or ("auto" if saved is None else saved.get("algorithm", "binary_blocks"))
-
-
-def algorithm_state(algorithm: Any) -> dict[str, str]:
-    """Return what a checkpoint keeps of the algorithm; a function cannot be kept."""
-    return {"algorithm": algorithm if isinstance(algorithm, str) else "auto"}

@@ -42,6 +42,7 @@ from hpcdl.train.placement import total_of
 from hpcdl.train.process_group import start_process_group
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.strategies import pipeline_calls as calls
+from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -52,7 +53,6 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.own_steps import algorithm_of, algorithm_state
 from hpcdl.train.strategies.pipeline_state import (
     ShardedStageOptimizer,
     StagedModel,

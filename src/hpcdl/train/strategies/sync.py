@@ -23,6 +23,7 @@ from hpcdl.train.data import GlobalBatch
 from hpcdl.train.placement import total_of
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.strategies import compression_rules
+from hpcdl.train.strategies.algorithm import algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.compressed import Compressed
 
@@ -193,8 +194,7 @@ class SyncStrategy(Strategy):
 
     def state(self) -> State:
         """The all-reduce, and the residuals of compression."""
-        name = self.algorithm if isinstance(self.algorithm, str) else "auto"
-        return State({"algorithm": name}, self.compressed.state_dict() if self.compressed else {})
+        return State(algorithm_state(self.algorithm), self.compressed.state_dict() if self.compressed else {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's all-reduce, on whose order of additions the bits depend, unless another was asked for."""
@@ -204,22 +204,16 @@ class SyncStrategy(Strategy):
         # The releases ran no schedule with compression or with 16 bits.
         is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
         algorithm = replicated.get("algorithm", RELEASED_ALGORITHM if is_plain else "auto")
-        if self.mode.algorithm or algorithm == self.algorithm:
-            return
-        try:
-            if self.compressed:
-                self.compressed.compression.use(algorithm)
-            elif reducer.hook is reducer.allreduce:
-                self._use(algorithm)
-        except (ValueError, hpcdl.HpcdlError) as error:  # on all ranks: it cannot serve this number of them
-            logger.info("using the all-reduce %s instead of the run's %s: %s", self.algorithm, algorithm, error)
-        else:
-            self.algorithm = algorithm
+        if kept := resumed_algorithm(self.mode.algorithm, self.algorithm, algorithm, self._use, "all-reduce"):
+            self.algorithm = kept
             self._describe()
 
     def _use(self, algorithm: str) -> None:
         """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
         reducer, dtype = self.module.reducer, self.mode.wire_dtype
-        made = AllReduce(reducer.comm, algorithm, getattr(torch, dtype) if dtype else None, average=reducer.average)
-        made.bind(reducer.buckets, beside=reducer.overlap)
-        self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
+        if self.compressed:
+            self.compressed.compression.use(algorithm)
+        elif reducer.hook is reducer.allreduce:
+            made = AllReduce(reducer.comm, algorithm, getattr(torch, dtype) if dtype else None, average=reducer.average)
+            made.bind(reducer.buckets, beside=reducer.overlap)
+            self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made

@@ -18,6 +18,7 @@ from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.placement import total_of
 from hpcdl.train.progress import StepResult
+from hpcdl.train.strategies.algorithm import algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import State, Strategy
 
 if TYPE_CHECKING:
@@ -94,19 +95,13 @@ class ShardedStrategy(Strategy):
 
     def state(self) -> State:
         """The algorithm, which a resumed run keeps."""
-        return State({"algorithm": self.algorithm if isinstance(self.algorithm, str) else "auto"}, {})
+        return State(algorithm_state(self.algorithm), {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm, on whose order of additions the bits depend, unless another was asked for."""
         algorithm = replicated.get("algorithm", "auto")
-        if self.mode.algorithm or algorithm == self.algorithm:
-            return
-        try:
-            self.set_algorithm(algorithm)
-        except (ValueError, hpcdl.HpcdlError) as error:  # on all ranks: it cannot serve this number of them
-            logger.info("using the algorithm %s instead of the run's %s: %s", self.algorithm, algorithm, error)
-        else:
-            self.algorithm = algorithm
+        if kept := resumed_algorithm(self.mode.algorithm, self.algorithm, algorithm, self.set_algorithm, "algorithm"):
+            self.algorithm = kept
             self.describe()
 
     def set_algorithm(self, algorithm: str) -> None:
