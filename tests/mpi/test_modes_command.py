@@ -46,7 +46,7 @@ MODES = {
     2: [
         (
             "elastic --every 2 --micro-batch 4 --schedule cosine --precision bf16",
-            "a centre, alpha 0.45, every 2 steps by auto",
+            "elastic averaging every 2 steps, alpha 0.45, all-reduce auto",
             APART,
         ),
         (
@@ -56,17 +56,17 @@ MODES = {
         ),
     ],
     3: [
-        ("local --every 4", "the mean of all every 4 steps by auto", APART),
+        ("local --every 4", "averaging every 4 steps, all-reduce auto", APART),
         (
             "diloco --every 4 --delay 3 --compress chunked --compress-density 0.25 --algorithm ring",
-            "an outer step every 4 steps by ring, fragments 3, delay 3, .* compressed by chunked .density 0.25.",
+            "outer step every 4 steps, all-reduce ring, fragments 3, delay 3, .* compressed by chunked .density 0.25.",
             "",
         ),
-        ("gossip --lr 0.1", "the mean of pairs every step", APART),
+        ("gossip --lr 0.1", "pairwise averaging every step", APART),
         (
             "federated --clients 8 --fraction 0.5 --local-epochs 2 --skew labels:0.5 --drop-out 0.2",
-            r"8 clients of \d+ to \d+ samples \(skew labels:0.5\), 50% of them a round, local epochs 2, 20% drop out",
-            r"\d+ rounds; \d+ times a client did not report back",
+            r"8 clients of \d+ to \d+ samples \(skew labels:0.5\), 50% sampled per round, local epochs 2, client dropout 20%",
+            r"\d+ rounds, \d+ client dropouts?",
         ),
     ],
     4: [
@@ -151,7 +151,7 @@ def test_a_parameter_server_trains_and_tells_how_stale_gradients_were(train: Tra
         rf"{NUMBER} s, (\d+) updates, (\d+) samples/s; the server was busy {NUMBER}% of the time", lines[10]
     )
     assert last and 8 * 400 / 32 <= int(last[1]) <= 8 * 2 * 7
-    assert re.fullmatch(rf"staleness {NUMBER} in the mean, \d+ at most; gradients of 0: {NUMBER}%, .*", lines[11])
+    assert re.fullmatch(rf"staleness: mean {NUMBER}, max \d+; distribution 0: {NUMBER}%, .*", lines[11])
     assert len(lines) == 12
     log = logged(folder)
     assert [line["kind"] for line in log if line["kind"] != "train"] == ["start", *["epoch"] * 8, "end"]
@@ -166,7 +166,13 @@ def test_servers_and_every_remedy_go_together(comm: MPI.Intracomm, train: Train)
         "--softsync 1 --warm-start 3 --stale-rate --compensate adaptive --schedule cosine --optimizer adam"
     )
     assert done.returncode == 0, (done.stdout, done.stderr)
-    for words in (f": {servers} server", "2 workers", "fetch every 2", "2 gradients an update", "delay compensation 2"):
+    for words in (
+        f": {servers} server",
+        "2 workers",
+        "fetch every 2",
+        "2 gradients per update",
+        "delay compensation 2",
+    ):
         assert words in done.stdout.splitlines()[0]
     assert ", batch 256, " in done.stdout
 

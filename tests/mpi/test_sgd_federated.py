@@ -210,4 +210,4 @@ def test_an_epoch_is_over_when_as_many_samples_were_seen(comm: MPI.Intracomm) ->
     assert [epoch.number for epoch in epochs] == [1, 2, 3, 4, 5, 6]
     assert epochs[-1].loss < epochs[0].loss
     assert training.spread() == 0
-    assert training.remark == f"{len(seen)} rounds; 0 times a client did not report back"
+    assert training.remark == f"{len(seen)} rounds, 0 client dropouts"

@@ -259,7 +259,7 @@ class LocalStrategy(CompressedAveragingStrategy):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
-        return described(f"the mean of all {self._interval} by {self.averaging.algorithm}", self.compression)
+        return described(f"averaging {self._interval}, all-reduce {self.averaging.algorithm}", self.compression)
 
 
 class GossipStrategy(CompressedAveragingStrategy):
@@ -287,7 +287,7 @@ class GossipStrategy(CompressedAveragingStrategy):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
-        return described(f"the mean of pairs {self._interval}", self.compression)
+        return described(f"pairwise averaging {self._interval}", self.compression)
 
 
 class ElasticStrategy(CompressedAveragingStrategy):
@@ -315,4 +315,5 @@ class ElasticStrategy(CompressedAveragingStrategy):
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
         own = self.averaging
-        return described(f"a centre, alpha {own.alpha:.4g}, {self._interval} by {own.algorithm}", self.compression)
+        words = f"elastic averaging {self._interval}, alpha {own.alpha:.4g}, all-reduce {own.algorithm}"
+        return described(words, self.compression)

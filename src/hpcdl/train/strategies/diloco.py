@@ -68,7 +68,7 @@ class DiLoCoStrategy(AveragingStrategy):
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
         own = self.averaging
-        words = [f"an outer step {self._interval} by {own.algorithm}", f"fragments {own.fragments}"]
+        words = [f"outer step {self._interval}", f"all-reduce {own.algorithm}", f"fragments {own.fragments}"]
         words += [f"delay {own.delay}", f"outer lr {own.outer_lr:g}", f"outer momentum {own.outer_momentum:g}"]
         words += [] if own.mixing is None else [f"mixing {own.mixing:g}"]
         return ", ".join([*words, str(own.compression)] if own.compression else words)

@@ -121,8 +121,8 @@ class FederatedStrategy(Strategy):
         )
         sizes = sorted(map(len, parts))
         self.summary = (
-            f"{mode.clients} clients of {sizes[0]} to {sizes[-1]} samples (skew {mode.skew}), {mode.fraction:.0%} of "
-            f"them a round, local epochs {mode.local_epochs}, {mode.drop_out:.0%} drop out"
+            f"{mode.clients} clients of {sizes[0]} to {sizes[-1]} samples (skew {mode.skew}), {mode.fraction:.0%} "
+            f"sampled per round, local epochs {mode.local_epochs}, client dropout {mode.drop_out:.0%}"
         )
         self.summary = described(self.summary, self.compression)
         if samples.sampler and self.is_main:
@@ -273,7 +273,7 @@ class FederatedStrategy(Strategy):
             yield MicroBatch(number, size, seed_of(seed, number), samples.load(some, seed, end - size), some)
 
     def _rounds_so_far(self) -> str:
-        return f"{self.averaging.rounds} rounds; {self.dropped} times a client did not report back"
+        return f"{self.averaging.rounds} rounds, {self.dropped} client dropout{'s' * (self.dropped != 1)}"
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """Add who the clients are, and what they do."""

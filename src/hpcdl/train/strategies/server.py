@@ -380,7 +380,7 @@ class ServedStrategy(Strategy):
             total = sum(report.staleness.values())
             mean = sum(stale * times for stale, times in report.staleness.items()) / total
             shares = ", ".join(f"{stale}: {times / total:.1%}" for stale, times in report.staleness.items())
-            lines.append(f"staleness {mean:.2f} in the mean, {max(report.staleness)} at most; gradients of {shares}")
+            lines.append(f"staleness: mean {mean:.2f}, max {max(report.staleness)}; distribution {shares}")
         if report.late:
             late = ", ".join(f"rank {rank}: {times}" for rank, times in report.late.items())
             lines.append(f"gradients that came too late: {late}")

@@ -42,9 +42,9 @@ class ParameterServerStrategy(ServedStrategy):
             f"fetch every {_counted(mode.fetch_every, 'step')}",
             f"push every {_counted(mode.push_every, 'step')}",
         ]
-        words += [f"{gradients} gradients an update"] * (gradients > 1)
+        words += [f"{gradients} gradients per update"] * (gradients > 1)
         words += [f"staleness bound {mode.staleness_bound}"] * (mode.staleness_bound is not None)
-        words += [f"warm start of {mode.warm_start}"] * bool(mode.warm_start)
+        words += [f"warm start of {_counted(mode.warm_start, 'gradient')}"] * bool(mode.warm_start)
         words += ["learning rate divided by staleness"] * mode.stale_rate
         words += [f"{mode.compensate} delay compensation {self._strength:g}"] * bool(self._strength)
         self.summary = ", ".join(words)

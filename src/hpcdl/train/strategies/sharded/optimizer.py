@@ -91,4 +91,4 @@ def _sharded(strategy: Strategy, optimizer: torch.optim.Optimizer, **options: An
 
 
 def _words(optimizer: ShardedOptimizer) -> str:
-    return f"sharded optimiser{', one copy of the parameters on a node' * optimizer.shares_parameters}"
+    return f"sharded optimiser{', one copy of the parameters per node' * optimizer.shares_parameters}"
