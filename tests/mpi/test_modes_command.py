@@ -65,7 +65,8 @@ MODES = {
         ("gossip --lr 0.1", "pairwise averaging every step", APART),
         (
             "federated --clients 8 --fraction 0.5 --local-epochs 2 --skew labels:0.5 --drop-out 0.2",
-            r"8 clients of \d+ to \d+ samples \(skew labels:0.5\), 50% sampled per round, local epochs 2, client dropout 20%",
+            r"8 clients of \d+ to \d+ samples \(skew labels:0.5\), 50% sampled per round, local epochs 2, "
+            r"client dropout 20%",
             r"\d+ rounds, \d+ client dropouts?",
         ),
     ],

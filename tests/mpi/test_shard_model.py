@@ -14,10 +14,13 @@ from torch import nn  # noqa: E402
 from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 
+from hpcdl.compress import QSGD  # noqa: E402
+from hpcdl.compress.wire import Wire  # noqa: E402
 from hpcdl.errors import MismatchError  # noqa: E402
 from hpcdl.train import Recipe, Task  # noqa: E402
-from hpcdl.train.config import SyncConfig  # noqa: E402
+from hpcdl.train.config import QSGDConfig, SyncConfig  # noqa: E402
 from hpcdl.train.strategies.sharded.blocks import blocks_of  # noqa: E402
+from hpcdl.train.strategies.sharded.quantised import QuantisedReduceScatter  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("world")]
 SHARDED = SyncConfig(shard="model")
@@ -54,6 +57,47 @@ def test_gradients_travel_in_the_wires_dtype(comm, folder, dtype, algorithm):
     wide, narrow = (loaded(case.model(), folder / str(name)) for name in (None, dtype))
     assert_same_model(narrow, wide, 2e-3)
     assert not torch.equal(narrow[-1].bias, wide[-1].bias)
+
+
+@pytest.mark.thorough
+def test_compressed_gradients_stay_near_the_plain_ones_and_resume_to_the_same_bits(comm, folder):
+    case = generate(12, dtype=torch.float32)
+    options = case.options() | {"recipe": Recipe(epochs=2)}
+
+    def trained(name, method, callbacks=(), **more):
+        mode = replace(SHARDED, compress=method)
+        train(case.task(), comm, mode, output=folder / name, callbacks=callbacks, **options, **more)
+        return None if callbacks else loaded(case.model(), folder / name)
+
+    def distance(one, other):
+        return max((a - b).abs().max().item() for a, b in zip(one.parameters(), other.parameters(), strict=True))
+
+    plain, found = trained("plain", None), {}
+    for name, method in {"fp16": "fp16", "bf16": "bf16", "8": "qsgd", "4": QSGDConfig(bits=4, bucket=16)}.items():
+        found[name] = trained(name, method)
+    errors = [distance(each, plain) / distance(plain, case.model()) for each in found.values()]
+    assert 0 < errors[0] < errors[1] < errors[2] < errors[3] < 0.2
+    saving = {"checkpoint": folder / "saved", "resume": True}
+    trained("resumed", "qsgd", [Stop(2)], **saving)
+    assert_same_model(trained("resumed", "qsgd", **saving), found["8"], 0)
+    unsharded = train(case.task(), comm, SyncConfig(compress="qsgd"), **options, **saving)
+    assert_same_model(unsharded.model, found["8"], 0)
+    with pytest.raises(ValueError, match="--compress qsgd cannot be combined with --wire-dtype"):
+        train(case.task(), comm, replace(SHARDED, compress="qsgd", wire_dtype="float16"), **options)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ring"])
+def test_a_quantised_reduce_scatter_is_unbiased_and_passes_an_overflow_on(comm, algorithm):
+    reduce = QuantisedReduceScatter(Wire(comm, algorithm), QSGD(bits=4, bucket=8))
+    every = torch.randn(comm.size, comm.size, 21, generator=torch.Generator().manual_seed(0))
+    found, wanted = torch.empty(64, 21), every[:, comm.rank].mean(0)
+    for step, out in enumerate(found):
+        reduce.begin_step(step)
+        reduce(out, every[comm.rank].view(-1), None, torch.distributed.ReduceOp.AVG)
+    assert (found.mean(0) - wanted).norm() < (found - wanted).norm(dim=1).mean() / 4  # 1 / sqrt(64) is expected
+    every[0, 1, 20] = torch.inf
+    reduce(out, every[comm.rank].view(-1), None, torch.distributed.ReduceOp.SUM)
+    assert out.isfinite().all() == (comm.rank != 1)
 
 
 def fused(parameters):

@@ -126,7 +126,7 @@ class FederatedAveraging:
         broadcast_parameters(model, comm)
         self._wire = own.wire
         self._comm, self.algorithm, self.drop_last = comm, algorithm, drop_last
-        self.uploads = compression and Uploads(compression, [*map(len, clients)], own.other("uploads"))
+        self.uploads = Uploads(compression, [*map(len, clients)], own.other("uploads")) if compression else None
 
     def __iter__(self) -> Iterator[Round]:
         """Rounds without end."""

@@ -63,10 +63,22 @@ REFUSED: dict[str, dict[str, str]] = {
     "same-result": INTEGER_SUMS,
     "survive": INTEGER_SUMS | {"shard": "a failed rank's shard would be lost"},
     "shard model": {
-        "same-result": "exact sums need the whole gradient on every rank: use --shard optimizer",
-        "compress": "error feedback needs a whole gradient on every rank: use --wire-dtype, or --shard optimizer",
+        "same-result": "torch's fully_shard adds the micro-batches as floats, in an order that depends on the world "
+        "size: use --shard optimizer",
+        **{
+            f"compress {name}": "its residual is as large as the whole gradient, on every rank: use --compress qsgd or "
+            "bf16, or --shard optimizer"
+            for name in ("dgc", "topk", "chunked", "randomk", "onebit", "powersgd")
+        },
+        "compress signsgd": "a vote needs each rank's gradient of the whole step, and feedback a residual as large: "
+        "use --compress qsgd, or --shard optimizer",
+        "compress terngrad": "it has a scale for each parameter, and a block's gradients are reduced as one vector: "
+        "--compress qsgd --compress-bits 2 also sends -1, 0 or 1",
+        "exchange by_node": "each shard goes straight to its owner, so no node has a sum to compress: use --exchange "
+        "flat, or --wire-dtype",
         "bucket-cap-mb": "gradients are reduced block by block, not in buckets",
-        "overlap on": "there is no all-reduce of buckets to overlap",
+        "overlap on": "torch's fully_shard schedules each block's reduce-scatter itself, and on a CPU uses its result "
+        "at once: use --shard optimizer",
         "compare": "no rank has the whole model to train alone",
     },
     "algorithm native": {

@@ -25,6 +25,13 @@ EXACT_EPOCHS, ERROR_BINS = 2, 256
 """Only the first epochs begin with a dense all-reduce: it can be more than all compressed steps of an epoch send."""
 
 
+def settings_of(method: Method, exchange: str) -> dict[str, Any]:
+    """Return what must be the same of a compression to resume."""
+    # A method that was not made by name has not recorded its options.
+    options = defaults(method.name) | storable(method.options) if "options" in vars(method) else {}
+    return {"method": method.name, "exchange": exchange, "options": options}
+
+
 class Compressed:
     """Compresses the gradients of a strategy's wrapped module."""
 
@@ -98,10 +105,7 @@ class Compressed:
 
     def settings(self) -> dict[str, Any]:
         """Return what must be the same to resume."""
-        method = self.method
-        # A method that was not made by name has not recorded its options.
-        options = defaults(method.name) | storable(method.options) if "options" in vars(method) else {}
-        return {"method": method.name, "exchange": self.exchange, "options": options}
+        return settings_of(self.method, self.exchange)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's residuals."""

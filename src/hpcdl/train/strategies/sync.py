@@ -198,7 +198,7 @@ class SyncStrategy(Strategy):
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's all-reduce, on whose order of additions the bits depend, unless another was asked for."""
-        if self.compressed and per_rank:
+        if self.compressed and per_rank and "compression" in per_rank:  # --shard model has no such state
             self.compressed.load_state_dict(per_rank)
         reducer = self.module.reducer
         # The releases ran no schedule with compression or with 16 bits.

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -17,6 +17,8 @@ from torch.distributed.tensor.experimental import implicit_replication
 
 import hpcdl
 from hpcdl.arrays.device import Device
+from hpcdl.compress.half import Half
+from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
 from hpcdl.logs import logger
 from hpcdl.torch import backend
@@ -28,18 +30,27 @@ from hpcdl.torch.meshes import group_mesh
 from hpcdl.torch.optim.scaler import GradScaler, is_finite
 from hpcdl.torch.sharded.heap import release_freed_memory
 from hpcdl.torch.sharded.wrapped import restricted
+from hpcdl.train.config import ConfigError, TrainConfig
 from hpcdl.train.consistency import spread
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.loss import Loss
 from hpcdl.train.output import Streamed, save_output, unwrapped
 from hpcdl.train.process_group import start_process_group
+from hpcdl.train.progress import StepResult
 from hpcdl.train.strategies.base import MakeModel
+from hpcdl.train.strategies.compressed import IN_MEMORY, settings_of
 from hpcdl.train.strategies.pipeline_state import StagedOptimizer
 from hpcdl.train.strategies.sharded.building import build
 from hpcdl.train.strategies.sharded.module import ShardedModel
 from hpcdl.train.strategies.sharded.narrow import NarrowReduceScatter
+from hpcdl.train.strategies.sharded.quantised import QuantisedReduceScatter
 from hpcdl.train.strategies.sharded.shards import SavedModel, gathered, local
 from hpcdl.train.strategies.sharded.step import ShardedStrategy
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.task import Task
 
 
 class ShardScaler(GradScaler):
@@ -93,6 +104,20 @@ class ShardLearner(Learner):
 class ShardedModelStrategy(ShardedStrategy):
     """torch's `fully_shard` over hpcdl's backend. Forward and backward passes are collective."""
 
+    _quantised: QuantisedReduceScatter | None = None
+
+    def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
+        super().__init__(task, config, comm)
+        self.method = method = config.make_compression()
+        if method and not isinstance(method, QSGD | Half):
+            raise ConfigError(f"--shard model cannot be combined with --compress {method.name}: use qsgd, bf16 or fp16")
+        if isinstance(method, QSGD) and self.mode.wire_dtype:
+            raise ConfigError(
+                "--shard model with --compress qsgd cannot be combined with --wire-dtype: vectors are quantised too, "
+                "so no sharded gradient is left for it",
+                "wire_dtype",
+            )
+
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Build the model outside memory, and put only this rank's shard on its device."""
         start_process_group(self.comm, None, "--shard model")
@@ -106,7 +131,12 @@ class ShardedModelStrategy(ShardedStrategy):
         self.scaler = self.scaler and ShardScaler(self.comm)
         blocks = len(self.sharded.blocks)
         self.what_is_sharded = f"model sharded in {blocks} block{'s' * (blocks != 1)}"
-        self.what_is_sharded += f", gradients in {self.mode.wire_dtype} between nodes" if self.mode.wire_dtype else ""
+        if self.method:
+            self.what_is_sharded += f", gradients compressed by {self.method.name}"
+            if device.is_host and not has_a_wire(self.comm):
+                logger.info(IN_MEMORY)
+        elif self.mode.wire_dtype:
+            self.what_is_sharded += f", gradients in {self.mode.wire_dtype} between nodes"
         self._narrow(self.algorithm)
         if not blocks:
             logger.info(
@@ -121,9 +151,14 @@ class ShardedModelStrategy(ShardedStrategy):
         self._narrow(algorithm)
 
     def _narrow(self, algorithm: str | Callable[..., Any]) -> None:
-        """Have the gradients travel in 16 bits, if that was asked for and there are several nodes."""
-        if self.mode.wire_dtype and has_a_wire(self.comm):
-            wire = Wire(own_communicator(self.comm, "gradients"), algorithm, getattr(torch, self.mode.wire_dtype))
+        """Have the gradients travel compressed, or in 16 bits if that was asked for and there are several nodes."""
+        method, name = self.method, self.mode.wire_dtype
+        if isinstance(method, QSGD):
+            self._quantised = QuantisedReduceScatter(Wire(own_communicator(self.comm, "gradients"), algorithm), method)
+            self.sharded.reduce_by(self._quantised)
+        elif method or (name and has_a_wire(self.comm)):
+            dtype = method.dtype if isinstance(method, Half) else getattr(torch, str(name))
+            wire = Wire(own_communicator(self.comm, "gradients"), algorithm, dtype)
             self.sharded.reduce_by(NarrowReduceScatter(wire))
 
     def make_loss(self) -> Loss:
@@ -138,6 +173,12 @@ class ShardedModelStrategy(ShardedStrategy):
         learner = ShardLearner(self.model, optimizer, self.task.mean_loss, **options)
         learner.sharded = self.sharded
         return learner
+
+    def step(self, batch: GlobalBatch) -> StepResult:
+        """Seed the quantisation first."""
+        if self._quantised:
+            self._quantised.begin_step(self.learner.steps)
+        return super().step(batch)
 
     def passes(self, batch: GlobalBatch) -> Sequence[MicroBatch]:
         """Every rank runs as many as the busiest."""
@@ -175,6 +216,10 @@ class ShardedModelStrategy(ShardedStrategy):
         is_sound = all(is_finite(local(each)) for each in self.model.parameters())
         apart = spread(nn.ParameterList(self.sharded.replicated), self.comm)
         return apart if all(self.group.gather(is_sound)) else math.inf
+
+    def settings(self, common: dict[str, Any]) -> dict[str, Any]:
+        """Add the compression. It has no state, so any number of ranks can resume."""
+        return common | {"compression": self.method and settings_of(self.method, "flat")}
 
     def stateful(self) -> dict[str, Any]:
         """The model and the optimiser are saved by shard."""

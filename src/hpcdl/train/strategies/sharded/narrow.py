@@ -1,4 +1,4 @@
-"""--shard model with --wire-dtype: the reduce-scatter of `fully_shard`, in 16 bits."""
+"""--shard model with --wire-dtype, or --compress fp16 or bf16: the reduce-scatter of `fully_shard`, in 16 bits."""
 
 from __future__ import annotations
 
