@@ -12,7 +12,7 @@ from torch import nn  # noqa: E402
 
 import hpcdl.torch  # noqa: E402, F401  # makes the backend known
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
-from hpcdl.train.config import PipelineConfig, TrainConfig  # noqa: E402
+from hpcdl.train.config import PipelineConfig, SameResultConfig, SameResultPipelineConfig, TopKConfig, TrainConfig  # noqa: E402
 
 
 @pytest.fixture
@@ -52,3 +52,26 @@ def test_a_run_that_resumes_on_gpus_ends_with_the_cpus_model(comm, folder, gpu, 
     torch.testing.assert_close(train("cuda", 2, "gpu"), expected, atol=tolerance, rtol=0)
     on_gpu = [built[-1][number].bias.device == gpu for number in (0, 5)]
     assert on_gpu == ([True, True] if stages == 1 else [comm.rank == 0, comm.rank == 1])
+
+
+def dropping(rate):
+    x = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
+    layers = (nn.Linear, 4, 4), (nn.Dropout, rate), (nn.Linear, 4, 4), (nn.Dropout, rate)
+    return Task("small", lambda: nn.Sequential(*(kind(*sizes) for kind, *sizes in layers)), (x, x.argmax(1)), None)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("compress", [None, TopKConfig(density=1.0)])
+def test_overlapped_buckets_and_a_sharded_optimiser_give_the_cpus_model(comm, gpu, world, compress):
+    mode = PipelineConfig(stages=1, bucket_cap_mb=1e-4, overlap="on", shard="optimizer", compress=compress)
+    options = {"mode": mode, "recipe": Recipe(epochs=2, optimizer="sgd", lr=0.1), "batch_size": 8}
+    found, expected = (fit(dropping(0.0), TrainConfig(device=each, **options), comm).model for each in ("cuda", "cpu"))
+    torch.testing.assert_close(found.state_dict(), expected.state_dict(), check_device=False, atol=1e-5, rtol=0)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_same_result_has_the_bits_of_a_run_without_stages(comm, gpu, world):
+    options = {"recipe": Recipe(epochs=2), "batch_size": 8, "micro_batch": 4, "clip_norm": 0.1, "device": "cuda"}
+    modes = SameResultPipelineConfig(), SameResultConfig()
+    found, expected = (fit(dropping(0.2), TrainConfig(mode=each, **options), comm).lines[-1] for each in modes)
+    assert found == expected

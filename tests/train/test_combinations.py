@@ -13,6 +13,7 @@ from hpcdl.train.config import (
     GossipConfig,
     ParameterServerConfig,
     SameResultFederatedConfig,
+    SameResultPipelineConfig,
     SyncConfig,
     TrainConfig,
 )
@@ -62,6 +63,18 @@ def test_each_pair_is_refused_with_its_reason(one, other, why):
         ),
         ("--mode parameter-server --compensation 2", lambda: ParameterServerConfig(compensation=2.0)),
         ("--exchange by_node", lambda: SyncConfig(exchange="by_node")),
+        *(
+            (
+                f"--mode pipeline --same-result {words}",
+                lambda own=own: TrainConfig(mode=SameResultPipelineConfig(**own)),
+            )
+            for words, own in (
+                ("--split 2", {"split": 2}),
+                ("--audit 0.1", {"audit": 0.1}),
+                ("--overlap on", {"overlap": True}),
+                ("--compress topk", {"compress": "topk"}),
+            )
+        ),
         ("--resume", lambda: TrainConfig(resume=True)),
         ("--keep-best loss", lambda: TrainConfig(keep_best="loss")),
         ("--gamma 0.5", lambda: Recipe(gamma=0.5)),
@@ -79,6 +92,7 @@ def test_python_gets_the_refusal_of_the_command(words, make):
     "words",
     [
         "--mode pipeline --precision fp32",
+        "--mode pipeline --same-result --overlap off --shard optimizer",
         "--survive --same-result",
         "--same-result --overlap off",
         "--mode parameter-server --worker-timeout 0",

@@ -36,13 +36,12 @@ class Packed(NamedTuple):
 class _Packer(pickle.Pickler):
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
-        self.tensors: list[Tensor] = []
+        self.numbers: dict[Tensor, int] = {}
 
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, Tensor):
             return None
-        self.tensors.append(value)
-        return len(self.tensors) - 1
+        return self.numbers.setdefault(value, len(self.numbers))
 
 
 class _Unpacker(pickle.Unpickler):
@@ -58,8 +57,27 @@ def pack(value: Any) -> Packed:
     """Separate a value from its tensors, which are not copied."""
     packer = _Packer(body := io.BytesIO())
     packer.dump(value)
-    kinds = [(each.shape, each.dtype, each.is_cpu, each.requires_grad) for each in packer.tensors]
-    return Packed(pickle.dumps((kinds, body.getvalue())), packer.tensors)
+    tensors = [*packer.numbers]
+    kinds = [(each.shape, each.dtype, each.is_cpu, _strides(each), each.requires_grad) for each in tensors]
+    return Packed(pickle.dumps((kinds, body.getvalue())), tensors)
+
+
+def _strides(tensor: Tensor) -> tuple[int, ...] | None:
+    return tensor.stride() if tensor.layout == torch.strided else None
+
+
+class _Restrided(torch.autograd.Function):
+    """A copy with other strides, whose gradient goes back as it is."""
+
+    @staticmethod
+    def forward(context: Any, tensor: Tensor, strides: tuple[int, ...]) -> Tensor:
+        copy, once = tensor.new_empty_strided(tensor.shape, strides), tuple(slice(None if n else 1) for n in strides)
+        copy[once] = tensor[once]
+        return copy
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient, None
 
 
 class Link:
@@ -67,6 +85,8 @@ class Link:
 
     def __init__(self, group: dist.ProcessGroup, device: torch.device) -> None:
         self._group, self.device = group, device
+        self.keeps_strides = False
+        """Whether tensors arrive in the sender's memory layout, on which a kernel's rounding may depend."""
 
     def send(self, peer: int, packed: Packed) -> None:
         """Send to a peer that calls `receive`."""
@@ -84,16 +104,20 @@ class Link:
         kinds, body = pickle.loads(header.numpy().tobytes()) if receive else ([], b"")
         arrived = [
             torch.empty(shape, dtype=dtype, device=HOST.name if on_host else self.device)
-            for shape, dtype, on_host, _ in kinds
+            for shape, dtype, on_host, *_ in kinds
         ]
         self._swap(peer, [each.detach().contiguous() for each in packed.tensors] if packed else [], arrived)
         if not receive:
             return Message(None, [])
         leaves = [each.requires_grad_() for each, kind in zip(arrived, kinds, strict=True) if kind[-1]]
+        values = [self._usable(each, strides) for each, (*_, strides, _) in zip(arrived, kinds, strict=True)]
+        return Message(_Unpacker(body, values).load(), leaves)
+
+    def _usable(self, arrived: Tensor, strides: tuple[int, ...]) -> Tensor:
+        if self.keeps_strides and strides != arrived.stride():
+            return _Restrided.apply(arrived, strides)  # type: ignore[no-untyped-call, no-any-return]
         # A layer may work in place, which autograd does not allow on a leaf.
-        return Message(
-            _Unpacker(body, [each.clone() if each.requires_grad else each for each in arrived]).load(), leaves
-        )
+        return arrived.clone() if arrived.requires_grad else arrived
 
     def _swap(self, peer: int, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> None:
         rank = dist.get_global_rank(self._group, peer)

@@ -40,8 +40,13 @@ def apart(model: nn.Module, largest: Callable[[Tensor], object]) -> float:
 
 def sha256_of(model: nn.Module) -> str:
     """Return the SHA-256 of the bytes of the model's tensors, in the order of its state dict."""
+    return sha256_of_tensors(model.state_dict().values())
+
+
+def sha256_of_tensors(values: Iterable[object]) -> str:
+    """Return the same for the values of a state dict, which may come one at a time."""
     digest = hashlib.sha256()
-    for each in model.state_dict().values():
+    for each in values:
         for piece in _pieces(each) if isinstance(each, Tensor) else ():
             digest.update(as_bytes(piece.contiguous()).cpu().numpy().data)
     return digest.hexdigest()

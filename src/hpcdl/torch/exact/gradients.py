@@ -131,7 +131,7 @@ class ExactGradients:
                 sums.begin(len(given))
                 began = perf_counter()
                 for part in mine:
-                    seed = crc32(f"{self.seed} {self.steps} {part}".encode())
+                    seed = self.seed_of(part)
                     seed_all(seed)
                     self._hashes, self.again = hashes.get(part), who[part] != me
                     yield given[part]
@@ -153,6 +153,10 @@ class ExactGradients:
         sums.hand_over()
         self.weight = sums.weight()
         self.steps += 1
+
+    def seed_of(self, part: int) -> int:
+        """Return the seed of the random numbers of this step's part."""
+        return crc32(f"{self.seed} {self.steps} {part}".encode())
 
     def weigh(self, count: float) -> None:
         """Add the current part's count, such as its number of valid targets, to `weight`. Call it inside the loop.

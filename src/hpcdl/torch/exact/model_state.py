@@ -132,6 +132,16 @@ class StateGuard:
             and all(stride or length < 2 for stride, length in zip(each.stride(), each.shape, strict=True))
         }
 
+    def forbid_changes(self, buffers: Iterable[str]) -> None:
+        """Refuse a forward pass that changes these buffers, even if they are moving averages."""
+        for name in buffers:
+            self._summable.pop(name, None)
+
+    @property
+    def averaged(self) -> Mapping[str, Tensor]:
+        """After `begin`: the buffers whose changes are averaged in this step."""
+        return self._averaged
+
     def begin(self, step: int) -> None:
         """Remember the state before the step's first micro-batch."""
         self._find_modules()

@@ -127,8 +127,12 @@ class WholeSums(ABC):
                     self.grids[number] = best
                 fits &= abs(self.grids[number] - best) <= SPARE
         if not fits:
-            self.grids = self._next
+            self.regrid()
         return fits
+
+    def regrid(self) -> None:
+        """Take the grids that `fit` has found best, before the micro-batches are computed again."""
+        self.grids = self._next
 
     @abstractmethod
     def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:

@@ -32,7 +32,6 @@ SERVED = OWN_STEPS | {
 NO_MOMENTUM = dict.fromkeys(
     ("compress-nesterov", "compress-masking"), "distances between models are sent, and DGC keeps no momentum for them"
 )
-SYNC_ONLY = "it is implemented for --mode sync only"
 BY_SAMPLES = "depends on which samples it has, and so on the world size, except with --mode federated"
 INTEGER_SUMS = {
     "compress": f"what a rank leaves out {BY_SAMPLES}",
@@ -53,10 +52,11 @@ REFUSED: dict[str, dict[str, str]] = {
         "survive": "a failed rank's stage and the activations in flight would be lost: use --checkpoint and --resume",
         "shard model": "the stages divide the model, and its shards would be gathered again for each micro-batch: use "
         "more --stages, or --split",
-        "same-result": SYNC_ONLY,
+        "audit": "a wrong activation spoils the gradients of all stages, so they cannot tell which rank is faulty",
         "compare": "no rank has the whole model to train alone",
     },
     "split": {
+        "same-result": "the order of the sums inside a split layer depends on its number of parts: use more --stages",
         "shard optimizer": "a sharded optimiser cuts whole tensors, and a split layer has none: use more --stages, or "
         "a larger --split, which divides the optimiser too",
     },

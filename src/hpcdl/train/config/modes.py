@@ -359,6 +359,17 @@ class PipelineConfig(CompressedConfig):
             raise ConfigError(f"the number of ranks must be a multiple of --stages times --split ({each}), got {ranks}")
 
 
+@dataclass(frozen=True, kw_only=True)
+class SameResultPipelineConfig(PipelineConfig, SameResultConfig):
+    """A pipeline with the bits of --same-result on any stages and replicas: --mode pipeline --same-result."""
+
+    strategy = f"{STRATEGIES}.pipeline_exact:ExactPipelineStrategy"
+
+    def strategy_class(self) -> Any:
+        """Return the class, which shards the optimiser itself."""
+        return resolve_name(self.strategy)
+
+
 @dataclass(frozen=True)
 class CustomConfig(ModeConfig):
     """A strategy of your own: its class or "my.py:Class", and keyword arguments for it."""
@@ -407,5 +418,6 @@ MODE_VARIANTS: dict[tuple[str, str], type[ModeConfig]] = {
     **{("sync", name): kind for name, kind in VARIANTS.items()},
     ("federated", "same_result"): SameResultFederatedConfig,
     ("federated", "survive"): SurviveFederatedConfig,
+    ("pipeline", "same_result"): SameResultPipelineConfig,
 }
 """What those flags select in each mode that has them."""

@@ -139,7 +139,8 @@ class PipelineStrategy(Strategy):
         mode, has_spare_core = self.mode, cores_per_rank(self.comm) > 1
         self.overlaps = mode.overlap == "on" or (mode.overlap == "auto" and (has_spare_core or not device.is_host))
         self._describe()
-        asked = [name for name, _ in changed(mode) if name in ("bucket_cap_mb", "overlap", "shard")]
+        given = [name for name, value in changed(mode) if value != "off"]
+        asked = [name for name in given if name in ("bucket_cap_mb", "overlap", "shard")]
         if asked and self.data_size == 1:
             logger.info("%s applies among replicas, and these ranks are only one", flag(asked[0]))
         with together(self.comm):  # one stage may not fit on its GPU
@@ -147,7 +148,8 @@ class PipelineStrategy(Strategy):
                 whole,
                 self.mesh,
                 loss=None,
-                micro_batches=self._count,
+                # Exact sums have the same micro-batches on any stages, even too few to fill them.
+                micro_batches=max(self._count, mode.stages) if self.is_reproducible else self._count,
                 schedule=self.mode.pipeline_schedule,
                 pace=self.config.make_pace(),
                 device=None if self.config.device is None else device.name,
@@ -163,6 +165,7 @@ class PipelineStrategy(Strategy):
     def make_batches(self) -> Batches:
         """All ranks of a replica follow the same batches."""
         options: dict[str, Any] = {"batch_size": self.run.growth.batch, "micro_batch": self.micro_batch}
+        options["on_demand"] = self.is_reproducible  # an idle replica may have to repeat another's micro-batch
         return make_batches(self.task, self.config, self.data_rank, self.data_size, group=self._replicas, **options)
 
     def make_loss(self) -> Loss:
@@ -171,8 +174,12 @@ class PipelineStrategy(Strategy):
             self._on_last_stage(self._try_loss)
             if not self.pipeline.last:
                 self._try_loss(None)
-        check_task(self.task, self.model, self.batches, self._replicas, run_model=False)  # for what the layers tell
-        found = self._on_last_stage(lambda whole: check_task(self.task, whole, self.batches, self._replicas))
+        batches = self.batches  # first for what the layers and the data tell
+        check_task(self.task, self.model, batches, self._replicas, same_result=self.is_reproducible, run_model=False)
+        found = self._on_last_stage(lambda whole: check_task(self.task, whole, batches, self._replicas))
+        # The loss may need larger micro-batches, which all stages must count alike.
+        batches.min_samples, size = self.comm.bcast((batches.min_samples, batches.loading.micro_batch), self._leader)
+        batches.loading = replace(batches.loading, micro_batch=size)
         agreed = self.comm.bcast(found and replace(found, function=cross_entropy), self._leader)  # which can be pickled
         return replace(agreed, function=self.task.loss)  # type: ignore[no-any-return]
 
@@ -237,6 +244,27 @@ class PipelineStrategy(Strategy):
         pipeline, learner = self.pipeline, self.learner
         began, computed_s = perf_counter(), pipeline.computed_s
         learner.optimizer.zero_grad()
+        if before := self.compression and self.compression.state_dict():
+            pipeline.loss_scale = learner.scaler.get_scale() if learner.scaler else 1.0
+        total, targets = self._add_gradients(batch)
+        waited_s = perf_counter() - began - (pipeline.computed_s - computed_s)
+        if (correction := self.loss.correction(batch.samples, targets)) != 1:
+            learner.scale_gradients(correction)
+        taken = learner.update(total * correction)
+        sums = {"seconds": perf_counter() - began, "waited_s": waited_s, "loss": 0.0, "counted": 0.0, "seen": 0.0}
+        if self.compression and before:
+            sums |= byte_sums(self.compression)
+            sums["waited_s"] = max(0.0, waited_s - sums["compressing_s"])  # which overlap may have hidden
+            if not taken:  # another stage may have overflowed
+                self.compression.restore(before)
+        if self.comm.rank == 0:
+            sums["seen"] = batch.samples
+            sums |= {"loss": total * correction * targets, "counted": targets} if taken else {}
+        return StepResult(batch.samples, sums, skipped=not taken, ends_epoch=batch.ends_epoch)
+
+    def _add_gradients(self, batch: GlobalBatch) -> tuple[float, float]:
+        """Give the stage the gradient of the whole batch. Return its weighted loss, and its number of valid targets."""
+        pipeline, learner = self.pipeline, self.learner
         micro_batches = calls.from_first_part(batch.micro_batches, pipeline) if pipeline.last else []
         values: list[Any] = []
         counts: list[float] = []
@@ -253,33 +281,20 @@ class PipelineStrategy(Strategy):
 
         with learner.autocast():  # on copies, as the loss may change its batch
             inputs = [calls.input_of(partial(weighted, deepcopy(micro)), self.model) for micro in micro_batches]
+        pipeline.run(self._to_first_stage(inputs, len(batch.own)), loss, lambda _: learner.autocast())
+        reports = pipeline.last and self.mesh.part == 0
+        totals = np.array([total_of(values), sum(counts)] if reports else [0.0, 0.0])
+        total, targets = hpcdl.allreduce(totals, self.comm).tolist()
+        return total, targets
+
+    def _to_first_stage(self, inputs: list[Any], count: int) -> list[Any]:
+        """Return the last stage's `count` values there and on the first stage, and None for each on the others."""
+        pipeline = self.pipeline
         if pipeline.last and not pipeline.first:
             pipeline.link.send(0, pack(inputs))
         elif pipeline.first and not pipeline.last:
             inputs = pipeline.link.receive(self.mode.stages - 1).value
-        elif not pipeline.last:
-            inputs = [None] * len(batch.micro_batches)
-        if before := self.compression and self.compression.state_dict():
-            pipeline.loss_scale = learner.scaler.get_scale() if learner.scaler else 1.0
-        pipeline.run(inputs, loss, lambda _: learner.autocast())
-
-        reports = pipeline.last and self.mesh.part == 0
-        totals = np.array([total_of(values), sum(counts)] if reports else [0.0, 0.0])
-        total, targets = hpcdl.allreduce(totals, self.comm).tolist()
-        waited_s = perf_counter() - began - (pipeline.computed_s - computed_s)
-        if (correction := self.loss.correction(batch.samples, targets)) != 1:
-            learner.scale_gradients(correction)
-        taken = learner.update(total * correction)
-        sums = {"seconds": perf_counter() - began, "waited_s": waited_s, "loss": 0.0, "counted": 0.0, "seen": 0.0}
-        if self.compression and before:
-            sums |= byte_sums(self.compression)
-            sums["waited_s"] = max(0.0, waited_s - sums["compressing_s"])  # which overlap may have hidden
-            if not taken:  # another stage may have overflowed
-                self.compression.restore(before)
-        if self.comm.rank == 0:
-            sums["seen"] = batch.samples
-            sums |= {"loss": total * correction * targets, "counted": targets} if taken else {}
-        return StepResult(batch.samples, sums, skipped=not taken, ends_epoch=batch.ends_epoch)
+        return inputs if pipeline.first or pipeline.last else [None] * count
 
     @contextmanager
     def consensus(self) -> Iterator[None]:

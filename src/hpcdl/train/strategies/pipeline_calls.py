@@ -62,9 +62,14 @@ def input_of(loss: Callable[[Any], object], model: nn.Module) -> Any:
     raise UnsupportedLossError(ONE_CALL)
 
 
-def returning(output: Any, model: nn.Module) -> Any:
+def returning(output: Any, model: nn.Module, on_call: Callable[[], object] = lambda: None) -> Any:
     """Return a stand-in for the model that gives this output, once."""
-    return _Callable(lambda _: output, model)
+
+    def call(_: Any) -> Any:
+        on_call()
+        return output
+
+    return _Callable(call, model)
 
 
 def check_repeatable(first: Any, second: Any) -> None:

@@ -1,0 +1,121 @@
+"""Exact sums of a model in stages, where several micro-batches are under way at once."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+
+from hpcdl.ranks.verdict import together
+from hpcdl.torch.exact.among import host_vector
+from hpcdl.torch.exact.gradients import FIELDS, ExactGradients
+from hpcdl.torch.exact.model_state import Summary
+from hpcdl.torch.exact.replay import Replay
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+Buffers = dict[tuple[nn.Module, str], Any]
+
+
+class StageGradients(ExactGradients):
+    """One stage's part of the sums that `ExactGradients` forms for the whole model, with the same bits.
+
+        for parts in exact.attempts(count, own):    # all stages of a replica get the same parts
+            ...                                     # each pass of each part inside `forward` or `backward`
+
+    - `replicas`: the ranks that hold this stage. `everybody`: those of all stages.
+    - `passed_on`: the parameters that an earlier stage has too. Their `.grad` is left to the caller, to be sent there.
+    - `shared`: the names of buffers that another stage has too. They must not change in forward.
+    """
+
+    def __init__(
+        self,
+        stage: nn.Module,
+        replicas: MPI.Intracomm,
+        everybody: MPI.Intracomm,
+        *,
+        passed_on: Collection[Tensor],
+        shared: Collection[str],
+        **options: Any,
+    ) -> None:
+        super().__init__(stage, replicas, **options)
+        self._stage, self._everybody, self._passed_on = stage, everybody, set(passed_on)
+        self._guard.forbid_changes(shared)
+        self._under_way: dict[int, tuple[Buffers, Replay]] = {}
+
+    def attempts(self, count: int, own: Sequence[int]) -> Iterator[list[int]]:
+        """Yield this replica's parts of so many, again until they suit all stages. Then `.grad` holds the sum."""
+        sums, self.counted, self.again, self._repeats = self._sums, [*own], not own, False
+        self._guard.begin(self.steps)
+        averaged = set(self._guard.averaged.values())
+        self._buffers: Buffers = {
+            (module, key): each
+            for module in self._stage.modules()
+            for key, each in module._buffers.items()
+            if each in averaged
+        }
+        with self._listening():
+            done = False
+            while not done:
+                sums.begin(count)
+                yield self.counted or [0] * self._repeats
+                done = self._all_fit(count)
+            sums.add_up(partial(self._among.reduce, op="sum"))
+        sums.hand_over()
+        self.weight = sums.weight()
+        self.steps += 1
+
+    @contextmanager
+    def forward(self, part: int) -> Iterator[None]:
+        """Enclose a part's forward pass. It gets its own copy of the step's buffers, as its graph may save them."""
+        copies = {each: each.detach().clone() for each in self._buffers.values()}
+        _install({place: copies[each] for place, each in self._buffers.items()})
+        replay = Replay(self._stage)
+        if self._guard.own.owners:
+            replay.record()
+        yield
+        self._guard.end_part()
+        self._under_way[part] = {(module, key): module._buffers[key] for module, key in self._buffers}, replay
+        _install(self._buffers)
+
+    @contextmanager
+    def backward(self, part: int) -> Iterator[None]:
+        """Enclose its backward pass, and then add what the part has changed in its buffers."""
+        (buffers, replay), sums, own = self._under_way.pop(part), self._sums, self._guard.own
+        _install(buffers)
+        yield
+        changes = own.take()
+        sums.add_changes({} if self.again else changes)
+        sums.end_part(counts=not self.again)
+        _install(self._buffers)
+        for _ in own.examine():
+            replay.run()
+            sums.end_part(counts=False)
+        replay.clear()
+
+    def _arrived(self, number: int, parameter: Tensor) -> None:
+        if parameter not in self._passed_on:
+            super()._arrived(number, parameter)
+
+    def _all_fit(self, count: int) -> bool:
+        """As in the whole model, one tensor that does not suit its grid gives those of all stages new ones."""
+        said = host_vector([*self._guard.summary(), *self._sums.largest()])
+        self._among.reduce(said, "max")
+        told = said.tolist()
+        with together(self._everybody):
+            is_checked = self._check_state(Summary(*told[:FIELDS]), count)
+        if not all(self._everybody.allgather(is_checked)):
+            self._repeats = True
+            return False
+        if not (fits := all(self._everybody.allgather(self._sums.fit(told[FIELDS:], count)))):
+            self._sums.regrid()
+        return fits
+
+
+def _install(buffers: Buffers) -> None:
+    for (module, key), each in buffers.items():
+        module._buffers[key] = each

@@ -1,0 +1,217 @@
+"""--mode pipeline --same-result: the bits of --same-result, on any number of stages and replicas."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+import hpcdl
+from hpcdl.ranks.verdict import together
+from hpcdl.sgd.pipeline import PassHooks, shared
+from hpcdl.torch.exact.replay import seed_all
+from hpcdl.torch.exact.staged import StageGradients
+from hpcdl.torch.exact.sums import dense
+from hpcdl.torch.learner import Learner
+from hpcdl.torch.random_states import random_states, restore_random
+from hpcdl.torch.versions import VERSION
+from hpcdl.train.config import MICRO_BATCHES
+from hpcdl.train.consistency import sha256_of_tensors
+from hpcdl.train.data import GlobalBatch, MicroBatch
+from hpcdl.train.placement import total_of
+from hpcdl.train.strategies import pipeline_calls as calls
+from hpcdl.train.strategies.base import State
+from hpcdl.train.strategies.pipeline import PipelineStrategy, StageLearner
+from hpcdl.train.strategies.pipeline_state import gathered
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.config import TrainConfig
+    from hpcdl.train.task import Task
+
+
+class ExactPipelineStrategy(PipelineStrategy):
+    """A micro-batch is computed as by one process, and the gradients of all are summed as integers.
+
+    So it takes along from stage to stage what one process would have: the state of the random number generators, the
+    memory layout of its tensors, and its gradients of tied weights so far.
+    """
+
+    name = "same-result pipeline"
+    is_reproducible = True
+
+    def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
+        super().__init__(task, config, comm)
+        self.micro_batch = config.micro_batch or -(-self.batch_size // MICRO_BATCHES)
+        self._count = -(-self.batch_size // (self.micro_batch * self.data_size))
+
+    def _reduction(self) -> str:
+        return f"exact sums of micro-batches of {self.micro_batch}, "
+
+    @property
+    def random_stream(self) -> int:
+        """One for all ranks: each micro-batch has a seed of its own."""
+        return 0
+
+    def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
+        """A sharded optimiser has no master weights, as the unsharded run has none."""
+        return _ExactLearner(self, self._shard(optimizer, master_weights=False))
+
+    def start(self) -> None:
+        """Make the sums."""
+        stage, names = self.module, {each: name for name, each in self.model.named_parameters()}
+        self.tied = {names[each]: each for each in shared([self.model]) if not each.is_meta}
+        self._has_ties = bool(shared([self.model]))
+        placed = zip(self.model, self.pipeline.stage_of, strict=True)  # type: ignore[call-overload]
+        holders = Counter(each for each, _ in {(each, number) for layer, number in placed for each in layer.buffers()})
+        self.pipeline.link.keeps_strides = True
+        self.pipeline.stage = stage  # the same layers, in the module whose calls the sums may repeat
+        replicas = self.replicas_comm
+        with together(self.comm):
+            self.exact = StageGradients(
+                stage,
+                replicas,
+                self.comm,
+                passed_on=[each for each in self.tied.values() if not self.pipeline.owns(each)],
+                shared=[name for name, each in stage.named_buffers() if holders[each] > 1],
+                seed=self.config.seed,
+                algorithm=self.mode.algorithm or "auto",
+            )
+        names_of_buffers = {each: name for name, each in self.model.named_buffers()}
+        self._gridded = [names[each] for each in stage.parameters() if each.requires_grad]
+        """The name in the whole model of each tensor that has a fixed-point scale here."""
+        self._gridded += [names_of_buffers[each] for each in stage.buffers()]
+
+    # ---- training ------------------------------------------------------------------------------------------------
+
+    def _add_gradients(self, batch: GlobalBatch) -> tuple[float, float]:
+        exact, losses = self.exact, list[Tensor]()
+        for parts in exact.attempts(len(batch.sizes), batch.own):
+            losses = self._passes(batch, parts)
+        self.pipeline.sum_tied()
+        totals = np.array([total_of(losses if exact.counted else []), exact.weight * (self.mesh.replica == 0)])
+        total, targets = hpcdl.allreduce(totals, self.comm).tolist()
+        return total, targets
+
+    def _passes(self, batch: GlobalBatch, parts: list[int]) -> list[Tensor]:
+        """Run these micro-batches through the stages. The last one returns their weighted losses."""
+        exact, scaler, values = self.exact, self.learner.scaler, list[Tensor]()
+        micro_batches = [batch.micro_batch(part) for part in parts] if self.pipeline.last else []
+
+        def weighted(number: int, micro: MicroBatch, model: Any) -> tuple[Tensor, float]:
+            seed_all(exact.seed_of(parts[number]))
+            return self.loss.weighted(model, micro, batch.samples)
+
+        def loss(number: int, output: Any) -> Tensor:
+            after_model = partial(restore_random, random_states(self.module), self.module)
+            value, count = weighted(number, micro_batches[number], calls.returning(output, self.model, after_model))
+            exact.weigh(count)
+            values.append(value.detach())
+            return scaler.scale(value) if scaler else value
+
+        started = []
+        for number, micro in enumerate(micro_batches):
+            with self.learner.autocast():  # on a copy, as the loss may change its batch
+                given = calls.input_of(partial(weighted, number, deepcopy(micro)), self.model)
+            started.append((given, random_states(self.module)))
+        started = [each or (None, None) for each in self._to_first_stage(started, len(parts))]
+        hooks = _AsInOneProcess(self, parts, [states for _, states in started])
+        self.pipeline.passes([given for given, _ in started], loss, self._autocast, hooks)
+        return values
+
+    @contextmanager
+    def _autocast(self, number: int) -> Iterator[None]:
+        with self.learner.autocast():
+            # The uses of one cached cast would add their gradients in 16 bits, but only if they are on one stage.
+            if self._has_ties and self.config.precision != "fp32":
+                torch.set_autocast_cache_enabled(False)  # until autocast ends
+            yield
+
+    def settle(self) -> None:
+        """The replicas have the same running statistics anyway."""
+
+    # ---- figures and checkpoints ---------------------------------------------------------------------------------
+
+    def report(self, seconds: float) -> tuple[list[str], str | None]:
+        """Add the hash of the whole model."""
+        lines, problem = super().report(seconds)
+        digest = sha256_of_tensors(each for _, each in gathered(self.model, self.pipeline))
+        return [*lines, f"sha256 of the model: {self.comm.bcast(digest)}"], problem
+
+    def settings(self, common: dict[str, Any]) -> dict[str, Any]:
+        """The result depends on the micro-batches too."""
+        return common | {"micro_batch": self.micro_batch}
+
+    def state(self) -> State:
+        """Return the fixed-point scales of the next step by name: of a tied weight, those of its first stage."""
+        own = self.exact.state_dict()
+        every = self.comm.allgather(dict(zip(self._gridded, own["grids"], strict=True)))
+        grids = {name: grid for each in reversed(every) for name, grid in each.items()}
+        return State({"version": VERSION, "steps": own["steps"], "grids": grids}, {})
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Resume to the same bits, on any stages."""
+        grids = [replicated["grids"].get(name, 0) for name in self._gridded]
+        self.exact.load_state_dict(replicated | {"grids": grids, "seconds": {}})
+
+
+class _AsInOneProcess(PassHooks):
+    """Hands on a micro-batch's random state, and the gradients of tied weights."""
+
+    def __init__(self, strategy: ExactPipelineStrategy, parts: list[int], states: list[Any]) -> None:
+        self._exact, self._pipeline, self._tied = strategy.exact, strategy.pipeline, strategy.tied
+        self._stage, self._parts, self._states = strategy.module, parts, states
+
+    @contextmanager
+    def forward(self, number: int, note: dict[str, Any]) -> Iterator[None]:
+        with self._exact.forward(self._parts[number]), self._drawing(number, note):
+            yield
+
+    @contextmanager
+    def backward(self, number: int, note: dict[str, Any], inputs: list[Tensor]) -> Iterator[list[Any]]:
+        later, arrived = note.setdefault("tied", {}), dict[Tensor, Tensor]()
+        for each in inputs:  # autograd would give `.grad` the layout of the input
+            each.register_hook(partial(arrived.__setitem__, each))  # type: ignore[no-untyped-call]
+        with self._exact.backward(self._parts[number]), self._drawing(number, note):
+            yield [(each, later.pop(name)) for name, each in self._tied.items() if name in later]
+        while arrived:
+            each, gradient = arrived.popitem()
+            each.grad = gradient
+        for name, each in self._tied.items():
+            if each.grad is not None:
+                later[name], each.grad = dense(each.grad), None
+
+    @contextmanager
+    def _drawing(self, number: int, note: dict[str, Any]) -> Iterator[None]:
+        """Continue the random numbers of the stage before, or else this stage's own."""
+        restore_random(note.get("random") or self._states[number], self._stage)
+        yield
+        note["random"] = self._states[number] = random_states(self._stage)
+
+
+class _ExactLearner(StageLearner):
+    """Clips with the roundings of torch's `clip_grad_norm_` on the whole model."""
+
+    def __init__(self, strategy: ExactPipelineStrategy, optimizer: torch.optim.Optimizer) -> None:
+        super().__init__(strategy, optimizer)
+        self._whole = strategy.model
+
+    def clip_gradients(self) -> None:
+        assert self.clip_norm
+        pipeline, whole = self._pipeline, [*self._whole.parameters()]
+        has_gradient, norms = table = np.zeros((2, len(whole)))
+        for number, each in enumerate(whole if pipeline.mesh.replica == 0 else ()):
+            if each.grad is not None and pipeline.owns(each):
+                has_gradient[number], norms[number] = 1, nn.utils.get_total_norm(each.grad).item()
+        hpcdl.allreduce(table, self._comm)
+        place = pipeline.link.device
+        each_norm = [torch.tensor(norms[at], dtype=whole[at].dtype, device=place) for at in has_gradient.nonzero()[0]]
+        nn.utils.clip_grads_with_norm_(self.model.parameters(), self.clip_norm, nn.utils.get_total_norm(each_norm))
