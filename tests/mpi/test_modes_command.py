@@ -135,8 +135,8 @@ def test_each_mode_honours_all_that_it_does_not_refuse(train: Train, folder: Pat
             assert done.returncode == 2 and "2 ranks are one replica" in done.stderr, done.stderr
         else:
             assert final_loss(more) != plain, more
-    for more in OTHERS:
-        final_loss(more)
+    for more in OTHERS:  # a pipeline's --wire-dtype needs two replicas
+        final_loss(more + " --stages 1" * (mode == "pipeline" and "--wire-dtype" in more))
 
 
 @pytest.mark.ranks(3)

@@ -170,6 +170,16 @@ def test_tied_linear_layers_have_the_same_bits_on_any_stages_in_16_bits(comm):
     assert one == two
 
 
+@pytest.mark.thorough
+def test_all_stages_learn_that_the_loss_needs_two_samples(comm):
+    def loss(model, batch):
+        scores = model(batch[0]) @ batch[0].T
+        return nn.functional.cross_entropy(scores, torch.arange(len(scores)))
+
+    task = replace(of_layers(lambda: (nn.Linear(4, 4), nn.Linear(4, 4))), loss=loss)
+    assert digest(task, comm, SameResultPipelineConfig(), micro_batch=1) == alone(task, comm, micro_batch=1)
+
+
 class Total(nn.Module):
     def __init__(self, keeps=1.0):
         super().__init__()

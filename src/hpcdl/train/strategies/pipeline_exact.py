@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -67,7 +67,8 @@ class ExactPipelineStrategy(PipelineStrategy):
 
     def start(self) -> None:
         """Make the sums."""
-        stage, names = self.module, {each: name for name, each in self.model.named_parameters()}
+        stage = cast("nn.Sequential", self.module)
+        names: dict[Tensor, str] = {each: name for name, each in self.model.named_parameters()}
         self.tied = {names[each]: each for each in shared([self.model]) if not each.is_meta}
         self._has_ties = bool(shared([self.model]))
         placed = zip(self.model, self.pipeline.stage_of, strict=True)  # type: ignore[call-overload]
@@ -117,7 +118,7 @@ class ExactPipelineStrategy(PipelineStrategy):
             values.append(value.detach())
             return scaler.scale(value) if scaler else value
 
-        started = []
+        started: list[tuple[Any, Any]] = []
         for number, micro in enumerate(micro_batches):
             with self.learner.autocast():  # on a copy, as the loss may change its batch
                 given = calls.input_of(partial(weighted, number, deepcopy(micro)), self.model)
