@@ -20,6 +20,7 @@ import hpcdl
 from hpcdl.torch.private import version
 from hpcdl.torch.sharded.heap import LARGE_BYTES
 from hpcdl.torch.sharded.layout import Layout, flattened, overlap, shifted
+from hpcdl.torch.sharded.means import DTYPES, Means
 from hpcdl.torch.sharded.memory import PAGE, NodeMemory
 from hpcdl.torch.sharded.rail import Rail
 
@@ -98,8 +99,9 @@ class Block:
         self.values, *self._terms = buffers
         self._scratch = self.values.new_empty(min(TILE, length) if memory and gradients else 0, dtype=self.wide)
         self._share = torch.tensor(1 / ranks.lanes, dtype=self.wide, device="cpu")  # a number is wrapped in each call
-        self._views: dict[int, list[Tensor]] = {}
-        """By the start of a tile's part: its place in the scratch buffer and in each rank's gradients."""
+        self._means = None
+        if memory and gradients and self.dtype in DTYPES:
+            self._means = Means(memory, self.dtype, self._scratch, ranks.lane, ranks.lanes)
 
         self.kept: set[Entry] = set()
         """The parameters whose gradients stay where autograd has put them, since only this rank reads them."""
@@ -115,7 +117,7 @@ class Block:
     @property
     def sums_in_memory(self) -> bool:
         """Whether all ranks read each other's gradients."""
-        return bool(self.memory) and self.ranks.rail.comm.size == 1 and not self.ranks.node
+        return bool(self._means) and self.ranks.rail.comm.size == 1 and not self.ranks.node
 
     # ---- parameters ----------------------------------------------------------------------------------------------
 
@@ -196,19 +198,8 @@ class Block:
 
     def means(self, tile: slice, parts: Sequence[tuple[Entry, slice]]) -> list[Tensor]:
         """Return the node's mean gradient in these parts of a tile, in a buffer that the next call overwrites."""
-        totals = []
-        for entry, span in parts:
-            if (views := self._views.get(span.start)) is None:
-                views = [self._scratch[shifted(span, tile.start)], *(each[span] for each in self._terms)]
-                self._views[span.start] = views
-            total, *terms = views
-            if entry in self.kept and (own := entry.parameter.grad) is not None:
-                own = flattened(own, entry.strides)
-                terms[self.ranks.lane] = own if span == entry.span else own[shifted(span, entry.span.start)]
-            elif entry in self.kept:
-                del terms[self.ranks.lane]
-            totals.append(self._average(terms, total))
-        return totals
+        assert self._means
+        return self._means.of(tile, parts, self.kept)
 
     def _average(self, terms: list[Tensor], total: Tensor) -> Tensor:
         if len(terms) > 1 and total.dtype == self.dtype:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -76,17 +77,37 @@ class Shards:
             pieces = [each for own in self.pieces.values() for each in own if each.entry.parameter in groups]
             place = {each: number for number, each in enumerate(groups)}
             pieces.sort(key=lambda each: place[each.entry.parameter])
-            self._step(pieces, [self._gradient(each) if each.entry in used else None for each in pieces], groups)
+            self._step_whole(pieces, [self._gradient(each) if each.entry in used else None for each in pieces], groups)
             return
         has_temporaries = self.has_masters or not all(group.get("fused") for group in self.optimizer.param_groups)
-        for block, tile, all_pieces in self._tiles:
-            if pieces := [each for each in all_pieces if each.entry in used]:
-                if sums:
-                    self._step(pieces, block.means(tile, [(each.entry, each.span) for each in pieces]), groups)
-                else:
-                    self._step(pieces, [*map(self._gradient, pieces)], groups)
-                if has_temporaries and tile.stop - tile.start >= heap.LARGE_BYTES // block.wide.itemsize:
-                    heap.merge_freed_memory()
+        tensors: list[list[Tensor]] = [[] for _ in self.optimizer.param_groups]
+        lists = {entry: tensors[groups[entry.parameter]] for entry in used if self.pieces[entry]}
+        with wrapped.restricted(self.optimizer, tensors):
+            for block, tile, all_pieces in self._tiles:
+                if pieces := [each for each in all_pieces if each.entry in lists]:
+                    if sums:
+                        self._step_tile(pieces, block.means(tile, [(each.entry, each.span) for each in pieces]), lists)
+                    else:
+                        self._step_tile(pieces, [*map(self._gradient, pieces)], lists)
+                    if has_temporaries and tile.stop - tile.start >= heap.LARGE_BYTES // block.wide.itemsize:
+                        heap.merge_freed_memory()
+
+    def _step_tile(self, pieces: Sequence[Piece], gradients: Sequence[Any], lists: dict[Entry, list[Tensor]]) -> None:
+        """Step an element-wise optimiser, whose groups hold the `lists`. They are empty before and after."""
+        try:
+            for piece, gradient in zip(pieces, gradients, strict=True):
+                if piece.tensor is not piece.values:
+                    refresh_master(piece)
+                piece.tensor.grad = self._as_accepted(gradient, piece)
+                lists[piece.entry].append(piece.tensor)
+            wrapped.step(self.optimizer)
+        finally:
+            for piece in pieces:
+                piece.tensor.grad = None
+                lists[piece.entry].clear()
+        for piece in pieces:
+            if piece.tensor is not piece.values:
+                piece.values.copy_(piece.tensor)
 
     def _gradient(self, piece: Piece) -> Tensor | None:
         """Return the piece's part of the gradient that has been averaged."""
@@ -100,7 +121,7 @@ class Shards:
         flat = entry.block.gradients[piece.span]
         return flat if self.elementwise else entry.shaped(flat)
 
-    def _step(self, pieces: Sequence[Piece], gradients: Sequence[Tensor | None], groups: dict[Tensor, int]) -> None:
+    def _step_whole(self, pieces: Sequence[Piece], gradients: list[Tensor | None], groups: dict[Tensor, int]) -> None:
         tensors: list[list[Tensor]] = [[] for _ in self.optimizer.param_groups]
         with ExitStack() as undo:
             for piece, gradient in zip(pieces, gradients, strict=True):
@@ -108,7 +129,7 @@ class Shards:
                 tensors[groups[piece.entry.parameter]].append(tensor)
                 if piece.has_master:
                     refresh_master(piece)
-                elif tensor is not piece.values:  # the model's view of it is copy-on-write
+                else:  # the model's view of it is copy-on-write
                     undo.callback(setattr, tensor, "data", tensor.data)
                     tensor.data = piece.values
                 undo.callback(setattr, tensor, "grad", tensor.grad)
