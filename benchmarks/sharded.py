@@ -47,14 +47,23 @@ BATCH, LENGTH = 2, 64
 ADAMW: dict[str, Any] = {"lr": 1e-4, "fused": True}
 
 
-def network(name: str, width: int = 512) -> nn.Module:
-    """Return a transformer encoder of 19 million parameters, or distilgpt2 with 82 million."""
+def network(name: str, *, tiny: bool = False) -> nn.Module:
+    """Return a transformer encoder of 19 million parameters, or distilgpt2 with 82 million, or a tiny one like it."""
     torch.manual_seed(0)
     if name == "transformer":
+        width = 16 if tiny else 512
         return nn.TransformerEncoder(nn.TransformerEncoderLayer(width, 8, 4 * width, 0.0, batch_first=True), 6)
     from transformers import GPT2Config, GPT2LMHeadModel
 
-    return GPT2LMHeadModel(GPT2Config(n_layer=6, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, use_cache=False))
+    sizes: dict[str, Any] = {"n_embd": 12, "vocab_size": 16, "bos_token_id": 0, "eos_token_id": 0} if tiny else {}
+    return GPT2LMHeadModel(GPT2Config(n_layer=6, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, use_cache=False, **sizes))
+
+
+def batch_for(model: Any, *shape: int) -> Tensor:
+    """Return random inputs for a `network`."""
+    if isinstance(model, nn.TransformerEncoder):
+        return torch.randn(*shape, model.layers[0].linear1.in_features)
+    return torch.randint(model.config.vocab_size, shape)
 
 
 def stepper(model: nn.Module, optimizer: torch.optim.Optimizer, batch: Tensor) -> Callable[[], None]:
@@ -95,7 +104,7 @@ def step_times(comm: MPI.Intracomm, name: str, rounds: int, heats_run: int) -> l
     groups, heats = {"hpcdl": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}, []
     model = network(name)
     torch.manual_seed(comm.rank)
-    batch = torch.randn(BATCH, LENGTH, 512) if name == "transformer" else torch.randint(50257, (BATCH, LENGTH))
+    batch = batch_for(model, BATCH, LENGTH)
     for heat, count in zip(HEATS[:heats_run], (rounds, -(-rounds // 5)), strict=False):
         pairs = {each: contender(each, copy.deepcopy(model), groups) for each in heat}
         heats.append(in_turns(comm, {each: stepper(*pair, batch) for each, pair in pairs.items()}, count))
@@ -134,45 +143,43 @@ def peak_bytes(comm: MPI.Intracomm, work: Callable[[], object]) -> int:
     return int(comm.bcast(max(*samples, pss_bytes(processes))))
 
 
-def bytes_per_parameter(comm: MPI.Intracomm, folder: Path) -> dict[str, float]:
+def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transformer") -> dict[str, float]:
     """Return the node's memory while training, saving and resuming, above that with a tiny model."""
 
-    def begun(width: int) -> tuple[dict[str, Any], Callable[[], None]]:
-        model = network("transformer", width)
+    def begun(tiny: bool) -> tuple[dict[str, Any], Callable[[], None]]:
+        model = network(name, tiny=tiny)
         optimizer = ShardedOptimizer(torch.optim.AdamW(model.parameters(), **ADAMW), model, comm=comm)
-        return {"model": model, "optimizer": optimizer, "comm": comm}, stepper(
-            model, optimizer, torch.randn(1, 4, width)
-        )
+        return {"model": model, "optimizer": optimizer, "comm": comm}, stepper(model, optimizer, batch_for(model, 1, 4))
 
-    def peaks(width: int) -> dict[str, int]:
-        parts, step = begun(width)
+    def peaks(tiny: bool) -> dict[str, int]:
+        (parts, step), saved = begun(tiny), folder / ("tiny" if tiny else name)
         found = {"training": peak_bytes(comm, lambda: [step() for _ in range(3)])}
-        found["saving"] = peak_bytes(comm, lambda: hpcdl.torch.save_checkpoint(folder / str(width), **parts))
+        found["between steps"] = peak_bytes(comm, lambda: None)
+        found["saving"] = peak_bytes(comm, lambda: hpcdl.torch.save_checkpoint(saved, **parts))
         parts.clear()
         step = print  # drops the last reference to the model
         gc.collect()
         release_freed_memory()
-        parts, step = begun(width)
-        found["resuming"] = peak_bytes(
-            comm, lambda: (hpcdl.torch.load_checkpoint(folder / str(width), **parts), step())
-        )
+        parts, step = begun(tiny)
+        found["loading"] = peak_bytes(comm, lambda: hpcdl.torch.load_checkpoint(saved, **parts))
+        found["next step"] = peak_bytes(comm, step)
         return found | {"parameters": sum(each.numel() for each in parts["model"].parameters())}
 
     nn.TransformerEncoderLayer(512, 8)(torch.randn(4, 1, 512)).sum().backward()  # BLAS keeps buffers for these sizes
-    idle, busy = peaks(16)["resuming"], peaks(512)
+    idle, busy = peaks(tiny=True)["next step"], peaks(tiny=False)
     count = busy.pop("parameters")
-    return {name: (peak - idle) / count for name, peak in busy.items()}
+    return {what: (peak - idle) / count for what, peak in busy.items()}
 
 
 def measure(what: str, rounds: int, heats: int) -> None:
-    """On the ranks: print one measurement as a line of JSON."""
+    """On the ranks: print a model's times, or without rounds its memory, as a line of JSON."""
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
     torch.set_num_threads(1)
     folder = Path(comm.bcast(tempfile.mkdtemp(prefix="hpcdl-bench-") if comm.rank == 0 else None))
     try:
-        result = bytes_per_parameter(comm, folder) if what == "memory" else step_times(comm, what, rounds, heats)
+        result = step_times(comm, what, rounds, heats) if rounds else bytes_per_parameter(comm, folder, what)
     finally:
         if comm.rank == 0:
             shutil.rmtree(folder)
@@ -216,8 +223,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--ranks", type=int, default=2, help="for the timing, a core each (%(default)s)")
     parser.add_argument("--rounds", type=int, help=f"steps of each in the first heat (by model: {ROUNDS})")
     parser.add_argument("--heats", type=int, choices=[1, 2], default=2, help="1 runs only the first (%(default)s)")
+    parser.add_argument("--memory-models", nargs="*", choices=[*ROUNDS], default=[*ROUNDS], help="for memory (both)")
     parser.add_argument("--memory-ranks", nargs="*", type=int, default=[2, 4, 8], help="for the memory (2 4 8)")
-    parser.add_argument("--measure", choices=[*ROUNDS, "memory"], help=argparse.SUPPRESS)
+    parser.add_argument("--measure", choices=[*ROUNDS], help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     if options.measure:
         measure(options.measure, options.rounds, options.heats)
@@ -226,12 +234,13 @@ def main(argv: Sequence[str] | None = None) -> None:
     for name in options.models:
         heats = launched(options.ranks, name, options.rounds or ROUNDS[name], options.heats)
         print_times(f"{name} on {options.ranks} ranks", heats)
-    if options.memory_ranks:
-        print("\nbytes a parameter on one node, transformer\n")
-        print("| ranks | DDP: 16 p | 4 p + 12 | training | saving | resuming |\n" + "|---" * 6 + "|")
-    for ranks in options.memory_ranks:
-        found = " | ".join(f"{each:.1f}" for each in launched(ranks, "memory").values())
-        print(f"| {ranks} | {16 * ranks} | {4 * ranks + 12} | {found} |", flush=True)
+    for name in options.memory_models if options.memory_ranks else ():
+        print(f"\nbytes a parameter on one node, {name}\n")
+        print("| ranks | DDP: 16 p | 4 p + 12 | training | between steps | saving | loading | next step |")
+        print("|---" * 8 + "|")
+        for ranks in options.memory_ranks:
+            found = " | ".join(f"{each:.1f}" for each in launched(ranks, name).values())
+            print(f"| {ranks} | {16 * ranks} | {4 * ranks + 12} | {found} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,8 @@ from sharded import bytes_per_parameter  # noqa: E402
 @pytest.mark.timeout(120)
 def test_memory_while_training_saving_and_resuming(comm, folder):
     expected = 4 * comm.size + 12
-    assert bytes_per_parameter(comm, folder) == pytest.approx(
-        dict.fromkeys(["training", "saving", "resuming"], expected), rel=0.15
+    found = bytes_per_parameter(comm, folder)
+    assert 12 <= found.pop("loading") <= 1.15 * expected  # there are no gradients yet
+    assert found == pytest.approx(
+        dict.fromkeys(["training", "between steps", "saving", "next step"], expected), rel=0.15
     )
