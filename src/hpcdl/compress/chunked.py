@@ -76,7 +76,8 @@ class Chunks(NamedTuple):
     def encode(self, x: Tensor, draw: object = None) -> Tensor:
         """Return the payload of the largest elements of each chunk."""
         rows, length, k, bits = layout = self.layout(x.numel())
-        chunks = torch.nn.functional.pad(x.view(-1), (0, rows * length - x.numel())).view(rows, length)
+        padding = rows * length - x.numel()
+        chunks = (torch.nn.functional.pad(x.view(-1), (0, padding)) if padding else x).view(rows, length)
         index = _largest(chunks.abs(), k)
         values = chunks.gather(1, index)
         magnitudes, level = values.abs(), torch.zeros_like(index)
@@ -101,7 +102,7 @@ class Chunks(NamedTuple):
         for field, width in reversed([*zip(fields, layout.widths, strict=True)]):
             code = code << width | unpack(field, len(code), width)
         code, row = code.view(rows, k), torch.arange(rows, device=device)[:, None]
-        ones = unpack(marks, rows * layout.marks, 1).nonzero().view(rows, k)
+        ones = _ones(unpack(marks, rows * layout.marks, 1)).view(rows, k)
         index = ones.sub_(row * layout.marks).sub_(torch.arange(k, device=device)) << layout.low
         index.add_(code >> bits).add_(row * length)
         levels = levels.clone().view(LEVEL).view(rows, -1).to(total.dtype)  # a copy, as its address may be odd
@@ -110,6 +111,11 @@ class Chunks(NamedTuple):
             values.masked_fill_(index >= n, 0)
             index.clamp_(max=n - 1)
         total.view(-1).index_add_(0, index.view(-1), values.view(-1), alpha=weight)
+
+
+def _ones(bits: Tensor) -> Tensor:
+    """Return the places of the ones in a uint8 vector of zeros and ones. On a CPU, NumPy is several times faster."""
+    return torch.from_numpy(np.flatnonzero(bits.numpy().view(bool))) if device_of(bits).is_host else bits.nonzero()
 
 
 def _largest(magnitudes: Tensor, k: int) -> Tensor:

@@ -116,7 +116,8 @@ def blame(step: int, everybody: list[Evidence | None]) -> tuple[Culprit, str]:
 
 def is_finite(gradient: Tensor) -> bool:
     """Is there no inf and no nan in it?"""
-    return bool((gradient._values() if gradient.is_sparse else gradient).isfinite().all())
+    values = gradient._values() if gradient.is_sparse else gradient
+    return bool(values.sum().isfinite() or values.isfinite().all())  # a sum is many times faster, but may overflow
 
 
 def places(optimizer: Optimizer) -> Iterator[tuple[str, Tensor]]:
