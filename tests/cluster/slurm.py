@@ -119,7 +119,11 @@ class Slurm:
         self.start_node(number)
 
     def resume_drained(self) -> None:
-        """Return to service the nodes that SLURM drained because a slurmstepd of a killed job took 60 s to end."""
+        """Return to service the nodes that a race in SLURM before 25.05.1 has drained (SchedMD's ticket 22864).
+
+        If a step's tasks end just as it is told to terminate, slurmstepd starts its monitor of unkillable tasks a
+        second time, nothing stops that one, and after 60 s it drains the node.
+        """
         for line in self.on(1, "sinfo", "-h", "-N", "-o", "%N %E").splitlines():
             node, _, reason = line.partition(" ")
             if reason.startswith("Kill task failed"):
