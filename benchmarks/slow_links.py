@@ -47,7 +47,7 @@ COMPRESSION: dict[str, Any] = {"compress": "chunked", "compress_density": 1 / 16
 
 LARGE, SMALL = [8, 376, 4, 6], [32, 32, 2, 1]
 """The transformers: context, width, heads and layers."""
-RECIPE: dict[str, Any] = {"max_steps": 3000, "batch_size": 64, "warmup_steps": 300, "schedule": "linear"}
+RECIPE: dict[str, Any] = {"max_steps": 3000, "batch_size": 128, "warmup_steps": 300, "schedule": "linear"}
 METHODS: dict[str, dict[str, Any]] = {
     SYNC: {"lr": 0.035},
     DILOCO: {"mode": "diloco", "lr": 0.02, "momentum": 0.7, **SETTINGS, **COMPRESSION},
