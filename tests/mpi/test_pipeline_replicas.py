@@ -12,7 +12,7 @@ from oracle import assert_same_model, generate, plain_loop  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-from hpcdl.sgd.pipeline import Pipeline, mesh_of  # noqa: E402
+from hpcdl.sgd.pipeline import Pipeline, mesh_of, own  # noqa: E402
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import Callback  # noqa: E402
 from hpcdl.train.config import DGCConfig, PipelineConfig, TopKConfig, TrainConfig  # noqa: E402
@@ -50,6 +50,7 @@ def small():
         (1, PipelineConfig(stages=1, split=2, bucket_cap_mb=TINY_MB, overlap="on")),
         (2, PipelineConfig(pipeline_schedule="gpipe", bucket_cap_mb=TINY_MB, overlap="off", shard="optimizer")),
         (3, PipelineConfig(bucket_cap_mb=TINY_MB, overlap="on", shard="optimizer", compress=TopKConfig(density=1.0))),
+        (4, PipelineConfig(stages=1, split=2, shard="optimizer")),
     ],
 )
 def test_they_train_as_a_plain_loop(comm, folder, seed, mode):
@@ -146,3 +147,68 @@ def test_sharding_halves_the_state_and_changes_no_bit_also_after_a_resume(comm, 
 def test_an_optimiser_that_cannot_be_sharded_is_refused_on_all_ranks(comm, folder):
     with pytest.raises(ValueError, match="--shard optimizer: LBFGS"):
         trained(replace(small(), optimizer=torch.optim.LBFGS), comm, folder, PipelineConfig(shard="optimizer"))
+
+
+X = torch.randn(16, 5, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+Y = (X.sum(1) > 0).long()
+
+
+def uneven(optimizer, dtype=torch.float64):
+    """Split in two, it has tensors of each placement, and its replicas' shards meet inside a row of split columns."""
+
+    def make():
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)
+            pair = nn.Linear(5, 44), nn.Tanh(), nn.Linear(44, 37)
+            model = nn.Sequential(*pair, nn.LayerNorm(37), nn.Linear(37, 4), nn.Tanh(), nn.Linear(4, 2))
+        model[4].weight.requires_grad_(False)
+        return model.to(dtype)
+
+    return Task("uneven", make, (X.to(dtype), Y), None, optimizer=optimizer)
+
+
+@pytest.mark.thorough
+@pytest.mark.ranks(4)
+def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop(comm, folder):
+    task = uneven(lambda parameters: torch.optim.AdamW(parameters, lr=0.01))
+    layouts = [(1, 2, True), (1, 2, True), (2, 1, False), (2, 2, True), (1, 2, False), (1, 2, True), (2, 1, True)]
+    layouts += [(1, 2, True)]
+    options = {"batch_size": 16, "clip_norm": 0.1, "checkpoint": folder / "saved", "resume": True}
+    expected = task.make()
+    optimizer = task.optimizer(expected.parameters())
+    for steps, (stages, split, shards) in enumerate(layouts, 1):
+        mode = PipelineConfig(stages=stages, split=split, shard="optimizer" if shards else None)
+        model = trained(task, comm, folder, mode, recipe=Recipe(epochs=len(layouts), max_steps=steps), **options)
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(expected(X), Y).backward()
+        assert nn.utils.clip_grad_norm_(expected.parameters(), 0.1) > 0.1
+        optimizer.step()
+        assert_same_model(model, expected, case=(steps, mode))
+
+
+@pytest.mark.thorough
+@pytest.mark.ranks(4)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_sharding_split_layers_halves_the_state_and_a_resume_changes_no_bit(comm, folder, dtype):
+    """16-bit parameters get master weights, so only the others have the bits of the unsharded run."""
+
+    class Count(Callback):
+        def on_end(self, run, result):
+            held.append(comm.allreduce(sum(own(each["sum"]).numel() for each in run.learner.optimizer.state.values())))
+
+    task = uneven(lambda parameters: torch.optim.Adagrad([each for each in parameters if each.requires_grad]), dtype)
+    mode, held, is_wide = PipelineConfig(stages=1, split=2, shard="optimizer"), [], dtype == torch.float32
+    options = {"precision": "fp16" if is_wide else "fp32", "batch_size": 8, "clip_norm": 0.1, "callbacks": [Count()]}
+    expected = trained(task, comm, folder, replace(mode, shard=None) if is_wide else mode, **options)
+    assert not expected[2].weight.equal(task.make()[2].weight)
+    options |= {"checkpoint": folder / "saved", "resume": True}
+    trained(task, comm, folder, mode, recipe=Recipe(epochs=2, max_steps=3), **options)
+    assert_same_model(trained(task, comm, folder, mode, **options), expected, 0)
+    assert held[0] / (1 + is_wide) == held[1] == held[2] > 0
+
+
+@pytest.mark.thorough
+def test_an_optimiser_of_whole_tensors_is_refused_for_sharded_split_layers(comm, folder):
+    mode = PipelineConfig(stages=1, split=2, shard="optimizer")
+    with pytest.raises(ValueError, match="--shard optimizer: LARS may need whole tensors, which --split divides"):
+        trained(small(), comm, folder, mode, recipe=Recipe(optimizer="lars"))

@@ -93,6 +93,7 @@ def test_python_gets_the_refusal_of_the_command(words, make):
     [
         "--mode pipeline --precision fp32",
         "--mode pipeline --same-result --overlap off --shard optimizer",
+        "--mode pipeline --split 2 --shard optimizer",
         "--survive --same-result",
         "--same-result --overlap off",
         "--mode parameter-server --worker-timeout 0",

@@ -33,6 +33,12 @@ def version(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def local_tensor(tensor: Any) -> torch.Tensor:
+    """Return the very tensor that a DTensor wraps. For a parameter, the public `to_local` gives an alias."""
+    local: torch.Tensor = tensor._local_tensor
+    return local
+
+
 def found_inf(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> dict[torch.device, torch.Tensor]:
     """What a scaler has found in an optimiser's gradients, to be changed: its `step` asks nobody else."""
     found: dict[torch.device, torch.Tensor] = scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"]

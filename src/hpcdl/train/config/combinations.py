@@ -57,8 +57,6 @@ REFUSED: dict[str, dict[str, str]] = {
     },
     "split": {
         "same-result": "the order of the sums inside a split layer depends on its number of parts: use more --stages",
-        "shard optimizer": "a sharded optimiser cuts whole tensors, and a split layer has none: use more --stages, or "
-        "a larger --split, which divides the optimiser too",
     },
     "same-result": INTEGER_SUMS,
     "survive": INTEGER_SUMS | {"shard": "a failed rank's shard would be lost"},

@@ -53,8 +53,8 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
+from hpcdl.train.strategies.pipeline_sharded import ShardedStageOptimizer
 from hpcdl.train.strategies.pipeline_state import (
-    ShardedStageOptimizer,
     StagedModel,
     StagedOptimizer,
     gathered,
@@ -244,9 +244,13 @@ class PipelineStrategy(Strategy):
         pipeline, learner = self.pipeline, self.learner
         began, computed_s = perf_counter(), pipeline.computed_s
         learner.optimizer.zero_grad()
+        if self._sharded:
+            self._sharded.clear_split_gradients()
         if before := self.compression and self.compression.state_dict():
             pipeline.loss_scale = learner.scaler.get_scale() if learner.scaler else 1.0
         total, targets = self._add_gradients(batch)
+        if self._sharded:
+            self._sharded.share_split_gradients()
         waited_s = perf_counter() - began - (pipeline.computed_s - computed_s)
         if (correction := self.loss.correction(batch.samples, targets)) != 1:
             learner.scale_gradients(correction)

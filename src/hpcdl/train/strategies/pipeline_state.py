@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
-from itertools import chain, count
-from typing import TYPE_CHECKING, Any
+from itertools import chain
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,11 +16,7 @@ from hpcdl.sgd.pipeline import Pipeline, is_split, own
 from hpcdl.sgd.stage_link import pack
 from hpcdl.torch.checkpoint import SavedTensor, Shard, read_into
 from hpcdl.torch.checkpoint.lazy import allocated, mapped
-from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, load_state, parameters_of
-from hpcdl.torch.sharded import ShardedOptimizer
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
+from hpcdl.torch.optimizer_state import load_state, parameters_of
 
 
 def skeleton(model: nn.Module, stage: nn.Module) -> nn.Module:
@@ -110,54 +105,6 @@ class StagedOptimizer:
             _read_state(each, self.optimizer.state[self._own[number]])
 
 
-class ShardedStageOptimizer:
-    """Shards the optimiser of a skeleton among this stage's replicas, and saves it in the layout of the whole.
-
-    Constructing it is a collective call, and leaves only this stage's parameters in the optimiser's groups.
-    """
-
-    def __init__(self, optimizer: torch.optim.Optimizer, stage: nn.Module, comm: MPI.Comm, **options: Any) -> None:
-        self.optimizer, self._whole = optimizer, [group["params"] for group in optimizer.param_groups]
-        self._numbers = [number for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta]
-        for each in parameters_of(optimizer):
-            if each.is_meta:
-                optimizer.state.pop(each, None)
-        for group in optimizer.param_groups:
-            group["params"] = [each for each in group["params"] if not each.is_meta]
-        self.sharded = ShardedOptimizer(optimizer, stage, comm=comm, reduced=True, **options)
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        """The groups, with the parameters of all stages."""
-        return [group | {"params": its} for group, its in zip(self.optimizer.param_groups, self._whole, strict=True)]
-
-    def sharded_state_dict(self) -> dict[str, Any]:
-        """Return the groups, and this rank's shard of the state."""
-        return _renumbered(self.sharded.sharded_state_dict(), dict(enumerate(self._numbers)), self.param_groups)
-
-    def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
-        """Have this rank's shard of the state filled."""
-        numbers = {number: place for place, number in enumerate(self._numbers)}
-        self.sharded.load_sharded_state_dict(_renumbered(state, numbers, self.optimizer.param_groups))
-
-    def overwriting_parameters(self) -> AbstractContextManager[None]:
-        """Have a checkpoint's parameters loaded into the one copy that the replicas on a node share."""
-        return self.sharded.overwriting_parameters()
-
-
-def _renumbered(saved: dict[str, Any], numbers: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return an optimiser's state dict for these groups. Parameters that are not in `numbers` are left out."""
-    places, found = count(), dict(saved)
-    found["param_groups"] = [
-        options | {"params": [next(places) for _ in group["params"]]}
-        for options, group in zip(saved["param_groups"], groups, strict=True)
-    ]
-    for name in {"state", MASTER_WEIGHTS} & saved.keys():
-        kept = (key for key in saved[name] if key in numbers or not isinstance(key, int))
-        found[name] = {numbers.get(key, key): saved[name][key] for key in kept}
-    return found
-
-
 def load_stage_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
     """Load the state dict of an optimiser that had only this stage's parameters, as release b8bc976 saved it."""
     own_parameters = [(number, each) for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta]
@@ -189,10 +136,10 @@ def as_shard(value: Any) -> Any:
     value = value.detach()
     if not (value.ndim and value.placements[0].is_shard()):
         return value.redistribute(placements=[Replicate()]).to_local()
-    return Shard(value.redistribute(placements=[ByDimension(0)]).to_local(), _start_of_rows(value), value.shape)
+    return Shard(value.redistribute(placements=[ByDimension(0)]).to_local(), start_of_rows(value), value.shape)
 
 
-def _start_of_rows(value: DTensor) -> int:
+def start_of_rows(value: DTensor) -> int:
     """Return the first element of this rank's rows. The last ranks may have fewer rows, or none."""
     mesh = value.device_mesh
     return min(len(value), -(-len(value) // mesh.size()) * mesh.get_local_rank()) * value.shape[1:].numel()
@@ -206,7 +153,7 @@ def read_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
     elif not isinstance(destination, DTensor) or not is_split(destination):
         read_into(saved, local)
     elif destination.placements[0].is_shard(0):
-        read_into(saved, local, _start_of_rows(destination))
+        read_into(saved, local, start_of_rows(destination))
     else:
         for number, row in enumerate(local):
             read_into(saved, row, number * destination.shape[1] + destination.device_mesh.get_local_rank() * len(row))
