@@ -141,8 +141,8 @@ class PipelineStrategy(Strategy):
         self._describe()
         given = [name for name, value in changed(mode) if value != "off"]
         asked = [name for name in given if name in ("bucket_cap_mb", "overlap", "shard")]
-        if asked and self.data_size == 1:
-            logger.info("%s applies among replicas, and these ranks are only one", flag(asked[0]))
+        for name in asked if self.data_size == 1 else ():
+            logger.info("%s applies among replicas, and these ranks are only one", flag(name))
         with together(self.comm):  # one stage may not fit on its GPU
             self.pipeline = Pipeline(
                 whole,
