@@ -52,9 +52,9 @@ def sha256_of_tensors(values: Iterable[object]) -> str:
     return digest.hexdigest()
 
 
-def hash_line(model: nn.Module) -> str:
-    """Return the last line of a bitwise reproducible run."""
-    return f"sha256 of the model: {sha256_of(model)}"
+def hash_line(model: nn.Module, whole: Callable[[object], object] = lambda value: value) -> str:
+    """Return the last line of a bitwise reproducible run. `whole` gathers a value of a sharded state dict."""
+    return f"sha256 of the model: {sha256_of_tensors(map(whole, model.state_dict().values()))}"
 
 
 def _pieces(tensor: Tensor) -> Iterator[Tensor]:

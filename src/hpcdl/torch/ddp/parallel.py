@@ -138,7 +138,7 @@ class DistributedDataParallel(nn.Module):
         if same_result:
             self.reducer: Reducer = ExactReducer(module, comm, **exact)
         else:
-            self.reducer = Reducer(named, comm, **_overlap(overlap, comm), **bucketed)
+            self.reducer = Reducer(named, comm, **overlap_options(overlap, comm), **bucketed)
         reducer, trainable = self.reducer, [each for each in named if each[1].requires_grad]
         # Exact sums do not depend on a parameter's type or memory format.
         reducer.changes = Changes(wrapped, trainable, Tensor.size if same_result else layout)
@@ -259,7 +259,7 @@ def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: Named) -> None:
     copy_from_root([each.data for each in new], comm, 0)  # through .data, as a graph may have saved them
 
 
-def _overlap(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str, Any]:
+def overlap_options(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str, Any]:
     """Return the reducer's options that say when a thread reduces beside backward."""
     from mpi4py import MPI
 

@@ -21,7 +21,7 @@ from hpcdl.torch.exact.audit import Row, picked, witnesses, wrong
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
 from hpcdl.torch.exact.replay import keeping_random_states, seed_all
-from hpcdl.torch.exact.sums import HostSums, floats
+from hpcdl.torch.exact.sums import HostSums, WholeSums, floats
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.versions import VERSION, version_of
 
@@ -79,6 +79,8 @@ class ExactGradients:
     - `algorithm`: the all-reduce of the integer sums, unless `among` has its own. It changes the time, and no bit.
     """
 
+    _guard_class = StateGuard
+
     def __init__(
         self,
         model: nn.Module,
@@ -100,12 +102,10 @@ class ExactGradients:
         self.weight = 0.0
         """After a step: the sum of what all its parts have passed to `weigh`."""
         self._among: Among = among or Everybody(comm, algorithm)
-        self._guard = StateGuard(model, compare=compare_parameters)
+        self._guard = self._guard_class(model, compare=compare_parameters)
         if among is None:
             broadcast_parameters(self._guard.writable(), comm)
-        # Survivors reduce host memory only, and so may MPI's own all-reduce.
-        make = HostSums if among or algorithm == "native" else sums_for
-        self._sums = make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
+        self._sums = self._make_sums(model, comm, among, algorithm)
         self._seconds: dict[int, float] = {}
         """What a part has taken each rank."""
         self._hashes: list[int] | None = None
@@ -180,6 +180,11 @@ class ExactGradients:
             )
         self.steps, self._sums.grids, self._seconds = state["steps"], [*state["grids"]], {**state["seconds"]}
         self._guard.is_first_step = True
+
+    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> WholeSums:
+        # Survivors reduce host memory only, and so may MPI's own all-reduce.
+        make = HostSums if among or algorithm == "native" else sums_for
+        return make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
 
     @contextmanager
     def _listening(self) -> Iterator[None]:

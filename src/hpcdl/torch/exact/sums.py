@@ -53,15 +53,24 @@ class WholeSums(ABC):
         self._numbers = {name: number for number, (name, _) in enumerate(model.named_buffers(), len(self.named))}
         self._owners = {self._numbers[name]: each for name, each in summable(model).items()}
         self._statistics = [number for number, each in self._owners.items() if is_averaged(*each)]
-        lengths = [each.numel() for _, each in self.named] + [0] * len(self._numbers)
+        lengths = [self._length(each) for _, each in self.named] + [0] * len(self._numbers)
         for number, each in self._buffers(self._owners).items():
             lengths[number] = each.numel()
         self._lengths = lengths
-        self._waits = [length <= held or number >= len(self.named) for number, length in enumerate(lengths)]
+        self._waits = [each.numel() <= held for _, each in self.named] + [True] * len(self._numbers)
         self._counts = np.zeros(len(lengths) + DIGITS + 1, np.int32)
         """The number of terms in each sum, then the weight's digits and the number of invalid weights."""
         self.grids = [0] * len(lengths)
         """Each tensor's high words count multiples of 2**-grid."""
+
+    def _length(self, parameter: Tensor) -> int:
+        """How many of its elements this rank sums."""
+        return parameter.numel()
+
+    def _gradient(self, parameter: Tensor, total: Tensor) -> Tensor:
+        total = total.view(parameter.shape).to(parameter)
+        # Fused optimisers take for granted that a gradient lies as its parameter does.
+        return total if parameter.is_contiguous() else torch.empty_like(parameter).copy_(total)
 
     def _buffers(self, numbers: Iterable[int]) -> dict[int, Tensor]:
         """These buffers by number. Forward may assign new ones; StateGuard refuses those that do not fit."""
@@ -144,9 +153,7 @@ class WholeSums(ABC):
         for number, (_, parameter) in enumerate(self.named):
             parameter.grad = None
             if self._counts[number]:
-                total = self._total(number).view(parameter.shape).to(parameter)
-                # Fused optimisers take for granted that a gradient lies as its parameter does.
-                parameter.grad = total if parameter.is_contiguous() else torch.empty_like(parameter).copy_(total)
+                parameter.grad = self._gradient(parameter, self._total(number))
         for number, each in self._buffers(self._owners).items():
             if self._counts[number]:
                 change = self._total(number).view(each.shape).to(each.device)

@@ -43,8 +43,13 @@ def check(optimizer: Any) -> None:
 
 def is_elementwise(optimizer: Optimizer) -> bool:
     """Return whether each element's update depends on that element alone. A subclass may have changed that."""
+    return class_of(optimizer) in ELEMENTWISE
+
+
+def class_of(optimizer: Optimizer) -> type:
+    """Return its class, or the one of which that is the `light` form."""
     kind = type(optimizer)
-    return (kind.__bases__[0] if kind.__module__ == light.__module__ else kind) in ELEMENTWISE
+    return kind.__bases__[0] if kind.__module__ == light.__module__ else kind
 
 
 def copy_state_of_rank_0(optimizer: Optimizer, comm: MPI.Comm | None) -> None:

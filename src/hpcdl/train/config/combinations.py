@@ -61,8 +61,6 @@ REFUSED: dict[str, dict[str, str]] = {
     "same-result": INTEGER_SUMS,
     "survive": INTEGER_SUMS | {"shard": "a failed rank's shard would be lost"},
     "shard model": {
-        "same-result": "torch's fully_shard adds the micro-batches as floats, in an order that depends on the world "
-        "size: use --shard optimizer",
         **{
             f"compress {name}": "its residual is as large as the whole gradient, on every rank: use --compress qsgd or "
             "bf16, or --shard optimizer"
@@ -75,8 +73,6 @@ REFUSED: dict[str, dict[str, str]] = {
         "exchange by_node": "each shard goes straight to its owner, so no node has a sum to compress: use --exchange "
         "flat, or --wire-dtype",
         "bucket-cap-mb": "gradients are reduced block by block, not in buckets",
-        "overlap on": "torch's fully_shard schedules each block's reduce-scatter itself, and on a CPU uses its result "
-        "at once: use --shard optimizer",
         "compare": "no rank has the whole model to train alone",
     },
     "algorithm native": {

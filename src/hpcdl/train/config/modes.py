@@ -157,7 +157,9 @@ class SameResultConfig(ModeConfig):
     shard: str | None = _shard()
 
     def strategy_class(self) -> Any:
-        """Return the class, which may have a sharded optimiser."""
+        """Return the class, which may have a sharded optimiser or model."""
+        if self.shard == "model":
+            return resolve_name(f"{STRATEGIES}.sharded.exact:ExactShardedModelStrategy")
         return resolve_name(f"{STRATEGIES}.sharded.optimizer:ShardedExactStrategy" if self.shard else self.strategy)
 
 

@@ -79,7 +79,11 @@ class ExactStrategy(Strategy):
         if self.among is None and (algorithm := getattr(self.config.mode, "algorithm", None)):
             options["algorithm"] = algorithm
             self.summary += f" by {getattr(algorithm, '__name__', algorithm)}"
-        self.exact = ExactGradients(self.module, self.comm, **options)
+        self.exact = self.make_sums(**options)
+
+    def make_sums(self, **options: Any) -> ExactGradients:
+        """Return the sums, with these options of `ExactGradients`."""
+        return ExactGradients(self.module, self.comm, **options)
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Compute the micro-batches that this rank is dealt, and update by the sum of all."""
@@ -110,7 +114,11 @@ class ExactStrategy(Strategy):
     def report(self, seconds: float) -> tuple[list[str], str | None]:
         """Add a hash of the model, which is the same for any number of ranks."""
         lines, problem = super().report(seconds)
-        return [*lines, hash_line(self.module)], problem
+        return [*lines, self.hash_line()], problem
+
+    def hash_line(self) -> str:
+        """Return the line with the model's hash."""
+        return hash_line(self.module)
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """The result depends on the micro-batches too."""

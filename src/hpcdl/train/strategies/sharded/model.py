@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,7 @@ from hpcdl.compress.wire import Wire
 from hpcdl.logs import logger
 from hpcdl.torch import backend
 from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.parallel import overlap_options
 from hpcdl.torch.ddp.reducer import own_communicator
 from hpcdl.torch.learner import PRECISIONS, Learner
 from hpcdl.torch.memory import return_freed_memory
@@ -43,6 +45,7 @@ from hpcdl.train.strategies.pipeline_state import StagedOptimizer
 from hpcdl.train.strategies.sharded.building import build
 from hpcdl.train.strategies.sharded.module import ShardedModel
 from hpcdl.train.strategies.sharded.narrow import NarrowReduceScatter
+from hpcdl.train.strategies.sharded.overlap import Overlap, OverlappedReduceScatter, plain_reduce_scatter
 from hpcdl.train.strategies.sharded.quantised import QuantisedReduceScatter
 from hpcdl.train.strategies.sharded.shards import SavedModel, gathered, local
 from hpcdl.train.strategies.sharded.step import ShardedStrategy
@@ -105,6 +108,7 @@ class ShardedModelStrategy(ShardedStrategy):
     """torch's `fully_shard` over hpcdl's backend. Forward and backward passes are collective."""
 
     _quantised: QuantisedReduceScatter | None = None
+    _overlap: Overlap | None = None
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
@@ -137,7 +141,13 @@ class ShardedModelStrategy(ShardedStrategy):
                 logger.info(IN_MEMORY)
         elif self.mode.wire_dtype:
             self.what_is_sharded += f", gradients in {self.mode.wire_dtype} between nodes"
-        self._narrow(self.algorithm)
+        wanted = {"on": True, "off": False}.get(str(self.mode.overlap), self.mode.overlap)
+        if all(
+            self.comm.allgather(overlap_options(wanted, self.comm)["overlap"] and (device.is_host or wanted is True))
+        ):
+            self._overlap = Overlap(dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm)))
+            self.what_is_sharded += ", overlap on"
+        self._set_reduction(self.algorithm)
         if not blocks:
             logger.info(
                 "the model has no blocks, so each rank gathers all of it for a pass: put its layers into a ModuleList "
@@ -148,18 +158,28 @@ class ShardedModelStrategy(ShardedStrategy):
     def set_algorithm(self, algorithm: str) -> None:
         """Tell the process group."""
         self._group.set_algorithm(algorithm)
-        self._narrow(algorithm)
+        if self._overlap:
+            self._overlap.group.set_algorithm(algorithm)
+        self._set_reduction(algorithm)
 
-    def _narrow(self, algorithm: str | Callable[..., Any]) -> None:
-        """Have the gradients travel compressed, or in 16 bits if that was asked for and there are several nodes."""
+    def _set_reduction(self, algorithm: str | Callable[..., Any]) -> None:
+        narrow, overlap = self._narrow(algorithm), self._overlap
+        if overlap:
+            self.sharded.reduce_by(partial(OverlappedReduceScatter, overlap, narrow or plain_reduce_scatter))
+        elif narrow:
+            self.sharded.reduce_by(lambda _: narrow)
+
+    def _narrow(self, algorithm: str | Callable[..., Any]) -> QuantisedReduceScatter | NarrowReduceScatter | None:
+        """Return the reduce-scatter that compresses, or sends 16 bits between nodes, if that was asked for."""
         method, name = self.method, self.mode.wire_dtype
         if isinstance(method, QSGD):
             self._quantised = QuantisedReduceScatter(Wire(own_communicator(self.comm, "gradients"), algorithm), method)
-            self.sharded.reduce_by(self._quantised)
-        elif method or (name and has_a_wire(self.comm)):
+            return self._quantised
+        if method or (name and has_a_wire(self.comm)):
             dtype = method.dtype if isinstance(method, Half) else getattr(torch, str(name))
             wire = Wire(own_communicator(self.comm, "gradients"), algorithm, dtype)
-            self.sharded.reduce_by(NarrowReduceScatter(wire))
+            return NarrowReduceScatter(wire)
+        return None
 
     def make_loss(self) -> Loss:
         """Check it on the sharded model."""
@@ -192,7 +212,10 @@ class ShardedModelStrategy(ShardedStrategy):
         """Add a micro-batch's gradient to the shards (a collective call)."""
         with self._autocast(), self.sharded.recasting(PRECISIONS[self.config.precision]):
             value, count = self.sharded.loss(lambda: self.loss.weighted(self.model, micro, samples))
-        return self.learner.backpropagate(before(value, count) if before else value), count
+        value = self.learner.backpropagate(before(value, count) if before else value)
+        if self._overlap:
+            self._overlap.wait()
+        return value, count
 
     def evaluate(self) -> dict[str, float]:
         """Every rank runs the same number of forward passes."""

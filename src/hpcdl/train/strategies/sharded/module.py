@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -60,6 +61,9 @@ class ShardedModel:
         self._numbers = {name: number for number, name in enumerate(kinds)}
         self._used, self._watched = np.zeros(len(kinds)), set[int]()
         self._casts = Casts()
+        self._units: dict[Any, list[Tensor]] = {}
+        """The modules under `fully_shard`, each with its sharded parameters."""
+        self._take: Callable[[str, Tensor], None] | None = None
         self._shard(mesh, device)
 
     def _shard(self, mesh: DeviceMesh, device: Device) -> None:
@@ -87,12 +91,28 @@ class ShardedModel:
             module.register_forward_pre_hook(partial(self._watch, [*wholes]))
             for name, whole in wholes.items():
                 scatter(whole, model.get_parameter(name), wire)
+            self._units[module] = [model.get_parameter(name) for name in wholes]
         wire.Free()
 
-    def reduce_by(self, reduce_scatter: Any) -> None:
-        """Replace the reduce-scatter of the gradients."""
-        for module in (*self.blocks.values(), self._root):
-            module.set_custom_reduce_scatter(reduce_scatter)
+    def reduce_by(self, make: Callable[[list[Tensor]], Any]) -> None:
+        """Replace each block's reduce-scatter of the gradients by what `make` returns for its sharded parameters."""
+        for module, parameters in self._units.items():
+            module.set_custom_reduce_scatter(make(parameters))
+
+    def divert_gradients(self, take: Callable[[str, Tensor], None], between: Callable[[], None]) -> None:
+        """Reduce nothing: `take` gets the name and the gathered copy of each parameter that has got a gradient.
+
+        All ranks call `between` when the backward pass comes to a block.
+        """
+
+        def watch(module: nn.Module, inputs: Any, output: Any) -> None:
+            if tensors := [each for each in _tensors_in(output) if each.requires_grad]:
+                torch.autograd.graph.register_multi_grad_hook(tensors, lambda _: between(), mode="any")
+
+        self._take = take
+        self._root.set_requires_gradient_sync(False)
+        for block in self.blocks.values():
+            block.register_forward_hook(watch)
 
     def _watch(self, names: list[str], *_: object) -> None:
         """Note which gathered parameters get a gradient: `fully_shard` gives the others zeros."""
@@ -100,8 +120,13 @@ class ShardedModel:
             if (number := self._numbers[name]) not in self._watched:
                 gathered: Any = self.model.get_parameter(name)
                 if gathered.requires_grad:
-                    gathered.register_post_accumulate_grad_hook(lambda _, number=number: self._used.put(number, 1))
+                    gathered.register_post_accumulate_grad_hook(partial(self._arrived, name))
                     self._watched.add(number)
+
+    def _arrived(self, name: str, gathered: Tensor) -> None:
+        self._used[self._numbers[name]] = 1
+        if self._take:
+            self._take(name, gathered)
 
     def meet(self, place: int = END) -> None:
         """Raise MismatchError unless all ranks are at the same place: they would gather each other's wrong block."""
@@ -164,6 +189,16 @@ class ShardedModel:
                 hpcdl.allreduce(each.grad.view(-1), self.comm)
                 each.grad /= self.comm.size
         self._used[:] = 0
+
+
+def _tensors_in(value: Any) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors_in(each)
+    elif is_dataclass(value):
+        yield from _tensors_in([getattr(value, each.name) for each in fields(value)])
 
 
 def _without_base(output: Any) -> Any:

@@ -1,0 +1,148 @@
+"""Exact sums of a model whose parameters are sharded by rows: each rank sums all terms of its own rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+import hpcdl
+from hpcdl.errors import in_step
+from hpcdl.torch.exact.gradients import SHORT, ExactGradients, Part
+from hpcdl.torch.exact.model_state import StateGuard
+from hpcdl.torch.exact.sums import HostSums, floats
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+def sharded_like(like: DTensor, rows: Tensor) -> DTensor:
+    """Return the sharded tensor that has these rows on this rank."""
+    return DTensor.from_local(rows, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+
+
+class ShardSums(HostSums):
+    """A sharded parameter's gradient waits for `exchange`. Buffers and the other parameters are summed as usual."""
+
+    def __init__(self, model: nn.Module, comm: MPI.Intracomm) -> None:
+        from mpi4py import MPI
+
+        super().__init__(model, MPI.COMM_SELF, SHORT, in_memory=False)
+        self._comm = comm
+        self._unsent: dict[int, list[NDArray[np.float32]]] = {
+            number: [] for number, (_, each) in enumerate(self.named) if isinstance(each, DTensor)
+        }
+
+    def add(self, number: int, tensor: Tensor) -> None:
+        """Add a micro-batch's whole gradient of that parameter."""
+        if number in self._unsent:
+            self._unsent[number].append(floats(tensor))
+        else:
+            super().add(number, tensor)
+
+    def exchange(self) -> None:
+        """Send the waiting gradients' rows to their owners, which add them (a collective call)."""
+        waiting = np.array([0, *map(len, self._unsent.values())], np.int32)
+        most = hpcdl.allreduce(waiting, self._comm, op="max")[1:].tolist()
+        if numbers := [number for number, count in zip(self._unsent, most, strict=True) for _ in range(count)]:
+            self._swap(numbers)
+
+    def _swap(self, numbers: list[int]) -> None:
+        """A message begins with a flag for each term, as a rank may have no gradient of a parameter."""
+        size, shapes = self._comm.size, [self.named[number][1].shape for number in numbers]
+        widths = [-(-shape[0] // size) * shape[1:].numel() for shape in shapes]
+        starts = np.cumsum([len(numbers), *widths]).tolist()
+        sent = np.zeros((size, starts[-1]), np.float32)
+        for place, (number, width, start) in enumerate(zip(numbers, widths, starts, strict=False)):
+            if self._unsent[number]:
+                values, sent[:, place] = self._unsent[number].pop(), 1
+                for rank, message in enumerate(sent):
+                    rows = values[rank * width : (rank + 1) * width]
+                    message[start : start + len(rows)] = rows
+        for message in hpcdl.alltoall(sent, self._comm):
+            for place in np.flatnonzero(message[: len(numbers)]).tolist():
+                number, start = numbers[place], starts[place]
+                # A copy: a short term waits for the end of the step, and would keep the whole message until then.
+                super().add(number, torch.from_numpy(message[start : start + self._lengths[number]].copy()))
+
+    def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
+        """All-reduce only the sums that all ranks hold: the others have all their terms already."""
+
+        def reduce_replicated(_: Tensor) -> object:
+            numbers = [number for number in range(len(self._lengths)) if number not in self._unsent]
+            pieces = [self._counts[len(self._lengths) :]]
+            for number in numbers:
+                pieces += self._high[number], self._low[number], self._counts[number : number + 1]
+            done = reduce(torch.from_numpy(joined := np.concatenate(pieces)))
+            for piece, total in zip(pieces, np.split(joined, np.cumsum([*map(len, pieces)])), strict=False):
+                piece[:] = total
+            return done
+
+        return super().add_up(reduce_replicated, average=average)
+
+    def _length(self, parameter: Tensor) -> int:
+        return (parameter.to_local() if isinstance(parameter, DTensor) else parameter).numel()
+
+    def _gradient(self, parameter: Tensor, total: Tensor) -> Tensor:
+        if isinstance(parameter, DTensor):
+            return sharded_like(parameter, super()._gradient(parameter.to_local(), total))
+        return super()._gradient(parameter, total)
+
+
+class _ReplicatedGuard(StateGuard):
+    """Leaves shards out: they differ between ranks, and a forward pass only sees a copy of them."""
+
+    def _tensors(self, kind: str) -> dict[str, Tensor]:
+        return {name: each for name, each in super()._tensors(kind).items() if not isinstance(each, DTensor)}
+
+
+class ShardGradients(ExactGradients):
+    """The sums of `ExactGradients`, with the same bits, for a model whose passes are collective.
+
+    Call `begin_pass` before each forward pass, `take` with each gathered parameter that has got a gradient, and
+    `exchange` on all ranks between blocks and after each backward pass. `idle` runs a pass that counts for nothing,
+    while other ranks still have parts.
+    """
+
+    _guard_class = _ReplicatedGuard
+    _sums: ShardSums
+
+    def __init__(self, model: nn.Module, comm: MPI.Intracomm, idle: Callable[[], object], **options: Any) -> None:
+        super().__init__(model, comm, **options)
+        self._model, self._comm, self._idle = model, comm, idle
+        self._numbers = {name: number for number, (name, _) in enumerate(self._sums.named)}
+        self.exchange = self._sums.exchange
+
+    def parts(self, given: Sequence[Part]) -> Iterator[Part]:
+        """Yield this rank's micro-batches. All ranks get equally many, if they can: each waits for the slowest."""
+        for name, each in self._model.named_parameters():
+            if each.requires_grad and name not in self._numbers:
+                raise in_step(
+                    ValueError(f"{name} was unfrozen after the exact sums were set up, which have no room for it")
+                )
+        self._seconds.clear()
+        return super().parts(given)
+
+    def begin_pass(self, *, has_part: bool = True) -> bool:
+        """Return whether any rank has a part to run (a collective call)."""
+        return bool(hpcdl.allreduce(np.array([int(has_part)]), self._comm, op="max")[0])
+
+    def take(self, name: str, gathered: Tensor) -> None:
+        """Move the gradient of a parameter's gathered copy into the sums."""
+        if name in self._numbers and self._sums.named[self._numbers[name]][1].requires_grad:
+            self._arrived(self._numbers[name], gathered)
+        gathered.grad = None
+
+    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Any, algorithm: Any) -> ShardSums:
+        return ShardSums(model, comm)
+
+    def _fit(self, parts: int, seconds: float) -> bool:
+        self._hashes, self.again = None, True
+        while self.begin_pass(has_part=False):
+            self._idle()
+        return super()._fit(parts, 0.0)

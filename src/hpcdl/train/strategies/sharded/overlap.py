@@ -1,0 +1,96 @@
+"""--shard model with --overlap: a block's reduce-scatter runs on a thread while backward continues with the next."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hpcdl.arrays.handoff import Handoff
+from hpcdl.torch.ddp.thread import Thread
+from hpcdl.train.strategies.sharded.shards import local
+
+ReduceScatter = Callable[[Tensor, Tensor, Any, Any], object]
+"""Takes the output, the input, a process group and the operation."""
+
+
+def plain_reduce_scatter(output: Tensor, gradients: Tensor, group: Any, op: Any) -> None:
+    """What `fully_shard` calls by default."""
+    (getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor)(output, gradients, op, group)
+
+
+class _Running(NamedTuple):
+    output: Tensor
+    """The memory of which `fully_shard` has made the block's gradients."""
+    result: Tensor
+    is_sum: bool
+    earlier: dict[Tensor, Tensor]
+    """The block's gradients of earlier micro-batches, by parameter."""
+    handoff: Handoff
+
+
+class Overlap:
+    """Runs one reduce-scatter at a time, on a process group that nothing else uses.
+
+    `fully_shard` uses the output at once: it may divide it, and then adds it to the gradients or, if there are none,
+    makes views of it. So it is shown no gradients, and `wait` fills the output and does both with the same roundings.
+    """
+
+    def __init__(self, group: Any) -> None:
+        self.group = group
+        self._running: _Running | None = None
+        self._thread = Thread()
+        weakref.finalize(self, self._thread.stop)
+
+    def start(
+        self, reduce: ReduceScatter, parameters: list[Tensor], output: Tensor, gradients: Tensor, op: Any
+    ) -> None:
+        """Wait for the block before, and start to reduce the gradients of these sharded parameters."""
+        self.wait()
+        earlier = {each: each.grad for each in parameters if each.grad is not None}
+        for each in earlier:
+            each.grad = None
+        result = torch.empty_like(output)
+        output.fill_(self.group.size())
+        handoff = Handoff(result, gradients)
+        self._running = _Running(output, result, op == dist.ReduceOp.SUM, earlier, handoff)
+        self._thread.put(partial(handoff.run, reduce, result, gradients, self.group, op))
+
+    def wait(self) -> None:
+        """Complete the gradients of the block that is under way."""
+        if self._running is None:
+            return
+        (output, result, is_sum, earlier, handoff), self._running = self._running, None
+        self._thread.wait()
+        handoff.join()
+        if is_sum:  # the world size that the output held has been divided, to a whole number
+            result.div_(self.group.size() / round(output[0].item()))
+        output.copy_(result)
+        for parameter, gradient in earlier.items():
+            if parameter.grad is not None:
+                local(gradient).add_(local(parameter.grad))
+            parameter.grad = gradient
+
+
+class OverlappedReduceScatter(NamedTuple):
+    """For `set_custom_reduce_scatter` of the block with these parameters."""
+
+    overlap: Overlap
+    reduce: ReduceScatter
+    parameters: list[Tensor]
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Return a buffer for the gradients."""
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
+    ) -> None:
+        """Start the reduce-scatter."""
+        assert not async_op
+        self.overlap.start(self.reduce, self.parameters, output_tensor, input_tensor, op)
