@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -13,7 +13,6 @@ from hpcdl.kernel.instructions import Move
 from hpcdl.torch.sharded.layout import flattened, shifted
 
 if TYPE_CHECKING:
-    from hpcdl.torch.sharded.block import Entry
     from hpcdl.torch.sharded.memory import NodeMemory
 
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
@@ -22,8 +21,16 @@ SCRATCH, SHARED, KEPT = range(3)
 """A routine's buffers. The kept gradients follow each other from KEPT on."""
 
 
+class Placed(Protocol):
+    """A parameter with its place in the flat buffers."""
+
+    parameter: Tensor
+    span: slice
+    strides: tuple[int, ...]
+
+
 class _Tile(NamedTuple):
-    parts: Sequence[tuple[Entry, slice]]
+    parts: Sequence[tuple[Placed, slice]]
     places: list[int | None]
     """The buffer with this rank's gradient of each part; None if it has no gradient."""
     routine: kernel.Routine
@@ -38,7 +45,7 @@ class Means:
         self._buffers = scratch.view(torch.uint8).numpy(), memory.shared
         self._tiles: dict[int, _Tile] = {}
 
-    def of(self, tile: slice, parts: Sequence[tuple[Entry, slice]], kept: Collection[Entry]) -> list[Tensor]:
+    def of(self, tile: slice, parts: Sequence[tuple[Placed, slice]], kept: Collection[Placed]) -> list[Tensor]:
         """Return the mean in these parts of a tile, in a buffer that the next call overwrites.
 
         This rank's gradients of the `kept` parameters are read from their `.grad`, and not from its buffer.
@@ -55,7 +62,7 @@ class Means:
         known.routine.run((*self._buffers, *own))
         return known.totals
 
-    def _routine(self, tile: slice, parts: Sequence[tuple[Entry, slice]], places: list[int | None]) -> kernel.Routine:
+    def _routine(self, tile: slice, parts: Sequence[tuple[Placed, slice]], places: list[int | None]) -> kernel.Routine:
         size, wide, moves = self._dtype.itemsize, self._scratch.dtype, []
         for (entry, span), place in zip(parts, places, strict=True):
             starts = (self._memory.stride * (1 + lane) + span.start * size for lane in range(self._lanes))
@@ -69,7 +76,7 @@ class Means:
         return kernel.Routine(moves, str(self._dtype).removeprefix("torch."), "sum", tile.stop - tile.start, 1)
 
 
-def _bytes_of_gradient(entry: Entry) -> object:
+def _bytes_of_gradient(entry: Placed) -> object:
     """Return a buffer with the parameter's gradient in the order of its block, or None if it has none."""
     if (gradient := entry.parameter.grad) is None:
         return None
