@@ -41,7 +41,7 @@ from slow_links_report import (
 HERE = Path(__file__).parent
 RANKS, SEEDS = 4, (0, 1, 2)
 
-SETTINGS: dict[str, Any] = {"every": 15, "fragments": 3, "delay": 5, "outer_lr": 0.7, "outer_momentum": 0.7}
+SETTINGS: dict[str, Any] = {"every": 15, "fragments": 3, "delay": 5, "outer_lr": 0.5, "outer_momentum": 0.8}
 COMPRESSION: dict[str, Any] = {"compress": "chunked", "compress_density": 1 / 16}
 """DiLoCo has these settings in every part."""
 
@@ -49,9 +49,9 @@ LARGE, SMALL = [8, 376, 4, 6], [32, 32, 2, 1]
 """The transformers: context, width, heads and layers."""
 RECIPE: dict[str, Any] = {"max_steps": 3000, "batch_size": 128, "warmup_steps": 300, "schedule": "linear"}
 METHODS: dict[str, dict[str, Any]] = {
-    SYNC: {"lr": 0.035},
-    DILOCO: {"mode": "diloco", "lr": 0.02, "momentum": 0.7, **SETTINGS, **COMPRESSION},
-    POWERSGD: {"lr": 0.035, "powersgd": 4},
+    SYNC: {"lr": 0.05},
+    DILOCO: {"mode": "diloco", "lr": 0.032, "momentum": 0.7, **SETTINGS, **COMPRESSION},
+    POWERSGD: {"lr": 0.05, "powersgd": 4},
 }
 STEP_S = 0.025
 LIMITS = {UNLIMITED: 2.0, FAR: 1.25, NEAR: 2.0}
