@@ -47,14 +47,14 @@ COMPRESSION: dict[str, Any] = {"compress": "chunked", "compress_density": 1 / 16
 
 LARGE, SMALL = [8, 376, 4, 6], [32, 32, 2, 1]
 """The transformers: context, width, heads and layers."""
-RECIPE: dict[str, Any] = {"max_steps": 3000, "batch_size": 128, "warmup_steps": 300, "schedule": "linear"}
+RECIPE: dict[str, Any] = {"max_steps": 6000, "batch_size": 128, "warmup_steps": 600, "schedule": "linear"}
 METHODS: dict[str, dict[str, Any]] = {
-    SYNC: {"lr": 0.05},
-    DILOCO: {"mode": "diloco", "lr": 0.032, "momentum": 0.7, **SETTINGS, **COMPRESSION},
-    POWERSGD: {"lr": 0.05, "powersgd": 4},
+    SYNC: {"lr": 0.045},
+    DILOCO: {"mode": "diloco", "lr": 0.028, "momentum": 0.8, **SETTINGS, **COMPRESSION},
+    POWERSGD: {"lr": 0.045, "powersgd": 4},
 }
 STEP_S = 0.025
-LIMITS = {UNLIMITED: 2.0, FAR: 1.25, NEAR: 2.0}
+LIMITS = {UNLIMITED: 2.0, FAR: 1.2, NEAR: 1.4}
 """The others are stopped after so many times the time of all padded steps. To agree on that, ranks must wait."""
 
 Jobs = Iterator[tuple[str, str, dict[str, Any]]]
