@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -57,6 +58,9 @@ def pytest_collection_finish() -> None:
     # Ranks run meanwhile, and torch's threads would spin for a core at each small operation.
     if not is_rank() and (torch := sys.modules.get("torch")):
         torch.set_num_threads(1)
+    # A full collection would scan all that was imported, for about a second: in tests, and several times at exit.
+    gc.collect()
+    gc.freeze()
 
 
 def is_thorough(item: pytest.Item) -> bool:
