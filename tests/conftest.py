@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from hpcdl.testing.asked import counts
 from hpcdl_pytest import is_rank
-from hpcdl_pytest_marks import ranks_of
+from hpcdl_pytest_marks import ranks_mark, ranks_of
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,7 +66,11 @@ def pytest_collection_finish() -> None:
 
 def is_thorough(item: pytest.Item) -> bool:
     hosts = "cluster" in item.path.parts and "HPCDL_TEST_CLUSTER" not in os.environ
-    return hosts or item.get_closest_marker("thorough") is not None or ranks_of(item) not in (0, *QUICK_RANKS)
+    if hosts or item.get_closest_marker("thorough") or ranks_of(item) not in (0, *QUICK_RANKS):
+        return True
+    # Training is slow, and three ranks show what two do. The collectives have paths of their own for two.
+    uses_torch = hasattr(getattr(item, "module", None), "torch")
+    return uses_torch and ranks_of(item) == 2 and 3 in counts(item.config, ranks_mark(item))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

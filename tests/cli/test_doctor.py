@@ -294,6 +294,7 @@ def test_what_is_refused_or_missing_is_said_in_words() -> None:
         assert "Traceback" not in done.stdout + done.stderr
 
 
+@pytest.mark.thorough
 def test_several_processes_that_mpi_knows_nothing_of_are_an_error_that_the_first_tells() -> None:
     size, rank = "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"
     if is_open_mpi():  # which would look for the launcher
@@ -307,6 +308,7 @@ def test_several_processes_that_mpi_knows_nothing_of_are_an_error_that_the_first
     assert (fine.returncode, "1 rank on 1 host" in fine.stdout) == (0, True), fine.stdout + fine.stderr
 
 
+@pytest.mark.thorough
 def test_ranks_are_examined_together_and_reported_once() -> None:
     done = run_ranks(3, "-m", "hpcdl", "doctor", "--json")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -227,6 +227,7 @@ sys.exit(main(["selftest", "--only", "tree,int16,sum,contiguous,9,plain", "--lim
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("what", "says"),
     [

@@ -201,6 +201,7 @@ def test_ranks_that_start_alone_end_with_the_remedy(command, tmp_path):
         assert run(HPCDL_DETECT="0").stdout == "trains\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("left", "limit"), [("9:08", 498), ("1-00:00:09", 86359), ("2:00:00", 7150), ("0:40", 21), ("UNLIMITED", 0)]
 )

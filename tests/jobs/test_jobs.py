@@ -211,6 +211,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(write_images(tmp_path_factory.mktemp("data")))
 
 
+@pytest.mark.thorough
 def test_allreduce_leaves_its_measurements(tmp_path: Path) -> None:
     words = ["--max", "64", "--factor", "4", "--time", "0.01s", "--algorithms", "ring"]
     with Run(tmp_path / "run", "run", "-m", "hpcdl", "bench", "--format=json", "--output=times", *words) as run:
@@ -243,6 +244,7 @@ def test_gpu_says_which_rank_takes_which(tmp_path: Path) -> None:
     assert "The sum of 2 tensors is right on every rank." in run.log
 
 
+@pytest.mark.thorough
 @needs_torch
 def test_train_stops_before_its_limit_with_a_checkpoint_and_is_queued_again(tmp_path: Path, data: str) -> None:
     with Run(tmp_path / "run", "run", *TRAIN, "--epochs", "100000", "--data", data, "--checkpoint=saved") as run:

@@ -41,6 +41,7 @@ os.write(1, f"{digest.hexdigest()}\\n".encode())
 """
 
 
+@pytest.mark.thorough
 def test_ranks_with_and_without_the_kernel_share_a_job_and_get_the_same_bits():
     native()
     digests = []

@@ -66,6 +66,7 @@ def test_any_dtype_and_layout_loads_into_any_other_layout(comm, folder, small_ch
     assert loaded.extra["leaf"].requires_grad
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(2)
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("differ", [False, True], ids=["replicas", "each rank's own"])

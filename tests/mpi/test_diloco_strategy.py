@@ -47,6 +47,7 @@ def test_in_its_limits_it_is_local_sgd_and_the_plain_loop(comm, seed):
     assert_same_model(trained(DiLoCoConfig(every=1, **AS_LOCAL)), plain_loop(case).model, case=case)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", [COMPRESSED, DiLoCoConfig(every=4, delay=4, mixing=0.5, wire_dtype="float16")])
 def test_resumes_evaluations_and_outputs_in_mid_exchange_change_no_bit(comm, folder, mode):
     from safetensors.torch import load_file

@@ -79,6 +79,7 @@ def deterministic(mode, comm):
 # ---- compression -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 @pytest.mark.ranks(2, 3)
 @every_mode
 def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mode):

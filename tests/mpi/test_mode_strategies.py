@@ -188,6 +188,7 @@ def test_all_ranks_end_with_the_model_that_was_evaluated_last(comm, mode):
         torch.testing.assert_close(result.model.state_dict(), [*recorder.evaluated.values()][-1], rtol=0, atol=0)
 
 
+@pytest.mark.thorough
 @every_mode
 def test_a_run_that_a_signal_interrupts_resumes_to_the_same_bits(comm, folder, mode):
     recipe = Recipe(epochs=8, schedule="cosine")

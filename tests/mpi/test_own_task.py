@@ -61,6 +61,7 @@ def last_loss(done: CompletedProcess[str]) -> float:
     return float(row.split()[4])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("norm", ["nn.BatchNorm2d(4)", "nn.GroupNorm(2, 4)"], ids=["batch norm", "group norm"])
 @pytest.mark.parametrize("mode", MODES)
 def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, norm: str) -> None:

@@ -82,6 +82,7 @@ def small():
     return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 8), nn.Linear(8, 2))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("stages", "split"), SHAPES[2])
 def test_a_resumed_run_has_the_same_bits(comm, folder, stages, split):
     class Stop(Callback):

@@ -60,6 +60,7 @@ def test_a_program_for_three_ranks_runs(block: pages.Block, folder: Path, monkey
     run(block.text, folder, monkeypatch)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("block", FOR_TORCHS_GROUPS, ids=str)
 def test_a_program_with_a_group_of_torchs_runs(block: pages.Block, tmp_path: Path) -> None:
     ranks, name = block.start

@@ -47,6 +47,7 @@ def test_it_is_the_plain_loop_also_when_resumed_on_other_ranks_with_or_without_s
         assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("dtype", "algorithm"), [("bfloat16", None), ("float16", "binary_blocks")])
 def test_gradients_travel_in_the_wires_dtype(comm, folder, dtype, algorithm):
     case = generate(12, dtype=torch.float32)
@@ -104,6 +105,7 @@ def fused(parameters):
     return torch.optim.AdamW([each for each in parameters if each.requires_grad], fused=True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("optimizer", ["lars", fused, thorough("adagrad"), thorough(None)])
 def test_optimisers_step_as_unsharded_with_unused_weights_buffers_and_a_schedule(comm, folder, optimizer):
     task, name = (replace(awkward(), optimizer=optimizer), None) if callable(optimizer) else (awkward(), optimizer)
@@ -128,6 +130,7 @@ def test_16_bit_runs_follow_the_unsharded_one(comm, dtype, precision):
     assert ours[-1].loss == pytest.approx(theirs[-1].loss, rel=0.05)
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_keeps_its_algorithm_unless_another_is_asked_for(comm, folder):
     check_resumed_algorithm(comm, folder, SHARDED)
 

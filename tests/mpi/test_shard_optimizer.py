@@ -48,6 +48,7 @@ def test_options_of_the_all_reduce_are_honoured(comm, options):
     assert_same_model(result.model, expected.model, 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("dtype", "precision"), [(torch.float32, "bf16"), (torch.float32, "fp16"), (torch.bfloat16, "fp32")], ids=str
 )

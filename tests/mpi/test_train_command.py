@@ -95,6 +95,7 @@ def test_a_run_prints_its_table_and_misses_a_target_with_status_1(train: Train, 
     assert (len(rows), done.returncode) == (2, 1)
 
 
+@pytest.mark.thorough
 def test_a_text_is_learnt_by_the_transformer_with_all_options_at_once(train: Train, tmp_path: Path) -> None:
     (tmp_path / "fox.txt").write_text("the quick brown fox jumps over the lazy dog. " * 60)
     learnt = f"text --data {tmp_path}/fox.txt --block-size 16 --epochs 12 --batch-size 16 --micro-batch 4 --lr 0.01"
@@ -239,6 +240,7 @@ def models(folder: Path) -> list[str]:
     return [manifest["files"]["model.pt"]["sha256"] for manifest in manifests]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("more", ["", "--compress dgc --compress-density 0.02 --compress-warmup-epochs 2 --lr 0.02"])
 def test_a_training_that_broke_off_and_was_stopped_twice_ends_in_the_same_bits(
     train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, more: str

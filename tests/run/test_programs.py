@@ -52,6 +52,7 @@ def test_who_wants_gloo_gets_it(tmp_path: Path) -> None:
     assert "hpcdl: collectives" not in run(tmp_path, BEGIN + text, "-m hpcdl.run --backend gloo")
 
 
+@pytest.mark.thorough
 def test_the_ranks_stand_in_for_spawned_processes_and_hpcdl_for_horovod(tmp_path: Path) -> None:
     text = """
 import horovod.torch as hvd, pytest

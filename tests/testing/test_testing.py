@@ -129,6 +129,7 @@ def test_coverage_measures_all_ranks(project: Path, ranks: int) -> None:
     assert re.search(r"^covered\.py +10 +1 +90% +17$", run.stdout, re.MULTILINE), run.stdout + run.stderr
 
 
+@pytest.mark.thorough
 def test_by_hand_rank_0_speaks_for_all(project: Path) -> None:
     run = under_mpiexec(project, "one_rank.py")
     assert run.returncode != 0
@@ -191,6 +192,7 @@ def test_run_ranks_gives_status_and_output() -> None:
     assert run.stderr.split() == ["err", "err"]
 
 
+@pytest.mark.thorough
 def test_run_ranks_leaves_nothing_behind_after_its_limit() -> None:
     code = "from mpi4py import MPI; import os, time; print(f'pid={os.getpid()}', flush=True); time.sleep(60)"
     began = time.time()

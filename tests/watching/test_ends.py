@@ -123,6 +123,7 @@ TOLD = {
 """What ranks raise, and how often it is told."""
 
 
+@pytest.mark.thorough
 def test_what_ranks_raise_alike_is_told_once() -> None:
     for fault, done in side_by_side(lambda fault: run_ranks(3, "-c", ALIKE + fault, timeout_s=60), TOLD).items():
         assert done.returncode != 0, fault
@@ -158,6 +159,7 @@ builtins.kept = plan, other, in_place, *staged
 """
 
 
+@pytest.mark.thorough
 def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_rank() -> None:
     """Plans left open and communicators not freed: the exit hook frees what it can, and MPI says no word."""
     done = run_ranks(3, "-c", GOOD, timeout_s=60, env={"HPCDL_STALL_SECONDS": "3"})

@@ -78,6 +78,7 @@ def connections(monkeypatch):
     return ports
 
 
+@pytest.mark.thorough
 def test_a_rank_that_ends_after_all_that_it_notifies_is_not_taken_for_killed(job):
     job = job(67)
     for each in job.watches[:2:-1]:
@@ -88,6 +89,7 @@ def test_a_rank_that_ends_after_all_that_it_notifies_is_not_taken_for_killed(job
     assert job.said == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 def test_ranks_may_end_in_any_order_and_a_kill_is_still_noticed(job, monkeypatch, seed):
     monkeypatch.setattr(exits, "NOTIFIED", 3)
