@@ -141,10 +141,7 @@ class ShardedModelStrategy(ShardedStrategy):
                 logger.info(IN_MEMORY)
         elif self.mode.wire_dtype:
             self.what_is_sharded += f", gradients in {self.mode.wire_dtype} between nodes"
-        wanted = {"on": True, "off": False}.get(str(self.mode.overlap), self.mode.overlap)
-        if all(
-            self.comm.allgather(overlap_options(wanted, self.comm)["overlap"] and (device.is_host or wanted is True))
-        ):
+        if self.mode.overlap in ("on", True) and all(self.comm.allgather(overlap_options(True, self.comm)["overlap"])):
             self._overlap = Overlap(dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm)))
             self.what_is_sharded += ", overlap on"
         self._set_reduction(self.algorithm)
