@@ -16,6 +16,7 @@ TRIALS = """
 import os, sys, time
 from datetime import timedelta
 import torch, torch.distributed as dist
+from mpi4py import MPI
 
 rank, size, limit = int(os.environ["RANK"]), 2, timedelta(seconds=30)
 tcp = f"tcp://{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
@@ -38,6 +39,8 @@ for method in (None, tcp, f"file://{os.getcwd()}/store", "env://"):
         time.sleep(0.15 * (rank == late and when == "before"))
         dist.destroy_process_group()
         del alone, groups, group
+        if "file" in str(method):  # torch's last FileStore decides to remove the file, and then does so without a lock
+            MPI.COMM_WORLD.Barrier()
         time.sleep(0.15 * (rank == late and when == "after"))
     kept.clear()
 
