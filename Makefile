@@ -157,7 +157,7 @@ sgd-variants: $(READY) ## train in every mode, without and with a straggler, a q
 federated: $(READY) ## train federated rounds with and without compression, two minutes, and write benchmarks/results/federated.md
 	$(PYTHON) benchmarks/federated.py $(ARGS)
 
-slow-links: $(READY) ## train by DiLoCo on four hosts with slow links (root), 25 minutes, and write benchmarks/results/slow-links.md
+slow-links: $(READY) ## train by DiLoCo on four hosts with slow links (root), 35 minutes, and write benchmarks/results/slow-links.md
 	$(PYTHON) benchmarks/slow_links.py $(ARGS)
 
 frameworks: ## train with Lightning, Transformers and others over gloo and hpcdl, ten minutes, and write benchmarks/results/frameworks.md
