@@ -637,3 +637,15 @@ def test_an_error_of_the_optimiser_on_one_rank_is_raised_on_all(comm):
     twins.backward()
     with pytest.raises(ValueError, match="out of luck"):
         twins.optimizer.step()
+
+
+@two
+@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this torch has no grad_dtype")
+def test_gradients_of_another_dtype_than_their_parameters_are_refused(comm):
+    model = nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16)).bfloat16()
+    for each in model.parameters():
+        each.grad_dtype = torch.float32
+    optimizer = ShardedOptimizer(optim.SGD(model.parameters(), 0.1), model, comm=comm)
+    model(torch.ones(2, 16, dtype=torch.bfloat16)).sum().backward()
+    with pytest.raises(RuntimeError, match=r"0\.weight is torch\.bfloat16 and has a torch\.float32 gradient"):
+        optimizer.step()

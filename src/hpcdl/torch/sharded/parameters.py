@@ -144,6 +144,11 @@ class Parameters:
                         f"{now.dtype} {tuple(now.shape)} on {now.device}: convert or move the model before making the "
                         "ShardedOptimizer"
                     )
+                if self._gradients and (gradient := now.grad) is not None and gradient.dtype != block.dtype:
+                    return (
+                        f"{entry.name} is {block.dtype} and has a {gradient.dtype} gradient, but gradients are kept in "
+                        "their parameter's dtype: leave grad_dtype unset"
+                    )
         return None
 
     def inspect(self) -> tuple[set[Entry], int]:
