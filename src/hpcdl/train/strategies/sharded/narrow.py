@@ -12,15 +12,19 @@ from torch import Tensor
 from hpcdl.compress.wire import Wire
 
 
-class NarrowReduceScatter:
-    """For `set_custom_reduce_scatter`. Parameters are still gathered in their own dtype."""
-
-    def __init__(self, wire: Wire) -> None:
-        self._wire = wire
+class CustomReduceScatter:
+    """What `set_custom_reduce_scatter` needs besides the call itself."""
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
         """Return a buffer for the gradients."""
         return torch.empty(*size, dtype=dtype, device=device)
+
+
+class NarrowReduceScatter(CustomReduceScatter):
+    """For `set_custom_reduce_scatter`. Parameters are still gathered in their own dtype."""
+
+    def __init__(self, wire: Wire) -> None:
+        self._wire = wire
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from torch import Tensor
 
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.torch.ddp.thread import Thread
+from hpcdl.train.strategies.sharded.narrow import CustomReduceScatter
 from hpcdl.train.strategies.sharded.shards import local
 
 ReduceScatter = Callable[[Tensor, Tensor, Any, Any], object]
@@ -77,16 +79,13 @@ class Overlap:
             parameter.grad = gradient
 
 
-class OverlappedReduceScatter(NamedTuple):
+@dataclass(eq=False)
+class OverlappedReduceScatter(CustomReduceScatter):
     """For `set_custom_reduce_scatter` of the block with these parameters."""
 
     overlap: Overlap
     reduce: ReduceScatter
     parameters: list[Tensor]
-
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return a buffer for the gradients."""
-        return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False

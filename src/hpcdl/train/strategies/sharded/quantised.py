@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 from zlib import crc32
@@ -14,9 +13,10 @@ from torch import Tensor
 from hpcdl.compress.codecs import Levels, Noise
 from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
+from hpcdl.train.strategies.sharded.narrow import CustomReduceScatter
 
 
-class QuantisedReduceScatter:
+class QuantisedReduceScatter(CustomReduceScatter):
     """For `set_custom_reduce_scatter`. A rank sends each shard to its owner, which adds them up in the order of ranks.
 
     The rounding is unbiased, so nothing is kept from one call to the next. A rank's own shard is not rounded.
@@ -29,10 +29,6 @@ class QuantisedReduceScatter:
     def begin_step(self, step: int) -> None:
         """Take random numbers that follow from the step, so that a resumed run has the same."""
         self._noise = Noise(crc32(f"{self._method.seed} {step}".encode()))
-
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
-        """Return a buffer for the gradients."""
-        return torch.empty(*size, dtype=dtype, device=device)
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
