@@ -10,7 +10,7 @@ from native_kernel import awkward, native
 from hpcdl.arrays.host import HALVES, TYPES
 from hpcdl.kernel import twin
 from hpcdl.kernel.arithmetic import UFUNCS, stored_as
-from hpcdl.kernel.instructions import BARRIER, PLAIN, PREFETCH, Move
+from hpcdl.kernel.instructions import BARRIER, PLAIN, PREFETCH, STREAM, Move
 
 
 @pytest.fixture(params=["baseline", "avx2", "avx512"])
@@ -58,6 +58,12 @@ def test_both_paths_give_the_same_bits(kernel, dtype):
             }
             ours, reference = (moved(module, terms, dtype, op, **options) for module in (kernel, twin))
             assert ours.tobytes() == reference.tobytes(), (op, count, n, options)
+
+
+def test_a_streaming_copy_of_any_length_and_alignment_is_exact(kernel):
+    source = np.random.default_rng(0).integers(1, 256, 5000, np.uint8)
+    for offset, n in product(range(65), (0, 1, 15, 63, 64, 65, 127, 128, 200, 5000)):
+        assert (moved(kernel, [source[:n]], "uint8", "sum", offset=offset, how=STREAM) == source[:n]).all()
 
 
 def around_every(dtype):

@@ -32,3 +32,4 @@ typedef struct {
 extern const InstructionSet instruction_sets[], *instruction_set;
 int supported_instruction_sets(void);
 void reduce(Reduction);
+void streaming_copy(char *target, const char *source, size_t bytes);

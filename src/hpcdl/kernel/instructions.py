@@ -18,8 +18,8 @@ Buffers from 0 up are the caller's, and the offset advances with each chunk. Buf
 holds one chunk at a time.
 """
 
-PLAIN, PREFETCH, EXPOSE, PULL, PUSH = range(5)
-"""How a move copies. PREFETCH is a hint that the data is not in the cache.
+PLAIN, PREFETCH, STREAM, EXPOSE, PULL, PUSH = range(6)
+"""How a move copies. PREFETCH is a hint that the data is not in the cache, STREAM that the target is not read soon.
 
 The others copy directly between two processes. EXPOSE writes the address of its source into a slot. After a barrier,
 another rank names that slot as the source of a PULL or the target of a PUSH.

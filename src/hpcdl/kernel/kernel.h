@@ -9,7 +9,7 @@
 /* Releasing the GIL costs little, but taking it back from a busy thread costs milliseconds. */
 #define LONG_WORK_BYTES (128 << 10)
 
-enum { PLAIN, PREFETCH, EXPOSE, PULL, PUSH }; /* as in instructions.py */
+enum { PLAIN, PREFETCH, STREAM, EXPOSE, PULL, PUSH }; /* as in instructions.py */
 
 /* ---- fixed_point.c */
 

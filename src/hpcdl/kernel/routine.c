@@ -78,7 +78,7 @@ static int read_instruction(Routine *self, PyObject *given, Instruction *to) {
     if (!(to->operands = PyMem_Calloc(count + 1, sizeof(Operand)))) return PyErr_NoMemory(), -1;
     for (int i = 0; i <= count; i++)
         if (read_operand(self, i ? PyTuple_GET_ITEM(sources, i - 1) : target, to, &to->operands[i], !i)) return -1;
-    if (to->how == PLAIN || to->how == PREFETCH) return 0;
+    if (PLAIN <= to->how && to->how <= STREAM) return 0;
     bool one_slot = to->operands[to->how == PULL].buffer < 0 && to->operands[to->how != PULL].buffer >= 0;
     return EXPOSE <= to->how && to->how <= PUSH && count == 1 && one_slot ? 0 : invalid("a move", given);
 }
@@ -209,6 +209,8 @@ bool execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk
         return true;
     else if (move->how == PREFETCH)
         instruction_set->prefetching_copy(arrays[0].at, arrays[1].at, bytes);
+    else if (move->how == STREAM)
+        streaming_copy(arrays[0].at, arrays[1].at, bytes);
     else
         memmove(arrays[0].at, arrays[1].at, bytes);
     return true;
