@@ -38,8 +38,10 @@ pytestmark = pytest.mark.ranks(3)
 
 
 @pytest.fixture(autouse=True)
-def short_tiles(monkeypatch):
-    monkeypatch.setattr(block, "TILE", 192)
+def small_limits(monkeypatch):
+    """The test network then has several tiles, and gradients on both sides of "large"."""
+    for name, value in {"TILE": 192, "LARGE_BYTES": 200, "CACHE_BYTES": 0}.items():
+        monkeypatch.setattr(block, name, value)
 
 
 class Normalised(optim.SGD):

@@ -149,6 +149,16 @@ def as_instance(kind: Any, tensor: torch.Tensor) -> Any:
     return torch.Tensor._make_subclass(kind, tensor)
 
 
+def fused_adam_kernel(*, decoupled: bool) -> Callable[..., None]:
+    """Return the operator behind Adam or AdamW with `fused=True`. The public functions sort its lists in every call."""
+    return torch._fused_adamw_ if decoupled else torch._fused_adam_
+
+
+def count_steps(counts: list[torch.Tensor]) -> None:
+    """Add one to each in a single call, as torch's optimisers do."""
+    torch._foreach_add_(counts, 1)
+
+
 _HOOKS = [
     f"_optimizer_{call}_{when}_hooks" for call in ("step", "state_dict", "load_state_dict") for when in ("pre", "post")
 ]

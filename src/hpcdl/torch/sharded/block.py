@@ -20,7 +20,7 @@ import hpcdl
 from hpcdl.torch.private import version
 from hpcdl.torch.sharded.heap import LARGE_BYTES
 from hpcdl.torch.sharded.layout import Layout, flattened, overlap, shifted
-from hpcdl.torch.sharded.means import DTYPES, Means
+from hpcdl.torch.sharded.means import DTYPES, Mean, Means, Parts
 from hpcdl.torch.sharded.memory import PAGE, NodeMemory
 from hpcdl.torch.sharded.rail import Rail
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 TILE = 1 << 19
 """On a CPU so many elements are summed and then updated while they are in the cache. Shorter tiles cost more calls."""
+CACHE_BYTES = 32 << 20
+"""About a processor's last-level cache. Gradients of more than this have left it by the end of backward."""
 
 
 class Ranks(NamedTuple):
@@ -105,6 +107,8 @@ class Block:
 
         self.kept: set[Entry] = set()
         """The parameters whose gradients stay where autograd has put them, since only this rank reads them."""
+        self.large = {each for each in entries if each.parameter.is_cpu and each.parameter.nbytes >= LARGE_BYTES}
+        """The parameters whose gradients leave a large hole in the heap when they are copied."""
 
         for entry, start in zip(entries, layout.starts, strict=True):
             entry.block, entry.span = self, slice(start, start + entry.shape.numel())
@@ -186,20 +190,22 @@ class Block:
             self.memory.reserve(*self._kept_bytes(self.memory))
         self.kept = set()
 
-    def leaves_hole(self, entry: Entry) -> bool:
-        """Return whether the parameter's gradient is large, and freed from the heap as soon as it is copied."""
-        is_large = (entry.span.stop - entry.span.start) * self.dtype.itemsize >= LARGE_BYTES
-        return is_large and self._seen is not None and entry not in self.kept
+    def copy_gradient(self, entry: Entry, gradient: Tensor, view: Tensor) -> None:
+        """Copy a parameter's dense `.grad` to the view of its place in `gradients`."""
+        if self._means and entry in self.large and self.values.nbytes > CACHE_BYTES:
+            self._means.stream(entry)
+        else:
+            view.copy_(gradient)
 
     def _kept_bytes(self, memory: NodeMemory) -> tuple[int, int]:
         origin, size = memory.stride * (1 + self.ranks.lane), self.dtype.itemsize
         start, stop = min(each.span.start for each in self.kept), max(each.span.stop for each in self.kept)
         return origin + start * size, origin + stop * size
 
-    def means(self, tile: slice, parts: Sequence[tuple[Entry, slice]]) -> list[Tensor]:
-        """Return the node's mean gradient in these parts of a tile, in a buffer that the next call overwrites."""
+    def means(self, tiles: Sequence[tuple[slice, Parts]]) -> list[Mean]:
+        """Prepare the node's mean gradient in these parts of tiles."""
         assert self._means
-        return self._means.of(tile, parts, self.kept)
+        return self._means.of(tiles, self.kept)
 
     def _average(self, terms: list[Tensor], total: Tensor) -> Tensor:
         if len(terms) > 1 and total.dtype == self.dtype:

@@ -160,6 +160,23 @@ class Gradients:
                         slot.view.zero_()
                     slot.serial, slot.is_zero = slot.serial + 1, True
 
+    def receive(self, entry: Entry) -> None:
+        """Take a gradient from backward. The usual cases come first: with a cold cache, each call of torch counts."""
+        block, gradient, view = entry.block, entry.parameter.grad, self._slots[entry].view
+        if block and entry in block.large and entry not in block.kept:
+            heap.merge_freed_memory()  # before small objects are made, which would settle next to the gradient
+        if block and type(gradient) is Tensor and gradient.layout is torch.strided and not gradient.requires_grad:
+            if view is None and entry in block.kept:
+                self._hand_out(entry, gradient)
+                return
+            fits = gradient.dtype is block.dtype and gradient.shape == entry.shape and gradient.device == block.device
+            if view is not None and fits:
+                block.copy_gradient(entry, gradient, view)
+                self._hand_out(entry, view)
+                return
+        with as_plain_tensors():
+            self.take(entry)
+
     def take(self, entry: Entry) -> None:
         """Copy a parameter's gradient to its slot, which becomes its `.grad`."""
         slot, gradient = self._slots[entry], entry.parameter.grad
@@ -233,10 +250,7 @@ def _before_accumulation(source: Callable[[], Gradients | None]) -> Callable[[Te
 
 def _arrived(source: Callable[[], Gradients | None], entry: Callable[[], Entry | None], _: Tensor) -> None:
     if (gradients := source()) and (own := entry()):
-        if own.block and own.block.leaves_hole(own):
-            heap.merge_freed_memory()  # before `take` makes small objects that would settle next to the gradient
-        with as_plain_tensors():
-            gradients.take(own)
+        gradients.receive(own)
 
 
 def _remove(handles: list[Any]) -> None:

@@ -9,7 +9,6 @@ import ctypes
 import mmap
 import resource
 import weakref
-from pathlib import Path
 
 LARGE_BYTES = 1 << 20
 """A hole of this size is worth the 30 microseconds of `merge_freed_memory`."""
@@ -85,7 +84,8 @@ class Heap:
 def _private_bytes() -> int:
     """Return the process's resident memory outside files, or 0 if that is unknown."""
     try:
-        _, resident, in_files, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            _, resident, in_files, *_ = map(int, file.read(256).split())
     except OSError:
         return 0
     return (resident - in_files) * mmap.PAGESIZE

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
 from hpcdl import kernel
-from hpcdl.kernel.instructions import Move
+from hpcdl.kernel.instructions import STREAM, Move
 from hpcdl.torch.sharded.layout import flattened, shifted
 
 if TYPE_CHECKING:
@@ -29,8 +30,19 @@ class Placed(Protocol):
     strides: tuple[int, ...]
 
 
+Parts = Sequence[tuple[Placed, slice]]
+"""Parameters, each with a slice of the flat buffers."""
+
+
+class Mean(NamedTuple):
+    """The mean gradient in each part of a tile. `compute` fills the `totals`, and overwrites those of other tiles."""
+
+    totals: list[Tensor]
+    compute: Callable[[], object]
+
+
 class _Tile(NamedTuple):
-    parts: Sequence[tuple[Placed, slice]]
+    parts: Parts
     places: list[int | None]
     """The buffer with this rank's gradient of each part; None if it has no gradient."""
     routine: kernel.Routine
@@ -44,25 +56,37 @@ class Means:
         self._memory, self._dtype, self._scratch, self._lane, self._lanes = memory, dtype, scratch, lane, lanes
         self._buffers = scratch.view(torch.uint8).numpy(), memory.shared
         self._tiles: dict[int, _Tile] = {}
+        self._copies: dict[Placed, kernel.Routine] = {}
 
-    def of(self, tile: slice, parts: Sequence[tuple[Placed, slice]], kept: Collection[Placed]) -> list[Tensor]:
-        """Return the mean in these parts of a tile, in a buffer that the next call overwrites.
+    def stream(self, entry: Placed) -> None:
+        """Copy a parameter's `.grad` to this rank's buffer, past the cache."""
+        if entry not in self._copies:
+            start, stop = (each * self._dtype.itemsize for each in (entry.span.start, entry.span.stop))
+            target = SHARED, self._memory.stride * (1 + self._lane) + start, False
+            move = Move(target, ((KEPT, 0, False),), stop - start, how=STREAM)
+            self._copies[entry] = kernel.Routine([move], "uint8", "sum", stop - start, 1)
+        self._copies[entry].run((*self._buffers, _bytes_of_gradient(entry)))
+
+    def of(self, tiles: Sequence[tuple[slice, Parts]], kept: Collection[Placed]) -> list[Mean]:
+        """Prepare the means of these parts of tiles. All at once, since computing one empties the cache.
 
         This rank's gradients of the `kept` parameters are read from their `.grad`, and not from its buffer.
         """
-        own = [_bytes_of_gradient(entry) if entry in kept else None for entry, _ in parts]
-        places = [
-            None if entry in kept and each is None else SHARED if each is None else KEPT + number
-            for number, ((entry, _), each) in enumerate(zip(parts, own, strict=True))
-        ]
-        known = self._tiles.get(tile.start)
-        if known is None or (known.parts, known.places) != (parts, places):
-            totals = [self._scratch[shifted(span, tile.start)] for _, span in parts]
-            known = self._tiles[tile.start] = _Tile(parts, places, self._routine(tile, parts, places), totals)
-        known.routine.run((*self._buffers, *own))
-        return known.totals
+        gradients, means = {entry: _bytes_of_gradient(entry) for entry in kept}, []
+        for tile, parts in tiles:
+            own = [gradients.get(entry) for entry, _ in parts]
+            places = [
+                SHARED if entry not in gradients else None if gradients[entry] is None else KEPT + number
+                for number, (entry, _) in enumerate(parts)
+            ]
+            known = self._tiles.get(tile.start)
+            if known is None or (known.parts, known.places) != (parts, places):
+                totals = [self._scratch[shifted(span, tile.start)] for _, span in parts]
+                known = self._tiles[tile.start] = _Tile(parts, places, self._routine(tile, parts, places), totals)
+            means.append(Mean(known.totals, partial(known.routine.run, (*self._buffers, *own))))
+        return means
 
-    def _routine(self, tile: slice, parts: Sequence[tuple[Placed, slice]], places: list[int | None]) -> kernel.Routine:
+    def _routine(self, tile: slice, parts: Parts, places: list[int | None]) -> kernel.Routine:
         size, wide, moves = self._dtype.itemsize, self._scratch.dtype, []
         for (entry, span), place in zip(parts, places, strict=True):
             starts = (self._memory.stride * (1 + lane) + span.start * size for lane in range(self._lanes))
@@ -81,5 +105,5 @@ def _bytes_of_gradient(entry: Placed) -> object:
     if (gradient := entry.parameter.grad) is None:
         return None
     if gradient.dtype is torch.float32 and gradient.stride() == entry.strides and gradient.is_contiguous():
-        return gradient.numpy(force=gradient.is_neg())  # with a cold cache, each call of torch below takes 10 us
+        return gradient.numpy(force=gradient.is_neg())
     return flattened(gradient, entry.strides).resolve_conj().resolve_neg().view(torch.uint8).numpy()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -12,9 +14,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hpcdl.torch.ddp.sparse import needs_sparse
-from hpcdl.torch.sharded import heap, wrapped
+from hpcdl.torch.sharded import fused, heap, wrapped
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.layout import flattened, overlap, shifted
+from hpcdl.torch.sharded.means import Mean
 
 
 @dataclass(eq=False)
@@ -34,6 +37,10 @@ class Piece:
         return self.tensor.dtype != self.values.dtype
 
 
+Tile = tuple[Block, slice, list[Piece]]
+"""A part of a shard that is updated at a time."""
+
+
 class Shards:
     """The `pieces` of each parameter that this rank owns, and their update."""
 
@@ -41,7 +48,7 @@ class Shards:
         self.optimizer, self.elementwise = optimizer, wrapped.is_elementwise(optimizer)
         self.pieces: dict[Entry, list[Piece]] = {}
         self.has_masters = self.keeps_gradients = False
-        self._tiles: list[tuple[Block, slice, list[Piece]]] = []
+        self._tiles: list[Tile] = []
         self._master_weights, self._reduced = master_weights, reduced
 
     def add(self, block: Block) -> None:
@@ -79,18 +86,43 @@ class Shards:
             pieces.sort(key=lambda each: place[each.entry.parameter])
             self._step_whole(pieces, [self._gradient(each) if each.entry in used else None for each in pieces], groups)
             return
+        tiles = [(block, tile, [each for each in own if each.entry in used]) for block, tile, own in self._tiles]
+        tiles = [(block, tile, pieces) for block, tile, pieces in tiles if pieces]
+        numbers = {entry: groups[entry.parameter] for entry in used if self.pieces[entry]}
+        means = _means(tiles) if sums else None
+        if not self._step_fused(tiles, means, numbers):
+            self._step_tiles(tiles, means, numbers)
+
+    def _step_fused(self, tiles: Sequence[Tile], means: Sequence[Mean] | None, groups: dict[Entry, int]) -> bool:
+        """Call the kernel of a fused Adam on each tile, or return False if its own `step` is needed."""
+        is_plain = all(block.values.is_cpu and block.dtype in (torch.float32, torch.float64) for block, _, _ in tiles)
+        if self._reduced or not is_plain or not fused.is_plain_fused_adam(self.optimizer):
+            return False
+        operands = []
+        for number, (_, _, pieces) in enumerate(tiles):
+            pairs = zip(pieces, means[number].totals if means else map(self._gradient, pieces), strict=True)
+            operands.append([fused.Operand(groups[each.entry], each.tensor, gradient) for each, gradient in pairs])
+        if (calls := fused.begin_step(self.optimizer, operands)) is None:
+            return False
+        for number, own in enumerate(calls):
+            if means:
+                means[number].compute()
+            for call in own:
+                call()
+        return True
+
+    def _step_tiles(self, tiles: Sequence[Tile], means: Sequence[Mean] | None, groups: dict[Entry, int]) -> None:
+        """Call an element-wise optimiser's `step` on each tile."""
         has_temporaries = self.has_masters or not all(group.get("fused") for group in self.optimizer.param_groups)
         tensors: list[list[Tensor]] = [[] for _ in self.optimizer.param_groups]
-        lists = {entry: tensors[groups[entry.parameter]] for entry in used if self.pieces[entry]}
+        lists = {entry: tensors[number] for entry, number in groups.items()}
         with wrapped.restricted(self.optimizer, tensors):
-            for block, tile, all_pieces in self._tiles:
-                if pieces := [each for each in all_pieces if each.entry in lists]:
-                    if sums:
-                        self._step_tile(pieces, block.means(tile, [(each.entry, each.span) for each in pieces]), lists)
-                    else:
-                        self._step_tile(pieces, [*map(self._gradient, pieces)], lists)
-                    if has_temporaries and tile.stop - tile.start >= heap.LARGE_BYTES // block.wide.itemsize:
-                        heap.merge_freed_memory()
+            for number, (block, tile, pieces) in enumerate(tiles):
+                if means:
+                    means[number].compute()
+                self._step_tile(pieces, means[number].totals if means else [*map(self._gradient, pieces)], lists)
+                if has_temporaries and tile.stop - tile.start >= heap.LARGE_BYTES // block.wide.itemsize:
+                    heap.merge_freed_memory()
 
     def _step_tile(self, pieces: Sequence[Piece], gradients: Sequence[Any], lists: dict[Entry, list[Tensor]]) -> None:
         """Step an element-wise optimiser, whose groups hold the `lists`. They are empty before and after."""
@@ -109,7 +141,7 @@ class Shards:
             if piece.tensor is not piece.values:
                 piece.values.copy_(piece.tensor)
 
-    def _gradient(self, piece: Piece) -> Tensor | None:
+    def _gradient(self, piece: Piece) -> Tensor:
         """Return the piece's part of the gradient that has been averaged."""
         entry, whole = piece.entry, piece.entry.parameter.grad
         assert entry.block
@@ -156,6 +188,14 @@ class Shards:
         ]
         norms = [each.to(norms[0].device) for each in norms]
         return float(torch.linalg.vector_norm(torch.stack(norms), order)) if norms else 0.0
+
+
+def _means(tiles: Sequence[Tile]) -> list[Mean]:
+    """Prepare the node's mean gradient of each tile."""
+    means = []
+    for block, own in groupby(tiles, itemgetter(0)):
+        means += block.means([(tile, [(each.entry, each.span) for each in pieces]) for _, tile, pieces in own])
+    return means
 
 
 def refresh_master(piece: Piece) -> None:

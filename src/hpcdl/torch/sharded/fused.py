@@ -1,0 +1,67 @@
+"""The steps of torch's fused Adam and AdamW on many tiles, prepared together.
+
+Each tile pushes the interpreter out of the cache, so that the optimiser's own `step` would add a third to its kernel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, optim
+from torch.optim import Optimizer
+
+from hpcdl.torch.private import count_steps, fused_adam_kernel
+from hpcdl.torch.sharded.wrapped import class_of
+
+
+class Operand(NamedTuple):
+    """A vector to update, with the number of its parameter group. The gradient need not hold its values yet."""
+
+    group: int
+    values: Tensor
+    gradient: Tensor
+
+
+def is_plain_fused_adam(optimizer: Optimizer) -> bool:
+    """Return whether the optimiser's step does nothing but count and call its kernel, once it has its state."""
+    return (
+        class_of(optimizer) in (optim.Adam, optim.AdamW)
+        and not {"grad_scale", "found_inf"} & vars(optimizer).keys()
+        and all(group["fused"] and not any(map(torch.is_tensor, group["betas"])) for group in optimizer.param_groups)
+    )
+
+
+def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list[list[Callable[[], None]]] | None:
+    """Count a step, and return for each tile the calls that take it. None if the optimiser has state to create."""
+    kernels = [_kernel(group) for group in optimizer.param_groups]
+    calls: list[list[Callable[[], None]]] = []
+    steps = []
+    for operands in tiles:
+        arguments: dict[int, tuple[list[Tensor], ...]] = {}
+        for group, values, gradient in operands:
+            if not (state := optimizer.state.get(values)):
+                return None
+            if group not in arguments:
+                arguments[group] = [], [], [], [], [], []
+            vectors, gradients, averages, squares, maxima, counts = arguments[group]
+            vectors.append(values)
+            gradients.append(gradient)
+            averages.append(state["exp_avg"])
+            squares.append(state["exp_avg_sq"])
+            if optimizer.param_groups[group]["amsgrad"]:
+                maxima.append(state["max_exp_avg_sq"])
+            counts.append(state["step"])
+            steps.append(state["step"])
+        calls.append([partial(kernels[group], *lists) for group, lists in arguments.items()])
+    if steps:
+        count_steps(steps)
+    return calls
+
+
+def _kernel(group: dict[str, Any]) -> Callable[..., None]:
+    beta1, beta2 = group["betas"]
+    options = {name: group[name] for name in ("lr", "weight_decay", "eps", "amsgrad", "maximize")}
+    return partial(fused_adam_kernel(decoupled=group["decoupled_weight_decay"]), beta1=beta1, beta2=beta2, **options)
