@@ -1,8 +1,9 @@
 """Time and memory of ShardedOptimizer beside its peers, all with fused AdamW: python benchmarks/sharded.py
 
-Time: the contenders take turns in the same two ranks, in a new order in each round. A step is the slowest rank's, and
-each ratio is the median over the rounds, with its 90 % confidence interval. The first heat, which has most rounds, is
-against a plain loop in which ranks do not communicate and against torch's DDP over gloo; the second has the others.
+Time: each contender is a job of its own, with its own heap. They take turns, in a new order in each round, and sleep in
+between. A step is the slowest rank's, and each ratio is the median over the rounds, with its 90 % confidence interval.
+The first heat, which has most rounds, is against a plain loop in which ranks do not communicate and against torch's DDP
+over gloo; the second has the others.
 Memory: the growth of the sum of all ranks' Pss, at its highest while training, saving and resuming.
 distilgpt2 needs transformers; its weights are random, so nothing is downloaded. Timing takes up to five minutes.
 """
@@ -10,20 +11,23 @@ distilgpt2 needs transformers; its weights are random, so nothing is downloaded.
 from __future__ import annotations
 
 import argparse
-import copy
 import gc
 import json
 import os
 import platform
+import random
 import shutil
+import socket
 import tempfile
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from math import comb
 from operator import truediv
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, TextIO
 
 import torch
 from torch import Tensor, nn
@@ -44,6 +48,8 @@ HEATS = (
 ROUNDS = {"transformer": 61, "distilgpt2": 9}
 """Of the first heat. The second has a fifth of them."""
 BATCH, LENGTH = 2, 64
+WARM_UP = 5
+TIMEOUT_S = 600
 ADAMW: dict[str, Any] = {"lr": 1e-4, "fused": True}
 
 
@@ -78,12 +84,16 @@ def stepper(model: nn.Module, optimizer: torch.optim.Optimizer, batch: Tensor) -
     return step
 
 
-def contender(name: str, model: nn.Module, groups: dict[str, Any]) -> tuple[nn.Module, torch.optim.Optimizer]:
+def contender(name: str, model: nn.Module, comm: MPI.Intracomm) -> tuple[nn.Module, torch.optim.Optimizer]:
     """Return the wrapped model and its optimiser."""
+    import torch.distributed as dist
     from torch.distributed.optim import ZeroRedundancyOptimizer
+    from torch_backend import start_process_group
 
-    group = groups.get(name.rpartition(", ")[2])
-    if group:
+    group = None
+    if name.startswith("torch"):
+        start_process_group(comm)
+        group = dist.new_group(backend="gloo") if name.endswith("gloo") else dist.group.WORLD
         model = nn.parallel.DistributedDataParallel(model, process_group=group, gradient_as_bucket_view=True)
     if name == "hpcdl DDP":
         model = hpcdl.torch.DistributedDataParallel(model)
@@ -93,29 +103,66 @@ def contender(name: str, model: nn.Module, groups: dict[str, Any]) -> tuple[nn.M
     return model, ShardedOptimizer(optimizer, model) if name == OURS else optimizer
 
 
-def step_times(comm: MPI.Intracomm, name: str, rounds: int, heats_run: int) -> list[dict[str, list[float]]]:
-    """Return each heat's microseconds by contender and round, after checking ours against the peers' parameters."""
-    import torch.distributed as dist
-    from speed_timing import require
-    from torch_backend import in_turns, start_process_group
+def step_on_request(comm: MPI.Intracomm, model_name: str, name: str, address: str) -> None:
+    """On the ranks: answer each line with a step's seconds, and the end of them with a sample of the parameters."""
+    with socket.socket(socket.AF_UNIX) as link:
+        link.connect(address)
+        model = network(model_name)
+        torch.manual_seed(comm.rank)
+        batch = batch_for(model, BATCH, LENGTH)
+        step = stepper(*contender(name, model, comm), batch)
+        link.sendall(b"0\n")
+        while link.recv(1) == b"\n":
+            comm.Barrier()
+            began = perf_counter()
+            step()
+            link.sendall(f"{perf_counter() - began}\n".encode())
+        sample = torch.cat([each.detach().view(-1)[::997] for each in model.parameters()])
+        link.sendall(f"{sample.tolist()}\n".encode())
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
 
-    keep_freed_memory()  # else the layout of the heap decides which contender takes page faults in every step
-    start_process_group(comm)
-    groups, heats = {"hpcdl": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}, []
-    model = network(name)
-    torch.manual_seed(comm.rank)
-    batch = batch_for(model, BATCH, LENGTH)
-    for heat, count in zip(HEATS[:heats_run], (rounds, -(-rounds // 5)), strict=False):
-        pairs = {each: contender(each, copy.deepcopy(model), groups) for each in heat}
-        heats.append(in_turns(comm, {each: stepper(*pair, batch) for each, pair in pairs.items()}, count))
-        both = zip(pairs[OURS][0].parameters(), pairs[heat[1]][0].parameters(), strict=True)
-        # A sum of two has no order, so on two ranks not even a step of Adam, which is 1e-4, may differ.
-        is_right = comm.size > 2 or all(torch.allclose(ours, theirs, rtol=0, atol=2e-5) for ours, theirs in both)
-        require(comm, is_right, f"{OURS} against {heat[1]}")
-        del pairs, both
-        gc.collect()
-    dist.destroy_process_group()
-    return heats
+
+def step_times(
+    ranks: int, model: str, names: Sequence[str], rounds: int, flags: Sequence[str]
+) -> dict[str, list[float]]:
+    """Return each contender's seconds by round, after checking the first one's parameters against the second's."""
+    from hpcdl.testing.launch import Job
+
+    def asked(name: str, request: str) -> list[Any]:
+        for link in links[name]:
+            link.write(request)
+            link.flush()
+        if not all(answers := [link.readline() for link in links[name]]):
+            raise SystemExit(f"{name} has failed on {model}")
+        return [*map(json.loads, answers)]
+
+    links: dict[str, list[TextIO]] = {name: [] for name in names}
+    times: dict[str, list[float]] = {name: [] for name in names}
+    with ExitStack() as stack:
+        folder, jobs = stack.enter_context(tempfile.TemporaryDirectory()), []
+        for number, name in enumerate(names):
+            server, address = stack.enter_context(socket.socket(socket.AF_UNIX)), f"{folder}/{number}"
+            server.bind(address)
+            server.listen(ranks)
+            server.settimeout(TIMEOUT_S)
+            words = "--measure", model, "--contender", name, "--address", address, *flags
+            jobs.append(stack.enter_context(Job(ranks, __file__, *words)))
+            for _ in range(ranks):
+                link = stack.enter_context(server.accept()[0])
+                link.settimeout(TIMEOUT_S)
+                links[name].append(stack.enter_context(link.makefile("rw")))
+            asked(name, "")
+        for number in range(WARM_UP + rounds):
+            for name in random.Random(number).sample(names, len(names)):
+                times[name].append(max(asked(name, "\n")))
+        ours, theirs, *_ = [torch.tensor(asked(name, ".")) for name in names]
+        for job in jobs:
+            job.process.wait(TIMEOUT_S)
+    # A sum of two has no order, so on two ranks not even a step of Adam, which is 1e-4, may differ.
+    if ranks == 2 and not torch.allclose(ours, theirs, rtol=0, atol=2e-5):
+        raise SystemExit(f"the parameters of {names[0]} differ from those of {names[1]}")
+    return {name: each[WARM_UP:] for name, each in times.items()}
 
 
 def pss_bytes(processes: Sequence[int]) -> int:
@@ -144,11 +191,15 @@ def peak_bytes(comm: MPI.Intracomm, work: Callable[[], object]) -> int:
 
 
 def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transformer") -> dict[str, float]:
-    """Return the node's memory while training, saving and resuming, above that with a tiny model."""
+    """Return the node's memory while training, saving and resuming, above that with a tiny model.
+
+    A single rank runs the plain loop, for comparison.
+    """
 
     def begun(tiny: bool) -> tuple[dict[str, Any], Callable[[], None]]:
         model = network(name, tiny=tiny)
-        optimizer = ShardedOptimizer(torch.optim.AdamW(model.parameters(), **ADAMW), model, comm=comm)
+        plain = torch.optim.AdamW(model.parameters(), **ADAMW)
+        optimizer = ShardedOptimizer(plain, model, comm=comm) if comm.size > 1 else plain
         return {"model": model, "optimizer": optimizer, "comm": comm}, stepper(model, optimizer, batch_for(model, 1, 4))
 
     def peaks(tiny: bool) -> dict[str, int]:
@@ -171,15 +222,20 @@ def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transfor
     return {what: (peak - idle) / count for what, peak in busy.items()}
 
 
-def measure(what: str, rounds: int, heats: int) -> None:
-    """On the ranks: print a model's times, or without rounds its memory, as a line of JSON."""
+def measure(options: argparse.Namespace) -> None:
+    """On the ranks: be a contender, or else print a model's memory as a line of JSON."""
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
     torch.set_num_threads(1)
+    if options.contender:
+        if options.keep_freed_memory:
+            keep_freed_memory()
+        step_on_request(comm, options.measure, options.contender, options.address)
+        return
     folder = Path(comm.bcast(tempfile.mkdtemp(prefix="hpcdl-bench-") if comm.rank == 0 else None))
     try:
-        result = step_times(comm, what, rounds, heats) if rounds else bytes_per_parameter(comm, folder, what)
+        result = bytes_per_parameter(comm, folder, options.measure)
     finally:
         if comm.rank == 0:
             shutil.rmtree(folder)
@@ -187,13 +243,13 @@ def measure(what: str, rounds: int, heats: int) -> None:
         print(json.dumps(result))
 
 
-def launched(ranks: int, what: str, rounds: int = 0, heats: int = 2) -> Any:
-    """Return what so many new ranks measure."""
+def memory_of(ranks: int, model: str) -> Any:
+    """Return the `bytes_per_parameter` of so many new ranks."""
     from hpcdl.testing import run_ranks
 
-    run = run_ranks(ranks, __file__, "--measure", what, "--rounds", str(rounds), "--heats", str(heats), timeout_s=600)
+    run = run_ranks(ranks, __file__, "--measure", model, timeout_s=TIMEOUT_S)
     if run.returncode:
-        raise SystemExit(f"measuring {what} on {ranks} ranks failed:\n{run.stderr}")
+        raise SystemExit(f"measuring {model} on {ranks} ranks failed:\n{run.stderr}")
     return json.loads(run.stdout.splitlines()[-1])
 
 
@@ -206,12 +262,12 @@ def median_interval(values: Sequence[float]) -> str:
 
 def print_times(name: str, heats: list[dict[str, list[float]]]) -> None:
     """Print a table of one model's steps."""
-    print(f"\n{name}, batch {BATCH} x {LENGTH} a rank, after 3 warm-up steps\n")
+    print(f"\n{name}, batch {BATCH} x {LENGTH} a rank, after {WARM_UP} warm-up steps\n")
     print("| heat | rounds | contender | best ms | median ms | ShardedOptimizer / it | interval |\n" + "|---" * 7 + "|")
     for number, heat in enumerate(heats, 1):
         for each, times in heat.items():
             ratios = [*map(truediv, heat[OURS], times)]
-            spent = f"{min(times) / 1e3:.1f} | {median(times) / 1e3:.1f}"
+            spent = f"{min(times) * 1e3:.1f} | {median(times) * 1e3:.1f}"
             compared = "|" if each == OURS else f"{median(ratios):.3f} | {median_interval(ratios)}"
             print(f"| {number} | {len(times)} | {each} | {spent} | {compared} |", flush=True)
 
@@ -224,23 +280,29 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, help=f"steps of each in the first heat (by model: {ROUNDS})")
     parser.add_argument("--heats", type=int, choices=[1, 2], default=2, help="1 runs only the first (%(default)s)")
     parser.add_argument("--memory-models", nargs="*", choices=[*ROUNDS], default=[*ROUNDS], help="for memory (both)")
-    parser.add_argument("--memory-ranks", nargs="*", type=int, default=[2, 4, 8], help="for the memory (2 4 8)")
+    parser.add_argument("--memory-ranks", nargs="*", type=int, default=[1, 2, 4, 8], help="for memory (1 2 4 8)")
+    parser.add_argument("--keep-freed-memory", action="store_true", help="time with malloc as hpcdl train sets it")
     parser.add_argument("--measure", choices=[*ROUNDS], help=argparse.SUPPRESS)
+    parser.add_argument("--contender", help=argparse.SUPPRESS)
+    parser.add_argument("--address", help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     if options.measure:
-        measure(options.measure, options.rounds, options.heats)
+        measure(options)
         return
     print(f"{platform.platform()}, {os.cpu_count()} cores, torch {torch.__version__}, hpcdl {hpcdl.__version__}")
     for name in options.models:
-        heats = launched(options.ranks, name, options.rounds or ROUNDS[name], options.heats)
+        rounds, flags = options.rounds or ROUNDS[name], ["--keep-freed-memory"] * options.keep_freed_memory
+        counts = zip(HEATS[: options.heats], (rounds, -(-rounds // 5)), strict=False)
+        heats = [step_times(options.ranks, name, heat, count, flags) for heat, count in counts]
         print_times(f"{name} on {options.ranks} ranks", heats)
     for name in options.memory_models if options.memory_ranks else ():
         print(f"\nbytes a parameter on one node, {name}\n")
         print("| ranks | DDP: 16 p | 4 p + 12 | training | between steps | saving | loading | next step |")
         print("|---" * 8 + "|")
         for ranks in options.memory_ranks:
-            found = " | ".join(f"{each:.1f}" for each in launched(ranks, name).values())
-            print(f"| {ranks} | {16 * ranks} | {4 * ranks + 12} | {found} |", flush=True)
+            found = " | ".join(f"{each:.1f}" for each in memory_of(ranks, name).values())
+            label = ranks if ranks > 1 else "a plain loop"
+            print(f"| {label} | {16 * ranks} | {4 * ranks + 12} | {found} |", flush=True)
 
 
 if __name__ == "__main__":
