@@ -1,9 +1,12 @@
-"""A node holds 4 p + 12 bytes a parameter under a ShardedOptimizer."""
+"""A node holds 4 p + 12 bytes a parameter under a ShardedOptimizer, and reuses the pages of activations."""
 
+import platform
 import sys
 
 import pytest
 from pages import ROOT
+
+from hpcdl.testing import run_ranks
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -22,3 +25,22 @@ def test_memory_while_training_saving_and_resuming(comm, folder):
     assert found == pytest.approx(
         dict.fromkeys(["training", "between steps", "saving", "next step"], expected), rel=0.15
     )
+
+
+PAGE_FAULTS = """
+import resource, torch
+from hpcdl.torch import ShardedOptimizer
+ShardedOptimizer(torch.optim.SGD(torch.nn.Linear(2, 2).parameters())).step()
+for _ in range(3):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    activations = [b"x" * (24 << 20) for _ in range(6)]
+    del activations
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is about glibc's malloc")
+def test_activations_are_not_mapped_anew_in_each_step_unless_the_user_says_so():
+    ours, users = (run_ranks(1, "-c", PAGE_FAULTS, env=env) for env in ({}, {"MALLOC_TRIM_THRESHOLD_": "0"}))
+    assert int(ours.stdout) < int(users.stdout) / 10, ours.stderr + users.stderr

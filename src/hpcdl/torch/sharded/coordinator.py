@@ -16,6 +16,7 @@ import hpcdl
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.ranks.verdict import any_problem, together
 from hpcdl.torch.ddp.buffers import Buffers
+from hpcdl.torch.memory import keep_freed_memory
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import agreement
@@ -144,9 +145,12 @@ class Coordinator:
     def end_step(self, *, has_new_state: bool) -> None:
         """Count a step, and give back the memory that later ones do not need."""
         self.steps += 1
+        is_on_cpu = any(block.values.is_cpu for block in self.parameters.blocks)
+        if is_on_cpu and self.steps == 1:
+            keep_freed_memory()  # with no gradients left at its top, the heap would shrink after each backward pass
         if has_new_state or self.steps == 1:
             self.compact_heap()
-        elif any(block.values.is_cpu for block in self.parameters.blocks):
+        elif is_on_cpu:
             self._heap.after_step()
 
     def compact_heap(self) -> None:
