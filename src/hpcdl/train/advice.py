@@ -21,7 +21,7 @@ MUCH = 1 / 3
 LEAST_GAIN, MOST_OPTIONS, FACTOR = 1.15, 6, 4
 """An option is named if it is expected to gain this much; intervals and batches are tried FACTOR times as large."""
 CPU_S = {"wire_dtype": 1e-9, "powersgd": 15e-9, "topk": 10e-9, "dgc": 7e-9, "chunked": 20e-9}
-"""To compress one parameter: half of benchmarks/results/compression.md, where ranks share cores. It has no chunked."""
+"""To compress one parameter: within a factor of two of benchmarks/results/compression.md, but for chunked."""
 
 
 class Step(NamedTuple):
