@@ -77,11 +77,11 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  $(TRAIN) task.py' \
 	  '      a model and data of your own; examples/tasks/cnn.py is such a file' \
 	  '  make test' \
-	  '      test the library, in about six minutes' \
+	  '      test the library, in about five minutes' \
 	  '  docs/tutorial/first-allreduce.md' \
 	  '      the tutorial: from a first sum to a first job'
 
-test: $(READY) ## test the library on 2 and 3 ranks: about six minutes
+test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
 	$(PYTHON) -m pytest $(TESTS) $(ARGS)
 
 test-rest: $(READY) ## run only the tests of test-thorough that make test leaves out
