@@ -80,18 +80,21 @@ void reduce(Reduction r) {
     (instruction_set - too_short)->reduce(r);
 }
 
-/* For long copies that do not overlap. Non-temporal stores neither read the target first nor keep it in the cache. */
+/* For long copies that do not overlap. Non-temporal stores neither read the target first nor keep it in the cache. That
+   is faster on AMD's EPYC, and slower on Intel's Skylake. */
 void streaming_copy(char *target, const char *source, size_t bytes) {
     size_t done = 0;
 #ifdef __x86_64__
     enum { LINE = 64 };
-    done = -(uintptr_t)target % LINE < bytes ? -(uintptr_t)target % LINE : bytes;
-    memcpy(target, source, done);
-    for (; done + LINE <= bytes; done += LINE)
+    if (__builtin_cpu_is("amd") && bytes >= LINE) {
+        done = -(uintptr_t)target % LINE;
+        memcpy(target, source, done);
+        for (; done + LINE <= bytes; done += LINE)
 #pragma GCC unroll 4
-        for (size_t i = done; i < done + LINE; i += sizeof(__m128i))
-            _mm_stream_si128((__m128i *)(target + i), _mm_loadu_si128((const __m128i *)(source + i)));
-    _mm_sfence(); /* such stores are not ordered before a later flag */
+            for (size_t i = done; i < done + LINE; i += sizeof(__m128i))
+                _mm_stream_si128((__m128i *)(target + i), _mm_loadu_si128((const __m128i *)(source + i)));
+        _mm_sfence(); /* such stores are not ordered before a later flag */
+    }
 #endif
-    memcpy(target + done, source + done, bytes - done);
+    instruction_set->prefetching_copy(target + done, source + done, bytes - done);
 }

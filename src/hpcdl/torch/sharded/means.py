@@ -59,7 +59,7 @@ class Means:
         self._copies: dict[Placed, kernel.Routine] = {}
 
     def stream(self, entry: Placed) -> None:
-        """Copy a parameter's `.grad` to this rank's buffer, past the cache."""
+        """Copy a parameter's `.grad` to this rank's buffer, past the cache where that is faster."""
         if entry not in self._copies:
             start, stop = (each * self._dtype.itemsize for each in (entry.span.start, entry.span.stop))
             target = SHARED, self._memory.stride * (1 + self._lane) + start, False
