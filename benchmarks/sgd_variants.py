@@ -168,7 +168,7 @@ the time in which each rank computed. Rank 0 is the server where there is one:
 
 {table(["", "images/s", "kept", *names[1:], "busy"], slow)}
 
-With one server and three workers, {(2 + 1 / SLOW_FACTOR) / 3:.0%} is the most that the parameter server can keep.
+A server's three workers together keep {(2 + 1 / SLOW_FACTOR) / 3:.0%} of their computing speed.
 {(TEMPLATES / "sgd-variants.md").read_text()}"""
 
 
