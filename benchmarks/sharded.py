@@ -104,7 +104,7 @@ def contender(name: str, model: nn.Module, comm: MPI.Intracomm) -> tuple[nn.Modu
 
 
 def step_on_request(comm: MPI.Intracomm, model_name: str, name: str, address: str) -> None:
-    """On the ranks: answer each line with a step's seconds, and the end of them with a sample of the parameters."""
+    """On the ranks: answer each line with a step's seconds, and at the end save the parameters beside the address."""
     with socket.socket(socket.AF_UNIX) as link:
         link.connect(address)
         model = network(model_name)
@@ -117,8 +117,9 @@ def step_on_request(comm: MPI.Intracomm, model_name: str, name: str, address: st
             began = perf_counter()
             step()
             link.sendall(f"{perf_counter() - began}\n".encode())
-        sample = torch.cat([each.detach().view(-1)[::997] for each in model.parameters()])
-        link.sendall(f"{sample.tolist()}\n".encode())
+        if comm.rank == comm.size - 1:
+            torch.save(nn.utils.parameters_to_vector(model.parameters()).detach(), f"{address}.pt")
+        link.sendall(b"0\n")
     if torch.distributed.is_initialized():
         torch.distributed.destroy_process_group()
 
@@ -156,9 +157,10 @@ def step_times(
         for number in range(WARM_UP + rounds):
             for name in random.Random(number).sample(names, len(names)):
                 times[name].append(max(asked(name, "\n")))
-        ours, theirs, *_ = [torch.tensor(asked(name, ".")) for name in names]
-        for job in jobs:
+        for name, job in zip(names, jobs, strict=True):
+            asked(name, ".")
             job.process.wait(TIMEOUT_S)
+        ours, theirs = (torch.load(f"{folder}/{number}.pt") for number in (0, 1))
     # A sum of two has no order, so on two ranks not even a step of Adam, which is 1e-4, may differ.
     if ranks == 2 and not torch.allclose(ours, theirs, rtol=0, atol=2e-5):
         raise SystemExit(f"the parameters of {names[0]} differ from those of {names[1]}")
