@@ -20,5 +20,5 @@ source "${HPCDL_JOBS:-$(dirname "$this")}/env.sh" || exit 1
 
 mkdir -p "$RESULTS" || exit 1
 output=$RESULTS/$SLURM_JOB_NAME-$SLURM_JOB_ID.$FORMAT
-"${launch[@]}" "$PYTHON" -m hpcdl bench --format "$FORMAT" --output "$output" "$@" || exit
+run_ranks -m hpcdl bench --format "$FORMAT" --output "$output" "$@" || exit
 echo "The results are in $output."

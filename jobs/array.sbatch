@@ -27,4 +27,4 @@ set -- "$OPTION" "$value" --log-dir "$RESULTS/${OPTION#--}=$value" "$@"
 # 32 samples for each rank, unless the arguments give another --batch-size, or a mode, which has its own default.
 batch=(--batch-size $((32 * ranks)))
 if [[ " $*" = *" --mode"[\ =]* && " $* " != *" --mode"[\ =]"sync "* ]]; then batch=(); fi
-"${launch[@]}" "$PYTHON" -m hpcdl train "${batch[@]}" "$@"
+run_ranks -m hpcdl train "${batch[@]}" "$@"

@@ -143,6 +143,45 @@ fi
 echo "$SLURM_JOB_NAME, job $SLURM_JOB_ID: $ranks ranks on $SLURM_JOB_NODELIST, $mpi, ${launch[*]}"
 
 # ---- the program
+# Run Python with these arguments on all ranks, and return their status. SIGUSR1 sets $asked, and SIGTERM sets $ended.
+run_ranks() {
+    local launcher= guard= signal=yes status exited=$PWD/.hpcdl-$SLURM_JOB_ID-$$.exited
+    asked= ended=
+    trap 'asked=yes signal=yes; kill -USR1 "$launcher" 2>/dev/null' USR1   # srun and mpiexec pass it on to the ranks
+    trap 'ended=yes signal=yes' TERM                                       # scancel or the limit: SLURM tells them itself
+    if [[ $mpi = "Open MPI" && ${launch[0]} != *srun ]]; then
+        # This mpiexec may crash or deadlock after ranks have exited with an error, so they also report it in a file.
+        rm -f "$exited"
+        HPCDL_EXITED=$exited "${launch[@]}" "$PYTHON" "$@" &
+        launcher=$!
+        (
+            waited=0
+            while ((waited < 30)); do
+                sleep 1
+                kill -0 "$launcher" 2>/dev/null || exit
+                if [ -s "$exited" ]; then waited=$((waited + 1)); fi
+            done
+            warn "mpiexec has not exited 30 s after a rank ended with an error status: killing it"
+            kill -KILL "$launcher"
+        ) &
+        guard=$!
+    else
+        "${launch[@]}" "$PYTHON" "$@" &
+        launcher=$!
+    fi
+    while [ "$signal" ]; do                                                # wait returns at each signal
+        signal=
+        wait "$launcher"
+        status=$?
+    done
+    if [ "$guard" ]; then
+        kill "$guard" 2>/dev/null
+        if [[ $status -gt 128 && -s $exited ]]; then read -r status <"$exited"; fi
+        rm -f "$exited"
+    fi
+    return "$status"
+}
+
 if [[ $VALUES && $SLURM_ARRAY_TASK_ID ]]; then   # VALUES="0.1 0.2" sbatch --array=0-1 run.sbatch my.py --lr {}
     read -ra values <<<"$VALUES"
     value=${values[SLURM_ARRAY_TASK_ID]}
@@ -154,15 +193,8 @@ if [[ "$1 $2" != "-m hpcdl" || $3 = train ]]; then set -- -m hpcdl.run "$@"; fi
 
 # A launcher may report the status of a rank that it has killed, so hpcdl.run tells of status 75 by this file.
 export HPCDL_STOPPED=$PWD/.hpcdl-$SLURM_JOB_ID.stopped
-asked= ended= signal=yes
-trap 'asked=yes signal=yes; kill -USR1 $! 2>/dev/null' USR1   # srun and mpiexec pass it on to the ranks
-trap 'ended=yes signal=yes' TERM                              # scancel or the limit: SLURM tells the ranks itself
-"${launch[@]}" "$PYTHON" "$@" &
-while [ "$signal" ]; do                                       # wait returns at each signal
-    signal=
-    wait $!
-    status=$?
-done
+run_ranks "$@"
+status=$?
 if rm "$HPCDL_STOPPED" 2>/dev/null; then status=75; fi
 
 if [ "$status" = 75 ]; then

@@ -25,19 +25,8 @@ source "${HPCDL_JOBS:-$(dirname "$this")}/env.sh" || exit 1
 batch=(--batch-size $((32 * ranks)))
 if [[ " $*" = *" --mode"[\ =]* && " $* " != *" --mode"[\ =]"sync "* ]]; then batch=(); fi
 
-asked= signal=
-trap 'asked=yes signal=yes; kill -USR1 "$launcher" 2>/dev/null' USR1   # srun and mpiexec hand it on to the ranks
-trap 'signal=yes' TERM            # scancel: SLURM has told the ranks itself
-"${launch[@]}" "$PYTHON" -m hpcdl train "${batch[@]}" \
-    --checkpoint "$CHECKPOINTS" --checkpoint-every "$EVERY" --resume "$@" &
-launcher=$!
-wait "$launcher"
+run_ranks -m hpcdl train "${batch[@]}" --checkpoint "$CHECKPOINTS" --checkpoint-every "$EVERY" --resume "$@"
 status=$?
-while [ "$signal" ]; do           # wait returns at each signal, the ranks continue
-    signal=
-    wait "$launcher"
-    status=$?
-done
 
 # 75: stopped before its end, with a checkpoint. Above 128: by the signal itself, in a rank that had only just begun.
 if [ "$asked" ] && { [ "$status" -eq 75 ] || [ "$status" -gt 128 ]; }; then

@@ -3,6 +3,8 @@
 import sys
 
 from hpcdl.cli.main import main
+from hpcdl.ranks.exit_status import report_exit
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with report_exit():
+        sys.exit(main())

@@ -53,6 +53,7 @@ VARIABLES = {
     "HPCDL_CUDA_AWARE": "1: pass device pointers to MPI; 0: stage through pinned host memory; else it is detected",
     "HPCDL_CUDA_IPC": "1: GPUs of a node exchange CuPy arrays by CUDA IPC; 0: never; else as the tuning table says",
     "HPCDL_DETECT": "0: ignore the environment variables of SLURM, PMI and Open MPI",
+    "HPCDL_EXITED": "FILE: a rank of python -m hpcdl that has exited with an error adds its status; the jobs set it",
     "HPCDL_INTERFACE": "ib0,eth0: the network interfaces for the watchdog and for MASTER_ADDR; else all are tried",
     "HPCDL_JOBS": "FOLDER: the folder of env.sh, for a job of jobs/ that was copied elsewhere",
     "HPCDL_KERNEL": "0: copy and add with NumPy instead of the C kernel; slower, with the same bits",

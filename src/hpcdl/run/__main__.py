@@ -1,6 +1,8 @@
 """python -m hpcdl.run is hpcdl run."""
 
+from hpcdl.ranks.exit_status import report_exit
 from hpcdl.run import main
 
 if __name__ == "__main__":
-    main()
+    with report_exit():
+        main()
