@@ -13,6 +13,10 @@ from torch import Tensor
 
 from hpcdl.arrays.device import HOST
 
+LENGTH_BYTES = 8
+FIRST_BYTES = 1024
+"""Of a transfer's first message. The header of a few tensors fits, which saves a message for its length."""
+
 
 class Message(NamedTuple):
     """A value, and the tensors in it by which a gradient comes back."""
@@ -66,6 +70,10 @@ def _strides(tensor: Tensor) -> tuple[int, ...] | None:
     return tensor.stride() if tensor.layout == torch.strided else None
 
 
+def _as_tensors(data: bytearray) -> list[Tensor]:
+    return [torch.frombuffer(data, dtype=torch.uint8)] if data else []
+
+
 class _Restrided(torch.autograd.Function):
     """A copy with other strides, whose gradient goes back as it is."""
 
@@ -97,11 +105,8 @@ class Link:
         return self._transfer(peer, sending, receive=True)
 
     def _transfer(self, peer: int, packed: Packed | None, *, receive: bool) -> Message:
-        size = torch.zeros(int(receive), dtype=torch.int64, device=HOST.name)
-        self._swap(peer, [size.new_tensor([len(packed.header)])] if packed else [], [size])
-        header = torch.empty(int(size.sum()), dtype=torch.uint8, device=HOST.name)
-        self._swap(peer, [torch.frombuffer(bytearray(packed.header), dtype=torch.uint8)] if packed else [], [header])
-        kinds, body = pickle.loads(header.numpy().tobytes()) if receive else ([], b"")
+        header = self._swap_headers(peer, packed.header if packed else None, receive=receive)
+        kinds, body = pickle.loads(header) if receive else ([], b"")
         arrived = [
             torch.empty(shape, dtype=dtype, device=HOST.name if on_host else self.device)
             for shape, dtype, on_host, *_ in kinds
@@ -112,6 +117,19 @@ class Link:
         leaves = [each.requires_grad_() for each, kind in zip(arrived, kinds, strict=True) if kind[-1]]
         values = [self._usable(each, strides) for each, (*_, strides, _) in zip(arrived, kinds, strict=True)]
         return Message(_Unpacker(body, values).load(), leaves)
+
+    def _swap_headers(self, peer: int, header: bytes | None, *, receive: bool) -> bytes:
+        """Exchange a message of fixed size with each header's length and start, and then the rest of a long one."""
+        framed = b"" if header is None else (len(header).to_bytes(LENGTH_BYTES, "little") + header).ljust(FIRST_BYTES)
+        first = self._swap_bytes(peer, framed[:FIRST_BYTES], FIRST_BYTES if receive else 0)
+        end = LENGTH_BYTES + int.from_bytes(first[:LENGTH_BYTES], "little")
+        rest = self._swap_bytes(peer, framed[FIRST_BYTES:], max(0, end - FIRST_BYTES))
+        return (first + rest)[LENGTH_BYTES:end]
+
+    def _swap_bytes(self, peer: int, outgoing: bytes, count: int) -> bytes:
+        incoming = bytearray(count)
+        self._swap(peer, _as_tensors(bytearray(outgoing)), _as_tensors(incoming))
+        return bytes(incoming)
 
     def _usable(self, arrived: Tensor, strides: tuple[int, ...]) -> Tensor:
         if self.keeps_strides and strides != arrived.stride():
