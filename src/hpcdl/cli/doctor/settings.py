@@ -23,8 +23,9 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
             yield Finding(ERROR, "settings", str(error), "hpcdl refuses to start with it", f"unset {name}")
             del os.environ[name]
     for name in sorted(name for name in environ if name.startswith("HPCDL_") and name not in settings.VARIABLES):
-        near = difflib.get_close_matches(name, settings.VARIABLES, 1)
-        do = f"Is {near[0]} meant?" if near else f"The known variables are {', '.join(settings.VARIABLES)}"
+        known = [each.removeprefix("HPCDL_") for each in settings.VARIABLES]  # the prefix would make all look alike
+        near = difflib.get_close_matches(name.removeprefix("HPCDL_"), known, 1)
+        do = f"Is HPCDL_{near[0]} meant?" if near else f"The known variables are {', '.join(settings.VARIABLES)}"
         yield Finding(WARNING, "settings", f"unknown variable {name}", do)
     folder = Path(environ.get("HPCDL_TRACE") or "trace.json").absolute().parent
     if environ.get("HPCDL_TRACE") and truth(environ["HPCDL_TRACE"]) is not False and not os.access(folder, os.W_OK):
