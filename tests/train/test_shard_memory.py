@@ -57,6 +57,14 @@ def peak(work, measure):
         while not done.wait(0.1):
             seen.append(measure())
 
+    def backward(*args, real=torch.Tensor.backward, **kwargs):  # the peak, which is too short for the thread
+        real(*args, **kwargs)
+        comm.Barrier()
+        seen.append(measure())
+        comm.Barrier()
+
+    if SHARD == "optimizer":
+        torch.Tensor.backward = backward
     (thread := threading.Thread(target=sample)).start()
     try:
         work()

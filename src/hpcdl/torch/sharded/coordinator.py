@@ -145,6 +145,8 @@ class Coordinator:
     def end_step(self, *, has_new_state: bool) -> None:
         """Count a step, and give back the memory that later ones do not need."""
         self.steps += 1
+        if self.gradients:
+            self.gradients.is_first_step = False
         is_on_cpu = any(block.values.is_cpu for block in self.parameters.blocks)
         if is_on_cpu and self.steps == 1:
             keep_freed_memory()  # with no gradients left at its top, the heap would shrink after each backward pass

@@ -100,6 +100,8 @@ class Gradients:
         self.stage = Stage.LOCAL
         self.is_exposed = False
         """Whether readers get this rank's values as they are."""
+        self.is_first_step = True
+        """Then long-lived objects settle between the gradients, whose holes in the heap cannot be reused."""
         self._average = average
         self._slots: dict[Entry, Slot] = {}
         self._handles: list[Any] = []
@@ -165,6 +167,8 @@ class Gradients:
         block, gradient, view = entry.block, entry.parameter.grad, self._slots[entry].view
         if block and entry in block.large and entry not in block.kept:
             heap.merge_freed_memory()  # before small objects are made, which would settle next to the gradient
+            if self.is_first_step:
+                heap.release_freed_memory()
         if block and type(gradient) is Tensor and gradient.layout is torch.strided and not gradient.requires_grad:
             if view is None and entry in block.kept:
                 self._hand_out(entry, gradient)
