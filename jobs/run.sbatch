@@ -176,6 +176,7 @@ run_ranks() {
     done
     if [ "$guard" ]; then
         kill "$guard" 2>/dev/null
+        if [[ $status != 0 && ! -s $exited ]]; then sleep 2; fi              # the file is written just after a rank ends
         if [[ $status -gt 128 && -s $exited ]]; then read -r status <"$exited"; fi
         rm -f "$exited"
     fi

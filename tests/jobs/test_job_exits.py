@@ -15,10 +15,12 @@ HANGS, CRASHES = f"trap '' TERM; exec {shutil.which('sleep')} 100", "kill -SEGV 
 
 
 def open_mpi(folder: Path, then: str, first: str = ":") -> dict[str, str]:
-    """A mock of mpiexec that runs one rank and then does that. The job's seconds last 20 ms."""
+    """A mock of mpiexec that runs one rank and then does that. Unless it crashes, the job's seconds last 20 ms."""
     python = f"""[ "$1" = -c ] && exec printf 'Open MPI\\n/usr\\n'; exec {sys.executable} "$@" """
     mpiexec = f"""ulimit -c 0; trap '' USR1; {first}; unset ${{!SLURM_*}}; "$@"; {then}"""
-    install(folder, python=python, mpiexec=mpiexec, sleep=f"exec {shutil.which('sleep')} 0.02")
+    install(folder, python=python, mpiexec=mpiexec)
+    if then != CRASHES:
+        install(folder, sleep=f"exec {shutil.which('sleep')} 0.02")
     ours = {"PYTHON": f"{folder}/python", "LAUNCH": f"{folder}/mpiexec", "HPCDL_JOBS": str(JOBS)}
     return ours | {"PATH": f"{folder}/run:{folder}:{os.environ['PATH']}"}
 
