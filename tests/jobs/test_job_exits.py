@@ -70,3 +70,11 @@ def test_the_file_has_the_status_of_the_process(tmp_path: Path, program: str, st
     while time.monotonic() < deadline and not (file.exists() and file.read_text()):
         time.sleep(0.01)
     assert (done.returncode, file.read_text() if file.exists() else None) == (status, f"{status}\n" if status else None)
+
+
+def test_a_run_sbatch_without_run_ranks_is_named(tmp_path: Path) -> None:
+    shutil.copy(JOBS / "env.sh", tmp_path)
+    (tmp_path / "run.sbatch").write_text((JOBS / "run.sbatch").read_text().partition("run_ranks() {")[0])
+    with Run(tmp_path / "run", "train", **open_mpi(tmp_path, "exit") | {"HPCDL_JOBS": str(tmp_path)}) as run:
+        assert run.process.wait(30) == 1
+    assert f"{tmp_path}/run.sbatch is older than env.sh" in run.log
