@@ -35,7 +35,7 @@ kernel = Extension(
 
 setup(
     name="hpcdl",
-    version="0.2.0",
+    version="0.3.0",
     description="An MPI toolkit for distributed deep-learning training, built on all-reduce algorithms one can read",
     long_description=Path(__file__).with_name("README.md").read_text(encoding="utf-8"),
     long_description_content_type="text/markdown",

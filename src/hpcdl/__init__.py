@@ -51,7 +51,7 @@ from hpcdl.preemption import preemption
 from hpcdl.ranks.workers import keep_from_mpi
 from hpcdl.watching.ends import take_others_along
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "HpcdlError",

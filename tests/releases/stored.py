@@ -36,10 +36,14 @@ from hpcdl.cli.main import parse
 comm, ACT, WORD = MPI.COMM_WORLD, sys.argv[1], "".join(sys.argv[2:])
 WRITES, PATIENCE_S = ACT == "write", 30
 if WRITES and comm.rank == 0:
-    Path("release").write_text("b8bc976 or later" if find_spec("hpcdl.train") else "8368694")
+    later = "b33d3a6" if hasattr(ht, "ShardedOptimizer") else "b8bc976"
+    Path("release").write_text(later if find_spec("hpcdl.train") else "8368694")
 comm.Barrier()
 FIRST = Path("release").read_text() == "8368694"
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
+THIRD = Path("release").read_text() == "b33d3a6"
+FORGET = ".saving.remove_before" if THIRD else "._forget"
+"""What removes old checkpoints in the release."""
 
 
 def network(seed: int) -> nn.Module:
@@ -139,6 +143,27 @@ def sharded(folder: str) -> object:
         dist.destroy_process_group()
 
 
+class Cast(nn.Module):
+    def __init__(self, dtype: torch.dtype) -> None:
+        super().__init__()
+        self.forward = lambda x: x.to(dtype)
+
+
+def sharded_optimizer(folder: str, dtype: torch.dtype) -> object:
+    for seed in (0, 1)[not WRITES :]:
+        model = nn.Sequential(Cast(dtype), network(seed).to(dtype))
+        optimizer = ht.ShardedOptimizer(torch.optim.AdamW(model.parameters(), lr=0.01), model)
+        if seed == 0:
+            steps(model, optimizer)
+            ht.save_checkpoint(folder, model=model, optimizer=optimizer)
+    ht.load_checkpoint(folder, model=model, optimizer=optimizer)
+    return steps(model, optimizer)
+
+
+def diloco(model: nn.Module) -> tuple[nn.Module, Any]:
+    return model, sgd.DiLoCo(model, every=2, fragments=1, delay=1, compress="chunked")
+
+
 def command(line: str) -> str:
     with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as said:
         arguments = parse(line.split())
@@ -162,7 +187,7 @@ def train(folder: str, options: str, told: str = "", edit: str = "", alone: bool
     size = f"--batch-size {16 if FIRST else 32}" if sized else ""
     line = f"{line} {every} {size} --checkpoint {folder} --log-dir {folder}/{ACT}"
     if WRITES:
-        with patch("hpcdl.torch.checkpoint._forget", return_value=[]):
+        with patch(f"hpcdl.torch.checkpoint{FORGET}", return_value=[]):
             command(line)
     else:
         if FIRST:
@@ -183,7 +208,8 @@ def train(folder: str, options: str, told: str = "", edit: str = "", alone: bool
                 assert arguments.run(arguments) == 0
     comm.Barrier()
     saved = sorted(Path(folder).glob("checkpoint-*"))
-    model = list(torch.load(saved[-1] / "model.pt")["model"].values())
+    # The tensors of a sharded model are not in model.pt: its losses are compared.
+    model = [] if "--shard model" in options else list(torch.load(saved[-1] / "model.pt")["model"].values())
     log = [*map(json.loads, Path(folder, ACT, "log.jsonl").read_text().splitlines())]
     kept = saved[0 if served else 1]
     began = json.loads((kept / "manifest.json").read_text())["step"] if WRITES else log[0]["step"]
@@ -197,7 +223,9 @@ def train(folder: str, options: str, told: str = "", edit: str = "", alone: bool
     if served:  # their parameters depend on timing
         return began, epochs[-1]["epoch"], 0.0 if sized else epochs[-1]["lr"]
     # On another number of ranks, 8368694's checkpoint gives only an estimate of the interrupted epoch's loss.
-    return began, model, [each["loss"] for each in epochs[-1 if alone and FIRST else -2 :]]
+    compared = epochs[-1 if alone and FIRST else -2 :]
+    # An epoch that ended at the checkpoint is not run again.
+    return began, model, [each["loss"] for each in compared if each.get("step") != began]
 
 
 def by_class(folder: str, name: str, schedule: str = "constant") -> object:
@@ -375,6 +403,21 @@ if not FIRST:  # which had no such states and modes, and could not load its own 
     CASES["loader.py by Elastic"] = partial(by_class, name="Elastic", schedule="cosine")
     CASES["play of ParameterServer"] = partial(played, name="ParameterServer")
     CASES["play of BackupWorkers"] = partial(played, name="BackupWorkers", backups=0)
+if THIRD:
+    CASES["ShardedOptimizer"] = partial(sharded_optimizer, dtype=torch.float32)
+    CASES["ShardedOptimizer bfloat16"] = partial(sharded_optimizer, dtype=torch.bfloat16)
+    CASES["state DiLoCo"] = partial(with_state, make=diloco)
+    for options in (
+        "--shard optimizer --optimizer adam",
+        "--shard optimizer --same-result",
+        "--shard model",
+        "--mode diloco --every 2",
+        "--mode local --compress topk",
+        "--mode federated --clients 4 --same-result",
+        "--mode pipeline --same-result",
+        "--compress dgc --optimizer lars --precision bf16 --algorithm binary_blocks",
+    ):
+        CASES[f"train {options}"] = partial(train, options=options)
 
 
 def write_datasets() -> None:

@@ -19,6 +19,7 @@ from hpcdl.testing import run_ranks
 RELEASES = [
     "8368694",
     "b8bc976",
+    "b33d3a6",
 ]
 CONFLICTS = {
     "8368694": [
@@ -37,7 +38,9 @@ HERE = Path(__file__).parent
 TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)]"
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:-1]), RELEASES[-1]]
+)
 def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
     command = [sys.executable, HERE / "surface.py", "check", HERE / f"{release}.json"]
     done = subprocess.run(command, env=os.environ | importing(ROOT), capture_output=True, text=True, timeout=240)
