@@ -14,6 +14,7 @@ if __name__ != "hpcdl.collectives":
 from .algorithms.by_node import packed
 from .catalogue import ALGORITHMS, Algorithm, find, names
 from .play import play, proved, verify
+from .radix import radix_schedule
 from .schedule import (
     Copy,
     Function,
@@ -71,6 +72,7 @@ __all__ = [
     "predicted",
     "program",
     "proved",
+    "radix_schedule",
     "schedule",
     "seconds",
     "verify",

@@ -103,8 +103,28 @@ def play(
             if not player.open_steps:
                 ready.append(player)
 
+    def add_lower_ranks(player: _Player, order: list[int]) -> list[int]:
+        """Add up what lower ranks have sent for each span, as one term; return the steps that are left."""
+        firsts: dict[Span, int] = {}
+        left = []
+        for index in order:
+            step = player.steps[index]
+            lower = isinstance(step, Reduce) and step.peer < player.rank
+            if lower and (first := firsts.setdefault(step.span, index)) != index:
+                try:
+                    player.received[first] = [*map(add, player.received[first], player.received[index])]
+                except ValueError as error:
+                    raise wrong(player, step, str(error)) from None
+            else:
+                left.append(index)
+        return left
+
     def end_round(player: _Player) -> None:
-        for index in sorted(player.received):
+        order = sorted(player.received)
+        if getattr(schedule, "ordered", False):
+            order.sort(key=lambda index: player.steps[index].peer)
+            order = add_lower_ranks(player, order)
+        for index in order:
             step = player.steps[index]
             mine, theirs = player.vector[step.span.lo : step.span.hi], player.received[index]
             if isinstance(step, Reduce):
@@ -162,6 +182,8 @@ def verify(schedule: Schedule) -> None:
     owners = [rank for rank, block in zip(schedule.group, cut(Span(0, schedule.n), schedule.size), strict=True)
               for _ in range(block.size)]  # fmt: skip
     brackets: dict[tuple[int, int], int] = {}
+    from_owners = schedule.collective in ("allgather", "gather", "alltoall")
+    from_root = schedule.collective in ("broadcast", "scatter")
 
     # A value is who is counted in it, as a bit set, and a number for the bracketing in which they were added.
     def add(low: tuple[int, int], high: tuple[int, int]) -> tuple[int, int]:
@@ -178,19 +200,21 @@ def verify(schedule: Schedule) -> None:
         return value[0] | done, value[1]
 
     def has(rank: int, element: int) -> bool:
-        if schedule.collective == "allgather":
+        if from_owners:
             return owners[element] == rank
-        return schedule.collective != "broadcast" or rank == schedule.root
+        return not from_root or rank == schedule.root
 
     def wants(rank: int, element: int) -> bool:
-        if schedule.collective == "reduce_scatter":
+        if schedule.collective in ("reduce_scatter", "scatter"):
             return owners[element] == rank
-        return schedule.collective != "reduce" or rank == schedule.root
+        if schedule.collective == "alltoall":
+            return owners[element * schedule.size % schedule.n] == rank
+        return schedule.collective not in ("reduce", "gather") or rank == schedule.root
 
     def promised(element: int) -> int:
-        if schedule.collective == "allgather":
+        if from_owners:
             return bit[owners[element]]
-        return bit[schedule.root] if schedule.collective == "broadcast" else everybody | done
+        return bit[schedule.root] if from_root else everybody | done
 
     start = {
         rank: [(bit[rank], place) if has(rank, element) else (0, -1) for element in range(schedule.n)]
@@ -205,10 +229,10 @@ def verify(schedule: Schedule) -> None:
             lacking = [other for other in schedule.group if bit[other] & right & ~counted]
             foreign = [other for other in schedule.group if bit[other] & counted & ~right]
             what = f"lacks the ranks {lacking}, has the foreign ranks {foreign}"
-            if counted | done == right:
-                what = "is complete, but in no span that a rank returned"
-            elif counted == right:
+            if counted == right:
                 what = "was added in another order than on the ranks before it: the bits may differ"
+            elif counted | done == right:
+                what = "is complete, but in no span that a rank returned"
             last = len(schedule.rounds(rank))
             raise ScheduleError(f"{schedule}: after round {last}, rank {rank}, {Span(element, element + 1)}: {what}")
 

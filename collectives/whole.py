@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from .algorithms.by_node import packed
 from .catalogue import Algorithm, find
@@ -82,6 +82,9 @@ class Schedule:
     """A rank of the group."""
     nodes: Nodes | None = None
     """The ranks on each node, for the algorithms that tell nodes apart."""
+
+    ordered: ClassVar[bool] = False
+    """Whether a round adds all its terms in the order of their ranks, the receiver's own among them."""
 
     @property
     def size(self) -> int:

@@ -1,11 +1,12 @@
 """hpcdl verify: prove an algorithm for a number of ranks, in one process."""
 
 import argparse
+from functools import partial
 
 from hpcdl.cli.agreed import Refused, complain
 from hpcdl.cli.draw import add_schedule, options_of
 from hpcdl.cli.memory import check_memory
-from hpcdl.collectives import Schedule, ScheduleError, find, schedule, verify
+from hpcdl.collectives import Schedule, ScheduleError, find, radix_schedule, schedule, verify
 
 # At each limit a proof takes several minutes. Of memory it takes over 100 bytes an element and 200 a message.
 MOST_RANKS, MOST_ELEMENTS, MOST_MESSAGES = 2**16, 50_000_000, 40_000_000
@@ -31,7 +32,8 @@ def run(arguments: argparse.Namespace) -> int:
         remedy = "use fewer ranks or a smaller --n"
         raise Refused(f"verify takes at most {MOST_ELEMENTS:,} elements on all ranks, got {elements:,}: {remedy}")
     try:
-        asked = schedule(algorithm, ranks, arguments.n, **options_of(arguments))
+        make = radix_schedule if algorithm == "radix" else partial(schedule, algorithm)
+        asked = make(ranks, arguments.n, **options_of(arguments))
         check_size(asked)
         verify(asked)
     except ScheduleError as error:

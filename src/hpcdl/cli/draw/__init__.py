@@ -11,7 +11,7 @@ from typing import Any
 
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import OWN, count, named, parse_nodes, whole
-from hpcdl.collectives import COLLECTIVES, Schedule, schedule
+from hpcdl.collectives import COLLECTIVES, Schedule, radix_schedule, schedule
 from hpcdl.collectives.draw import MOST_RANKS, drawn, evenly, page_data, svg, text
 
 NO_SCHEDULE = {
@@ -76,6 +76,10 @@ def asked_for(arguments: argparse.Namespace) -> Schedule:
     size, given = arguments.ranks, options_of(arguments)
     if size > MOST_RANKS:
         raise ValueError(f"{size} ranks side by side would be unreadable: draw at most {MOST_RANKS}")
+    if arguments.algorithm == "radix":
+        if arguments.html:
+            raise ValueError("the page does not have radix: draw it as text, or with --svg")
+        return radix_schedule(size, size if arguments.n is None else arguments.n, **given)
     if arguments.n is None:
         return evenly(arguments.algorithm, size, **given)
     return schedule(arguments.algorithm, size, arguments.n, **given)
