@@ -46,7 +46,7 @@ It is installed with hpcdl, and needs no import.
 }
 INTERNAL = {
     "Plan": ("steps", "enter", "interrupt"),
-    "Work": ("go_on",),
+    "Work": ("go_on", "drive", "is_neglected"),
     "GradScaler": ("take_part", "look", "look_at_rest", "follow"),
 }
 """Methods that only other parts of hpcdl call."""

@@ -8,7 +8,7 @@ Common to all of them:
 - `comm` is an mpi4py intracommunicator, MPI.COMM_WORLD if not given.
 - They work in place, unless an `out` array is given: then x is left as it is. `gather`, `scatter`, `alltoall`,
   `allgatherv` and `alltoallv` return a new array instead; the last two only have the blocking form.
-- `algorithm` is one of `hpcdl.algorithms()`; for those five it is "auto", "shared" or "direct".
+- `algorithm` is one of `hpcdl.algorithms()`; for those five it is "auto", "shared", "radix" or "direct".
 - All ranks call the same collectives in the same order. Those that disagree get the same `MismatchError`; where an
   array is not supported all ranks get the same `UnsupportedArrayError` (also a TypeError), for another bad argument the
   same ValueError; each before any data has moved.
@@ -291,7 +291,9 @@ def sent_bytes() -> int:
 
     Reads of node-shared memory and the traffic of "native" are not counted. Not collective.
     """
-    return traffic.sent_bytes
+    from hpcdl import kernel
+
+    return traffic.sent_bytes + kernel.sent_bytes()
 
 
 def share(n: int, comm: Comm = None) -> slice:
@@ -304,9 +306,10 @@ def algorithms() -> tuple[str, ...]:
     """Return the names that `algorithm=` accepts.
 
     "auto" chooses; "native" is MPI's own all-reduce, for comparison; "shared" works in memory that the ranks of one
-    node share; "by_node:X" runs X between nodes, with X any of the names before by_node.
+    node share; "radix" takes the fewest rounds between nodes, for short arrays; "by_node:X" runs X between nodes, with
+    X any of the names before by_node.
     """
-    return (*collectives.ALGORITHMS, "shared", "native", "auto")
+    return (*collectives.ALGORITHMS, "shared", "radix", "native", "auto")
 
 
 def choose(

@@ -65,7 +65,7 @@ def test_the_cheapest_by_the_model_is_taken_where_there_is_no_table() -> None:
 def test_the_links_of_a_table_decide_where_it_has_no_rule() -> None:
     shape = Shape((8,), memory=False)
     free_messages, free_bytes = Link(0, 1e-9, 0), Link(1e-3, 0, 0)
-    assert choose_for("allreduce", 1 << 10, shape, table=Table({"inside": free_messages}, (), MADE)) == "ring"
+    assert choose_for("allreduce", 1 << 15, shape, table=Table({"inside": free_messages}, (), MADE)) == "ring"
     assert choose_for("allreduce", 1 << 26, shape, table=Table({"inside": free_bytes}, (), MADE)) == "doubling"
 
 

@@ -174,6 +174,7 @@ def test_an_exported_or_merged_trace_gives_the_same_summary(told: Told) -> None:
     assert told(text=json.dumps({"traceEvents": [*TWO, *foreign]})) == told(*TWO)
 
 
+@pytest.mark.thorough
 def test_of_a_trace_that_is_cut_off_the_whole_lines_count(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text, file = "[\n" + ",\n".join(map(json.dumps, TWO)) + "\n]\n", tmp_path / "t.json"
     last = len(json.dumps(TWO[-1]))
@@ -200,6 +201,7 @@ hpcdl.iallreduce(x).wait()
 """
 
 
+@pytest.mark.thorough
 def test_what_the_library_writes_is_what_is_read(tmp_path: Path, told: Told) -> None:
     done = run_ranks(3, "-c", PROGRAM, env={"HPCDL_TRACE": str(tmp_path / "own.json")})
     assert done.returncode == 0, done.stderr

@@ -202,6 +202,14 @@ def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: 
     assert [(each["algorithm"], each["ranks"]) for each in found] == [("halving", 2), ("ring", 2)]
 
 
+def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(slurm: Slurm, tmp_path: Path) -> None:
+    env, words = variables(HPCDL_TRACE=str(tmp_path / "trace.json")), ("--epochs=1", "--model=cnn")
+    job = slurm.submit("--nodes=2", "--ntasks-per-node=2", JOBS / "train.sbatch", *words, cwd=tmp_path, env=env)
+    job.wait("COMPLETED")
+    assert re.search(r"hpcdl train: ranks 4, ", job.log()), job.log()
+    assert '"radix"' in (tmp_path / "trace.json").read_text()
+
+
 def test_train_sbatch_finds_env_sh_beside_it_and_trains(slurm: Slurm, tmp_path: Path) -> None:
     job = slurm.submit("--nodes=2", ONE_A_NODE, JOBS / "train.sbatch", "--epochs=1", cwd=tmp_path, env=variables())
     job.wait("COMPLETED")

@@ -122,7 +122,7 @@ def test_one_ranks_mistake_is_the_same_error_on_all_and_changes_no_array(comm):
         ("gather", {"out": out}, f"out must have {p} ranks times the {2 * p} elements of x, got {2 * p}"),
         ("gather", {"root": 1}, "root 1"),
         ("gather", {"root": "0"}, "root must be the number of a rank"),
-        ("gather", {"algorithm": "ring"}, "must be auto, shared or direct, got 'ring'"),
+        ("gather", {"algorithm": "ring"}, "must be auto, shared, radix or direct, got 'ring'"),
         ("scatter", {"x": None, "out": None}, "scatter needs out"),
         ("scatter", {"x": np.ones(p + 1), "out": None}, f"multiple of the {p} ranks"),
         ("alltoall", {"out": x}, "out overlaps x"),

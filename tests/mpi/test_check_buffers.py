@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
-from typing import Any
-
 import numpy as np
 import pytest
 from mpi4py import MPI
@@ -14,35 +11,19 @@ import hpcdl
 from hpcdl.ranks.channel import channel
 
 
-class Recording(MPI.Intracomm):
-    """Records weak references to the buffers of each Iallreduce, for which mpi4py keeps no reference."""
-
-    buffers: list[weakref.ref[Any]]
-
-    def Iallreduce(self, sent: Any, received: Any, op: MPI.Op = MPI.SUM) -> MPI.Request:
-        for message in (received,) if sent is MPI.IN_PLACE else (sent, received):
-            buffer = message[0] if isinstance(message, list | tuple) else message
-            while isinstance(getattr(buffer, "base", None), np.ndarray):  # a view may die if its owner lives
-                buffer = buffer.base
-            self.buffers.append(weakref.ref(buffer))
-        return super().Iallreduce(sent, received, op)
-
-
 @pytest.mark.ranks(3)
-def test_the_buffers_of_pending_checks_stay_alive(comm: MPI.Intracomm) -> None:
-    with on_nodes(comm, "2+1") as spread:
-        wire = channel(spread).wire = Recording(channel(spread).wire)
-        wire.buffers = []
+def test_the_scratch_of_a_pending_check_is_no_other_calls(comm: MPI.Intracomm) -> None:
+    with on_nodes(comm, "1+1+1") as spread:
+        hpcdl.barrier(spread)
         if comm.rank > 0:
             comm.Barrier()  # so that rank 0's checks cannot complete before it has looked
-        works = [hpcdl.ibarrier(spread), *(hpcdl.iallreduce(np.ones(100), spread) for _ in range(2))]
-        alive = [buffer() is not None for buffer in wire.buffers]
+        works = [hpcdl.ibarrier(spread), *(hpcdl.iallreduce(np.full(100, n), spread) for n in range(2))]
+        spare = len(channel(spread).spare)
         if comm.rank == 0:
             comm.Barrier()
-        alive = comm.bcast(alive)
-        for work in works:
-            work.wait()
-    assert alive and all(alive)
+        works[0].wait()
+        assert [work.result()[0] for work in works[1:]] == [0, 3]
+        assert comm.bcast((spare, len(channel(spread).spare))) == (0, 3)
 
 
 @pytest.mark.ranks(3)

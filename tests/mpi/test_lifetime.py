@@ -270,7 +270,7 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
     signal.signal(signal.SIGUSR2, before)
     own = comm.Dup()
     with monkeypatch.context() as patch:
-        patch.setattr("hpcdl.ranks.channel.exchange", ring)  # in the very first call
+        patch.setattr("hpcdl.ranks.introduction.exchange", ring)  # in the very first call
         with pytest.raises(Alarm):
             hpcdl.allreduce(x, own)
     with pytest.raises(hpcdl.HpcdlError, match="interrupted half-way"):
@@ -293,7 +293,7 @@ def test_who_lacks_the_memory_is_every_ranks_error(
                 patch.setattr("hpcdl.running.host.new_scratch", Mock(side_effect=error))
             for collective in ("alltoall", "allreduce"):
                 with pytest.raises(hpcdl.UnsupportedArrayError, match=f"{type(error).__name__}: no room for 8 bytes"):
-                    call(collective, form, np.ones(2), own, algorithm="direct")
+                    call(collective, form, np.ones(1 << 18), own, algorithm="direct")
         assert hpcdl.allreduce(np.ones(3), own)[0] == 2
         own.Free()
     assert hpcdl.allreduce(np.ones(3), comm)[0] == 2

@@ -12,8 +12,9 @@ import pytest
 from cases import FORMS, call
 
 import hpcdl
+from hpcdl.kernel.instructions import SPARE_BUFFERS, SPARE_BYTES
 from hpcdl.ranks.channel import channel
-from hpcdl.running import compiled, host
+from hpcdl.running import compiled
 from hpcdl.watching import record
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -70,12 +71,14 @@ def test_memory_stays_flat_over_ever_new_lengths(comm):
 
 def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
     monkeypatch.setattr(compiled, "CACHED_LINES", 50)
-    monkeypatch.setattr(host, "SPARE_BYTES", 10_000)
     own = channel(comm)
     for work in [hpcdl.iallreduce(np.ones(n), comm, algorithm="ring") for n in (9000, *range(100, 120))]:
         assert (work.result() == 2).all()
     assert 0 < sum(each.lines for each in own.cache.values()) <= 50
-    assert 0 < len(own.spare) <= host.SPARE_BUFFERS and max(map(len, own.spare)) <= 10_000
+    assert 0 < len(own.spare) <= SPARE_BUFFERS
+    own.spare.clear()
+    hpcdl.allreduce(np.ones(SPARE_BYTES + 1, "u1"), comm, algorithm="doubling")
+    assert own.spare == []
 
 
 def test_one_rank_may_have_lost_a_plan_that_the_others_have(comm):

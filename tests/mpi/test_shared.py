@@ -22,14 +22,16 @@ from pretended import on_nodes
 
 import hpcdl
 from hpcdl import collectives
-from hpcdl.kernel import twin
+from hpcdl.kernel import port_twin, twin
 from hpcdl.kernel.instructions import ROOM
+from hpcdl.ranks import queues
 
 pytestmark = pytest.mark.ranks(2)
 
 
 def mapped() -> int:
     """How many of our memories this process maps: files in /dev/shm without a name."""
+    queues.offer()  # those of freed communicators, which are kept for the next
     gc.collect()  # those of earlier tests
     return Path("/proc/self/maps").read_text().count("/dev/shm/#")
 
@@ -209,8 +211,10 @@ def test_one_rank_may_work_in_place_and_another_not(comm: MPI.Intracomm) -> None
 
 def pause(monkeypatch: pytest.MonkeyPatch, pause_s: Callable[[], float]) -> None:
     """A rank pauses ahead of all that it copies and adds: were a gate missing, the others would run past it."""
-    for name in ("ranks.channel.Queue", "running.in_memory.Routine", "running.script.Routine"):
+    for name in ("ranks.queues.Queue", "running.in_memory.Routine", "running.script.Routine"):
         monkeypatch.setattr(f"hpcdl.{name}", getattr(twin, name.rpartition(".")[2]))
+    for name in ("ranks.meeting.Port", "ranks.channel.Program", "running.compiled.Program", "running.host.Program"):
+        monkeypatch.setattr(f"hpcdl.{name}", getattr(port_twin, name.rpartition(".")[2]))
     move = twin.Routine._move
     monkeypatch.setattr(twin.Routine, "_move", lambda *arguments: (time.sleep(pause_s()), move(*arguments)))
 
@@ -348,13 +352,11 @@ def test_the_form_of_a_call_changes_no_bit(comm: MPI.Intracomm) -> None:
         with on_nodes(comm, nodes) as duplicate:
             shared = hpcdl.empty(values.size, "float32", duplicate)
             for name in BY_NODE if nodes else [*collectives.names(comm.size), "shared"]:
-                # Across nodes what is started goes through messages, and by_node adds in another order there.
-                for forms in [("plain", "plan"), ("i",)] if nodes else [FORMS]:
-                    bits = set()
-                    for form, x in product(forms, (np.empty_like(shared), shared if nodes else np.empty_like(shared))):
-                        x[...] = values
-                        bits.add(call("allreduce", form, x, duplicate, algorithm=name).tobytes())
-                    assert len(set().union(*comm.allgather(bits))) == 1, f"{name} on {nodes}, {forms}"
+                bits = set()
+                for form, x in product(FORMS, (np.empty_like(shared), shared if nodes else np.empty_like(shared))):
+                    x[...] = values
+                    bits.add(call("allreduce", form, x, duplicate, algorithm=name).tobytes())
+                assert len(set().union(*comm.allgather(bits))) == 1, f"{name} on {nodes}"
 
 
 NO_ROOM = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))

@@ -12,7 +12,7 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
-from hpcdl.choosing.model import BUILT_IN, CLOSE, Shape, candidates, predict, serves
+from hpcdl.choosing.model import BUILT_IN, CLOSE, Shape, candidates, predict, rides, serves
 from hpcdl.choosing.table import Rule, Table
 from hpcdl.choosing.units import columns, show_bytes, show_seconds
 
@@ -29,20 +29,30 @@ def choose_for(
     table: Table | None = None,
 ) -> str:
     """The name of the algorithm that `auto` takes: for all lengths of the same first 4 bits, so that it is known."""
-    return _choice(collective, nbytes >> (few := max(0, nbytes.bit_length() - 4)) << few, shape, dtype, kind, table)
+    rounded = nbytes >> (few := max(0, nbytes.bit_length() - 4)) << few
+    if rides(collective, nbytes, shape, dtype, kind) and not _ruled(collective, rounded, shape, dtype, kind, table):
+        return "radix"  # every other algorithm needs the same messages for its check, and then its own
+    return _choice(collective, rounded, shape, dtype, kind, table)
+
+
+def _ruled(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str | None:
+    """Return what a rule of the table says, if that can be followed. One for radix holds where calls are short."""
+    tuned = table and table.rule(collective, shape.sizes, dtype, kind)
+    name = tuned.algorithm(nbytes) if tuned else None
+    return name if name and name != "radix" and serves(name, collective, shape, kind) else None
 
 
 @lru_cache(maxsize=4096)
 def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str:
     if table is None and serves("shared", collective, shape, kind):
         return "shared"  # measured to be the fastest at every size
-    tuned = table and table.rule(collective, shape.sizes, dtype, kind)
-    name = tuned.algorithm(nbytes) if tuned else None
-    if name and serves(name, collective, shape, kind):
+    if name := _ruled(collective, nbytes, shape, dtype, kind, table):
         return name
     links = table.links if table else BUILT_IN
     # Not direct: the model knows nothing of the crowd when all ranks talk to all at once.
-    able = [name for name in candidates(collective, shape, kind) if not name.endswith("direct")]
+    able = [name for name in candidates(collective, shape, kind) if not name.endswith(("direct", "radix"))]
+    if collective == "broadcast":  # where a tree sends no more bytes, as between two nodes, it takes half the rounds
+        able.sort(key=lambda name: not name.endswith("tree"))
 
     def quickest(names: list[str]) -> str:
         times = {name: predict(name, collective, nbytes, shape, kind, links) for name in names}
@@ -120,13 +130,15 @@ def explained(
 
 
 def _reason(chosen: str, nbytes: int, table: Table | None, tuned: Rule | None) -> str:
+    how = "it is short, so its data rides on the consistency check" if chosen == "radix" else ""
     if table is None:
-        return "There is no tuning table; by the built-in costs it takes the least time"
+        return f"There is no tuning table; {how or 'by the built-in costs it takes the least time'}"
     if not table.made:
-        return "On these links it takes the least time"
+        return how.capitalize() or "On these links it takes the least time"
     ruled = tuned.algorithm(nbytes) if tuned else None
     if tuned is None or ruled is None:
-        return f"{table} has no rule for this; by the costs of its links it takes the least time"
+        return f"{table} has no rule for this; {how or 'by the costs of its links it takes the least time'}"
     if ruled != chosen:
-        return f"{table} says {ruled}, which cannot be used here; by the costs of its links this takes the least time"
+        how = how or "by the costs of its links this takes the least time"
+        return f"{table} says {ruled}, which cannot be used here; {how}"
     return f"{table} says so for {tuned.dtype}"

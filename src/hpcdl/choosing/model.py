@@ -8,8 +8,11 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from hpcdl.arrays.host import HALVES, ITEMSIZES
+from hpcdl.choosing.short import is_short
 from hpcdl.collectives import Cost, Link, Nodes, find, names, predicted, seconds
 from hpcdl.collectives.algorithms.by_node import numbered
+from hpcdl.collectives.radix import exchanges, radix_cost
 
 KINDS = ("private", "shared", "device")
 """Where the arrays lie: in each rank's own memory, in memory of `hpcdl.empty`, on GPUs. "mixed" where ranks differ."""
@@ -27,6 +30,11 @@ class Shape(NamedTuple):
     def size(self) -> int:
         """The number of ranks."""
         return sum(self.sizes)
+
+    @property
+    def meeting(self) -> tuple[int, ...]:
+        """The sizes of the groups of ranks that meet in shared memory."""
+        return self.sizes if self.memory else (1,) * self.size
 
     @property
     def nodes(self) -> Nodes:
@@ -68,7 +76,18 @@ CHUNK_BYTES = 128 << 10
 # Where the costs say the same within so much, the first is taken: in a ring each rank has one source and one target,
 # and it was measured to be quicker than halving's exchanges of the same bytes, on one node as between nodes.
 CLOSE = 1.03
-PREFERENCE = ("shared", "ring", "halving", "circulant", "binary_blocks", "doubling", "folded", "tree", "direct")
+PREFERENCE = (
+    "shared",
+    "ring",
+    "halving",
+    "circulant",
+    "binary_blocks",
+    "doubling",
+    "folded",
+    "tree",
+    "direct",
+    "radix",
+)
 """Each by_node ahead of the same without."""
 
 
@@ -76,6 +95,7 @@ PREFERENCE = ("shared", "ring", "halving", "circulant", "binary_blocks", "doubli
 def candidates(collective: str, shape: Shape, kind: str) -> tuple[str, ...]:
     """The algorithms that serve, the preferred first. by_master is left out: it is there to be compared with."""
     able = ["shared"] if serves("shared", collective, shape, kind) else []
+    able += ["radix"] if kind in HOST and len(shape.meeting) > 1 else []
     for name in names(shape.size, collective, shape.nodes):
         family = name.partition(":")[0]
         # With one node, or one rank on each, by_node is another name for what it runs.
@@ -88,6 +108,8 @@ def serves(name: str, collective: str, shape: Shape, kind: str) -> bool:
     """Can the algorithm of that name do it?"""
     if name == "shared":
         return kind in HOST and shape.memory and len(shape.sizes) == 1 < shape.size
+    if name == "radix":
+        return True
     try:
         find(name, shape.size, collective, shape.nodes)
     except ValueError:
@@ -99,6 +121,8 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     """Seconds, by the model."""
     if name == "shared":
         return seconds(shared_cost(shape.size, nbytes, kind), links.memory) / (1 if collective == "allreduce" else 2)
+    if name == "radix":
+        return _radix_seconds(collective, nbytes, shape, kind, links)
     allreduce = predicted(name, nbytes, shape.sizes, inside(name, shape, kind, links), links.between)
     if collective == "allreduce":
         return allreduce
@@ -108,6 +132,21 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     link = links.inside if len(shape.sizes) == 1 else links.between
     deal = link.alpha * (shape.size - 1) ** 0.5 + link.beta * nbytes / shape.size
     return allreduce / 2 + (deal if dealt else 0)
+
+
+def rides(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str) -> bool:
+    """Return whether a call by `radix` is short, so that its data rides on the check."""
+    share = -(-nbytes // ITEMSIZES[dtype] // shape.size) * ITEMSIZES[dtype]
+    return kind in HOST and is_short(collective, shape.meeting, nbytes, share, halves=dtype in HALVES)
+
+
+def _radix_seconds(collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> float:
+    """A round's messages overlap in their latency. Only the ranks of a short call meet in their node's memory."""
+    sizes = shape.meeting if rides(collective, nbytes, shape, "float32", kind) else (1,) * shape.size
+    cost = radix_cost(len(sizes), nbytes / (len(sizes) if collective in ("reduce_scatter", "allgather") else 1))
+    link = links.inside if len(shape.sizes) == 1 else links.between
+    in_node = Cost(messages=2, sent=(max(sizes) + 2) * nbytes, added=0) if max(sizes) > 1 else Cost(0, 0, 0)
+    return seconds(cost._replace(messages=len(exchanges(len(sizes), 0))), link) + seconds(in_node, links.memory)
 
 
 def inside(name: str, shape: Shape, kind: str, links: Links) -> Link:

@@ -29,7 +29,7 @@ from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 from statistics import geometric_mean
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -41,7 +41,7 @@ from hpcdl.logs import warn
 from hpcdl.textfiles import read_text
 
 if TYPE_CHECKING:
-    from mpi4py import MPI
+    pass
 
 FORMAT, WITH_IPC = "hpcdl-tuning-1", "hpcdl-tuning-2"
 
@@ -163,18 +163,21 @@ def path() -> Path | None:
     if settings.TUNING is not None:
         return None if settings.TUNING in ("", "0") else Path(settings.TUNING)
     # Where there is none for any MPI, nobody need ask which one this is.
-    return own if any(_folder().glob("tuning-*.json")) and os.path.isfile(own := default_path()) else None
+    if not (os.path.isdir(folder := _folder()) and any(Path(folder).glob("tuning-*.json"))):
+        return None
+    return own if os.path.isfile(own := default_path()) else None
 
 
 def default_path() -> Path:
     """In the user's cache folder; one file for each MPI, whose times have nothing to do with another's."""
     library, _, _ = mpi().rpartition(" ")
-    return _folder() / f"tuning-{library.lower().replace(' ', '-')}.json"
+    return Path(_folder(), f"tuning-{library.lower().replace(' ', '-')}.json")
 
 
-def _folder() -> Path:
+def _folder() -> str:
+    """Without pathlib, which would take a fifth of a new communicator's set-up."""
     cache = os.environ.get("XDG_CACHE_HOME", "")
-    return (Path(cache) if os.path.isabs(cache) else Path(os.path.expanduser("~"), ".cache")) / "hpcdl"
+    return os.path.join(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"), "hpcdl")
 
 
 def mpi() -> str:
@@ -183,15 +186,6 @@ def mpi() -> str:
 
     name, version = MPI.get_vendor()
     return f"{name} {'.'.join(map(str, version))}"
-
-
-def load(comm: MPI.Intracomm, size: int) -> Table | None:
-    """What rank 0 finds in its file, for communicators of so many ranks, on all ranks (a collective call).
-
-    Where the file cannot be used rank 0 warns, once, and all ranks get None.
-    """
-    table = known() if comm.rank == 0 else None
-    return cast("Table | None", comm.bcast(table and table.of_size(size)))
 
 
 def known() -> Table | None:

@@ -16,7 +16,7 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import HALVES, TYPES
 from hpcdl.choosing import table as tuning
-from hpcdl.choosing.model import HOST, Shape, candidates, serves, shared_cost
+from hpcdl.choosing.model import HOST, Shape, candidates, rides, serves, shared_cost
 from hpcdl.choosing.units import show_bytes, show_seconds
 from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, rest, same, versions
 from hpcdl.cli.arguments import SIZES, duration, parse_bytes
@@ -122,6 +122,7 @@ def run(arguments: argparse.Namespace) -> int:
             advance(f"{kind} arrays of {show_bytes(nbytes)}")
             on_gpu, seconds = None if kind in HOST else gpu, left / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
+            names = tuple(name for name in names if name != "radix" or rides("allreduce", nbytes, shape, dtype, kind))
             asked = Asked(names, dtype, buffers=kind, seconds=seconds, hopeless=HOPELESS)
             with switched(comm, kind == "ipc"):
                 rows = compete_on_device(comm, asked, nbytes, on_gpu) if on_gpu else compete_at(comm, asked, nbytes)
@@ -252,7 +253,8 @@ def fit_links(comm: MPI.Intracomm, own: Channel, dtype: str, largest: int, secon
 
 def messages(size: int) -> list[str]:
     """The algorithms whose messages the model describes."""
-    return [name for name in candidates("allreduce", Shape((size,), memory=False), "private") if name != "direct"]
+    able = candidates("allreduce", Shape((size,), memory=False), "private")
+    return [name for name in able if name not in ("direct", "radix")]
 
 
 def sampled(comm: MPI.Intracomm, asked: Asked, steps: Sequence[int]) -> list[tuple[Cost, float]]:

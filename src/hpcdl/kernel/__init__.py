@@ -1,7 +1,8 @@
-"""Move, add and wait inside a node: a C kernel and its NumPy twin behind one interface.
+"""Move, add and wait: a C kernel and its NumPy twin behind one interface.
 
 Both run the same instructions, use the same layout of shared memory and give the same bits, so ranks with and without
-the C kernel can share a job. Neither knows a schedule, MPI or torch. `twin` documents the interface.
+the C kernel can share a job. Neither knows a schedule or links MPI or torch: messages are calls of the communicator
+object that a port is given. `twin` and `port_twin` document the interface.
 """
 
 from __future__ import annotations
@@ -30,12 +31,28 @@ _chosen, _why = _load()
 NATIVE = not _why
 
 if TYPE_CHECKING:
+    from hpcdl.kernel.port_twin import Port, Program, Transfer, sent_bytes
     from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap
 else:
+    _ports = _chosen if NATIVE else import_module("hpcdl.kernel.port_twin")
+    Port, Program, Transfer, sent_bytes = _ports.Port, _ports.Program, _ports.Transfer, _ports.sent_bytes
     Queue, Routine, Run = _chosen.Queue, _chosen.Routine, _chosen.Run
     address, overlap = _chosen.address, _chosen.overlap
 
-__all__ = ["NATIVE", "Queue", "Routine", "Run", "address", "describe", "fixed_point", "overlap"]
+__all__ = [
+    "NATIVE",
+    "Port",
+    "Program",
+    "Queue",
+    "Routine",
+    "Run",
+    "Transfer",
+    "address",
+    "describe",
+    "fixed_point",
+    "overlap",
+    "sent_bytes",
+]
 
 
 def fixed_point() -> ModuleType:

@@ -1,4 +1,4 @@
-"""What the kernel is told to do: moves between buffers, and barriers.
+"""What the kernel is told to do: routines of moves and barriers, and programs that combine those with messages.
 
 A routine runs its instructions once for each chunk of the data, so its length does not depend on the data's.
 
@@ -9,7 +9,7 @@ Two ranks also trade their slots at every second barrier: writing to lines that 
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 Operand: TypeAlias = tuple[int, int, bool]
 """A buffer, an offset in bytes, and whether it holds float32 in a routine of 16-bit floats.
@@ -54,8 +54,39 @@ PENDING, DONE, DIFFERENT = range(3)
 
 # Each rank's part of the shared memory, in bytes; queue.c has the same numbers. Flags are 128 bytes apart, as
 # processors fetch cache lines in pairs.
-ARRIVED, COMPARED, POSTS, REFUSED, SLOTS = 0, 128, 256, 2048, 4096
+ARRIVED, COMPARED, POSTS, REFUSED, SLOTS = 0, 128, 256, 2560, 4096
 ROOM = 64
 """How many runs a rank can announce before the slowest rank has compared the first of them."""
 STAGE_BITS = 28
 """The flag ARRIVED holds a run's number and, in this many low bits, how many of its barriers the rank has reached."""
+POST_BYTES = 32
+"""An announcement: the run's number, and the lowest and the highest code that its rank knows of."""
+
+WAIT, SEND, RECEIVE, MOVE, NODE, JOIN, ENTER, LEAVE, STAMP, MERGE, VERDICT = range(11)
+Line: TypeAlias = tuple[int, Any, Any, int, int]
+"""One line of a program. Values that are not listed are ignored.
+
+- (SEND or RECEIVE, buffer, first byte, end byte, peer) starts a message. They are numbered from 0.
+- (WAIT, number of a message)
+- (MOVE, routine without barriers)
+- (NODE, routine or None, INWARD or OUTWARD) starts a run in that queue, with the lowest and highest code so far.
+- (JOIN,) waits for those runs, and takes note of the codes that they have compared.
+- (ENTER, gate) waits until all earlier calls of the port have left the gate. (LEAVE,) or the call's end leaves it.
+- (STAMP, buffer, byte) writes the lowest and highest code, as a header. (MERGE, buffer, byte) takes note of a header's.
+- (VERDICT,) ends the call as DIFFERENT unless all codes are equal.
+"""
+
+INWARD, OUTWARD = range(2)
+"""A node's two queues: for what goes to its first rank before the messages, and for all that comes after them."""
+SCRATCH = 2
+"""The buffer that a port keeps for later calls."""
+SPARE_BUFFERS, SPARE_BYTES = 4, 32 << 20
+"""How much scratch a port keeps: new memory costs a page fault every 4 KiB."""
+HEADER_BYTES, GATES = 16, 16
+
+PLAIN_TAG, CHECK_TAG, SILENT_TAG, NUMBERED_TAGS = 0, 13, 14, 16
+"""Blocking calls share PLAIN_TAG, as a rank makes one after the other and messages between two ranks keep their order.
+The other low tags are free for other kinds of messages. Nothing is ever sent with SILENT_TAG. From NUMBERED_TAGS on,
+every operation has a tag of its own."""
+BY_NUMBER = -1
+"""In place of a tag: the call's own."""

@@ -9,6 +9,11 @@
 /* Releasing the GIL costs little, but taking it back from a busy thread costs milliseconds. */
 #define LONG_WORK_BYTES (128 << 10)
 
+/* A rank that waits yields its core this often. Long work returns to Python every SLICE_NS, which handles signals. */
+#define SPIN_NS 10000
+#define CROWDED_NS 4000
+#define SLICE_NS 50000000
+
 enum { PLAIN, PREFETCH, STREAM, EXPOSE, PULL, PUSH }; /* as in instructions.py */
 
 /* ---- fixed_point.c */
@@ -35,12 +40,17 @@ typedef struct {
     bool written;
 } Need;
 
+typedef struct {
+    Need *of; /* each buffer */
+    Py_ssize_t count;
+} Needs;
+
 typedef struct Routine {
     PyObject_HEAD
     struct Routine *direct;
     Instruction *instructions;
-    Need *needs; /* of each buffer */
-    Py_ssize_t count, buffers, chunk, chunks, slots, slot_bytes;
+    Needs needs;
+    Py_ssize_t count, chunk, chunks, slots, slot_bytes;
     double work_bytes;
     bool has_barrier;
     Type type;
@@ -54,8 +64,11 @@ typedef struct {
 
 extern PyTypeObject RoutineType;
 extern pid_t this_process;
-int acquire_buffers(const Routine *, PyObject *buffers, Py_buffer *views);
-void release_buffers(const Routine *, Py_buffer *views);
+int add_need(Needs *, Py_ssize_t buffer, Need);
+int add_needs(Needs *, const Needs *more);
+int acquire_buffers(const Needs *, PyObject *buffers, Py_buffer *views);
+void release_buffers(const Needs *, Py_buffer *views);
+void execute_routine(const Routine *, const Py_buffer *views);
 bool execute_move(const Routine *, const Instruction *, Py_ssize_t chunk, const Py_buffer *views, Slots written,
                   Slots read);
 
@@ -67,7 +80,7 @@ typedef struct Run {
     PyObject_VAR_HEAD
     struct Run *next;
     Routine *routine;
-    unsigned long long number, code, lowest, highest;
+    unsigned long long number, lowest, highest;
     long long met_ns;
     Py_ssize_t chunk, instruction, stage;
     int state;
@@ -78,7 +91,68 @@ typedef struct Run {
 
 extern PyTypeObject QueueType, RunType;
 int64_t now_ns(void);
-PyObject *queue_start(PyObject *queue, PyObject *const *args, Py_ssize_t count);
+extern _Thread_local int crowded;
+int64_t yield_core(int64_t time); /* without the GIL; returns the time afterwards */
+PyObject *queue_append(PyObject *queue, uint64_t lowest, uint64_t highest, Routine *, PyObject *buffers);
+void queue_sleep(PyObject *queue, const Run *, int64_t ns);
+void queue_wake(PyObject *queue, const Run *);
+bool queue_is_empty(PyObject *queue);
+bool queue_work(PyObject *queue, const Run *awaited, int64_t patience_ns);
+
+/* ---- program.c */
+
+enum { WAIT, SEND, RECEIVE, MOVE, NODE, JOIN, ENTER, LEAVE, STAMP, MERGE, VERDICT }; /* as in instructions.py */
+enum { INWARD, OUTWARD, QUEUES };
+enum { SCRATCH = 2, HEADER_BYTES = 16, GATES = 16, CHECK_TAG = 13, NUMBERED_TAGS = 16, BY_NUMBER = -1 };
+
+typedef struct {
+    int kind, peer;
+    Py_ssize_t what, lo, hi, message; /* what: a buffer, a message, a gate or a queue */
+    Routine *routine;
+} Line;
+
+typedef struct {
+    char *address;
+    long tag;
+} Envelope;
+
+typedef struct {
+    PyObject *request, *start, *test; /* with its methods */
+    Envelope envelope, last; /* of the request, and of the last message that went without it */
+} Kept;
+
+typedef struct {
+    PyObject_HEAD
+    Line *lines;
+    Kept *kept; /* for each message; NULL if none is kept */
+    Needs needs;
+    Py_ssize_t count, messages, checks, sent_bytes;
+    bool persistent, busy, closed;
+} Program;
+
+extern PyTypeObject ProgramType;
+int free_request(Kept *);
+int free_requests(Program *);
+
+/* ---- port.c */
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *wire, *byte, *probe, *queues[QUEUES], *spare;
+    unsigned long long started, gates[GATES]; /* for each gate, the last call that has left it */
+    long tags, transfers; /* those that have not ended */
+} Port;
+
+typedef struct {
+    long long met_ns;
+    int state;
+} Outcome;
+
+extern PyTypeObject PortType, TransferType;
+int intern_port_names(void);
+PyObject *sent_bytes(PyObject *module, PyObject *args);
+PyObject *port_begin(Port *, PyObject *code, PyObject *work, PyObject *buffers, long tag, int64_t patience_ns);
+Outcome outcome_of(PyObject *started);
 
 /* ---- record.c */
 
@@ -98,3 +172,4 @@ PyObject *remembered(PyObject *module, PyObject *args);
 
 PyObject *configure_shortcut(PyObject *module, PyObject *args);
 PyObject *shortcut(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *shortcut_check(PyObject *module, PyObject *const *args, Py_ssize_t count);

@@ -50,8 +50,10 @@ static PyModuleDef definition = {
         {"address", address, METH_O, NULL},
         {"overlap", (PyCFunction)(void (*)(void))overlap, METH_FASTCALL, NULL},
         {"shortcut", (PyCFunction)(void (*)(void))shortcut, METH_FASTCALL, NULL},
+        {"shortcut_check", (PyCFunction)(void (*)(void))shortcut_check, METH_FASTCALL, NULL},
         {"configure_shortcut", configure_shortcut, METH_VARARGS, NULL},
         {"remembered", remembered, METH_NOARGS, NULL},
+        {"sent_bytes", sent_bytes, METH_NOARGS, NULL},
         {"add_fixed", add_fixed, METH_VARARGS, NULL},
         {"fixed_to_floats", fixed_to_floats, METH_VARARGS, NULL},
         {"instruction_sets", supported, METH_NOARGS, "Return those of this processor. The last one is used."},
@@ -64,7 +66,9 @@ PyMODINIT_FUNC PyInit__native(void) {
     instruction_set = &instruction_sets[supported_instruction_sets() - 1];
     PyObject *module = PyModule_Create(&definition);
     if (module && (PyModule_AddType(module, &RoutineType) || PyModule_AddType(module, &QueueType) ||
-                   PyModule_AddType(module, &RunType)))
+                   PyModule_AddType(module, &RunType) || PyModule_AddType(module, &ProgramType) ||
+                   PyModule_AddType(module, &PortType) || PyModule_AddType(module, &TransferType) ||
+                   intern_port_names()))
         Py_CLEAR(module);
     return module;
 }

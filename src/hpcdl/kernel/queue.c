@@ -7,18 +7,20 @@
 #include <sched.h>
 #include <stdatomic.h>
 #include <structmember.h>
+#ifdef __linux__
+#include <linux/futex.h>
+#include <sys/syscall.h>
+#endif
 
 /* As in instructions.py. */
-enum { ARRIVED = 0, COMPARED = 128, POSTS = 256, REFUSED = 2048, SLOTS = 4096, ROOM = 64, STAGE_BITS = 28 };
+enum { ARRIVED = 0, COMPARED = 128, POSTS = 256, REFUSED = 2560, ASLEEP = 2688, SLOTS = 4096 };
+enum { ROOM = 64, STAGE_BITS = 28, POST_BYTES = 32 };
 
-/* A rank that waits yields its core this often. If that takes long, another process wanted the core, perhaps the very
-   rank that is waited for: then it yields after each poll. */
-#define SPIN_NS 10000
-#define CROWDED_NS 4000
-static _Thread_local bool crowded;
-
-/* Long work returns to Python this often, which then handles signals. */
-#define SLICE_NS 50000000
+/* A rank that waits yields its core every SPIN_NS. If that takes long, another process wanted the core, perhaps the very
+   rank that is waited for: then it yields after each poll. A scheduler may let some yields return at once, so only
+   CALM_YIELDS of those in a row end that. */
+#define CALM_YIELDS 8
+_Thread_local int crowded;
 
 typedef struct {
     PyObject_HEAD
@@ -36,6 +38,13 @@ int64_t now_ns(void) {
     return time.tv_sec * INT64_C(1000000000) + time.tv_nsec;
 }
 
+int64_t yield_core(int64_t time) {
+    sched_yield();
+    int64_t yielded = now_ns();
+    crowded = yielded - time > CROWDED_NS ? CALM_YIELDS : Py_MAX(0, crowded - 1);
+    return yielded;
+}
+
 /* ---- flags */
 
 static _Atomic uint64_t *flag(const Queue *self, Py_ssize_t rank, size_t offset) {
@@ -50,7 +59,7 @@ static void store(const Queue *self, size_t offset, uint64_t value) {
     atomic_store_explicit(flag(self, self->rank, offset), value, memory_order_release);
 }
 
-static size_t post_of(const Run *run) { return POSTS + 16 * (run->number % ROOM); }
+static size_t post_of(const Run *run) { return POSTS + POST_BYTES * (run->number % ROOM); }
 
 /* Wait until a flag of every other rank has reached a value. A long wait releases the GIL into *thread. */
 static bool await(const Queue *self, size_t offset, uint64_t value, int64_t patience_ns, PyThreadState **thread) {
@@ -64,9 +73,7 @@ static bool await(const Queue *self, size_t offset, uint64_t value, int64_t pati
             if (time - since >= patience_ns) return false;
             if (!crowded && time - yielded < SPIN_NS) continue;
             if (!*thread) *thread = PyEval_SaveThread();
-            sched_yield();
-            yielded = now_ns();
-            crowded = yielded - time > CROWDED_NS;
+            yielded = yield_core(time);
         }
     return true;
 }
@@ -84,7 +91,8 @@ static bool post(Queue *self) {
         }
         if (run->number > self->compared_by_all + ROOM) return false;
     }
-    store(self, post_of(run) + 8, run->code);
+    store(self, post_of(run) + 8, run->lowest);
+    store(self, post_of(run) + 16, run->highest);
     store(self, post_of(run), run->number);
     self->to_post = run->next;
     return true;
@@ -94,9 +102,10 @@ static bool compare(Queue *self) {
     Run *run = self->to_compare;
     if (run == self->to_post || !await(self, post_of(run), run->number, 0, NULL)) return false;
     for (Py_ssize_t rank = 0; rank < self->size; rank++) {
-        uint64_t code = rank == self->rank ? run->code : load(self, rank, post_of(run) + 8);
-        run->lowest = Py_MIN(run->lowest, code);
-        run->highest = Py_MAX(run->highest, code);
+        if (rank == self->rank) continue;
+        uint64_t lowest = load(self, rank, post_of(run) + 8), highest = load(self, rank, post_of(run) + 16);
+        run->lowest = Py_MIN(run->lowest, lowest);
+        run->highest = Py_MAX(run->highest, highest);
     }
     store(self, COMPARED, run->number);
     run->met_ns = now_ns();
@@ -165,7 +174,7 @@ static bool execute(Queue *self, Run *run, int64_t patience_ns) {
 /* ---- the queue */
 
 static void release(Run *run) {
-    if (run->routine) release_buffers(run->routine, run->views);
+    if (run->routine) release_buffers(&run->routine->needs, run->views);
     Py_CLEAR(run->routine);
 }
 
@@ -195,7 +204,8 @@ static bool await_posts(Queue *self, int64_t patience_ns) {
     return there;
 }
 
-static bool advance(Queue *self, const Run *awaited, int64_t patience_ns) {
+bool queue_work(PyObject *object, const Run *awaited, int64_t patience_ns) {
+    Queue *self = (Queue *)object;
     for (bool moved = false;;) {
         while (post(self) || compare(self) || retire(self)) moved = true;
         Run *run = self->first;
@@ -207,40 +217,81 @@ static bool advance(Queue *self, const Run *awaited, int64_t patience_ns) {
     }
 }
 
-PyObject *queue_start(PyObject *object, PyObject *const *args, Py_ssize_t count) {
+PyObject *queue_append(PyObject *object, uint64_t lowest, uint64_t highest, Routine *routine, PyObject *buffers) {
     Queue *self = (Queue *)object;
-    if (count != 4 || (args[1] != Py_None && !Py_IS_TYPE(args[1], &RoutineType)))
-        return PyErr_Format(PyExc_TypeError, "start takes a code, a routine or None, buffers and nanoseconds");
-    Routine *routine = args[1] == Py_None ? NULL : (Routine *)args[1];
-    unsigned long long code = PyLong_AsUnsignedLongLongMask(args[0]);
-    long long patience_ns = PyErr_Occurred() ? 0 : PyLong_AsLongLong(args[3]);
-    if (PyErr_Occurred()) return NULL;
     if (routine && (routine->slots > self->size || routine->slot_bytes > self->slot_bytes))
         return PyErr_Format(PyExc_ValueError, "the routine needs %zd slots of %zd bytes, the queue has %zd of %zd",
                             routine->slots, routine->slot_bytes, self->size, self->slot_bytes);
-    Run *run = (Run *)RunType.tp_alloc(&RunType, routine ? routine->buffers : 0);
-    if (!run || (routine && acquire_buffers(routine, args[2], run->views))) {
+    Run *run = (Run *)RunType.tp_alloc(&RunType, routine ? routine->needs.count : 0);
+    if (!run || (routine && acquire_buffers(&routine->needs, buffers, run->views))) {
         Py_XDECREF(run);
         return NULL;
     }
     Py_XINCREF(routine);
     run->routine = routine;
     run->number = ++self->started;
-    run->code = run->lowest = run->highest = code;
+    run->lowest = lowest;
+    run->highest = highest;
     Py_INCREF(run); /* for the list */
     *(self->last ? &self->last->next : &self->first) = run;
     self->last = run;
     if (!self->to_post) self->to_post = run;
     if (!self->to_compare) self->to_compare = run;
-    advance(self, run, patience_ns);
+    queue_work(object, run, 0);
     return (PyObject *)run;
+}
+
+/* A scheduler gives a rank that yields its fair share of the core all the same. So a rank that waits for the node's
+   first rank, while that one makes the call's messages, sleeps. Only the time depends on being woken. */
+static void futex(const Queue *self, const Run *run, bool waits, long value, const struct timespec *limit) {
+#ifdef __linux__
+    syscall(SYS_futex, flag(self, 0, post_of(run)), waits ? FUTEX_WAIT : FUTEX_WAKE, value, limit, NULL, 0);
+#else
+    (void)self, (void)run, (void)waits, (void)value, (void)limit;
+#endif
+}
+
+void queue_sleep(PyObject *object, const Run *run, int64_t ns) {
+    Queue *self = (Queue *)object;
+    if (!self->rank || run->met_ns || run != self->first) return;
+    crowded--; /* so that it finds out again */
+    store(self, ASLEEP, 1);
+    atomic_thread_fence(memory_order_seq_cst);
+    uint64_t posted = load(self, 0, post_of(run));
+    if (posted != run->number) {
+        Py_BEGIN_ALLOW_THREADS
+        futex(self, run, true, (uint32_t)posted, &(struct timespec){.tv_nsec = ns});
+        Py_END_ALLOW_THREADS
+    }
+    store(self, ASLEEP, 0);
+}
+
+void queue_wake(PyObject *object, const Run *run) {
+    const Queue *self = (Queue *)object;
+    if (self->rank) return;
+    atomic_thread_fence(memory_order_seq_cst);
+    for (Py_ssize_t rank = 1; rank < self->size; rank++)
+        if (load(self, rank, ASLEEP)) return futex(self, run, false, INT_MAX, NULL);
+}
+
+bool queue_is_empty(PyObject *queue) { return !((Queue *)queue)->first; }
+
+static PyObject *queue_start(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    if (count != 4 || (args[1] != Py_None && !Py_IS_TYPE(args[1], &RoutineType)))
+        return PyErr_Format(PyExc_TypeError, "start takes a code, a routine or None, buffers and nanoseconds");
+    unsigned long long code = PyLong_AsUnsignedLongLongMask(args[0]);
+    long long patience_ns = PyErr_Occurred() ? 0 : PyLong_AsLongLong(args[3]);
+    if (PyErr_Occurred()) return NULL;
+    PyObject *run = queue_append(self, code, code, args[1] == Py_None ? NULL : (Routine *)args[1], args[2]);
+    if (run && patience_ns) queue_work(self, (Run *)run, patience_ns);
+    return run;
 }
 
 static PyObject *queue_advance(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     if (count != 2 || !Py_IS_TYPE(args[0], &RunType))
         return PyErr_Format(PyExc_TypeError, "advance takes a run and nanoseconds");
     long long patience_ns = PyLong_AsLongLong(args[1]);
-    return PyErr_Occurred() ? NULL : PyBool_FromLong(advance((Queue *)self, (Run *)args[0], patience_ns));
+    return PyErr_Occurred() ? NULL : PyBool_FromLong(queue_work(self, (Run *)args[0], patience_ns));
 }
 
 static PyObject *queue_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
@@ -248,9 +299,11 @@ static PyObject *queue_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUS
     if (!self) return NULL;
     this_process = getpid();
     if (PyArg_ParseTuple(args, "w*nnnn", &self->memory, &self->rank, &self->size, &self->part_bytes, &self->slot_bytes)) {
-        if (0 <= self->rank && self->rank < self->size && SLOTS <= self->part_bytes &&
-            self->part_bytes <= self->memory.len / self->size && 0 <= self->slot_bytes &&
-            self->slot_bytes <= (self->part_bytes - SLOTS) / 2 && ((uintptr_t)self->memory.buf | self->part_bytes) % 8 == 0)
+        /* The last part may be cut short after its slots: two queues can take turns in one memory. */
+        if (0 <= self->rank && self->rank < self->size && SLOTS <= self->part_bytes && 0 <= self->slot_bytes &&
+            self->slot_bytes <= (self->part_bytes - SLOTS) / 2 && SLOTS + 2 * self->slot_bytes <= self->memory.len &&
+            self->size - 1 <= (self->memory.len - SLOTS - 2 * self->slot_bytes) / self->part_bytes &&
+            ((uintptr_t)self->memory.buf | self->part_bytes) % 8 == 0)
             return (PyObject *)self;
         PyErr_Format(PyExc_ValueError, "%zd bytes do not hold %zd aligned parts of %zd with two slots of %zd",
                      self->memory.len, self->size, self->part_bytes, self->slot_bytes);

@@ -34,6 +34,23 @@ static int find(PyObject *name, const char *const *names, int count, const char 
 
 static bool is_length(Py_ssize_t value) { return 0 <= value && value <= MAX_LENGTH; }
 
+int add_need(Needs *needs, Py_ssize_t buffer, Need more) {
+    if (buffer >= needs->count) {
+        Need *of = PyMem_Realloc(needs->of, (buffer + 1) * sizeof(Need));
+        if (!of) return PyErr_NoMemory(), -1;
+        for (needs->of = of; needs->count <= buffer; needs->count++) of[needs->count] = (Need){0, false};
+    }
+    needs->of[buffer].bytes = Py_MAX(needs->of[buffer].bytes, more.bytes);
+    needs->of[buffer].written |= more.written;
+    return 0;
+}
+
+int add_needs(Needs *needs, const Needs *more) {
+    for (Py_ssize_t i = 0; i < more->count; i++)
+        if (add_need(needs, i, more->of[i])) return -1;
+    return 0;
+}
+
 static int read_operand(Routine *self, PyObject *given, const Instruction *move, Operand *operand, bool written) {
     Py_ssize_t length = move->length;
     int buffer, wide;
@@ -52,15 +69,7 @@ static int read_operand(Routine *self, PyObject *given, const Instruction *move,
         self->slot_bytes = Py_MAX(self->slot_bytes, operand->offset + bytes);
         return 0;
     }
-    if (buffer >= self->buffers) {
-        Need *needs = PyMem_Realloc(self->needs, (operand->buffer + 1) * sizeof(Need));
-        if (!needs) return PyErr_NoMemory(), -1;
-        for (self->needs = needs; self->buffers <= buffer; self->buffers++) needs[self->buffers] = (Need){0, false};
-    }
-    Need *need = &self->needs[buffer];
-    need->bytes = Py_MAX(need->bytes, operand->offset + length * operand->itemsize);
-    need->written |= written;
-    return 0;
+    return add_need(&self->needs, buffer, (Need){operand->offset + length * operand->itemsize, written});
 }
 
 static int read_instruction(Routine *self, PyObject *given, Instruction *to) {
@@ -86,12 +95,9 @@ static int read_instruction(Routine *self, PyObject *given, Instruction *to) {
 /* A run acquires its buffers once, for whichever of the two routines it executes. */
 static int adopt(Routine *self, PyObject *given) {
     Routine *direct = (Routine *)given;
-    if (!Py_IS_TYPE(given, &RoutineType) || direct->chunks != 1 || direct->buffers > self->buffers)
+    if (!Py_IS_TYPE(given, &RoutineType) || direct->chunks != 1 || direct->needs.count > self->needs.count)
         return invalid("a routine of one chunk on the same buffers", given);
-    for (Py_ssize_t i = 0; i < direct->buffers; i++) {
-        self->needs[i].bytes = Py_MAX(self->needs[i].bytes, direct->needs[i].bytes);
-        self->needs[i].written |= direct->needs[i].written;
-    }
+    if (add_needs(&self->needs, &direct->needs)) return -1;
     self->slots = Py_MAX(self->slots, direct->slots);
     self->slot_bytes = Py_MAX(self->slot_bytes, direct->slot_bytes);
     self->direct = (Routine *)Py_NewRef(given);
@@ -130,29 +136,29 @@ static void routine_free(PyObject *object) {
     Routine *self = (Routine *)object;
     for (Py_ssize_t i = 0; i < self->count; i++) PyMem_Free(self->instructions[i].operands);
     PyMem_Free(self->instructions);
-    PyMem_Free(self->needs);
+    PyMem_Free(self->needs.of);
     Py_XDECREF(self->direct);
     Py_TYPE(object)->tp_free(object);
 }
 
-void release_buffers(const Routine *self, Py_buffer *views) {
-    for (Py_ssize_t i = 0; i < self->buffers; i++) PyBuffer_Release(&views[i]);
+void release_buffers(const Needs *needs, Py_buffer *views) {
+    for (Py_ssize_t i = 0; i < needs->count; i++) PyBuffer_Release(&views[i]);
 }
 
 /* The views are zeroed. Buffers that no instruction uses are not looked at. */
-int acquire_buffers(const Routine *self, PyObject *buffers, Py_buffer *views) {
-    if (!PyTuple_Check(buffers) || PyTuple_GET_SIZE(buffers) < self->buffers) {
-        PyErr_Format(PyExc_ValueError, "the routine needs a tuple of %zd buffers", self->buffers);
+int acquire_buffers(const Needs *needs, PyObject *buffers, Py_buffer *views) {
+    if (!PyTuple_Check(buffers) || PyTuple_GET_SIZE(buffers) < needs->count) {
+        PyErr_Format(PyExc_ValueError, "the routine needs a tuple of %zd buffers", needs->count);
         return -1;
     }
-    for (Py_ssize_t i = 0; i < self->buffers; i++) {
-        Need need = self->needs[i];
+    for (Py_ssize_t i = 0; i < needs->count; i++) {
+        Need need = needs->of[i];
         if (!need.bytes) continue;
         if (!PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, i), &views[i], need.written ? PyBUF_WRITABLE : 0)) {
             if (views[i].len >= need.bytes) continue;
             PyErr_Format(PyExc_ValueError, "buffer %zd has %zd bytes, and needs %zd", i, views[i].len, need.bytes);
         }
-        release_buffers(self, views);
+        release_buffers(needs, views);
         return -1;
     }
     return 0;
@@ -216,20 +222,25 @@ bool execute_move(const Routine *self, const Instruction *move, Py_ssize_t chunk
     return true;
 }
 
+/* For a routine without barriers and slots. */
+void execute_routine(const Routine *self, const Py_buffer *views) {
+    PyThreadState *thread = self->work_bytes > LONG_WORK_BYTES ? PyEval_SaveThread() : NULL;
+    for (Py_ssize_t chunk = 0; chunk < self->chunks; chunk++)
+        for (Py_ssize_t i = 0; i < self->count; i++)
+            execute_move(self, &self->instructions[i], chunk, views, (Slots){NULL, 0}, (Slots){NULL, 0});
+    if (thread) PyEval_RestoreThread(thread);
+}
+
 static PyObject *routine_run(PyObject *object, PyObject *buffers) {
     Routine *self = (Routine *)object;
     if (self->has_barrier || self->slots)
         return PyErr_Format(PyExc_ValueError, "a routine with barriers or slots needs a queue");
-    Py_buffer *views = PyMem_Calloc(self->buffers, sizeof(Py_buffer));
+    Py_buffer *views = PyMem_Calloc(self->needs.count, sizeof(Py_buffer));
     if (!views) return PyErr_NoMemory();
-    int failed = acquire_buffers(self, buffers, views);
+    int failed = acquire_buffers(&self->needs, buffers, views);
     if (!failed) {
-        PyThreadState *thread = self->work_bytes > LONG_WORK_BYTES ? PyEval_SaveThread() : NULL;
-        for (Py_ssize_t chunk = 0; chunk < self->chunks; chunk++)
-            for (Py_ssize_t i = 0; i < self->count; i++)
-                execute_move(self, &self->instructions[i], chunk, views, (Slots){NULL, 0}, (Slots){NULL, 0});
-        if (thread) PyEval_RestoreThread(thread);
-        release_buffers(self, views);
+        execute_routine(self, views);
+        release_buffers(&self->needs, views);
     }
     PyMem_Free(views);
     return failed ? NULL : Py_NewRef(Py_None);

@@ -1,5 +1,5 @@
 /* The first steps of a call whose plan is cached, which in Python take longer than a small collective itself: read the
-   arrays' signature, find the plan, start it in the queue, and record the operation. It decides nothing; any call that
+   arrays' signature, find the plan, start it at the port, and record the operation. It decides nothing; any call that
    it does not recognise is left untouched. running/shortcut.py has the contract. */
 #include "kernel.h"
 
@@ -96,15 +96,58 @@ static bool is_within(uintptr_t address, PyObject *ranges) {
     return false;
 }
 
-enum { BOARD, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, ARGUMENTS };
-enum { ROUTINE, WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + 2, FIELDS = STARTED + 2 }; /* of Compiled.shortcut */
+enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, ARGUMENTS };
+enum { WORK, WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + 2, FIELDS = STARTED + 2 }; /* of Compiled.shortcut */
+
+/* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
+static PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
+    const Needs *needs = Py_IS_TYPE(work, &ProgramType) ? &((Program *)work)->needs : NULL;
+    if (!needs || needs->count <= SCRATCH || !needs->of[SCRATCH].bytes) return PyTuple_Pack(2, x, out);
+    Py_ssize_t last = PyList_Check(port->spare) ? PyList_GET_SIZE(port->spare) - 1 : -1;
+    if (last < 0 || PyObject_Length(PyList_GET_ITEM(port->spare, last)) < needs->of[SCRATCH].bytes) return NULL;
+    PyObject *buffers = PyTuple_Pack(3, x, out, PyList_GET_ITEM(port->spare, last));
+    if (buffers && PyList_SetSlice(port->spare, last, last + 1, NULL)) Py_CLEAR(buffers);
+    return buffers;
+}
 
 /* Each new reference goes into `owned`, to be dropped at the end. */
 #define OWN(name, value) PyObject *name = *owned++ = (value); if (!name) return NULL
 
+typedef struct {
+    Port *port;
+    PyObject *plan, *work, *about, *code, *x, *out;
+    PyObject *mark, *marked; /* what to call on which array once that is written; NULL for nothing */
+    long long patience_ns;
+} Call;
+
+static PyObject *start(Call call, PyObject **owned, bool *begun) {
+    OWN(depth, PyLong_FromLong(2));
+    OWN(caller, PyObject_CallOneArg(get_frame, depth));
+    OWN(buffers, buffers_for(call.port, call.work, call.x, call.out));
+
+    *begun = true;
+    Entry entry = {.number = call.port->started + 1, .began_ns = now_ns()};
+    OWN(started, port_begin(call.port, call.code, call.work, buffers, call.patience_ns ? 0 : BY_NUMBER, call.patience_ns));
+    Outcome outcome = outcome_of(started);
+    bool ended = call.patience_ns && outcome.state == DONE;
+    if (ended && call.mark) {
+        OWN(targets, PyTuple_Pack(1, call.marked));
+        OWN(marked, PyObject_CallOneArg(call.mark, targets));
+    }
+    entry.about = Py_NewRef(call.about);
+    entry.met_ns = outcome.met_ns;
+    entry.ended_ns = ended ? now_ns() : 0;
+    locate(&entry, (PyFrameObject *)caller);
+    if (ended && !PyList_GET_SIZE(readers)) return remember(entry), Py_NewRef(Py_True);
+    OWN(operation, as_operation(entry));
+    OWN(kept, PyObject_CallMethodOneArg(record, keep_name, operation));
+    return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, call.plan, buffers, operation, started);
+}
+
 static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObject **owned, bool *begun) {
-    bool in_place = args[OUT] == Py_None, blocking = PyObject_IsTrue(args[PATIENCE]) > 0;
-    if (!Py_IS_TYPE(args[BOARD], &QueueType) || !see(args[X], x)) return NULL;
+    bool in_place = args[OUT] == Py_None;
+    long long patience_ns = PyLong_AsLongLong(args[PATIENCE]);
+    if (patience_ns < 0 || !Py_IS_TYPE(args[PORT], &PortType) || !see(args[X], x)) return NULL;
     if (!in_place && (!see(args[OUT], out) || out->dtype != x->dtype || (x->low < out->high && out->low < x->high)))
         return NULL;
     OWN(signature, PyTuple_Pack(9, args[COLLECTIVE], x->dtype, x->shape, in_place ? Py_None : out->shape, args[OP],
@@ -112,31 +155,23 @@ static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObjec
     OWN(compiled, Py_XNewRef(PyDict_GetItemWithError(args[CACHE], signature)));
     OWN(entry, PyObject_GetAttr(compiled, shortcut_name));
     if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS) return NULL;
-    PyObject **fields = PySequence_Fast_ITEMS(entry), **form = fields + (blocking ? BLOCKING : STARTED);
-    if (is_within(x->low, fields[UNLESS]) || (!blocking && fields[ROUTINE] == Py_None)) return NULL;
-    OWN(buffers, PyTuple_Pack(2, x->buffer, in_place ? x->buffer : out->buffer));
-    OWN(depth, PyLong_FromLong(2));
-    OWN(caller, PyObject_CallOneArg(get_frame, depth));
+    PyObject **fields = PySequence_Fast_ITEMS(entry), **form = fields + (patience_ns ? BLOCKING : STARTED);
+    if (is_within(x->low, fields[UNLESS])) return NULL;
+    const Seen *target = in_place ? x : out;
+    return start((Call){(Port *)args[PORT], compiled, fields[WORK], form[0], form[1], x->buffer, target->buffer,
+                        fields[WRITES] == Py_True ? target->mark : NULL, args[in_place ? X : OUT], patience_ns},
+                 owned, begun);
+}
 
-    *begun = true;
-    Entry call = {.began_ns = now_ns()};
-    OWN(started, queue_start(args[BOARD], (PyObject *[]){form[1], fields[ROUTINE], buffers, args[PATIENCE]}, 4));
-    const Run *run = (Run *)started;
-    bool ended = blocking && run->state == DONE && fields[ROUTINE] != Py_None;
-    PyObject *target = args[in_place ? X : OUT], *mark = (in_place ? x : out)->mark;
-    if (ended && mark && fields[WRITES] == Py_True) {
-        OWN(targets, PyTuple_Pack(1, target));
-        OWN(marked, PyObject_CallOneArg(mark, targets));
-    }
-    call.about = Py_NewRef(form[0]);
-    call.number = run->number;
-    call.met_ns = run->met_ns;
-    call.ended_ns = ended ? now_ns() : 0;
-    locate(&call, (PyFrameObject *)caller);
-    if (ended && !PyList_GET_SIZE(readers)) return remember(call), Py_NewRef(Py_True);
-    OWN(operation, as_operation(call));
-    OWN(kept, PyObject_CallMethodOneArg(record, keep_name, operation));
-    return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, compiled, buffers, operation, started);
+static PyObject *conclude(PyObject *result, PyObject **owned, bool begun) {
+    for (int i = 0; owned[i]; i++) Py_DECREF(owned[i]);
+    if (result || begun) return result;
+    /* An unusual argument, which Python explains. Other errors, such as a signal handler's, are passed on. */
+    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_ValueError) && !PyErr_ExceptionMatches(PyExc_TypeError) &&
+        !PyErr_ExceptionMatches(PyExc_RuntimeError) && !PyErr_ExceptionMatches(PyExc_BufferError))
+        return NULL;
+    PyErr_Clear();
+    Py_RETURN_NONE;
 }
 
 PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
@@ -146,14 +181,20 @@ PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_
     PyObject *owned[16] = {0};
     bool begun = false;
     PyObject *result = start_cached(args, &x, &out, owned, &begun);
-    for (int i = 0; owned[i]; i++) Py_DECREF(owned[i]);
     forget(&x);
     forget(&out);
-    if (result || begun) return result;
-    /* An unusual argument, which Python explains. Other errors, such as a signal handler's, are passed on. */
-    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_ValueError) && !PyErr_ExceptionMatches(PyExc_TypeError) &&
-        !PyErr_ExceptionMatches(PyExc_RuntimeError) && !PyErr_ExceptionMatches(PyExc_BufferError))
-        return NULL;
-    PyErr_Clear();
-    Py_RETURN_NONE;
+    return conclude(result, owned, begun);
+}
+
+PyObject *shortcut_check(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != 3 || !get_frame || !PyTuple_Check(args[1]) || PyTuple_GET_SIZE(args[1]) != 3)
+        return PyErr_Format(PyExc_TypeError, "shortcut_check takes a port, a prepared call and nanoseconds");
+    PyObject *owned[16] = {0}, **prepared = PySequence_Fast_ITEMS(args[1]), *result = NULL;
+    bool begun = false;
+    long long patience_ns = PyLong_AsLongLong(args[2]);
+    if (patience_ns > 0 && Py_IS_TYPE(args[0], &PortType))
+        result = start((Call){(Port *)args[0], args[1], prepared[0], prepared[1], prepared[2], Py_None, Py_None, NULL, NULL,
+                              patience_ns},
+                       owned, &begun);
+    return conclude(result, owned, begun);
 }

@@ -21,6 +21,7 @@ from hpcdl.kernel.instructions import (
     DIFFERENT,
     DONE,
     PENDING,
+    POST_BYTES,
     POSTS,
     REFUSED,
     ROOM,
@@ -117,9 +118,9 @@ class Run:
     stage = 0
     """How many barriers this rank has reached."""
 
-    def __init__(self, number: int, code: int, stages: Iterator[bool] | None) -> None:
+    def __init__(self, number: int, lowest: int, highest: int, stages: Iterator[bool] | None) -> None:
         self.number, self.stages = number, stages
-        self.code = self.lowest = self.highest = code
+        self.lowest, self.highest = lowest, highest
 
 
 class Queue:
@@ -147,9 +148,15 @@ class Queue:
 
     def start(self, code: int, routine: Routine | None, buffers: tuple[Any, ...], patience_ns: int, /) -> Run:
         """Append a run, which without a routine only compares codes, and `advance` it."""
+        return self.append(code, code, routine, buffers, patience_ns)
+
+    def append(
+        self, lowest: int, highest: int, routine: Routine | None, buffers: tuple[Any, ...], patience_ns: int
+    ) -> Run:
+        """`start` for a port, which may know of several codes."""
         with self._starting:
             self.started += 1
-            run = Run(self.started, code, routine.stages(buffers, self) if routine else None)
+            run = Run(self.started, lowest, highest, routine.stages(buffers, self) if routine else None)
             if routine:
                 self._to_execute.append(run)
             self._to_post.append(run)
@@ -173,6 +180,10 @@ class Queue:
             if time - since > SPIN_NS:
                 os.sched_yield()
         return moved
+
+    def is_empty(self) -> bool:
+        """Return whether all runs have ended."""
+        return not (self._to_post or self._to_compare or self._to_execute)
 
     def _step(self) -> bool:
         if self._broken:
@@ -206,21 +217,23 @@ class Queue:
             if run.number - ROOM > self._compared_by_all:
                 return False
             fence()
-        post = self._mine + POSTS // WORD + 2 * (run.number % ROOM)
-        words[post + 1] = run.code
+        post = self._mine + (POSTS + POST_BYTES * (run.number % ROOM)) // WORD
+        words[post + 1], words[post + 2] = run.lowest, run.highest
         fence()
         words[post] = run.number
         return True
 
     def _compare(self, run: Run) -> bool:
-        words, post = self._words, POSTS // WORD + 2 * (run.number % ROOM)
+        words, post = self._words, (POSTS + POST_BYTES * (run.number % ROOM)) // WORD
         for other in self._others:
             if words[other + post] != run.number:
                 return False
         fence()
         for other in self._others:
-            if (code := words[other + post + 1]) != run.code:
-                run.lowest, run.highest = min(run.lowest, code), max(run.highest, code)
+            if (code := words[other + post + 1]) < run.lowest:
+                run.lowest = code
+            if (code := words[other + post + 2]) > run.highest:
+                run.highest = code
         fence()
         words[self._mine + COMPARED // WORD] = run.number
         run.met_ns = perf_counter_ns()

@@ -9,10 +9,9 @@ import numpy as np
 
 from hpcdl.collectives.schedule import bits
 from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown
-from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import PENDING
 from hpcdl.ranks.channel import Channel, held
-from hpcdl.ranks.meeting import WHERE_BITS, Compared, Message, Queued, ask, code_of
+from hpcdl.ranks.meeting import WHERE_BITS, Message, Started, ask, code_of
 from hpcdl.ranks.memory import ROW_BYTES
 from hpcdl.watching.record import CAME, ENDED, NUMBER, About, Operation, begin, now
 
@@ -49,19 +48,12 @@ def agree(
 
 
 def answered(
-    channel: Channel, operation: Operation, call: str, question: Run | Compared
+    channel: Channel, operation: Operation, call: str, question: Started
 ) -> Generator[Any, None, tuple[int, int]]:
-    """Wait for all ranks' codes, and return the lowest and the highest. Raise on all ranks if their calls differ."""
-    if isinstance(question, Compared):
-        yield question
-        lowest, highest, operation[CAME] = question.answer()
-    else:
-        if question.state == PENDING:
-            if channel.board is None:
-                channel.poke()  # raises: the communicator was freed
-            assert channel.board is not None
-            yield Queued(channel.board, question, channel.poke)
-        lowest, highest, operation[CAME] = question.lowest, question.highest, question.met_ns
+    """Wait for a call, and return the lowest and the highest code. Raise on all ranks if their calls differ."""
+    if question.state == PENDING:
+        yield channel.waiting(channel.port, question)
+    lowest, highest, operation[CAME] = question.lowest, question.highest, question.met_ns
     if (lowest ^ highest) >> WHERE_BITS:
         yield from _disagree(channel, operation[NUMBER], call)
     return lowest, highest

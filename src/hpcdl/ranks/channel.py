@@ -10,53 +10,68 @@ import atexit
 import os
 import threading
 import weakref
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Generator
-from typing import Any, NoReturn, TypeVar
+from functools import partial
+from typing import Any, NoReturn
 
 from mpi4py import MPI
 
-from hpcdl import kernel, settings
+from hpcdl import settings
 from hpcdl.arrays.pinned import Pool
-from hpcdl.choosing import table
+from hpcdl.choosing import short
 from hpcdl.choosing.model import CHUNK_BYTES, Shape
-from hpcdl.collectives import Nodes
 from hpcdl.errors import HpcdlError
-from hpcdl.kernel import Queue, fence
-from hpcdl.kernel.instructions import SLOTS
+from hpcdl.kernel import Port, Program, Queue
+from hpcdl.kernel.instructions import NUMBERED_TAGS, PLAIN_TAG, SILENT_TAG, SLOTS
 from hpcdl.logs import warn
+from hpcdl.ranks import queues
+from hpcdl.ranks.check import Check
 from hpcdl.ranks.descriptors import make_room
+from hpcdl.ranks.duplicate import Duplicating, duplicate
+from hpcdl.ranks.introduction import introduce, own_card
 from hpcdl.ranks.launch import wrong_size
-from hpcdl.ranks.meeting import Message
-from hpcdl.ranks.memory import Place, allocate, exchange, label, lent, lent_ranges
-from hpcdl.ranks.nodes import group_by, parse_nodes
+from hpcdl.ranks.meeting import Message, Prepared, Queued, Started, code_of, new_port, tags
+from hpcdl.ranks.memory import Place, lent, lent_ranges
+from hpcdl.ranks.opening import Opening
 from hpcdl.ranks.pending import keep_past_exit
+from hpcdl.ranks.progress import Sequel, engine, in_flight, wait, without_blocking
+from hpcdl.ranks.queues import Queues
 from hpcdl.watching import watch
 from hpcdl.watching.record import ENDED, About, begin, now
 
-Result = TypeVar("Result")
-
-PLAIN, NUMBERED = 0, 16
-"""The tag of all plain calls, as a rank makes one after the other, and messages between two ranks keep their order.
-Behind it is room for others of one kind each; from NUMBERED on every operation has a tag of its own."""
+PLAIN = PLAIN_TAG
+APART_TAGS = {"native": PLAIN + 5, "grouped": PLAIN + 6}
+"""The duplicates that `Channel.apart` makes, each with the tag of its making."""
 
 MAX_SLOT_BYTES = 2 << 20
 """A slot holds a chunk for each rank of the node; on a wide node the chunks are shorter."""
 
-ALONE = '[0,"",0,0,"",[]]'
-"""What a rank that has nobody to be asked by says of itself."""
+FREED = "the communicator was freed while an operation on it was in progress"
+
+
+class _NoPort:
+    """Stands for the port of a channel that is not open."""
+
+    def __init__(self, started: int) -> None:
+        self.started = started
+
+    def start(self, *_: object) -> NoReturn:
+        raise HpcdlError(FREED)
+
+    advance = start
 
 
 class Channel(watch.Counted):
     """The private side of one communicator."""
 
-    queue: Queue | None = None
-    """Where this node's ranks run their calls in shared memory. A persistent plan has a queue of its own."""
+    opening: Opening | None
+    """The set-up, until it has ended. Before that only `rank` and `size` are known."""
+    queues: Queues | None = None
+    """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
-    """The same queue if all ranks are on this node: then they compare their calls there."""
-
-    asked = 0
-    """How many operations have begun, where no board counts them."""
+    """The one queue if all ranks are on this node: then they compare their calls there."""
+    key = ""
 
     ipc: Any = None
     """The CUDA IPC links to the node's other ranks, once a call has offered them."""
@@ -66,16 +81,12 @@ class Channel(watch.Counted):
     pause: Callable[[], object] | None = None
     """Called between two tests of what a collective waits for, so that a background thread can sleep there."""
 
-    def __init__(self, comm: MPI.Intracomm) -> None:
+    def __init__(self, comm: MPI.Intracomm, *, blocking: bool) -> None:
+        """Start the set-up, without waiting for any rank. With `blocking`, the caller will wait for it next."""
         super().__init__()
-        own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
-        # Here a rank is first waited for, and nobody knows yet how to ask it.
-        operation = begin(About(f"the first collective on a communicator of {comm.size} ranks", ""), 0, 0, None)
-        self.wire: MPI.Intracomm = comm.Dup()
-        self.rank, self.size = comm.rank, comm.size
+        self._comm, self.rank, self.size = comm, comm.rank, comm.size
         self.lock = threading.Lock()
         self._others: dict[str, MPI.Intracomm] = {}
-        self._tags = (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - NUMBERED
         self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
         """Compiled plans by signature, the oldest first."""
         self.cached_lines = 0
@@ -84,50 +95,79 @@ class Channel(watch.Counted):
         self.spare: list[Any] = []
         """Scratch that no call uses now."""
         self.pinned = Pool()
+        self.natives = deque[object]()
+        """A ticket for each non-blocking call by `native` that has not been handed to MPI yet."""
+        self.port: Port = _NoPort(0)  # type: ignore[assignment]
+        self.only_check = Program((), 0, 0, False)
+        """The program of a call that is nothing but the check, or that goes on by other means."""
 
-        card = own.card() if own else ALONE
-        rows = [
-            row.split("\n") for row in _now(exchange(self.wire, f"{os.getpid()} {_node()}\n{kernel.NATIVE:d}\n{card}"))
-        ]
-        operation[ENDED] = now()
-        self.peers = [watch.parse(card) for _, _, card in rows]
-        self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
-        self.members = tuple(member for member, _, _ in rows)
-        """The processes, by rank."""
-        labels = [member.partition(" ")[2] for member in self.members]
-        self.nodes = _nodes(self.wire, labels)
-        """The ranks of each node."""
-        self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
-        self.table = table.load(self.wire, self.size)
         self.no_memory = "" if settings.SHARED else "HPCDL_SHARED=0"
         """Why the ranks of a node share no memory; empty if they do, or nobody has tried yet."""
+        card = own_card()
+        self.opening = Opening(self._open(duplicate(comm, blocking=blocking), card), self._opened)
+
+    def _open(self, duplicating: Duplicating, card: str) -> Generator[Any, None, None]:
+        self.wire = yield from duplicating
+        known = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
+        self.members, self.peers, self.nodes, self.table = known.members, known.peers, known.nodes, known.table
+        self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
+        self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
         self.shape = Shape(tuple(map(len, self.nodes)), not self.no_memory)
         """The communicator as the choice of an algorithm sees it; alike on all ranks."""
-        self.native = all(rows[rank][1] == "1" for rank in self.node)
+        self.native = all(known.has_kernel[rank] for rank in self.node)
         """Whether all ranks of this node have the C kernel. It changes how long chunks are, and no bit."""
         self.slot_bytes = min(MAX_SLOT_BYTES, CHUNK_BYTES * len(self.node)) if self.native else MAX_SLOT_BYTES
         if self.size == 1:
             self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
-        elif settings.SHARED and any(labels[rank] != labels[node[0]] for node in self.nodes for rank in node):
+        elif not self.no_memory and not known.can_share:
             self.refuse_memory("a node's ranks are in several containers: give them one /dev/shm and pid namespace")
-        elif len(self.nodes) < self.size and settings.SHARED:
-            self.queue = _now(self.new_queue(self.slot_bytes))
-            self.board = self.queue if len(self.nodes) == 1 else None
+        elif len(self.nodes) < self.size and not self.no_memory:
+            slots = short.slot_bytes(len(self.nodes)), self.slot_bytes
+            self.queues = known.queues or (yield from self.new_queues(*slots))
+            self.board = self.queues[0] if self.queues and len(self.nodes) == 1 else None
+        self.check = Check(self.nodes if self.queues else tuple(zip(range(self.size))), self.rank)
+        self.only_check = Program(self.check.lines(), 0, self.check.messages, False)
+        work = None if self.board else self.only_check
+        self.barrier = Prepared(work, About("barrier", self.key), code_of("barrier"))
+        self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare)
+        _channels.add(self)
+        watch.follow(self)
+
+    def _opened(self, error: BaseException | None) -> None:
+        if error is None:
+            self.opening = None
+        else:
+            self.interrupt(error, self.opening)
+
+    def wait_until_open(self) -> None:
+        """Wait for the set-up. Here a rank is first waited for, and nobody knows yet how to ask it."""
+        if (opening := self.opening) is None or self.interrupted:
+            return
+        operation = begin(About(f"the first collective on a communicator of {self.size} ranks", ""), 0, 0, None)
+        try:
+            wait(opening)
+        except BaseException as error:
+            self.interrupt(error, opening)
+            raise
+        finally:
+            operation[ENDED] = now()
 
     @property
     def begun(self) -> int:  # type: ignore[override]
         """The number of the last operation."""
-        board = self.board
-        return self.asked if board is None else board.started
+        return self.port.started
 
-    def new_queue(self, slot_bytes: int) -> Generator[MPI.Request, None, Queue | None]:
-        """Make a queue in new shared memory; None, after a warning, if any rank has none. A collective call."""
-        problem = "" if kernel.NATIVE or fence.AVAILABLE else f"rank {self.rank} has neither the C kernel nor libatomic"
-        memory = yield from allocate(self.wire, self.node, SLOTS + 2 * slot_bytes, problem)
-        if isinstance(memory, str):
-            self.refuse_memory(memory)
+    def new_queues(self, inward_bytes: int, outward_bytes: int) -> Generator[MPI.Request, None, Queues | None]:
+        """Make queues in new shared memory; None, after a warning, if any rank has none. A collective call."""
+        made = yield from queues.new_queues(self.wire, self.node, inward_bytes, outward_bytes)
+        if isinstance(made, str):
+            self.refuse_memory(made)
             return None
-        return Queue(memory, self.node.index(self.rank), len(self.node), memory.part, slot_bytes)
+        return made
+
+    def waiting(self, port: Port, started: Started) -> Queued:
+        """Return a call at this channel's port, or at a plan's, as a request."""
+        return Queued(port, started, self.poke, spins=self.pause is None)
 
     def polled(self, request: MPI.Request) -> Message:
         """Return a request of MPI's in the form whose waiting yields the core and hears of the watch's verdict."""
@@ -162,14 +202,14 @@ class Channel(watch.Counted):
 
     def tag(self, number: int) -> int:
         """That of an operation which may be in flight beside others."""
-        return NUMBERED + number % self._tags
+        return NUMBERED_TAGS + number % tags()
 
     def poke(self) -> None:
         """Let MPI work on the messages of others. Raises what the watch has been told."""
         self.look()
         if not self.wire:  # a thread still waits for the others, and MPI would end the job
-            raise HpcdlError("the communicator was freed while an operation on it was in progress")
-        self.wire.Iprobe()
+            raise HpcdlError(FREED)
+        self.wire.Iprobe(self.rank, SILENT_TAG)
 
     def has_ended(self, rank: int) -> bool:
         """Has it told that its program ends?"""
@@ -201,12 +241,42 @@ class Channel(watch.Counted):
             self._others[name] = (make or self.wire.Dup)()
         return self._others[name]
 
+    def apart(self, name: str) -> Generator[Any, None, MPI.Intracomm]:
+        """The steps that give a duplicate for non-blocking calls, which need it at no fixed place among the others.
+
+        All ranks come here, each with one call at a time.
+        """
+        if name not in self._others:
+            group = self.wire.Get_group()
+            make: Any = partial(self.wire.Create_group, group, APART_TAGS[name])
+            self._others[name] = yield from without_blocking(make, self.look)
+            group.Free()
+        return self._others[name]
+
     def close(self) -> None:
-        """Free what is bound to the duplicate, and the duplicate itself (a collective call)."""
-        _Last.pair = object(), None
+        """The user's communicator is being freed. Free all that is bound to it, once its calls have completed."""
+        Last.pair = object(), None
+        if self._comm:
+            self.wait_until_open()  # Open MPI crashes if it is still duplicating that communicator
+            self._free_after_calls()
+        else:
+            # Its Free has returned: MPICH tells of it when the last request ends, inside a call that holds MPI's locks.
+            Sequel((), self._free_after_calls)
+
+    def _free_after_calls(self) -> None:
+        if not self.interrupted and (calls := [call for call, own in in_flight.copy().items() if own is self]):
+            Sequel(calls, self._free_after_calls)  # a call that waits for the set-up leaves another in its place
+        elif self.opening is None:
+            self._free()
+        elif not self.interrupted:  # else MPI may still be at work on the duplicate
+            Sequel((), self._free_after_calls)  # the set-up is just ending
+
+    def _free(self) -> None:
         self.release()
-        self.asked = self.begun
-        self.board = self.queue = None
+        if self.queues and not (self.interrupted or self.no_memory or self.verdict) and self.port.is_idle():
+            queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
+        self.port = _NoPort(self.begun)  # type: ignore[assignment]
+        self.board = self.queues = None
         for comm in (*self._others.values(), self.wire):
             comm.Free()
 
@@ -215,42 +285,19 @@ class Channel(watch.Counted):
         for plan in list(self.plans):
             plan.close()
         self.forget_plans()
+        if not MPI.Is_finalized():
+            self.only_check.Free()
         if not self.interrupted:  # else a stream may be waiting for a rank that is gone
             self.pinned.drain()
             if self.ipc is not None:
                 self.ipc.close()
 
     def forget_plans(self) -> None:
-        """Empty the cache of plans, and free the spare scratch."""
-        self.cache, self.cached_lines, self.spare = OrderedDict(), 0, []
-
-
-def _node() -> str:
-    """What is equal on the ranks of one node, whether it is a real one or pretended."""
-    pretended = parse_nodes(settings.NODES, MPI.COMM_WORLD.size) if settings.NODES else ()
-    number = next((number for number, ranks in enumerate(pretended) if MPI.COMM_WORLD.rank in ranks), "")
-    return f"{label()} {number}"
-
-
-def _nodes(wire: MPI.Intracomm, labels: list[str]) -> Nodes:
-    """The ranks of each node, from what `_node` says on each rank. A collective call."""
-    containers = {label.rpartition(" ")[0] for label in set(labels)}
-    if len({label.partition(" ")[0] for label in containers}) == len(containers):
-        return group_by(labels)
-    # Several containers run on one kernel. The launcher knows whether each is a node, or holds a rank of one node.
-    local = wire.Split_type(MPI.COMM_TYPE_SHARED)
-    first = local.bcast(wire.rank)
-    local.Free()
-    return group_by(zip(wire.allgather(first), (label.rpartition(" ")[2] for label in labels), strict=True))
-
-
-def _now(steps: Generator[MPI.Request, None, Result]) -> Result:
-    """Drive steps to their end, on a communicator that nobody uses yet."""
-    while True:
-        try:
-            Message(next(steps), lambda: None).Wait()
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
+        """Empty the cache of plans, and free their requests and the spare scratch."""
+        plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
+        for plan in () if MPI.Is_finalized() else list(plans.values()):
+            plan.free()
+        self.spare.clear()
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
@@ -261,16 +308,19 @@ _keyval = MPI.KEYVAL_INVALID
 _first = threading.Lock()
 
 
-class _Last:
+class Last:
     """The communicator that was asked for last, and its channel: to ask MPI takes half a microsecond."""
 
     pair: tuple[object, Any] = object(), None  # in one, as several threads ask
 
 
-def channel(comm: MPI.Comm | None = None) -> Channel:
-    """The channel of a communicator (COMM_WORLD by default); the first call on it is collective."""
+def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
+    """The channel of a communicator (COMM_WORLD by default); the first call on it is collective.
+
+    Unless this `waits`, the channel may still be `opening`.
+    """
     known: Any
-    last, known = _Last.pair
+    last, known = Last.pair
     if comm is last and not known.interrupted:
         return known  # type: ignore[no-any-return]
     given, comm = comm, MPI.COMM_WORLD if comm is None else comm
@@ -278,37 +328,25 @@ def channel(comm: MPI.Comm | None = None) -> Channel:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the communicator, so it must not call")
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, got {comm!r}")
-    known = None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)
-    if type(known) is not Channel:
-        known = _meet(comm)
+    known = (None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)) or _meet(comm, blocking=waits)
+    if waits and known.opening is not None:
+        known.wait_until_open()
     if known.interrupted:
         refuse()
-    _Last.pair = given, known
+    if known.opening is None:
+        Last.pair = given, known
     return known  # type: ignore[no-any-return]
 
 
-def _meet(comm: MPI.Intracomm) -> Channel:
-    """Make the channel; or wait for it, where another thread is at it."""
+def _meet(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
+    """Make the channel, unless another thread has just done so."""
     with _first:
         if _keyval == MPI.KEYVAL_INVALID:
             _first_use()
         known: Any = comm.Get_attr(_keyval)
         if known is None:
-            comm.Set_attr(_keyval, made := threading.Event())
-    if known is None:
-        try:
-            known = Channel(comm)
-            comm.Set_attr(_keyval, known)
-            _channels.add(known)
-            watch.follow(known)
-        finally:
-            made.set()  # and it stands for the channel for good, if a rank has left the others here
-    elif type(known) is threading.Event:
-        known.wait()
-        known = comm.Get_attr(_keyval)
-    if type(known) is not Channel:
-        refuse()
-    return known
+            comm.Set_attr(_keyval, known := Channel(comm, blocking=blocking))
+    return known  # type: ignore[no-any-return]
 
 
 def refuse() -> NoReturn:
@@ -322,9 +360,9 @@ def refuse() -> NoReturn:
 def _first_use() -> None:
     global _keyval
     # No copy function: a duplicate of the communicator starts without our attribute, and gets its own.
-    _keyval = MPI.Comm.Create_keyval(
-        delete_fn=lambda comm, keyval, known: known.close() if type(known) is Channel else None
-    )
+    _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, known: known.close())
+    # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _finalizing()), True)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
     # is freed here, since a dead rank would let a collective call hang.
     atexit.register(_at_exit)
@@ -334,9 +372,17 @@ def _first_use() -> None:
         warn(wrong)
 
 
+def _finalizing() -> None:
+    engine.stop()
+    for known in list(_channels):
+        known.forget_plans()
+        known.only_check.Free()
+
+
 def _at_exit() -> None:
     if os.getpid() != _process:
         return  # a forked child's end is not the rank's
+    engine.stop()
     watch.leave()
     for known in list(_channels):
         known.release()

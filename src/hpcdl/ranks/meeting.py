@@ -1,4 +1,4 @@
-"""How ranks wait for each other: for a message, for a run in the node's memory, and for the check before each call."""
+"""How ranks wait for each other: for a message, and for a call that a port has started, with its check."""
 
 from __future__ import annotations
 
@@ -6,14 +6,18 @@ import os
 import time
 import zlib
 from collections.abc import Callable
-from typing import Any, Protocol
+from functools import cache, partial
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcdl.kernel import Queue, Routine, Run
-from hpcdl.kernel.instructions import PENDING
-from hpcdl.watching.record import NUMBER, Operation, now
+from hpcdl.kernel import Port, Program, Routine, Run, Transfer
+from hpcdl.kernel.instructions import NUMBERED_TAGS, PENDING, PLAIN_TAG, SILENT_TAG
+from hpcdl.watching.record import NUMBER, About, Operation
+
+Started: TypeAlias = "Run | Transfer"
+"""A call at a port."""
 
 LOOKS = 12
 """How often to look before giving the core away between looks. With a core for every rank more looks gain nothing;
@@ -23,8 +27,11 @@ PATIENCE_S, NAP_S = 3e-4, 5e-5
 """How long to yield before sleeping between looks. A rank that yields is ready to run, so where ranks outnumber cores
 the system leaves two that wait on one core and two that compute on the other."""
 
+NAPS = 20
+"""After so many a rank finds out again whether its core is wanted. If not, it stays awake and serves MPI."""
+
 KERNEL_WAIT_NS = 150_000
-"""How long the kernel waits before MPI and signal handlers get a turn: longer than another rank needs for a chunk."""
+"""How long the kernel waits before signal handlers get a turn: longer than another rank needs for a chunk."""
 
 
 class Awaited(Protocol):
@@ -59,38 +66,72 @@ class Message:
 
 
 class Queued:
-    """A run in the node's shared memory, as a request.
+    """A call at a port, as a request.
 
     `poke` lets MPI work on its messages, for which another rank may be waiting, and raises what the watch has found.
+    Unless it `spins`, that is called between any two tests of a message.
     """
 
     moved = False
     """Whether the last test made progress."""
 
-    def __init__(self, queue: Queue, run: Run, poke: Callable[[], object]) -> None:
-        self._queue, self.run, self._poke = queue, run, poke
+    def __init__(self, port: Port, started: Started, poke: Callable[[], object], *, spins: bool = True) -> None:
+        self._port, self._started, self._poke, self._spins = port, started, poke, spins
 
     def Test(self) -> bool:
-        """Return whether it has ended. Keeps working while the other ranks do, or each test would move one chunk."""
-        self.moved = self._queue.advance(self.run, 0)
-        if self.moved:
-            self._queue.advance(self.run, KERNEL_WAIT_NS)
-        if self.run.state != PENDING:
+        """Return whether it has ended."""
+        self.moved = self._port.advance(self._started, 0)
+        if self._started.state != PENDING:
             return True
         self._poke()
         return False
 
     def Wait(self) -> None:
         """Wait until it has ended."""
-        run, idle_ns = self.run, 0
+        port, started, idle_ns, naps, spins = self._port, self._started, 0, 0, True
         while True:
-            patient = idle_ns < PATIENCE_S * 1e9
-            idle_ns = 0 if self._queue.advance(run, KERNEL_WAIT_NS if patient else 0) else idle_ns + KERNEL_WAIT_NS
-            if run.state != PENDING:
+            if port.advance(started, KERNEL_WAIT_NS if spins and not naps else 0):
+                idle_ns = naps = 0
+            if started.state != PENDING:
                 return
             self._poke()
-            if idle_ns and not patient:
+            listening = getattr(started, "listening", False)
+            spins, idle_ns = self._spins or not listening, idle_ns + KERNEL_WAIT_NS
+            if naps:
+                naps -= 1
                 time.sleep(NAP_S)
+            elif not spins:
+                os.sched_yield()
+            elif not listening and idle_ns > PATIENCE_S * 1e9 and port.is_crowded():
+                naps = NAPS
+
+
+@cache
+def tags() -> int:
+    """Return how many operations can have a tag of their own."""
+    return (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - NUMBERED_TAGS
+
+
+def new_port(wire: MPI.Intracomm, queues: tuple[Any, Any] | None, spare: list[Any] | None) -> Port:
+    """Return a port for messages on a private communicator."""
+    # A probe that finds a message makes no progress.
+    probe = partial(wire.Iprobe, wire.rank, SILENT_TAG)
+    return Port(wire, MPI.BYTE, probe, queues or (None, None), spare, tags())
+
+
+def new_scratch(nbytes: int) -> MPI.buffer:
+    """Return memory that begins on a cache line."""
+    memory = MPI.buffer(np.empty(nbytes + 64, np.uint8))
+    return memory[-memory.address % 64 :]
+
+
+def spare_scratch(spare: list[MPI.buffer], nbytes: int) -> MPI.buffer | None:
+    """Take the scratch that was used last. If it is too short it is dropped."""
+    try:
+        scratch = spare.pop()
+    except IndexError:
+        return None
+    return scratch if len(scratch) >= nbytes else None
 
 
 DEVICE, PRIVATE, MOVABLE, IN_NODE = range(4)
@@ -99,8 +140,8 @@ the place in it. A movable array is private, and may be moved to such memory."""
 
 WHERE_BITS = 31
 WHERE = (1 << WHERE_BITS) - 1
-UNCHECKED = -1 << WHERE_BITS
-"""The code of a call that the ranks do not compare. No hash is negative."""
+UNCHECKED = 0
+"""The code of every call that the ranks do not compare."""
 
 
 def code_of(call: str) -> int:
@@ -108,47 +149,28 @@ def code_of(call: str) -> int:
     return zlib.crc32(call.encode()) << WHERE_BITS
 
 
-class Compared(Message):
-    """The comparison of the ranks' codes where they share no memory: MPI's maximum of (code, -code).
+class Prepared(NamedTuple):
+    """A call without arrays, ready for the kernel's shortcut."""
 
-    Always the non-blocking form, whichever of ours was called, so that ours match each other.
-    """
-
-    def __init__(self, channel: Any, code: int) -> None:
-        self._largest = np.array((code, -code), np.int64)  # mpi4py does not keep a collective's buffers alive
-        self._request = channel.wire.Iallreduce(MPI.IN_PLACE, [self._largest, MPI.INT64_T], MPI.MAX)
-        self._look = channel.look
-
-    def answer(self) -> tuple[int, int, int]:
-        """Return the lowest code, the highest, and the time."""
-        highest, negated = self._largest.tolist()
-        return -negated, highest, now()
-
-
-class Assumed(Compared):
-    """Stands in for the comparison of an unchecked call: it sends nothing, and answers that the codes are equal."""
-
-    def __init__(self, channel: Any, code: int) -> None:
-        self._largest = np.array((code, -code), np.int64)
-        self._request, self._look = MPI.REQUEST_NULL, channel.look
+    work: Program | None
+    about: About
+    code: int
 
 
 def ask(
     channel: Any,
     operation: Operation,
     code: int,
-    routine: Routine | None = None,
+    work: Routine | Program | None = None,
     buffers: tuple[Any, ...] = (),
+    tag: int = PLAIN_TAG,
     patience_ns: int = 0,
-) -> Run | Compared:
-    """Start comparing the ranks' codes, as the communicator's next operation.
-
-    On one node a routine can go with it, which runs if the codes are equal.
-    """
+) -> Started:
+    """Start the communicator's next operation: `work` that begins with the check, or the check alone."""
+    if work is None and channel.board is None:
+        work, nbytes = channel.only_check, channel.check.scratch_bytes
+        buffers = None, None, (spare_scratch(channel.spare, nbytes) or new_scratch(nbytes)) if nbytes else None
     with channel.lock:  # with two threads, the number and the place in the order must go together
-        board: Queue | None = channel.board
-        if board is None:
-            operation[NUMBER] = channel.asked = channel.asked + 1
-            return Compared(channel, code) if code >= 0 else Assumed(channel, code)
-        operation[NUMBER] = board.started + 1
-        return board.start(code, routine, buffers, patience_ns)
+        operation[NUMBER] = channel.port.started + 1
+        started: Started = channel.port.start(code, work, buffers, tag, patience_ns)
+    return started

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from operator import index
 from typing import Any, TypeAlias
 
@@ -105,8 +107,21 @@ def bind_any(
     own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
     """Return the call, bound to arrays of any library, layout and device."""
+    return bind_later(own, collective, x, op, algorithm, out, root, counts)()
+
+
+def bind_later(
+    own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
+) -> Callable[[], Bound]:
+    """Take the arrays now, on the caller's stream, and return what binds the call once the channel is open."""
     op, root = _check_options(collective, op, algorithm), _root(root)
     arrays = Arrays(own, collective, *_roles(own, collective, x, out, root))
+    return partial(_bind_arrays, own, collective, arrays, op, algorithm, root, counts)
+
+
+def _bind_arrays(
+    own: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
+) -> Bound:
     source, target = arrays.x, arrays.target
     shape, kind = None if target is source else target.look.shape, "device" if source.device else "private"
     signature = collective, source.dtype, source.look.shape, shape, op, algorithm, root, counts, kind

@@ -1,12 +1,13 @@
 """The road of every call, in all its forms: bind it to its cached plan, compare it with the other ranks', run it.
 
-On one node the kernel compares and runs in one step, and for a cached plan `shortcut` leads straight there. Whatever is
-left goes on in `_remaining`. Importing this starts MPI.
+The kernel compares and runs in one step, and for a cached plan `shortcut` leads straight there. Whatever is left goes
+on in `_remaining`. Importing this starts MPI.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from functools import partial
 from threading import Lock
 from typing import Any, NamedTuple
@@ -15,21 +16,24 @@ from mpi4py import MPI
 from numpy import ndarray
 
 from hpcdl.arrays.host import Array
-from hpcdl.kernel import Run
-from hpcdl.kernel.instructions import DONE, PENDING
+from hpcdl.choosing import short
+from hpcdl.kernel.instructions import BY_NUMBER, DONE
 from hpcdl.ranks.agreement import agree, answered, together
-from hpcdl.ranks.channel import PLAIN, Channel, channel
-from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Compared, ask
+from hpcdl.ranks.channel import PLAIN, Channel, Last, channel
+from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Started, ask
+from hpcdl.ranks.progress import engine, in_flight, wait
 from hpcdl.running import host, persistent
-from hpcdl.running.arguments import Bound, bind, bind_any, storage_of, written
+from hpcdl.running.arguments import Bound, bind, bind_any, bind_later, storage_of, written
 from hpcdl.running.compiled import Compiled, of_kind
+from hpcdl.running.deferred import when_open
 from hpcdl.running.execution import Execution
 from hpcdl.running.ipc import PEER
-from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish, in_flight, wait
-from hpcdl.running.script import whole_lines
-from hpcdl.running.shortcut import shortcut
+from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish
+from hpcdl.running.script import MORE, OUT, X, whole_lines
+from hpcdl.running.shortcut import shortcut, shortcut_check
 from hpcdl.watching.record import ABOUT, CAME, ENDED, NUMBER, WAITS, About, Operation, begin, now
 
+_NUMPY_OR_NONE = ndarray, type(None)
 _TO_OR_FROM_ROOT = frozenset(("reduce", "gather", "scatter"))
 
 
@@ -49,13 +53,15 @@ class Asked(NamedTuple):
 
 def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Any:
     """Make a blocking call, and return its result."""
-    own = channel(comm)
+    last, own = Last.pair
+    if comm is not last or own.interrupted:
+        own = channel(comm)
     if not in_flight:
         source, target, result = x, out, x if out is None else out
         if collective in _TO_OR_FROM_ROOT and own.rank != root:
             source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
         try:
-            begun = shortcut(own.board, own.cache, collective, source, op, algorithm, target, root, KERNEL_WAIT_NS)
+            begun = shortcut(own.port, own.cache, collective, source, op, algorithm, target, root, KERNEL_WAIT_NS)
             if begun is True:
                 return result
             if begun is not None:
@@ -65,19 +71,16 @@ def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: An
             own.interrupt(error, x, out)
             raise
     try:
-        bound = compiled, buffers, where, result, arrays = bind(own, collective, x, op, algorithm, out, root)
-        execution = Execution(own, "", compiled, buffers, arrays) if compiled.script else None
+        bound = compiled, _, where, result, arrays = bind(own, collective, x, op, algorithm, out, root)
+        buffers, execution = _prepared(own, "", bound)
     except Exception as error:
         return finish(agree(own, "", error))
     operation, question = begin(compiled.about, 0, 0, 2), None
     patience_ns = 0 if in_flight else KERNEL_WAIT_NS
     try:
-        question = ask(own, operation, compiled.code | where, compiled.routine, buffers, patience_ns)
-        if arrays is None and _agreed(operation, question):
-            if execution is not None:
-                for awaited in execution.run(PLAIN, own.queue):
-                    wait(awaited)
-                execution.release()
+        question = ask(own, operation, compiled.code | where, compiled.work, buffers, PLAIN, patience_ns)
+        if arrays is None and execution is None and question.state == DONE:
+            operation[CAME] = question.met_ns
             return written(result)
         return finish(_remaining(own, operation, "", bound, execution, question))
     except BaseException as error:
@@ -87,69 +90,75 @@ def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: An
         operation[ENDED] = now()
 
 
-def _agreed(operation: Operation, question: Run | Compared) -> bool:
-    """Return whether a blocking call is known to be alike on all ranks, without the cost of making its steps."""
-    if isinstance(question, Compared):
-        wait(question)
-        lowest, highest, operation[CAME] = question.answer()
-        return lowest == highest
-    operation[CAME] = question.met_ns
-    return question.state == DONE
+def _prepared(own: Channel, form: str, bound: Bound) -> tuple[tuple[Any, ...], Execution | None]:
+    """Get all memory before the check, where one rank's lack of it can still be an error on all.
+
+    Return the buffers of the plan's `work`, and what follows that if it is not the whole call.
+    """
+    compiled, buffers, _, _, arrays = bound
+    execution = None if compiled.is_whole else Execution(own, form, compiled, buffers, arrays)
+    if compiled.work is not None and compiled.scratch_bytes:
+        buffers = buffers[X], buffers[OUT], host.take_scratch(own.spare, compiled.scratch_bytes), *buffers[MORE:]
+    return buffers, execution
 
 
-def _go_on(own: Channel, compiled: Compiled, buffers: tuple[Any, ...], operation: Operation, question: Run) -> None:
+def _go_on(own: Channel, compiled: Compiled, buffers: tuple[Any, ...], operation: Operation, question: Started) -> None:
     """Finish a blocking call that the shortcut has begun."""
-    script = compiled.script
     try:
-        if script is not None and question.state == DONE:
-            scratch = host.take_scratch(own.spare, script.scratch_bytes)
-            for awaited in host.run(script, own, (*buffers, scratch), PLAIN):
-                wait(awaited)
-            host.return_scratch(own.spare, scratch)
-        else:
-            execution = Execution(own, "", compiled, buffers, None) if script else None
-            finish(_remaining(own, operation, "", (compiled, buffers, PRIVATE, None, None), execution, question))
+        finish(_remaining(own, operation, "", (compiled, buffers, PRIVATE, None, None), None, question))
     finally:
         operation[ENDED] = now()
 
 
 def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Work:
     """Start a non-blocking call."""
-    own = channel(comm)
-    held = x if out is None and type(x) is ndarray else (storage_of(x), storage_of(out))
-    if collective not in _TO_OR_FROM_ROOT:
+    last, own = Last.pair
+    if comm is not last or own.interrupted:
+        own = channel(comm, False)
+    held = (x, out) if type(x) is ndarray and type(out) in _NUMPY_OR_NONE else (storage_of(x), storage_of(out))
+    if own.opening is not None:
         try:
-            if begun := shortcut(own.board, own.cache, collective, x, op, algorithm, out, root, 0):
-                return _QueuedWork(own, begun, x if out is None else out, held)
-        except BaseException as error:
-            own.interrupt(error, held)
-            raise
+            binding = bind_later(own, collective, x, op, algorithm, out, root)
+        except Exception as error:
+            return when_open(own, partial(_refusing, own, error))
+        return when_open(own, partial(_start, own, binding, held, None))
+    source, target, result = x, out, x if out is None else out
+    if collective in _TO_OR_FROM_ROOT and own.rank != root:
+        source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
     try:
-        bound = compiled, buffers, where, result, arrays = bind(own, collective, x, op, algorithm, out, root)
-        if own.board is None and DEVICE < where < PEER and own.queue is not None:
-            # by_node enters the node's queue again after its messages, which ranks would do in different orders.
-            compiled, where = of_kind(own, compiled, "mixed"), PRIVATE
-            bound = compiled, buffers, where, result, arrays
-        execution = Execution(own, "i", compiled, buffers, arrays) if compiled.script else None
+        if begun := shortcut(own.port, own.cache, collective, source, op, algorithm, target, root, 0):
+            return _QueuedWork(own, begun, result, held)
+    except BaseException as error:
+        own.interrupt(error, held)
+        raise
+    return _start(own, partial(bind, own, collective, x, op, algorithm, out, root), held, 3)
+
+
+def _start(own: Channel, binding: Callable[[], Bound], held: object, depth: int | None) -> Work:
+    try:
+        bound = compiled, _, where, _, _ = binding()
+        buffers, execution = _prepared(own, "i", bound)
     except Exception as error:
-        operation = begin(NAMELESS, 0, 0, 2)
-        return Work(agree(own, "", error, operation), operation, pass_first=algorithm == "native")
+        return _refusing(own, error)
     about, code = compiled.started
-    operation = begin(about, 0, 0, 2)
+    operation = begin(about, 0, 0, depth)
     try:
-        question = ask(own, operation, code | where, compiled.routine, buffers)
-        steps = _remaining(own, operation, "i", bound, execution, question, held)
+        question = ask(own, operation, code | where, compiled.work, buffers, BY_NUMBER)
         if about.algorithm == "native":
-            # MPI matches its own collectives by their order, so this one is posted now, after the ranks have agreed.
-            return Work(steps, operation, pass_first=isinstance(question, Compared) or question.state == PENDING)
-        return Work(steps, operation)
+            own.natives.append(question)
+        return Work(_remaining(own, operation, "i", bound, execution, question, held), operation, ground=own)
     except BaseException as error:
         own.interrupt(error, held, bound, execution)
         raise
 
 
+def _refusing(own: Channel, error: Exception) -> Work:
+    operation = begin(NAMELESS, 0, 0, None)
+    return Work(agree(own, "", error, operation), operation, ground=own)
+
+
 class _QueuedWork(Work):
-    """A call that is one run of the kernel. Its steps are only made if that takes long, or the ranks differ."""
+    """A call that the shortcut has begun. Its steps are only made if it takes long, or the ranks differ."""
 
     _has_steps = False
 
@@ -157,7 +166,12 @@ class _QueuedWork(Work):
         self._own, self._operation = own, begun[2]
         self._operation[WAITS] = 0
         self._call = [(begun, result, held)]  # one thread gets to pop it, which is cheaper than a lock
-        in_flight[self] = None
+        in_flight[self] = own
+        if engine.idle:
+            engine.wake()
+
+    def is_neglected(self, before_ns: int) -> bool:
+        return (bool(self._call) or self._has_steps) and super().is_neglected(before_ns)  # else `wait` is at it
 
     def wait(self) -> None:
         if not self._try(KERNEL_WAIT_NS):
@@ -177,8 +191,8 @@ class _QueuedWork(Work):
                 (compiled, buffers, operation, queued), result, held = self._call.pop()
             except IndexError:
                 return False
-            if own.board is not None:
-                own.board.advance(queued, patience_ns)
+            # A queue drives its earlier runs. A program may wait for other calls, which only Python drives.
+            own.port.advance(queued, patience_ns if len(in_flight) == 1 or compiled.routine is not None else 0)
             if queued.state == DONE:
                 operation[CAME], operation[ENDED] = queued.met_ns, now()
                 self._value, self._done = result if type(result) is ndarray else written(result), True
@@ -207,23 +221,32 @@ def plan(
         finish(agree(own, "", error))
         raise
     assert arrays is not None
-    (about, code), question, queue = compiled.named("plan_"), None, None
+    (about, code), question, queues = compiled.named("plan_"), None, None
     operation = begin(about, 0, 0, 2)
     try:
         question = ask(own, operation, code | where)
         lowest, highest = finish(answered(own, operation, about.call, question))
         if lowest == highest and compiled.in_memory:
-            slot_bytes = min(own.slot_bytes, len(own.node) * whole_lines(about.nbytes))
-            making = own.new_queue(0 if compiled.signature.kind == "shared" else slot_bytes)
-            queue = finish(making, lambda request: wait(own.polled(request)))
-        if lowest != highest or (compiled.in_memory and queue is None):
+            queues = finish(own.new_queues(*_slot_bytes(own, compiled)), lambda request: wait(own.polled(request)))
+        if lowest != highest or (compiled.in_memory and queues is None):
             compiled, execution = finish(_by_messages(own, operation, "plan_", bound, lowest, highest))
-        return persistent.make(own, operation[NUMBER], compiled, buffers, arrays, execution, queue)
+        return persistent.make(own, operation[NUMBER], compiled, buffers, arrays, execution, queues)
     except BaseException as error:
         own.interrupt(error, question)
         raise
     finally:
         operation[ENDED] = now()
+
+
+def _slot_bytes(own: Channel, compiled: Compiled) -> tuple[int, int]:
+    """Return how long the slots of a plan's two queues must be."""
+    nbytes = whole_lines(compiled.about.nbytes)
+    if compiled.rides:
+        nbytes *= {"gather": own.size, "scatter": own.size, "alltoall": len(own.node)}.get(
+            compiled.signature.collective, 1
+        )
+        return (min(nbytes, short.slot_bytes(len(own.nodes))),) * 2
+    return 0, 0 if compiled.signature.kind == "shared" else min(own.slot_bytes, len(own.node) * nbytes)
 
 
 def steps(own: Channel, operation: Operation, asked: Asked) -> Steps:
@@ -241,14 +264,14 @@ def steps_of(
 ) -> Steps:
     """The steps of the call that `binding` returns. What it raises, all ranks raise."""
     try:
-        bound = compiled, buffers, where, _, arrays = binding()
-        execution = Execution(own, "", compiled, buffers, arrays) if compiled.script else None
+        bound = compiled, _, where, _, _ = binding()
+        buffers, execution = _prepared(own, "", bound)
     except Exception as error:
         yield from agree(own, "", error, operation)
         raise
     move = move if where == PRIVATE else None
     operation[ABOUT] = compiled.about
-    question = ask(own, operation, compiled.code | (MOVABLE if move else where), compiled.routine, buffers)
+    question = ask(own, operation, compiled.code | (MOVABLE if move else where), compiled.work, buffers)
     return (yield from _remaining(own, operation, "", bound, execution, question, (held, binding), move))
 
 
@@ -258,19 +281,21 @@ def _remaining(
     form: str,
     bound: Bound,
     execution: Execution | None,
-    question: Run | Compared,
+    question: Started,
     held: object = None,
     move: Callable[[], Steps] | None = None,
 ) -> Steps:
     """The steps after the ranks were asked. `held` keeps the buffers' memory alive meanwhile."""
     _, _, _, result, arrays = bound
+    ticket = question if form and operation[ABOUT].algorithm == "native" else None
     try:
         lowest, highest = yield from answered(own, operation, operation[ABOUT].call, question)
         if lowest != highest:
             _, execution = yield from _by_messages(own, operation, form, bound, lowest, highest)
         if execution is not None:
-            yield from execution.run(own.tag(operation[NUMBER]) if form else PLAIN, own.queue)
-            execution.release()
+            if execution.native:
+                execution.native.ticket = ticket
+            yield from execution.run(own.tag(operation[NUMBER]) if form else PLAIN)
         if arrays is None:
             written(result)
         else:
@@ -281,6 +306,10 @@ def _remaining(
     except BaseException as error:
         own.interrupt(error, held, bound, execution, question)
         raise
+    finally:
+        if ticket is not None:
+            with suppress(ValueError):  # it has been handed to MPI
+                own.natives.remove(ticket)
 
 
 def _by_messages(
@@ -302,8 +331,22 @@ def _by_messages(
 
 def barrier(comm: MPI.Comm | None) -> None:
     """All ranks have called it: that is what every check finds out."""
-    own = channel(comm)
-    operation = begin(About("barrier", own.key), 0, 0, 2)
+    last, own = Last.pair
+    if comm is not last or own.interrupted:
+        own = channel(comm)
+    try:
+        if not in_flight and (begun := shortcut_check(own.port, own.barrier, KERNEL_WAIT_NS)):
+            if begun is not True:
+                _, _, operation, question = begun
+                try:
+                    finish(answered(own, operation, "barrier", question))
+                finally:
+                    operation[ENDED] = now()
+            return
+    except BaseException as error:
+        own.interrupt(error)
+        raise
+    operation = begin(own.barrier.about, 0, 0, 2)
     try:
         finish(agree(own, "barrier", operation=operation))
     finally:
@@ -312,6 +355,10 @@ def barrier(comm: MPI.Comm | None) -> None:
 
 def start_barrier(comm: MPI.Comm | None) -> Work:
     """The i form."""
-    own = channel(comm)
-    operation = begin(About("ibarrier", own.key), 0, 0, 2)
-    return Work(agree(own, "ibarrier", operation=operation), operation)
+    own = channel(comm, False)
+    return _start_barrier(own, 3) if own.opening is None else when_open(own, partial(_start_barrier, own, None))
+
+
+def _start_barrier(own: Channel, depth: int | None) -> Work:
+    operation = begin(About("ibarrier", own.key), 0, 0, depth)
+    return Work(agree(own, "ibarrier", operation=operation), operation, ground=own)

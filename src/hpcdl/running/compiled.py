@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import cached_property
-from itertools import accumulate, pairwise
 from math import prod
 from typing import Any
 
@@ -12,56 +11,110 @@ from hpcdl import collectives, settings
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.choosing.choice import choose_for
 from hpcdl.choosing.model import HOST, WHOLE_BYTES
-from hpcdl.collectives import Span, cut
+from hpcdl.collectives import Nodes, Span, cut
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.kernel import Routine
+from hpcdl.kernel import Program, Routine
 from hpcdl.ranks.channel import Channel
+from hpcdl.ranks.check import Cargo
 from hpcdl.ranks.meeting import PRIVATE, UNCHECKED, code_of
 from hpcdl.ranks.memory import lent_ranges
-from hpcdl.running import by_node, messages, native, relay
+from hpcdl.running import by_node, messages, native, radix, relay
 from hpcdl.running.in_memory import Node
-from hpcdl.running.messages import Vectors
-from hpcdl.running.script import MORE, OUT, Piece, Region, Script, X
+from hpcdl.running.places import as_radix, by_peer, gathered_of, is_short, pieces_of, regions_of, vectors_of
+from hpcdl.running.script import OUT, WAIT, Region, Script, X
 from hpcdl.running.signature import PAIRWISE, Signature, share
 from hpcdl.watching.record import About
 
 CACHED_PLANS, CACHED_LINES = 512, 200_000
-"""The bounds of a communicator's cache. A plan holds no array, scratch or request: 2 kB, and 300 bytes a line."""
-
-SURE_BYTES = 2 << 20
-"""A repeated call may take so much scratch after the check, when a failure could no longer be shared with all ranks."""
+"""The bounds of a communicator's cache. A plan holds no array or scratch: 2 kB, 300 bytes a line, and 64 requests."""
 
 
 class Compiled:
     """What one rank does in every call of a signature: a routine in the node's memory, or else a script."""
 
     routine: Routine | None = None
-    script: Script | None = None
     in_memory = False
     """Whether the ranks of a node work in shared memory; alike on all ranks."""
+    rides = False
+    """Whether the data travels in the messages of the check."""
     lines = 0
+    _script: Script | None = None
+    _program: Program | None = None
+    scratch_bytes = 0
+    """Of `work`."""
 
     def __init__(self, own: Channel, call: Signature) -> None:
         call.check(own.rank, own.size)
         n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
         nbytes = n * ITEMSIZES[call.dtype]
         asked = "auto" if call.algorithm == "auto" else _named(own, call)
-        shares = own.queue is not None and not own.no_memory and call.kind in HOST
-        name = _chosen(own, call, nbytes, shares=shares)
-        self.signature, self.n, self._rank = call, n, own.rank
+        shares = own.queues is not None and not own.no_memory and call.kind in HOST
+        self.signature, self.n, self._rank, self._size, self._check = call, n, own.rank, own.size, own.check
+        may_ride = own.board is None and call.kind in HOST and (shares or own.queues is None)
+        short = may_ride and asked in ("auto", "radix") and is_short(call, n, own.check.sizes)
+        name = _chosen(own, call, nbytes, shares=shares, short=short)
+        # Longer calls and those on devices learn from the comparison where the other ranks' arrays lie.
+        optional = own.board is None and nbytes <= WHOLE_BYTES and call.kind in HOST and call.counts is None
+        self._unchecked = optional and not settings.CHECK
         if name == "shared":
             self.routine, self.in_memory = _routine(own, call, n), True
+        elif name == "radix" and short:
+            self.rides, self.in_memory = True, shares
+            self._load()
         else:
-            self.script = script = Script(call.dtype, call.op)
+            self._script = script = Script(call.dtype, call.op)
             name = self._write(own, script, name, shares=shares)
             self.lines = len(script.lines)
         self.about = About(call.describe(asked), own.key, nbytes, name)
-        # Longer calls and those on devices learn from the comparison where the other ranks' arrays lie.
-        optional = own.board is None and nbytes <= WHOLE_BYTES and call.kind in HOST and call.counts is None
-        self.code = UNCHECKED if optional and not settings.CHECK else code_of(self.about.call)
-        in_place = shares and call.collective == "allreduce" and call.out is None
+        self.code = UNCHECKED if self._unchecked else code_of(self.about.call)
+        self.is_whole = self.routine is not None or (call.kind in HOST and name != "native")
+        """Whether `work` is the whole call. If not, an `Execution` follows it."""
+        in_place = shares and call.collective == "allreduce" and call.out is None and name != "radix"
         self.may_be_shared = nbytes > WHOLE_BYTES and in_place and (self.in_memory or asked == "auto")
         """Whether it pays to find out if the array lies in node-shared memory."""
+
+    @property
+    def script(self) -> Script | None:
+        """The lines without the check; None if there is a routine."""
+        if self.rides and self._script is None:
+            script = Script(self.signature.dtype, self.signature.op)
+            radix.write(script, self._cargo(script, self._check.nodes, None))
+            self._script = script
+        return self._script
+
+    @cached_property
+    def work(self) -> Routine | Program | None:
+        """What the port starts for a call: it begins with the check. None is the check alone."""
+        script, check = self._script if self.is_whole else None, self._check
+        if self.routine is not None or self.rides or (script is None and not self._unchecked):
+            return self.routine or self._program
+        holds = self.in_memory and script is not None
+        lines = check.skipped(holds_node=holds) if self._unchecked else check.lines(holds_node=holds)
+        checks, self.scratch_bytes = (0, 0) if self._unchecked else (check.messages, check.scratch_bytes)
+        if script is not None:
+            # The check has ended before the script begins, so they can use the same scratch.
+            self.scratch_bytes = max(self.scratch_bytes, script.scratch_bytes)
+            lines += [(WAIT, each[1] + checks, 0, 0, 0) if each[0] == WAIT else each for each in script.lines]
+        self._program = Program(lines, script.sent_bytes if script else 0, checks, False)
+        return self._program
+
+    def free(self) -> None:
+        """Free the requests that its calls have kept."""
+        if self._program is not None:
+            self._program.Free()
+
+    def _load(self) -> None:
+        """Make the program in which the data rides on the check."""
+        check, script = self._check, Script(self.signature.dtype, self.signature.op)
+        script.scratch_bytes = check.scratch_bytes
+        cargo = self._cargo(script, check.nodes, check.inboxes)
+        lines, sent_bytes = check.lines(cargo), sum(span.size for leg in cargo.legs for span in leg.sent.values())
+        self._program = Program(lines, sent_bytes, check.messages, False)
+        self.lines, self.scratch_bytes = len(lines), script.scratch_bytes
+
+    def _cargo(self, script: Script, nodes: Nodes, inboxes: Mapping[int, int] | None) -> Cargo:
+        schedule, layout = as_radix(self.signature, self.n, self._rank, nodes)
+        return radix.Loader(script, schedule, self._rank, layout, inboxes).cargo()
 
     def named(self, form: str) -> tuple[About, int]:
         """Return the record and the code of the call in a form: "", "i" or "plan_"."""
@@ -72,21 +125,19 @@ class Compiled:
     def started(self) -> tuple[About, int]:
         """Those of the non-blocking form."""
         about, code = self.named("i")
-        return about, UNCHECKED if self.code == UNCHECKED else code
+        return about, UNCHECKED if self._unchecked else code
 
     @cached_property
     def shortcut(self) -> tuple[Any, ...] | None:
-        """What kernel/shortcut.c needs: the routine, whether an array is written, the addresses at which x needs
+        """What kernel/shortcut.c needs: the `work`, whether an array is written, the addresses at which x needs
         another plan, and the record and code of the blocking and the non-blocking form."""
         call, (started, code) = self.signature, self.started
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
-        if returns_a_view or self.about.algorithm == "native":
+        if returns_a_view or not self.is_whole:
             return None
         writes = call.collective not in ("reduce", "gather") or self._rank == call.root
         unless = lent_ranges if self.may_be_shared else {}
-        if self.script and self.script.scratch_bytes > SURE_BYTES:
-            return None
-        return self.routine, writes, unless, self.about, self.code | PRIVATE, started, code | PRIVATE
+        return self.work, writes, unless, self.about, self.code | PRIVATE, started, code | PRIVATE
 
     def _write(self, own: Channel, script: Script, name: Any, *, shares: bool) -> str:
         """Write the script, and return the algorithm's own name."""
@@ -95,10 +146,13 @@ class Compiled:
             algorithm = collectives.find(name.algorithm, size, "allreduce", own.nodes)
             relay.write(script, call, algorithm, n, rank, size)
             return algorithm.name
+        if name == "radix":
+            radix.write(script, self._cargo(script, tuple(zip(range(size))), None))
+            return "radix"
         if call.collective in PAIRWISE:
-            messages.write_pairwise(script, *_by_peer(call, n, rank, size), rank, size)
+            messages.write_pairwise(script, *by_peer(call, n, rank, size), rank, size)
             return "direct"
-        vectors = _vectors(call, n, rank, size)
+        vectors = vectors_of(call, n, rank, size)
         if name == "native" or call.collective == "allgather" or (call.collective, call.root) == ("broadcast", rank):
             lo, hi = share(n, rank, size) if call.collective == "allgather" else (0, n)
             script.move(vectors.target.at(lo), (vectors.source.at(lo),), hi - lo)
@@ -107,7 +161,7 @@ class Compiled:
         algorithm = collectives.find(name, size, call.collective, own.nodes)
         self.in_memory = shares and not algorithm.own and algorithm.name.startswith("by_node")
         if self.in_memory and len(own.nodes) == 1:
-            self.routine, self.script = _routine(own, call, n), None
+            self.routine, self._script = _routine(own, call, n), None
         elif self.in_memory:
             by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank)
         else:
@@ -126,7 +180,9 @@ def compiled_for(own: Channel, signature: tuple[Any, ...]) -> Compiled:
         with own.lock:
             # The oldest goes: to note each use would cost every call more than the rare compiling again.
             while cache and (len(cache) >= CACHED_PLANS or own.cached_lines + found.lines > CACHED_LINES):
-                own.cached_lines -= cache.popitem(last=False)[1].lines
+                oldest = cache.popitem(last=False)[1]
+                own.cached_lines -= oldest.lines
+                oldest.free()
             cache[signature] = found
             own.cached_lines += found.lines
     return found
@@ -150,9 +206,11 @@ def _named(own: Channel, call: Signature) -> str:
         if len(own.nodes) > 1:
             sizes, other = "+".join(map(str, own.shape.sizes)), "direct" if collective in PAIRWISE else "by_node"
             raise ValueError(f"shared requires all ranks on one node, got nodes of {sizes}: use {other}")
+    elif name == "radix":
+        pass
     elif collective in PAIRWISE:
         if name != "direct":
-            raise ValueError(f"the algorithm of {collective} must be auto, shared or direct, got {name!r}")
+            raise ValueError(f"the algorithm of {collective} must be auto, shared, radix or direct, got {name!r}")
     elif name == "native":
         if collective != "allreduce":
             others = ", ".join(collectives.names(own.size, collective))
@@ -167,14 +225,14 @@ def _named(own: Channel, call: Signature) -> str:
     return str(name)
 
 
-def _chosen(own: Channel, call: Signature, nbytes: int, *, shares: bool) -> Any:
+def _chosen(own: Channel, call: Signature, nbytes: int, *, shares: bool, short: bool) -> Any:
     """Return the algorithm that was asked for, or what `auto` takes. It depends only on what all ranks know."""
     if call.algorithm not in ("auto", "shared") or (call.algorithm == "shared" and shares):
         return call.algorithm
     if shares and own.board is not None and (own.table is None or call.collective in PAIRWISE):
         return "shared"
     if call.collective in PAIRWISE:
-        return "direct"
+        return "radix" if short else "direct"
     return choose_for(call.collective, nbytes, own.shape, call.dtype, call.kind, own.table)
 
 
@@ -190,11 +248,11 @@ def _routine(own: Channel, call: Signature, n: int) -> Routine:
     """The whole collective, on the communicator's only node."""
     collective, rank, size, node = call.collective, own.rank, own.size, _node(own, call)
     if collective == "allgatherv":
-        spans, itemsize = _gathered(call), ITEMSIZES[call.dtype]
+        spans, itemsize = gathered_of(call), ITEMSIZES[call.dtype]
         return node.allgather(spans, Region(X, -spans[rank].lo * itemsize, itemsize), Region(OUT, 0, itemsize))
     if collective in PAIRWISE:
-        return node.pairwise(*_pieces(call, n, rank, size), push=collective == "gather")
-    source, target = _regions(call, n, rank, size)
+        return node.pairwise(*pieces_of(call, n, rank, size), push=collective == "gather")
+    source, target = regions_of(call, n, rank, size)
     divisor = size if call.op == "mean" else 1
     if call.kind == "shared":
         return node.in_place(share(n, rank, size), target, divisor)
@@ -206,66 +264,3 @@ def _routine(own: Channel, call: Signature, n: int) -> Routine:
         return node.reduce_scatter(cut(Span(0, n), size), source, target, divisor)
     spans = node.all_at(call.root, n) if collective == "broadcast" else cut(Span(0, n), size)
     return node.allgather(spans, source, target)
-
-
-_WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
-
-
-def _regions(call: Signature, n: int, rank: int, size: int) -> tuple[Region, Region]:
-    """Where the vector lies in x and in the result."""
-    itemsize = ITEMSIZES[call.dtype]
-    source = _WHOLE_X[itemsize]
-    if call.out is None:
-        return source, source
-    if call.collective == "allgather":
-        source = Region(X, -share(n, rank, size).lo * itemsize, itemsize)
-    origin = -share(n, rank, size).lo * itemsize if call.collective == "reduce_scatter" else 0
-    return source, Region(OUT, origin, itemsize)
-
-
-def _vectors(call: Signature, n: int, rank: int, size: int) -> Vectors:
-    held = Span(0, 0 if call.collective == "reduce" and rank != call.root else n)
-    if call.collective == "reduce_scatter" and call.out is not None:
-        held = share(n, rank, size)
-    return Vectors(n, *_regions(call, n, rank, size), held)
-
-
-def _gathered(call: Signature) -> list[Span]:
-    row = prod(call.shape[1:])
-    return [Span(lo * row, hi * row) for lo, hi in pairwise(accumulate(call.counts, initial=0))]
-
-
-def _by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:
-    """What this rank sends and what it receives, by peer."""
-    if call.collective == "gather" and rank != call.root:
-        return {call.root: ((X, 0, False), n)}, {}
-    if call.collective == "scatter" and rank != call.root:
-        return {}, {call.root: ((OUT, 0, False), n)}
-    sent, received, _ = _pieces(call, n, rank, size)
-    return dict(enumerate(sent)), dict(enumerate(received))
-
-
-def _pieces(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece], list[Piece], int]:
-    """What this rank sends to each rank, what it receives from each, and the longest piece between any two."""
-    itemsize = ITEMSIZES[call.dtype]
-
-    def consecutive(buffer: int, lengths: Sequence[int]) -> list[Piece]:
-        starts = accumulate(lengths, initial=0)
-        return [((buffer, start * itemsize, False), length) for start, length in zip(starts, lengths, strict=False)]
-
-    if call.collective == "allgatherv":
-        lengths = [span.size for span in _gathered(call)]
-        return [((X, 0, False), lengths[rank])] * size, consecutive(OUT, lengths), max(lengths)
-    if call.collective == "alltoallv":
-        sent, received, longest, listed = call.counts
-        if listed:
-            pieces = [((MORE + number, 0, False), length) for number, length in enumerate(sent + received)]
-            return pieces[:size], pieces[size:], longest
-    elif call.collective == "alltoall":
-        longest = n // size
-        sent = received = [longest] * size
-    else:
-        longest, with_root = n, [n * (peer == call.root) for peer in range(size)]
-        as_root = [n * (rank == call.root)] * size
-        sent, received = (with_root, as_root) if call.collective == "gather" else (as_root, with_root)
-    return consecutive(X, sent), consecutive(OUT, received), longest

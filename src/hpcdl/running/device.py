@@ -14,13 +14,13 @@ from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.kernel.instructions import Move, Operand
 from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.cuda import mpi_reads_devices
+from hpcdl.ranks.progress import until
 from hpcdl.running import on_host
 from hpcdl.running.ipc import Peers
 from hpcdl.running.ipc_lane import IpcLane, Link
 from hpcdl.running.lanes import PIECES, Lane, Launched, Pointers, StagedReceives, StagedSends, Transfer
 from hpcdl.running.plan import Steps
 from hpcdl.running.script import MOVE, RECEIVE, SEND, WAIT, Script
-from hpcdl.running.turn import until
 from hpcdl.watching.record import traffic
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,15 +13,15 @@ from hpcdl.running.arguments import Arrays
 from hpcdl.running.compiled import Compiled
 from hpcdl.running.device import OnDevice
 from hpcdl.running.plan import Steps
-from hpcdl.running.script import MORE, OUT, SCRATCH, X
+from hpcdl.running.script import MORE, OUT, X
 from hpcdl.running.turn import Turn
-
-MAX_PERSISTENT = 1000
-"""The most persistent requests of one plan: MPICH 4 has 2**18 in all."""
 
 
 class Execution:
-    """Made before the ranks compare their calls, so that one rank's lack of memory is an error on all."""
+    """What follows a check that carries nothing: on a device, by `native`, or where the ranks' arrays lie differently.
+
+    It is made before the ranks compare their calls, so that one rank's lack of memory is an error on all.
+    """
 
     _device: _DeviceCall | None = None
     native: native.Reduction | None = None
@@ -38,33 +36,22 @@ class Execution:
             self._device = _DeviceCall(own, compiled, arrays, arrays.turn, persistent=form == "plan_")
             self.native = self._device.native
         else:
-            if script.scratch_bytes:
-                scratch = host.take_scratch([] if form == "plan_" else own.spare, script.scratch_bytes)
+            scratch = host.take_scratch([] if form == "plan_" else own.spare, script.scratch_bytes)
             if compiled.about.algorithm == "native":
                 self.native = native.Reduction(own, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
-        self._buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
+        self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
 
-    def run(self, tag: int, queue: Any) -> Steps:
-        """Run the script once."""
+    def run(self, tag: int) -> Steps:
+        """Run the script once. It must not need the node's memory."""
         if self._device is not None:
             return self._device.run(tag)
-        steps = host.run(self._script, self._own, self._buffers, tag, queue)
+        steps = host.run(host.program_of(self._script), self._own.port, self.buffers, tag, self._own.waiting)
         return steps if self.native is None else self.native.after(steps)
 
-    def persist(self, tag: int, queue: Any) -> tuple[Callable[[], Steps], list[Any]]:
-        """Prepare for many runs. Return what gives the steps of one, and the requests to free. All ranks call it."""
-        if self.native:
-            self.native.persist()
-            return partial(self.run, tag, queue), [*self.native.persistent]
-        if self._device or self._script.messages > MAX_PERSISTENT:
-            return partial(self.run, tag, queue), []
-        bound = host.Persistent(self._script, self._own, self._buffers, tag, queue)
-        return bound.run, bound.requests
-
-    def release(self) -> None:
-        """Hand the scratch to later calls; no message may be pending."""
-        if self._buffers[SCRATCH] is not None:
-            host.return_scratch(self._own.spare, self._buffers[SCRATCH])
+    @property
+    def is_program(self) -> bool:
+        """Whether the script on `buffers` is all there is to it."""
+        return self._device is None and self.native is None
 
 
 class _DeviceCall:

@@ -14,18 +14,19 @@ from mpi4py import MPI
 from hpcdl import settings
 from hpcdl.arrays.device import CupyDevice, Device
 from hpcdl.arrays.ipc import HANDLES_BYTES, SLOTS, Inbox, Outbox
+from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
 from hpcdl.ranks.agreement import on_any_rank
-from hpcdl.ranks.channel import NUMBERED, Channel, channel
+from hpcdl.ranks.channel import Channel, channel
 from hpcdl.ranks.meeting import WHERE, Awaited, Message
+from hpcdl.ranks.progress import until
 from hpcdl.running.ipc_lane import Link
 from hpcdl.running.plan import Steps
-from hpcdl.running.turn import until
 
 PEER = WHERE
 """Where a device array lies if its rank offers IPC for it. The ranks compare this, so all use IPC or none."""
 
-SETUP_TAG = NUMBERED - 1
+SETUP_TAG = NUMBERED_TAGS - 1
 PATTERN_BYTES = 1024
 
 

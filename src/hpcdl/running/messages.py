@@ -13,7 +13,7 @@ from typing import NamedTuple
 from hpcdl.arrays.vector import segments, widens
 from hpcdl.collectives import Algorithm, Copy, Program, Reduce, Round, Send, Span, Step, overlap
 from hpcdl.kernel.instructions import Operand
-from hpcdl.running.script import RECEIVE, SEND, Piece, Region, Script
+from hpcdl.running.script import RECEIVE, SCRATCH, SEND, Piece, Region, Script
 
 MESSAGE_BYTES = 4 << 20
 """Longer messages are cut, on all ranks alike: MPI counts may be C ints, and what goes through pinned memory is copied
@@ -115,6 +115,15 @@ def post_round(script: Script, sent: Iterable[tuple[int, Piece]], received: Iter
         for peer, ((buffer, offset, _), length) in pieces
         for lo in range(0, length, longest)
     ]
+
+
+def post_bytes(script: Script, sent: Mapping[int, Span], received: Mapping[int, Span]) -> list[int]:
+    """`post_round` for bytes of the scratch, by peer."""
+
+    def pieces(spans: Mapping[int, Span]) -> list[tuple[int, Piece]]:
+        return [(peer, ((SCRATCH, span.lo, False), span.size // script.itemsize)) for peer, span in spans.items()]
+
+    return post_round(script, pieces(sent), pieces(received))
 
 
 SOURCE, PARTIAL, FINAL = range(3)

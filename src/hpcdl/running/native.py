@@ -18,6 +18,7 @@ from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.kernel.instructions import Move
 from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.meeting import Message
+from hpcdl.ranks.progress import until
 from hpcdl.running.plan import Steps
 
 OURS = {"sum": MPI.SUM, "min": MPI.MIN, "max": MPI.MAX, "prod": MPI.PROD}
@@ -43,6 +44,9 @@ class Reduction:
     """MPI's all-reduce in place, on host memory or on a device's vector."""
 
     persistent: Sequence[MPI.Prequest] = ()
+    ticket: object = None
+    """Of a non-blocking call, in the channel's `natives`. MPI matches its collectives by their order, and the ranks
+    learn their verdicts at different times: so these calls wait their turn, on a communicator of their own."""
 
     def __init__(self, channel: Channel, host: Any, vector: Vector | None, n: int, dtype: str, op: str) -> None:
         self._channel, self._wire, self._vector, self._mean = channel, channel.wire, vector, op == "mean"
@@ -73,7 +77,10 @@ class Reduction:
     def after(self, filling: Steps) -> Steps:
         """Reduce, after the steps that fill the memory."""
         yield from filling
-        vector, size = self._vector, self._channel.size
+        own, vector, size = self._channel, self._vector, self._channel.size
+        if self.ticket is not None:
+            yield from until(lambda: own.natives[0] is self.ticket, own.look)
+            self._wire = yield from own.apart("native")
         if vector and vector.device:
             vector.device.synchronize()
         if self.blocking:
@@ -87,6 +94,8 @@ class Reduction:
                 requests.append(persistent)
             for piece in () if requests else self._pieces:
                 requests.append(self._wire.Iallreduce(MPI.IN_PLACE, piece, self._op))  # faster for one
+            if self.ticket is not None:
+                own.natives.popleft()
             for request in requests:
                 yield Message(request, self._channel.look)
         if self._mean and vector:

@@ -5,18 +5,19 @@ The messages are those of the same script on the device, so the other ranks need
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from hpcdl.arrays.device import Device
 from hpcdl.arrays.vector import Vector
 from hpcdl.collectives import Span
+from hpcdl.collectives.radix import merged
 from hpcdl.ranks.channel import Channel
+from hpcdl.ranks.progress import until
 from hpcdl.running import host
 from hpcdl.running.plan import Steps
 from hpcdl.running.script import MOVE, OUT, RECEIVE, SEND, Script, X, whole_lines
-from hpcdl.running.turn import until
 
 SHORT_BYTES = 128 << 10
 """The host adds so much in about 16 us by the built-in costs: the order of a kernel launch and a wait for it."""
@@ -42,8 +43,7 @@ def run(script: Script, own: Channel, device: Device, x: Vector, out: Vector, ta
     if downloads:
         yield from until(device.record(stream).query, own.look)
     scratch = host.take_scratch(own.spare, script.scratch_bytes)
-    yield from host.run(script, own, (*copies, scratch), tag)
-    host.return_scratch(own.spare, scratch)
+    yield from host.run(host.program_of(script), own.port, (*copies, scratch), tag, own.waiting)
     for buffer, (lo, hi) in uploads:
         memories[buffer].upload(lo, hi, copies[buffer][lo:hi])
     own.pinned.give(piece, device.record(stream))
@@ -57,7 +57,7 @@ def copies_of(script: Script, *, in_place: bool) -> tuple[Copies, Copies]:
         if buffer in (X, OUT):
             buffer = X if in_place else buffer
             if writes:
-                written[buffer] = _merged([*written[buffer], span])
+                written[buffer] = merged([*written[buffer], span])
             elif not any(lo <= span.lo and span.hi <= hi for lo, hi in written[buffer]):
                 read[buffer].append(span)
     hulls = [(buffer, Span(min(spans).lo, max(hi for _, hi in spans))) for buffer, spans in read.items() if spans]
@@ -72,13 +72,3 @@ def _accesses(script: Script) -> Iterator[tuple[int, Span, bool]]:
             move = lo
             for number, (buffer, offset, _) in enumerate((*move.sources, move.target)):
                 yield buffer, Span(offset, offset + move.length * script.itemsize), number == len(move.sources)
-
-
-def _merged(spans: Iterable[Span]) -> list[Span]:
-    merged: list[Span] = []
-    for lo, hi in sorted(spans):
-        if merged and lo <= merged[-1].hi:
-            merged[-1] = Span(merged[-1].lo, max(hi, merged[-1].hi))
-        else:
-            merged.append(Span(lo, hi))
-    return merged

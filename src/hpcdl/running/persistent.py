@@ -1,4 +1,4 @@
-"""Persistent plans: a compiled plan that stays bound to its arrays, with a queue and scratch of its own.
+"""Persistent plans: a compiled plan that stays bound to its arrays, with queues and scratch of its own.
 
 The ranks compared the call when they made the plan, so its runs may come in any order among other calls.
 """
@@ -8,15 +8,20 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from hpcdl.kernel import Queue, Run
 from hpcdl.kernel.instructions import DONE
 from hpcdl.ranks.channel import Channel
-from hpcdl.ranks.meeting import KERNEL_WAIT_NS, Queued
+from hpcdl.ranks.meeting import KERNEL_WAIT_NS, new_port
+from hpcdl.ranks.progress import in_flight, wait
+from hpcdl.ranks.queues import Queues
+from hpcdl.running import host
 from hpcdl.running.arguments import Arrays
 from hpcdl.running.compiled import Compiled
 from hpcdl.running.execution import Execution
-from hpcdl.running.plan import Plan, Steps, finish, wait
+from hpcdl.running.plan import Plan, Steps, finish
 from hpcdl.watching.record import ENDED, About, begin, now
+
+MAX_PERSISTENT = 1000
+"""The most persistent requests of one plan: MPICH 4 has 2**18 in all."""
 
 
 def make(
@@ -26,42 +31,53 @@ def make(
     buffers: tuple[Any, ...],
     arrays: Arrays,
     execution: Execution | None,
-    queue: Queue | None,
+    queues: Queues | None,
 ) -> Plan:
     """Return the plan that the operation of this number makes. All ranks call it."""
     about, _ = compiled.named("")  # one of its own, as users of a plan add to it
-    if execution is None:
-        assert queue is not None
-        return _InNode(own, number, about, arrays, queue, partial(queue.start, 0, compiled.routine, buffers))
+    script, tag = compiled.script, own.tag(number)
+    if execution is None or script is None:
+        return _AtPort(own, number, about, arrays, queues, (compiled.routine, buffers, tag))
+    if execution.is_program:
+        program = host.program_of(script, persistent=script.messages <= MAX_PERSISTENT)
+        plan: Plan = _AtPort(own, number, about, arrays, queues, (program, execution.buffers, tag))
+        plan.requests = [program]
+    else:
 
-    run, requests = execution.persist(own.tag(number), queue)
+        def steps() -> Steps:
+            if arrays.turn is None:  # a device packs in its turn
+                arrays.x.pack()
+            yield from execution.run(tag)
 
-    def packing() -> Steps:
-        arrays.x.pack()
-        yield from run()
-
-    steps = packing if arrays.x.packed and arrays.turn is None else run  # a device packs in its turn
-    plan = Plan(own, [steps], arrays.result, about=about, number=number)
-    plan.scratch_bytes = compiled.script.scratch_bytes if compiled.script else 0
-    plan.requests = requests
+        plan = Plan(own, [steps], arrays.result, about=about, number=number)
+        if execution.native:
+            execution.native.persist()
+            plan.requests = execution.native.persistent
+    plan.scratch_bytes = script.scratch_bytes
     return plan
 
 
-class _InNode(Plan):
-    """A plan that is one run of the kernel; a blocking call of it needs no steps."""
+class _AtPort(Plan):
+    """A plan that is one routine or program of the kernel; a blocking call of it needs no steps."""
 
     about: About
 
-    def __init__(self, own: Channel, number: int, about: About, arrays: Arrays, queue: Queue, start: Any) -> None:
+    def __init__(
+        self, own: Channel, number: int, about: About, arrays: Arrays, queues: Queues | None, call: tuple[Any, ...]
+    ) -> None:
+        port = new_port(own.wire, queues, None)
+        work, buffers, tag = call
+        start = partial(port.start, None, work, buffers, tag)
+
         def steps() -> Steps:
             arrays.x.pack()
-            run: Run = start(0)
-            if run.state != DONE:
-                yield Queued(queue, run, own.poke)
+            started = start(0)
+            if started.state != DONE:
+                yield own.waiting(port, started)
 
         super().__init__(own, [steps], arrays.result, about=about, number=number)
         self._own = own
-        self._kernel: Any = None if arrays.x.packed else (queue, start)
+        self._kernel: Any = None if arrays.x.packed else (port, start)
 
     def __call__(self) -> Any:
         if self.state != "idle":
@@ -71,10 +87,10 @@ class _InNode(Plan):
         try:
             if self._kernel is None:
                 return finish(self.steps())
-            self.state, (queue, start) = "in flight", self._kernel
-            run = start(KERNEL_WAIT_NS)
-            if run.state != DONE:
-                wait(Queued(queue, run, self._own.poke))
+            self.state, (port, start) = "in flight", self._kernel
+            started = start(0 if in_flight else KERNEL_WAIT_NS)
+            if started.state != DONE:
+                wait(self._own.waiting(port, started))
             if self.state == "in flight":
                 self.state = "idle"
             return self.result()

@@ -13,7 +13,10 @@ from mpi4py import MPI
 from hpcdl.errors import in_step
 from hpcdl.ranks.channel import held, refuse
 from hpcdl.ranks.meeting import Awaited
-from hpcdl.watching.record import ENDED, WAITS, About, Operation, begin, now
+from hpcdl.ranks.progress import drive_all, engine, in_flight, wait
+from hpcdl.watching.record import BEGAN, ENDED, WAITS, About, Operation, begin, now
+
+__all__ = ["NAMELESS", "Ground", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
 
 Result = TypeVar("Result")
 
@@ -49,8 +52,8 @@ class Plan:
     number = runs = 0
     """The operation that made it, and how often it has run since."""
     scratch_bytes = 0
-    requests: Sequence[MPI.Prequest] = ()
-    """Freed with the plan."""
+    requests: Sequence[Any] = ()
+    """Persistent requests, or programs that keep some; freed with the plan."""
     check: Any = None
     arrays: Sequence[Any] = ()
     ahead: Sequence[Any] = ()
@@ -122,7 +125,7 @@ class Plan:
 
     def start(self, *, aside: bool = False) -> Work:
         """Start the collective, and return its `Work`. With `aside`, only waiting for that work advances it."""
-        return Work(self.steps(), self.enter(None if aside else 1), aside=aside)
+        return Work(self.steps(), self.enter(None if aside else 1), aside=aside, ground=self._ground)
 
     def close(self) -> None:
         """Free the requests; the plan cannot be called any more. Local: the other ranks need not take part."""
@@ -158,7 +161,8 @@ class Plan:
 class Work:
     """A non-blocking collective in progress. Do not touch its arrays until it is complete.
 
-    It advances only inside `is_completed` and `wait`, of this work or of another.
+    It advances inside every call of hpcdl that waits or tests, and otherwise on the library's progress thread, which
+    needs MPI.THREAD_MULTIPLE.
     """
 
     _awaited: Awaited | None = None
@@ -166,15 +170,39 @@ class Work:
     _error: BaseException | None = None
     _done = False
 
-    def __init__(self, steps: Steps, operation: Operation, *, pass_first: bool = False, aside: bool = False) -> None:
-        """If the first thing is to be passed it is waited for here and now. Who waits for others drives none aside."""
+    def __init__(
+        self,
+        steps: Steps,
+        operation: Operation,
+        *,
+        pass_first: bool = False,
+        aside: bool = False,
+        ground: object = None,
+    ) -> None:
+        """Take the steps up to their first wait, or with `pass_first` up to their second.
+
+        A work that is `aside` advances only when it is waited for or tested itself. Otherwise the channel `ground`
+        outlives it.
+        """
         self._steps, self._operation = steps, operation
         operation[WAITS] = 0
         self._lock = threading.Lock()
-        if not aside:
-            in_flight[self] = None  # also keeps the array alive as long as MPI may write to it
         first = iter([pass_first])
         self._advance(lambda awaited: next(first, False) and wait(awaited, self))
+        if not (aside or self._done):
+            in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
+            if engine.idle:
+                engine.wake()
+
+    def drive(self) -> bool:
+        """Advance this work without blocking, and return whether anything moved."""
+        awaited = self._awaited
+        self._advance(_test)
+        return self._done or self._awaited is not awaited or getattr(awaited, "moved", False)
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether it began before that time, and nobody waits for it."""
+        return not self._operation[WAITS] and self._operation[BEGAN] < before_ns
 
     def go_on(self, passed: Callable[[Awaited], bool]) -> bool:
         """Go on for as long as what stands in the way is passed; is it done? Raises what went wrong."""
@@ -206,9 +234,9 @@ class Work:
             self._lock.release()
 
     def is_completed(self) -> bool:
-        """Return whether it has completed or failed. Advances all outstanding work, without blocking."""
-        for work in (self, *list(in_flight)):
-            work._advance(_test)
+        """Return whether it has completed or failed. Advances other outstanding work too, without blocking."""
+        self.drive()
+        drive_all(self)
         return self._done
 
     def wait(self) -> None:
@@ -227,28 +255,8 @@ class Work:
         return self._value
 
 
-in_flight: dict[Work, None] = {}
-"""The works that whoever waits drives too, the oldest first."""
-
-
 def _test(awaited: Awaited) -> bool:
     return awaited.Test()
-
-
-def wait(awaited: Awaited, me: Work | None = None) -> Literal[True]:
-    """Wait for one thing.
-
-    What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
-    """
-    if not in_flight or (len(in_flight) == 1 and me in in_flight):
-        awaited.Wait()
-        return True
-    while not awaited.Test():
-        for work in list(in_flight):
-            if work is not me:
-                work._advance(_test)
-        time.sleep(0)  # the rank waited for may need this core
-    return True
 
 
 def on_stream(steps: Steps, stream: Any) -> Steps:

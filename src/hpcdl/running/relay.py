@@ -15,8 +15,8 @@ from hpcdl.running.messages import post_round
 from hpcdl.running.script import OUT, Piece, Region, Script, X
 from hpcdl.running.signature import Signature
 
-UNSCHEDULED = ("auto", "shared", "native")
-"""The algorithms that name no schedule."""
+UNSCHEDULED = ("auto", "shared", "radix", "native")
+"""The algorithms along which nothing is relayed."""
 
 
 @dataclass(frozen=True)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.kernel import Routine
-from hpcdl.kernel.instructions import Move, Operand
+from hpcdl.kernel.instructions import JOIN, MOVE, NODE, OUTWARD, RECEIVE, SCRATCH, SEND, WAIT, Line, Move, Operand
 
-X, OUT, SCRATCH, MORE = range(4)
+__all__ = ["MORE", "MOVE", "OUT", "RECEIVE", "SCRATCH", "SEND", "WAIT", "Piece", "Region", "Script", "X"]
+
+X, OUT, MORE = 0, 1, SCRATCH + 1
 """The buffers of a call. From MORE on: every rank's array in node-shared memory, or the pieces of an all-to-all."""
 
-WAIT, SEND, RECEIVE, MOVE, NODE = range(5)
 LINE_BYTES = 64
 
 
@@ -35,15 +36,11 @@ Piece = tuple[Operand, int]
 
 
 class Script:
-    """The lines that a rank executes in order. Each is five values, to be unpacked quickly:
-
-    (SEND or RECEIVE, buffer, first byte, end byte, peer), (WAIT, number of the message, ...),
-    (MOVE, routine, its one move, ...), (NODE, routine for the node's queue, ...).
-    """
+    """The lines that a rank executes in order. A MOVE line has the routine's one move as its third value."""
 
     def __init__(self, dtype: str, op: str | None) -> None:
         self.dtype, self.op, self.itemsize = dtype, op, ITEMSIZES[dtype]
-        self.lines: list[tuple[int, Any, Any, int, int]] = []
+        self.lines: list[Line] = []
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
         self.messages = self.scratch_bytes = self.sent_bytes = 0
@@ -77,9 +74,9 @@ class Script:
             move = Move(target, sources, length, divisor)
             self.lines.append((MOVE, Routine([move], self.dtype, kernel_op(self.op), length, 1), move, 0, 0))
 
-    def in_node(self, routine: Routine) -> None:
+    def in_node(self, routine: Routine, queue: int = OUTWARD) -> None:
         """Run a routine together with the other ranks of the node."""
-        self.lines.append((NODE, routine, 0, 0, 0))
+        self.lines += [(NODE, routine, queue, 0, 0), (JOIN, 0, 0, 0, 0)]
 
 
 def whole_lines(nbytes: int) -> int:

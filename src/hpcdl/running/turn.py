@@ -6,21 +6,8 @@ from collections.abc import Callable
 
 from hpcdl.arrays.device import Device
 from hpcdl.arrays.handoff import is_stream_ordered
-from hpcdl.ranks.meeting import Message
+from hpcdl.ranks.progress import until
 from hpcdl.running.plan import Steps
-
-
-class Polled:
-    """A condition as a request."""
-
-    def __init__(self, condition: Callable[[], object]) -> None:
-        self.Test = condition
-
-
-def until(condition: Callable[[], object], look: Callable[[], object]) -> Steps:
-    """The steps of waiting for a condition, which whoever drives them polls."""
-    if not condition():
-        yield Message(Polled(condition), look)
 
 
 class Turn:

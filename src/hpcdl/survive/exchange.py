@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from mpi4py import MPI
@@ -12,7 +13,9 @@ from mpi4py import MPI
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Span
+from hpcdl.kernel import Port
 from hpcdl.ranks.channel import held as abandoned
+from hpcdl.ranks.meeting import Queued
 from hpcdl.running import host
 from hpcdl.running.messages import MESSAGE_BYTES, Vectors, write
 from hpcdl.running.plan import Plan
@@ -112,9 +115,11 @@ class Exchange:
         divisor = ground.size if op == "mean" else 1
         write(script, program, algorithm, Vectors(work.size, region, region, whole), ground.rank, len(names), divisor)
         buffers = work.host, work.host, host.new_scratch(script.scratch_bytes)
-        persistent = host.Persistent(script, ground, buffers, EXCHANGE_TAG)
-        self.plan = Plan(ground, [persistent.run])
-        self.plan.requests = persistent.requests
+        port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
+        lines = host.program_of(script, persistent=True)
+        steps = partial(host.run, lines, port, buffers, EXCHANGE_TAG, partial(Queued, poke=ground.look))
+        self.plan = Plan(ground, [steps])
+        self.plan.requests = [lines]
 
     def start(self) -> None:
         """Send the copies off; the all-reduce goes by the steps of the plan."""

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.running.plan import Steps, Work
+    from hpcdl.watching.record import Operation
 
 _latest: weakref.WeakKeyDictionary[Any, weakref.ref[Work]] = weakref.WeakKeyDictionary()
 """The last grouped_iallreduce of each channel."""
@@ -47,55 +48,51 @@ def grouped_allreduce(
 def grouped_iallreduce(
     tensors: Sequence[Tensor], comm: MPI.Comm | None = None, *, op: str | MPI.Op = "sum", algorithm: str = "auto"
 ) -> Work:
-    """Start a `grouped_allreduce`. Do not touch the tensors until the work is complete; errors come from `wait()`.
-
-    The first call on a communicator waits for all ranks, as does every call with `algorithm="native"`.
-    """
+    """Start a `grouped_allreduce`. Do not touch the tensors until the work is complete; errors come from `wait()`."""
     from hpcdl.ranks.agreement import agree
     from hpcdl.ranks.channel import channel
+    from hpcdl.running.deferred import when_open
     from hpcdl.running.plan import Work
     from hpcdl.running.turn import Turn
     from hpcdl.watching.record import About, begin
 
-    own, tensors = channel(comm), list(tensors)
-    # The all-reduces start once the ranks have agreed, which is at another moment on each. On a communicator of their
-    # own, one group after the other, they still start in the same order.
-    aside = own.other("grouped")
-    channel(aside)
-    earlier = _latest[own]() if own in _latest else None
+    own, tensors = channel(comm, False), list(tensors)
     named = [(f"tensor {number}", each) for number, each in enumerate(tensors)]
     problem = next((f"{name!r} is {found}" for name, each in named if (found := tensor_problem(each))), None)
-    operation = begin(About("grouped_iallreduce", own.key), 0, 0, 1)
     kinds = "" if problem else ", ".join(kind for _, kind in kinds_of(named))
     call = f"grouped_iallreduce {op if isinstance(op, str) else 'with an MPI.Op'} by {algorithm} of {kinds}"
 
     # The tensors are packed later, under whichever stream is current then.
     turns = [Turn(device) for device in dict.fromkeys(map(device_of, () if problem else tensors)) if not device.is_host]
 
-    def reductions() -> Steps:
+    def reductions(aside: MPI.Comm) -> Steps:
         for alike in batches(tensors):
             work = hpcdl.iallreduce(_pack(alike), aside, op=op, algorithm=algorithm)
             yield from _completion(work)
             _unpack(work.result(), alike)
 
-    def steps(earlier: Work | None) -> Steps:
+    def steps(operation: Operation, earlier: Work | None) -> Steps:
         try:
             yield from agree(own, call, UnsupportedArrayError(problem) if problem else None, operation)
         except Exception:
             yield from _completion(earlier)  # the next group waits only for this one
             raise
         yield from _completion(earlier)
-        rest = reductions()
+        # The all-reduces start once the ranks have agreed, which is at another moment on each. On a communicator of
+        # their own, one group after the other, they still start in the same order.
+        rest = reductions((yield from own.apart("grouped")))
         for turn in turns:
             rest = turn.take(rest, own.look)
         yield from rest
         return tensors
 
-    work = Work(steps(earlier), operation)
-    _latest[own] = weakref.ref(work)
-    if algorithm == "native":
-        work.wait()  # MPI matches its own collectives by their order, so no other may come between
-    return work
+    def start() -> Work:
+        operation = begin(About("grouped_iallreduce", own.key), 0, 0, None)
+        work = Work(steps(operation, _latest[own]() if own in _latest else None), operation, ground=own)
+        _latest[own] = weakref.ref(work)
+        return work
+
+    return when_open(own, start)
 
 
 def poll(work: Work) -> bool:

@@ -59,7 +59,7 @@ def boot() -> str:
 
 
 class Traffic:
-    """What this process has sent since it began."""
+    """What this process has sent since it began, besides what the kernel counts."""
 
     sent_bytes = 0
 

@@ -171,11 +171,14 @@ def rows(
     seconds: dict[str, list[float]] = {}
     notes: dict[str, str] = {}
     known, wanted = candidates("allreduce", shape, kind), arguments.algorithms
+    known = known if trouble == CALM else tuple(name for name in known if name != "radix")
     for name in (*known, *wanted) if all(".py:" in each for each in wanted) else wanted:
         if trouble == CALM and name in known:
             seconds[name] = [predict(name, "allreduce", n, shape, kind, links) for n in sizes]
         elif name == "shared":
             notes[name] = "it has no messages"
+        elif name == "radix":
+            notes[name] = "the clock cannot play it"
         else:
             try:
                 played = clock(named(name), shape.sizes, trouble)

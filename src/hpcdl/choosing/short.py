@@ -1,0 +1,78 @@
+"""Which calls are short: their data rides on the messages of the consistency check, by `radix`."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from hpcdl.collectives import Span
+from hpcdl.collectives.radix import REDUCING, parts_of, radix_cost
+
+SENT_BYTES = 128 << 10
+"""The most that one of more than two nodes sends in a short call. Beyond it, algorithms for long vectors send less."""
+ADDED_BYTES, COPIED_BYTES = 1 << 20, 128 << 10
+"""The most that a node's first rank adds up or collects alone, before the node's ranks had better share that work."""
+PIECES = 4096
+"""The most pieces of an all-to-all that a node's first rank sorts: each takes about 10 us to compile."""
+
+
+def room_bytes(nodes: int) -> int:
+    """Return the most data in a message of the check. Two nodes exchange whole vectors at the cost of a ring."""
+    return 256 << 10 if nodes == 2 else 16 << 10
+
+
+def slot_bytes(nodes: int) -> int:
+    """Return the most data that a rank hands to its node's first rank, or that this one hands out."""
+    return 256 << 10 if nodes == 2 else 128 << 10
+
+
+def sends_raw(sizes: tuple[int, ...]) -> bool:
+    """Return whether nodes of these sizes send only their ranks' own numbers, and no partial sums."""
+    return _widths(sizes).last == 1
+
+
+def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *, halves: bool) -> bool:
+    """Return whether a call on nodes of these sizes is short. All ranks get the same answer.
+
+    `whole` is the bytes of the schedule's vector and `share` of a rank's largest part. `halves` are 16-bit floats.
+    """
+    if len(sizes) < 2:
+        return False
+    ranks, node, earlier, last, messages = _widths(sizes)
+
+    def given(count: int) -> int:
+        return min(whole, count * share) if collective in ("allgather", "gather", "alltoall") else whole
+
+    each_wants = share if collective in ("reduce_scatter", "scatter", "alltoall") else whole
+    message = min(given(last), node * each_wants)
+    if collective == "alltoall":
+        if node * ranks > PIECES:
+            return False
+        message = last * node * share // ranks
+    message = max(message, given(earlier) if earlier else 0)
+    message *= 2 if halves and collective in REDUCING and not sends_raw(sizes) else 1
+    if message > room_bytes(len(sizes)) or (len(sizes) > 2 and message * messages > SENT_BYTES):
+        return False
+    handed = max(given(1), min(whole, (node - 1) * each_wants))
+    alone = node * whole <= ADDED_BYTES if collective in REDUCING else given(node) <= COPIED_BYTES
+    return node == 1 or (handed <= slot_bytes(len(sizes)) and alone)
+
+
+class _Widths(NamedTuple):
+    ranks: int
+    node: int
+    """The ranks of the largest node."""
+    earlier: int
+    """The most ranks that a message speaks for before the last round; 0 if there is only one round."""
+    last: int
+    """The same in the last round."""
+    messages: float
+    """Of one node."""
+
+
+@lru_cache(maxsize=64)
+def _widths(sizes: tuple[int, ...]) -> _Widths:
+    parts = parts_of(Span(0, len(sizes)))
+    inner = [each for part in parts if part.size > 1 for each in parts_of(part)]
+    earlier, last = (max((sum(sizes[lo:hi]) for lo, hi in spans), default=0) for spans in (inner, parts))
+    return _Widths(sum(sizes), max(sizes), earlier, last, radix_cost(len(sizes), 0).messages)

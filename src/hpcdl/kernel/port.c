@@ -1,0 +1,379 @@
+/* Ports: where a rank starts its calls and waits for them. A transfer is one execution of a program.
+
+   Messages are calls of the Python object `wire` and of its requests, which release the GIL. The GIL guards the gates,
+   and `stepping` keeps a second thread out of a transfer. */
+#include "kernel.h"
+
+#include <structmember.h>
+
+enum { SPARE_BUFFERS = 4, SPARE_BYTES = 32 << 20 }; /* as in instructions.py */
+
+/* How long to wait in shared memory before MPI gets a turn: ranks that are in step arrive within it. */
+#define PROBE_NS 2000
+/* The same where ranks share a core: each probe delays the rank that is waited for. */
+#define CROWDED_PROBE_NS 100000
+/* How long a test stays with a run that has just moved: longer than another rank needs for a chunk. */
+#define FOLLOW_NS 150000
+
+#define NAMES(X) X(Isend) X(Irecv) X(Send_init) X(Recv_init) X(Start) X(Test)
+#define DECLARE(name) static PyObject *name##_name;
+NAMES(DECLARE)
+
+int intern_port_names(void) {
+#define INTERN(name) if (!(name##_name = PyUnicode_InternFromString(#name))) return -1;
+    NAMES(INTERN)
+    return 0;
+}
+
+typedef struct {
+    PyObject_VAR_HEAD
+    Program *program; /* NULL once it has ended */
+    PyObject *buffers, **tests; /* the method Test of each request that has not completed */
+    Run *runs[QUEUES];
+    unsigned long long number, lowest, highest;
+    long long met_ns;
+    Py_ssize_t line, gate;
+    long tag;
+    int state;
+    bool keeps, stepping; /* keeps: it uses the program's requests */
+    char listening;
+    Py_buffer views[];
+} Transfer;
+
+typedef struct {
+    int64_t ns, arrival_ns; /* the second: for ranks that have not arrived, before the next probe */
+} Patience;
+
+enum { FAILED = -1, STOOD, MOVED };
+
+/* ---- messages */
+
+static unsigned long long sent;
+
+PyObject *sent_bytes(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) { return PyLong_FromUnsignedLongLong(sent); }
+
+static int call(PyObject *method) {
+    PyObject *result = PyObject_CallNoArgs(method);
+    int truth = result ? result == Py_True : -1;
+    Py_XDECREF(result);
+    return truth;
+}
+
+static PyObject *new_request(const Port *port, const Line *line, Envelope envelope, PyObject *method) {
+    PyObject *memory = PyMemoryView_FromMemory(envelope.address, line->hi - line->lo, line->kind == SEND ? PyBUF_READ : PyBUF_WRITE);
+    PyObject *args[] = {port->wire, memory ? PyTuple_Pack(2, memory, port->byte) : NULL, PyLong_FromLong(line->peer),
+                        PyLong_FromLong(envelope.tag)};
+    PyObject *request = args[1] && args[2] && args[3] ? PyObject_VectorcallMethod(method, args, COUNT(args), NULL) : NULL;
+    Py_XDECREF(memory);
+    for (int i = 1; i < COUNT(args); i++) Py_XDECREF(args[i]);
+    return request;
+}
+
+static bool same(Envelope one, Envelope other) { return one.address == other.address && one.tag == other.tag; }
+
+static int post(const Port *port, Transfer *self, const Line *line) {
+    Program *program = self->program;
+    Envelope envelope = {(char *)self->views[line->what].buf + line->lo, line->message < program->checks ? CHECK_TAG : self->tag};
+    Kept *kept = self->keeps ? &program->kept[line->message] : NULL;
+    if (kept && !(kept->start && same(kept->envelope, envelope))) {
+        if (program->persistent || same(kept->last, envelope)) {
+            PyObject *method = line->kind == SEND ? Send_init_name : Recv_init_name;
+            if (free_request(kept) || !(kept->request = new_request(port, line, envelope, method)) ||
+                !(kept->test = PyObject_GetAttr(kept->request, Test_name)) ||
+                !(kept->start = PyObject_GetAttr(kept->request, Start_name)))
+                return -1;
+            kept->envelope = envelope;
+        } else {
+            kept->last = envelope;
+            kept = NULL;
+        }
+    }
+    if (kept) {
+        kept->last = envelope;
+        self->tests[line->message] = Py_NewRef(kept->test);
+        return call(kept->start) < 0 ? -1 : 0;
+    }
+    PyObject *request = new_request(port, line, envelope, line->kind == SEND ? Isend_name : Irecv_name);
+    self->tests[line->message] = request ? PyObject_GetAttr(request, Test_name) : NULL;
+    Py_XDECREF(request);
+    return self->tests[line->message] ? 0 : -1;
+}
+
+/* ---- lines */
+
+/* Until all ranks have arrived, a run gives MPI its turns. After that they are all at work in the node's memory. */
+static bool work_on(PyObject *queue, const Run *run, Patience patience) {
+    bool moved = queue_work(queue, run, run->met_ns ? patience.ns : Py_MIN(patience.ns, crowded ? CROWDED_PROBE_NS : patience.arrival_ns));
+    if (moved && run->met_ns && run->state == PENDING && !patience.ns) queue_work(queue, run, FOLLOW_NS);
+    return moved;
+}
+
+static void note(Transfer *self, uint64_t lowest, uint64_t highest) {
+    self->lowest = Py_MIN(self->lowest, lowest);
+    self->highest = Py_MAX(self->highest, highest);
+}
+
+static bool join(const Port *port, Transfer *self, Patience patience, bool *moved) {
+    for (int queue = 0; queue < QUEUES; queue++) {
+        const Run *run = self->runs[queue];
+        if (!run) continue;
+        if (run->state == PENDING && queue == OUTWARD && crowded && patience.ns)
+            queue_sleep(port->queues[queue], run, Py_MIN(patience.ns, FOLLOW_NS));
+        if (run->state == PENDING) *moved |= work_on(port->queues[queue], run, patience);
+        if (run->state == PENDING) return false;
+        note(self, run->lowest, run->highest);
+        Py_CLEAR(self->runs[queue]);
+    }
+    return true;
+}
+
+static void leave(Port *port, Transfer *self) {
+    if (self->gate >= 0) port->gates[self->gate] = self->number;
+    self->gate = -1;
+}
+
+/* Returns whether the line is done, or -1. */
+static int execute(Port *port, Transfer *self, const Line *line, Patience patience, bool *moved) {
+    uint64_t codes[] = {self->lowest, self->highest};
+    switch (line->kind) {
+    case SEND:
+    case RECEIVE: return post(port, self, line) ? -1 : 1;
+    case WAIT: {
+        int done = self->tests[line->what] ? call(self->tests[line->what]) : 1;
+        if (done > 0) Py_CLEAR(self->tests[line->what]);
+        return done;
+    }
+    case MOVE: execute_routine(line->routine, self->views); return 1;
+    case NODE:
+        if (!port->queues[line->what] || self->runs[line->what])
+            return PyErr_Format(PyExc_ValueError, "queue %zd is missing or has not been joined", line->what), -1;
+        self->runs[line->what] = (Run *)queue_append(port->queues[line->what], codes[0], codes[1], line->routine, self->buffers);
+        if (self->runs[line->what] && line->what == OUTWARD) queue_wake(port->queues[OUTWARD], self->runs[OUTWARD]);
+        return self->runs[line->what] ? 1 : -1;
+    case JOIN: return join(port, self, patience, moved);
+    case ENTER:
+        if (port->gates[line->what] + 1 != self->number) return 0;
+        self->gate = line->what;
+        return 1;
+    case LEAVE: leave(port, self); return 1;
+    case STAMP: memcpy((char *)self->views[line->what].buf + line->lo, codes, sizeof codes); return 1;
+    case MERGE:
+        memcpy(codes, (char *)self->views[line->what].buf + line->lo, sizeof codes);
+        note(self, codes[0], codes[1]);
+        return 1;
+    default:
+        self->met_ns = now_ns();
+        if (self->lowest != self->highest) self->line = self->program->count - 1;
+        return 1;
+    }
+}
+
+static int end(Port *port, Transfer *self) {
+    Program *program = self->program;
+    int failed = 0;
+    leave(port, self);
+    port->transfers--;
+    if (self->lowest == self->highest) sent += program->sent_bytes;
+    if (program->needs.count > SCRATCH && program->needs.of[SCRATCH].bytes && PyList_Check(port->spare) &&
+        PyList_GET_SIZE(port->spare) < SPARE_BUFFERS && self->views[SCRATCH].len <= SPARE_BYTES)
+        failed = PyList_Append(port->spare, PyTuple_GET_ITEM(self->buffers, SCRATCH));
+    if (self->keeps) {
+        if (!failed && program->closed) failed = free_requests(program);
+        program->busy = false;
+    }
+    for (Py_ssize_t i = 0; i < program->messages; i++) Py_CLEAR(self->tests[i]);
+    release_buffers(&program->needs, self->views);
+    self->state = self->lowest == self->highest ? DONE : DIFFERENT;
+    Py_CLEAR(self->program);
+    Py_CLEAR(self->buffers);
+    Py_DECREF(self); /* what port_begin took; the caller has another */
+    return failed;
+}
+
+/* Execute lines until one has to wait. */
+static int step(Port *port, Transfer *self, Patience patience) {
+    if (self->stepping) return STOOD;
+    self->stepping = true;
+    bool moved = false;
+    int done = 1;
+    while (done > 0 && self->line < self->program->count) {
+        const Line *line = &self->program->lines[self->line];
+        self->listening = line->kind == WAIT;
+        if ((done = execute(port, self, line, patience, &moved)) <= 0) break;
+        self->line++;
+        moved = true;
+        if (line->kind == MOVE && PyErr_CheckSignals()) done = -1;
+    }
+    if (done > 0 && end(port, self)) done = -1;
+    self->stepping = false;
+    return done < 0 ? FAILED : done || moved;
+}
+
+/* ---- waiting */
+
+Outcome outcome_of(PyObject *started) {
+    if (Py_IS_TYPE(started, &RunType)) return (Outcome){((Run *)started)->met_ns, ((Run *)started)->state};
+    return (Outcome){((Transfer *)started)->met_ns, ((Transfer *)started)->state};
+}
+
+static int advance(Port *port, PyObject *started, int64_t patience_ns) {
+    Transfer *transfer = Py_IS_TYPE(started, &TransferType) ? (Transfer *)started : NULL;
+    int64_t began = 0, since = 0, yielded = 0, looked = 0;
+    int result = STOOD;
+    while (outcome_of(started).state == PENDING) {
+        Patience patience = {patience_ns, began ? 0 : PROBE_NS};
+        int moved = transfer ? step(port, transfer, patience) : work_on(port->queues[INWARD], (Run *)started, patience);
+        if (moved == FAILED) return FAILED;
+        result |= moved;
+        if (patience_ns <= 0 || outcome_of(started).state != PENDING) break;
+        int64_t time = now_ns();
+        if (!began) began = yielded = time;
+        if (moved || !since) since = time;
+        if (time - since >= patience_ns || time - began >= SLICE_NS) break;
+        bool listening = transfer && transfer->listening;
+        if (!listening && (PyObject_IsTrue(port->wire) <= 0 || port->probe == Py_None)) break;
+        if (!listening) {
+            PyObject *found = PyObject_CallNoArgs(port->probe);
+            if (!found) return FAILED;
+            Py_DECREF(found);
+        }
+        /* Where ranks share a core, a queue has yielded already, and so has an MPI whose test took long. */
+        if (crowded ? listening && (moved || time - looked < CROWDED_NS) : time - yielded >= SPIN_NS) {
+            Py_BEGIN_ALLOW_THREADS
+            time = yielded = yield_core(now_ns());
+            Py_END_ALLOW_THREADS
+        }
+        looked = time;
+    }
+    return PyErr_Occurred() ? FAILED : result;
+}
+
+static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers, long tag, uint64_t number) {
+    Transfer *self = (Transfer *)TransferType.tp_alloc(&TransferType, program->needs.count);
+    if (!self) return NULL;
+    if (!(self->tests = PyMem_Calloc(program->messages, sizeof(PyObject *)))) PyErr_NoMemory();
+    if (!self->tests || acquire_buffers(&program->needs, buffers, self->views)) {
+        Py_DECREF(self);
+        return NULL;
+    }
+    self->program = (Program *)Py_NewRef((PyObject *)program);
+    self->buffers = Py_NewRef(buffers);
+    self->lowest = self->highest = code;
+    self->number = number;
+    self->tag = tag;
+    self->gate = -1;
+    self->keeps = program->kept && !program->busy && !program->closed;
+    program->busy |= self->keeps;
+    /* Until it ends. If it never does, MPI may still use its buffers, so they are never released. */
+    Py_INCREF(self);
+    return (PyObject *)self;
+}
+
+PyObject *port_begin(Port *port, PyObject *given, PyObject *work, PyObject *buffers, long tag, int64_t patience_ns) {
+    uint64_t code = given == Py_None ? 0 : PyLong_AsUnsignedLongLongMask(given), number = port->started + 1;
+    if (PyErr_Occurred()) return NULL;
+    PyObject *started;
+    if (Py_IS_TYPE(work, &ProgramType))
+        started = new_transfer((Program *)work, code, buffers, tag == BY_NUMBER ? NUMBERED_TAGS + (long)(number % port->tags) : tag, number);
+    else if (port->queues[INWARD] && (work == Py_None || Py_IS_TYPE(work, &RoutineType)))
+        started = queue_append(port->queues[INWARD], code, code, work == Py_None ? NULL : (Routine *)work, buffers);
+    else
+        return PyErr_Format(PyExc_TypeError, "a port starts a program or, if it has a queue, a routine or None; got %R", work);
+    if (!started) return NULL;
+    if (given != Py_None) port->started = number;
+    port->transfers += Py_IS_TYPE(started, &TransferType);
+    if ((patience_ns || Py_IS_TYPE(started, &TransferType)) && advance(port, started, patience_ns) == FAILED) Py_CLEAR(started);
+    return started;
+}
+
+/* ---- the types */
+
+static PyObject *port_start(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    if (count != 5) return PyErr_Format(PyExc_TypeError, "start takes a code, the work, buffers, a tag and nanoseconds");
+    long tag = PyLong_AsLong(args[3]);
+    long long patience_ns = PyErr_Occurred() ? 0 : PyLong_AsLongLong(args[4]);
+    return PyErr_Occurred() ? NULL : port_begin((Port *)self, args[0], args[1], args[2], tag, patience_ns);
+}
+
+static PyObject *port_advance(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    if (count != 2 || !(Py_IS_TYPE(args[0], &TransferType) || (Py_IS_TYPE(args[0], &RunType) && ((Port *)self)->queues[INWARD])))
+        return PyErr_Format(PyExc_TypeError, "advance takes what start has returned, and nanoseconds");
+    long long patience_ns = PyLong_AsLongLong(args[1]);
+    int moved = PyErr_Occurred() ? FAILED : advance((Port *)self, args[0], patience_ns);
+    return moved == FAILED ? NULL : PyBool_FromLong(moved);
+}
+
+static PyObject *port_is_idle(PyObject *object, PyObject *Py_UNUSED(args)) {
+    const Port *self = (Port *)object;
+    return PyBool_FromLong(!self->transfers && (!self->queues[INWARD] || queue_is_empty(self->queues[INWARD])));
+}
+
+static PyObject *port_is_crowded(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args)) { return PyBool_FromLong(crowded); }
+
+static PyObject *port_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
+    PyObject *wire, *byte, *probe, *queues[QUEUES], *spare;
+    long tags;
+    if (!PyArg_ParseTuple(args, "OOO(OO)Ol", &wire, &byte, &probe, &queues[INWARD], &queues[OUTWARD], &spare, &tags))
+        return NULL;
+    for (int i = 0; i < QUEUES; i++)
+        if (tags < 1 || (queues[i] != Py_None && !Py_IS_TYPE(queues[i], &QueueType)))
+            return PyErr_Format(PyExc_ValueError, "a port takes two queues or None, and at least one tag");
+    Port *self = (Port *)type->tp_alloc(type, 0);
+    if (!self) return NULL;
+    self->wire = Py_NewRef(wire);
+    self->byte = Py_NewRef(byte);
+    self->probe = Py_NewRef(probe);
+    self->spare = Py_NewRef(spare);
+    self->tags = tags;
+    for (int i = 0; i < QUEUES; i++) self->queues[i] = queues[i] == Py_None ? NULL : Py_NewRef(queues[i]);
+    return (PyObject *)self;
+}
+
+static void port_free(PyObject *object) {
+    Port *self = (Port *)object;
+    PyObject *owned[] = {self->wire, self->byte, self->probe, self->spare, self->queues[0], self->queues[1]};
+    for (int i = 0; i < COUNT(owned); i++) Py_XDECREF(owned[i]);
+    Py_TYPE(object)->tp_free(object);
+}
+
+static void transfer_free(PyObject *object) {
+    Transfer *self = (Transfer *)object;
+    for (int i = 0; i < QUEUES; i++) Py_XDECREF(self->runs[i]);
+    PyMem_Free(self->tests);
+    Py_TYPE(object)->tp_free(object);
+}
+
+PyTypeObject PortType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "hpcdl.kernel._native.Port",
+    .tp_basicsize = sizeof(Port),
+    .tp_new = port_new,
+    .tp_dealloc = port_free,
+    .tp_methods = (PyMethodDef[]){
+        {"start", (PyCFunction)(void (*)(void))port_start, METH_FASTCALL, NULL},
+        {"advance", (PyCFunction)(void (*)(void))port_advance, METH_FASTCALL, NULL},
+        {"is_crowded", port_is_crowded, METH_NOARGS, NULL},
+        {"is_idle", port_is_idle, METH_NOARGS, NULL},
+        {0},
+    },
+    .tp_members = (PyMemberDef[]){
+        {"started", T_ULONGLONG, offsetof(Port, started), READONLY, NULL},
+        {0},
+    },
+};
+
+PyTypeObject TransferType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "hpcdl.kernel._native.Transfer",
+    .tp_basicsize = sizeof(Transfer),
+    .tp_itemsize = sizeof(Py_buffer),
+    .tp_dealloc = transfer_free,
+    .tp_members = (PyMemberDef[]){
+        {"state", T_INT, offsetof(Transfer, state), READONLY, NULL},
+        {"lowest", T_ULONGLONG, offsetof(Transfer, lowest), READONLY, NULL},
+        {"highest", T_ULONGLONG, offsetof(Transfer, highest), READONLY, NULL},
+        {"met_ns", T_LONGLONG, offsetof(Transfer, met_ns), READONLY, NULL},
+        {"listening", T_BOOL, offsetof(Transfer, listening), READONLY, NULL},
+        {0},
+    },
+};

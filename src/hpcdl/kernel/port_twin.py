@@ -1,0 +1,255 @@
+"""Programs and ports in Python: the reference for program.c and port.c, and what runs where those were not built."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from struct import Struct
+from time import perf_counter_ns
+from typing import Any
+
+from hpcdl.kernel.instructions import (
+    BY_NUMBER,
+    CHECK_TAG,
+    DIFFERENT,
+    DONE,
+    ENTER,
+    GATES,
+    INWARD,
+    JOIN,
+    LEAVE,
+    MERGE,
+    MOVE,
+    NODE,
+    NUMBERED_TAGS,
+    PENDING,
+    RECEIVE,
+    SCRATCH,
+    SEND,
+    SPARE_BUFFERS,
+    SPARE_BYTES,
+    STAMP,
+    WAIT,
+    Line,
+)
+from hpcdl.kernel.twin import SPIN_NS, Queue, Routine, Run
+
+KEPT_MESSAGES = 64
+"""A longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all."""
+PROBE_NS, FOLLOW_NS, CROWDED_NS, SLICE_NS = 2_000, 150_000, 4_000, 50_000_000
+HEADER = Struct("QQ")
+
+_unfinished: set[Transfer] = set()
+"""If one never ends, MPI may still use its buffers."""
+_sent = [0]
+
+
+def sent_bytes() -> int:
+    """Return the bytes of data that the transfers of this process have sent."""
+    return _sent[0]
+
+
+class Program:
+    """Lines that send `sent_bytes` of data. The first `checks` messages have CHECK_TAG, the others the call's tag.
+
+    A `persistent` program always runs on the same buffers, by persistent requests. The C kernel also keeps a request
+    for any message that has had the same address and tag twice in a row. They belong to one port.
+    """
+
+    def __init__(self, lines: Sequence[Line], sent_bytes: int, checks: int, persistent: bool, /) -> None:
+        self.lines, self.sent_bytes, self.checks = tuple(lines), sent_bytes, checks
+        self.kept: dict[int, Any] | None = {} if persistent else None
+        self.busy = self.closed = False
+
+    def Free(self) -> None:
+        """Free the requests, after the transfer that uses them if there is one."""
+        self.closed = True
+        while self.kept and not self.busy:
+            self.kept.popitem()[1].Free()
+
+
+class Transfer:
+    """One execution of a program. `state`, `lowest`, `highest` and `met_ns` are those of a `Run`."""
+
+    state = PENDING
+    met_ns = 0
+    listening = False
+    """Whether it waits for a message."""
+
+    def __init__(self, port: Port, program: Program, code: int, buffers: tuple[Any, ...], tag: int) -> None:
+        self.lowest = self.highest = code
+        self.port, self.patience_ns, self._lock = port, 0, threading.Lock()
+        self._steps = self._execute(port, program, buffers, tag, port.started + 1)
+        _unfinished.add(self)
+
+    def step(self, patience_ns: int) -> bool:
+        """Execute lines until one has to wait, and return whether anything moved."""
+        if not self._lock.acquire(False):
+            return False
+        try:
+            self.patience_ns = patience_ns
+            return next(self._steps, self.state != PENDING)
+        finally:
+            self._lock.release()
+
+    def _execute(self, port: Port, program: Program, buffers: tuple[Any, ...], tag: int, number: int) -> Iterator[bool]:
+        self._held = buffers, (requests := list[Any]())
+        kept, wire, gate, moved = None if program.closed else program.kept, port.wire, -1, False
+        views: dict[int, memoryview] = {}
+        runs: list[tuple[Queue, Run]] = []
+        program.busy = kept is not None
+        for kind, what, lo, hi, peer in program.lines:
+            if kind == WAIT:
+                self.listening = True
+                while not requests[what].Test():
+                    yield moved
+                    moved = False
+                self.listening = False
+            elif kind in (SEND, RECEIVE):
+                at = len(requests)
+                if kept is None or at not in kept:
+                    if what not in views:
+                        views[what] = memoryview(buffers[what]).cast("B")
+                    arguments = (views[what][lo:hi], port.byte), peer, CHECK_TAG if at < program.checks else tag
+                if kept is None:
+                    requests.append((wire.Isend if kind == SEND else wire.Irecv)(*arguments))
+                else:
+                    if at not in kept:
+                        kept[at] = (wire.Send_init if kind == SEND else wire.Recv_init)(*arguments)
+                    requests.append(kept[at])
+                    kept[at].Start()
+            elif kind == MOVE:
+                what.run(buffers)
+            elif kind == NODE:
+                runs.append((port.queues[lo], port.queues[lo].append(self.lowest, self.highest, what, buffers, 0)))
+            elif kind == JOIN:
+                for queue, run in runs:
+                    while run.state == PENDING:
+                        moved |= _work_on(queue, run, self.patience_ns)
+                        if run.state == PENDING:
+                            yield moved
+                            moved = False
+                    self._note(run.lowest, run.highest)
+                runs.clear()
+            elif kind == ENTER:
+                while port.gates[what] + 1 != number:
+                    yield moved
+                    moved = False
+                gate = what
+            elif kind == LEAVE:
+                port.gates[gate], gate = number, -1
+            elif kind == STAMP:
+                HEADER.pack_into(buffers[what], lo, self.lowest, self.highest)
+            elif kind == MERGE:
+                self._note(*HEADER.unpack_from(buffers[what], lo))
+            else:
+                self.met_ns = perf_counter_ns()
+                if self.lowest != self.highest:
+                    break
+            moved = True
+        if gate >= 0:
+            port.gates[gate] = number
+        self._end(port, program, buffers[SCRATCH] if len(buffers) > SCRATCH else None)
+
+    def _note(self, lowest: int, highest: int) -> None:
+        self.lowest, self.highest = min(self.lowest, lowest), max(self.highest, highest)
+
+    def _end(self, port: Port, program: Program, scratch: Any) -> None:
+        agreed, spare, program.busy = self.lowest == self.highest, port.spare, False
+        _sent[0] += program.sent_bytes * agreed
+        if scratch is not None and spare is not None and len(spare) < SPARE_BUFFERS and len(scratch) <= SPARE_BYTES:
+            spare.append(scratch)
+        if program.closed:
+            program.Free()
+        del self._held
+        _unfinished.discard(self)
+        self.state = DONE if agreed else DIFFERENT
+
+
+class Port:
+    """Where a rank starts its calls, in the same order as the other ranks, and waits for them.
+
+    Messages are calls of `wire`, an mpi4py communicator, with the datatype `byte`.
+    `probe` lets MPI work while the rank waits for anything else. `queues` are INWARD and OUTWARD,
+    or None. A transfer that has ended leaves its scratch in `spare`, if that is a list. BY_NUMBER wraps after `tags`.
+    """
+
+    started = 0
+    """How many calls have been started with a code."""
+    _crowded = False
+
+    def __init__(
+        self,
+        wire: Any,
+        byte: Any,
+        probe: Callable[[], object] | None,
+        queues: tuple[Any, Any],
+        spare: list[Any] | None,
+        tags: int,
+        /,
+    ) -> None:
+        self.wire, self.byte, self.queues, self.spare = wire, byte, queues, spare
+        self._probe, self._tags = probe, tags
+        self.gates = [0] * GATES
+        """For each gate, the last call that has left it."""
+
+    def start(
+        self, code: int | None, work: Program | Routine | None, buffers: tuple[Any, ...], tag: int, patience_ns: int, /
+    ) -> Transfer | Run:
+        """Start a program, or a run in the INWARD queue, and `advance` it.
+
+        With a code it is the next call, which must pass every gate that the others do. Without one it has no gates.
+        """
+        started: Transfer | Run
+        if isinstance(work, Program):
+            tag = NUMBERED_TAGS + (self.started + 1) % self._tags if tag == BY_NUMBER else tag
+            started = Transfer(self, work, code or 0, buffers, tag)
+        else:
+            started = self.queues[INWARD].start(code or 0, work, buffers, 0)
+        self.started += code is not None
+        if patience_ns or isinstance(started, Transfer):
+            self.advance(started, patience_ns)
+        return started
+
+    def advance(self, started: Transfer | Run, patience_ns: int, /) -> bool:
+        """Work until it has ended or nothing has moved for `patience_ns`. Return whether anything moved."""
+        result, began, since, self._crowded = False, 0, 0, False
+        while started.state == PENDING:
+            if isinstance(started, Transfer):
+                moved, listening = started.step(patience_ns), started.listening
+            else:
+                moved, listening = _work_on(self.queues[INWARD], started, patience_ns), False
+            result |= moved
+            if patience_ns <= 0 or started.state != PENDING:
+                break
+            time = perf_counter_ns()
+            began, since = began or time, time if moved else since or time
+            if time - since >= patience_ns or time - began >= SLICE_NS:
+                break
+            if not listening:
+                if not self.wire or self._probe is None:
+                    break
+                self._probe()
+            if self._crowded or time - since > SPIN_NS:
+                time = perf_counter_ns()
+                os.sched_yield()
+                self._crowded |= perf_counter_ns() - time > CROWDED_NS
+        return result
+
+    def is_crowded(self) -> bool:
+        """Return whether another process has wanted the core while this one waited."""
+        return self._crowded
+
+    def is_idle(self) -> bool:
+        """Return whether all that it has started has ended."""
+        queue = self.queues[INWARD]
+        return (queue is None or queue.is_empty()) and all(each.port is not self for each in _unfinished.copy())
+
+
+def _work_on(queue: Queue, run: Run, patience_ns: int) -> bool:
+    """Until all ranks have arrived, a run gives MPI its turns. After that they are all at work in the node's memory."""
+    moved = queue.advance(run, patience_ns if run.met_ns else min(patience_ns, PROBE_NS))
+    if moved and run.met_ns and run.state == PENDING and not patience_ns:
+        queue.advance(run, FOLLOW_NS)
+    return moved

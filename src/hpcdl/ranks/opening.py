@@ -1,0 +1,58 @@
+"""The set-up of a communicator as something to wait for, so that a non-blocking first call need not block."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Generator
+from typing import Any
+
+
+class Opening:
+    """Steps that yield MPI requests, driven by whoever tests them. What is deferred runs after them, in its order."""
+
+    def __init__(self, steps: Generator[Any, None, None], ended: Callable[[BaseException | None], object]) -> None:
+        """`ended` is called last, with the error if there was one."""
+        self._steps, self._ended = steps, ended
+        self._awaited: Any = None
+        self._deferred = deque[Callable[[], object]]()
+        self._lock = threading.Lock()
+        self.done = False
+
+    def defer(self, action: Callable[[], object]) -> None:
+        """Run the action after the steps, whether they succeed or not."""
+        with self._lock:
+            if self.done:
+                action()
+            else:
+                self._deferred.append(action)
+
+    def Test(self) -> bool:
+        """Return whether the steps have ended. An error is raised once, to whoever was driving them."""
+        if self.done or not self._lock.acquire(blocking=False):
+            return self.done
+        try:
+            while not self.done and (self._awaited is None or self._awaited.Test()):
+                self._awaited = next(self._steps, None)
+                if self._awaited is None:
+                    self._end(None)
+        except BaseException as error:
+            self._end(error)
+            raise
+        finally:
+            self._lock.release()
+        return self.done
+
+    def Wait(self) -> None:
+        """Wait until they have ended."""
+        while not self.Test():
+            os.sched_yield()
+
+    def _end(self, error: BaseException | None) -> None:
+        if error is not None:
+            self._ended(error)
+        while self._deferred:
+            self._deferred.popleft()()
+        self._ended(None)
+        self.done = True

@@ -1,0 +1,133 @@
+"""Where the elements of each collective lie in a rank's arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from math import prod
+
+from hpcdl.arrays.host import HALVES, ITEMSIZES
+from hpcdl.choosing import short
+from hpcdl.collectives import Nodes, Span
+from hpcdl.collectives.radix import RADIX, RadixSchedule
+from hpcdl.running.messages import Vectors
+from hpcdl.running.radix import Layout
+from hpcdl.running.script import MORE, OUT, Piece, Region, X
+from hpcdl.running.signature import Signature, share
+
+_WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
+
+
+def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, Region]:
+    """Where the vector lies in x and in the result."""
+    itemsize = ITEMSIZES[call.dtype]
+    source = _WHOLE_X[itemsize]
+    if call.out is None:
+        return source, source
+    if call.collective == "allgather":
+        source = Region(X, -share(n, rank, size).lo * itemsize, itemsize)
+    origin = -share(n, rank, size).lo * itemsize if call.collective == "reduce_scatter" else 0
+    return source, Region(OUT, origin, itemsize)
+
+
+def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
+    """The same, with the part of the vector that the result has room for."""
+    held = Span(0, 0 if call.collective == "reduce" and rank != call.root else n)
+    if call.collective == "reduce_scatter" and call.out is not None:
+        held = share(n, rank, size)
+    return Vectors(n, *regions_of(call, n, rank, size), held)
+
+
+def gathered_of(call: Signature) -> list[Span]:
+    """Each rank's elements in the result of allgatherv."""
+    return [Span(lo, hi) for lo, hi in pairwise(_edges(call))]
+
+
+def _edges(call: Signature) -> list[int]:
+    row = prod(call.shape[1:])
+    return [rows * row for rows in accumulate(call.counts, initial=0)]
+
+
+def by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:
+    """What this rank sends and what it receives, by peer."""
+    if call.collective == "gather" and rank != call.root:
+        return {call.root: ((X, 0, False), n)}, {}
+    if call.collective == "scatter" and rank != call.root:
+        return {}, {call.root: ((OUT, 0, False), n)}
+    sent, received, _ = pieces_of(call, n, rank, size)
+    return dict(enumerate(sent)), dict(enumerate(received))
+
+
+def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece], list[Piece], int]:
+    """What this rank sends to each rank, what it receives from each, and the longest piece between any two."""
+    itemsize = ITEMSIZES[call.dtype]
+
+    def consecutive(buffer: int, lengths: Sequence[int]) -> list[Piece]:
+        starts = accumulate(lengths, initial=0)
+        return [((buffer, start * itemsize, False), length) for start, length in zip(starts, lengths, strict=False)]
+
+    if call.collective == "allgatherv":
+        lengths = [span.size for span in gathered_of(call)]
+        return [((X, 0, False), lengths[rank])] * size, consecutive(OUT, lengths), max(lengths)
+    if call.collective == "alltoallv":
+        sent, received, longest, listed = call.counts
+        if listed:
+            pieces = [((MORE + number, 0, False), length) for number, length in enumerate(sent + received)]
+            return pieces[:size], pieces[size:], longest
+    elif call.collective == "alltoall":
+        longest = n // size
+        sent = received = [longest] * size
+    else:
+        longest, with_root = n, [n * (peer == call.root) for peer in range(size)]
+        as_root = [n * (rank == call.root)] * size
+        sent, received = (with_root, as_root) if call.collective == "gather" else (as_root, with_root)
+    return consecutive(X, sent), consecutive(OUT, received), longest
+
+
+def _as_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
+    """Return the collective of `radix` that serves a call, the length of its vector, and of a rank's largest part.
+
+    Pieces of unequal lengths in an all-to-all are padded to the longest, as only their two ranks know them.
+    """
+    if call.collective in ("alltoall", "alltoallv"):
+        row = n if call.collective == "alltoall" else size * call.counts.longest
+        return "alltoall", size * row, row
+    if call.collective == "allgatherv":
+        return "allgather", n, max(call.counts) * prod(call.shape[1:])
+    return (
+        (call.collective, size * n, n)
+        if call.collective in ("gather", "scatter")
+        else (call.collective, n, -(-n // size))
+    )
+
+
+def is_short(call: Signature, n: int, sizes: tuple[int, ...]) -> bool:
+    """Return whether the call's data can ride on the check, among nodes of these sizes."""
+    (collective, whole, part), itemsize = _as_vector(call, n, sum(sizes)), ITEMSIZES[call.dtype]
+    return short.is_short(collective, sizes, whole * itemsize, part * itemsize, halves=call.dtype in HALVES)
+
+
+def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSchedule, Layout]:
+    """Return the call's schedule by `radix`, and where this rank's elements of its vector lie."""
+    size, itemsize = sum(map(len, nodes)), ITEMSIZES[call.dtype]
+    collective, whole, part = _as_vector(call, n, size)
+    edges = _edges(call) if call.collective == "allgatherv" else None
+    schedule = RadixSchedule(collective, RADIX, range(size), whole, call.root, nodes, edges)
+
+    def place(piece: Piece, lo: int) -> tuple[Span, Region]:
+        (buffer, offset, _), length = piece
+        return Span(lo, lo + length), Region(buffer, offset - lo * itemsize, itemsize)
+
+    if collective == "alltoall":
+        sent, received, longest = pieces_of(call, n, rank, size)
+        given = [place(piece, rank * part + peer * longest) for peer, piece in enumerate(sent)]
+        wanted = [place(piece, peer * part + rank * longest) for peer, piece in enumerate(received)]
+        return schedule, Layout(
+            [place(((X, 0, False), n), rank * n)] if call.collective == "alltoall" else given, wanted
+        )
+    given_spans, wanted_spans = schedule.given([rank]), schedule.wanted([rank])
+    if call.collective in ("gather", "scatter", "allgatherv"):
+        given = [place(((X, 0, False), span.size), span.lo) for span in given_spans]
+        return schedule, Layout(given, [place(((OUT, 0, False), span.size), span.lo) for span in wanted_spans])
+    source, target = regions_of(call, n, rank, size)
+    return schedule, Layout([(span, source) for span in given_spans], [(span, target) for span in wanted_spans])
