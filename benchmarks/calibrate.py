@@ -80,7 +80,7 @@ def measure(passes: int, output: Path) -> None:
     comm = MPI.COMM_WORLD
     hpcdl.zeros(1, "float32", comm)  # whether memory can be shared is known only once it was tried
     own = channel(comm)
-    able = candidates("allreduce", own.shape, "private")
+    able = [name for name in candidates("allreduce", own.shape, "private") if name != "radix"]  # no schedule's cost
     sizes = SIZES[: None if len(own.nodes) == 1 else -1]
     found: list[dict[str, Any]] = []
     for _ in range(passes):

@@ -15,20 +15,24 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdl
-from hpcdl.kernel.instructions import ARRIVED, COMPARED, POSTS, ROOM
-from hpcdl.ranks import memory
+from hpcdl.kernel import Queue
+from hpcdl.kernel.instructions import ARRIVED, CHECK_TAG, COMPARED, POST_BYTES, POSTS, ROOM
+from hpcdl.ranks import memory, queues
 from hpcdl.ranks.channel import channel
+from hpcdl.ranks.introduction import CARD_BYTES
 from hpcdl.running.compiled import Compiled
 
 COLLECTIVES = "allreduce reduce_scatter allgather reduce broadcast gather scatter alltoall allgatherv alltoallv barrier"
 ROOTED = ("reduce", "broadcast", "gather", "scatter")
+NO_CODES = np.array([2**64 - 1, 0], np.uint64).tobytes()
+"""A header whose lowest and highest code change nobody's."""
 
 
 class Request:
     """Completes when it is first tested."""
 
-    def __init__(self, wire: Played, *, persistent: bool = False) -> None:
-        self._wire, self._persistent, self._alive = wire, persistent, True
+    def __init__(self, wire: Played, *, persistent: bool = False, start: Callable[[], object] = tuple) -> None:
+        self._wire, self._persistent, self._alive, self._start = wire, persistent, True, start
         wire.alive += 1
         wire.most = max(wire.most, wire.alive)
 
@@ -46,6 +50,7 @@ class Request:
 
     def Start(self) -> None:
         self._wire.messages += 1
+        self._start()
 
     Wait = Test
 
@@ -68,20 +73,17 @@ class Played(MPI.Intracomm):
         self.rank, self.size = rank, sum(sizes)
         self._cards = np.array(
             [
-                f'{rank} host{node} \n1\n[{rank},"host{node}",1,0,"",["127.0.0.1"]]'
+                f'{rank} host{node} \n1\n[{rank},"host{node}",1,0,"",["127.0.0.1"]]\n0\n'
                 for rank, node in enumerate(np.repeat(range(len(sizes)), sizes).tolist())
             ],
-            f"S{memory.ROW_BYTES}",
+            f"S{CARD_BYTES}",
         )
 
-    def Dup(self, info: Any = None) -> Any:
-        return self
+    def Idup(self, info: Any = None) -> Any:
+        return self, Request(self)
 
     def Free(self) -> None:
         """The channel frees its duplicate, which is this one."""
-
-    def bcast(self, obj: Any, root: int = 0) -> Any:
-        return obj
 
     def Iprobe(self, *_: Any) -> bool:  # type: ignore[override]
         return False
@@ -98,19 +100,25 @@ class Played(MPI.Intracomm):
         self.messages += 1
         return Request(self)
 
-    def Irecv(self, message: Any, *_: Any) -> Any:  # type: ignore[override]
-        if self.arriving and len(message[0]) == len(self.arriving):
-            message[0][:] = self.arriving
+    def Irecv(self, message: Any, peer: int, tag: int) -> Any:  # type: ignore[override]
+        self._fill(message, tag)
         return self.Isend()
 
     def Send_init(self, *_: Any) -> Any:  # type: ignore[override]
         return Request(self, persistent=True)
 
-    Recv_init = Send_init  # type: ignore[assignment]
+    def Recv_init(self, message: Any, peer: int, tag: int) -> Any:  # type: ignore[override]
+        return Request(self, persistent=True, start=lambda: self._fill(message, tag))
+
+    def _fill(self, message: Any, tag: int) -> None:
+        if tag == CHECK_TAG:
+            message[0][:] = NO_CODES.ljust(len(message[0]), b"\0")
+        elif isinstance(message, tuple) and self.arriving and len(message[0]) == len(self.arriving):
+            message[0][:] = self.arriving
 
 
 def _allocate(wire: Played, ranks: tuple[int, ...], part: int, problem: str = "") -> Any:
-    """Real shared memory, in which the node's other ranks have passed all barriers."""
+    """Real shared memory, which the node's first rank has announced."""
     file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     try:
         os.ftruncate(file, (part + os.sysconf("SC_PAGESIZE")) * len(ranks))
@@ -119,20 +127,26 @@ def _allocate(wire: Played, ranks: tuple[int, ...], part: int, problem: str = ""
     finally:
         os.close(file)
     assert isinstance(made, memory.Memory), made
-    flags = np.frombuffer(made, np.uint64).reshape(len(ranks), -1)
-    others = [[number] for number, rank in enumerate(ranks) if rank != wire.rank]
-    if others:
-        flags[others, [offset // 8 for offset in (ARRIVED, COMPARED, *range(POSTS, POSTS + 16 * ROOM, 16))]] = 1 << 62
     return made
+
+
+def _queue(shared: Any, me: int, size: int, part_bytes: int, slot_bytes: int) -> Queue:
+    """A queue in which the node's other ranks agree, and have passed all barriers."""
+    words, posts = np.frombuffer(shared, np.uint64), np.arange(POSTS, POSTS + POST_BYTES * ROOM, POST_BYTES)
+    others = np.array([[rank * part_bytes] for rank in range(size) if rank != me], int).reshape(-1, 1)
+    words[(others + np.array([ARRIVED, COMPARED, *posts])) // 8] = 1 << 62
+    words[(others + posts + 8) // 8] = 2**64 - 1
+    return Queue(shared, me, size, part_bytes, slot_bytes)
 
 
 @contextmanager
 def played(sizes: Sequence[int], rank: int) -> Iterator[Played]:
     """The communicator of a rank on one of several nodes."""
     comm = Played(sizes, rank)
-    with patch("hpcdl.ranks.channel.allocate", _allocate):
+    with patch("hpcdl.ranks.queues.allocate", _allocate), patch("hpcdl.ranks.queues.Queue", _queue):
         yield comm
     MPI.Intracomm.Free(comm)
+    queues.offer()  # no real communicator gets this memory
 
 
 class Row(NamedTuple):
@@ -179,12 +193,12 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
 
     def timed(*given: Any) -> Compiled:
         began = time.process_time()
-        compiled.append(Compiled(*given))
+        compiled.append(compile_whole(*given))
         times.append(time.process_time() - began)
         return compiled[-1]
 
     def again() -> list[Compiled]:
-        return [Compiled(own, each.signature) for each in compiled]
+        return [compile_whole(own, each.signature) for each in compiled]
 
     own.forget_plans()
     forget()
@@ -196,8 +210,17 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
         with plan_of(*arguments, comm, **options) as plan:
             plan()
             more = descriptors() - before
+    own.forget_plans()
+    own.only_check.Free()
     assert not comm.alive
     return Row(compiled[-1].about.algorithm if compiled else "", sum(times), messages, comm.most, more, again)
+
+
+def compile_whole(own: Any, signature: Any) -> Compiled:
+    """Compile a plan with its program, which is otherwise made at its first call."""
+    compiled = Compiled(own, signature)
+    assert compiled.work is not None
+    return compiled
 
 
 def forget() -> None:

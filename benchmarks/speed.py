@@ -1,4 +1,4 @@
-"""Measure the speed map and related costs under each MPI, and write speed.md with its picture: `make bench`.
+"""Measure the speed map and related costs under each MPI, and write speed.md with its pictures: `make bench`.
 
 Each job replaces its own entry in results/speed.json, so parts can be measured separately.
 Use an idle machine: other load slows an MPI that spins more than hpcdl, which can show as a win.
@@ -19,11 +19,21 @@ from typing import Any, NamedTuple
 
 from results import MPIS
 from speed_picture import draw
-from speed_report import page
+from speed_report import between_hosts, of, page
+from speed_rows import HOSTS, MAP
 from standard import BENCHMARKS, FOLDERS, ROOT, Measurement, machine, missing, on_all_ranks
 
 RELEASE = "b8bc976"
-PARTS = ("map", "fresh", "lengths", "memory", "fully_shard", "ranks", "hosts")
+PARTS = ("map", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts")
+LAYOUTS = {
+    ("2x1", "TCP"): "4MiB",
+    ("2x2", "TCP"): "256KiB",
+    ("4x1", "500 us"): "16KiB",
+    ("3x1", "TCP"): "256KiB",
+    ("6x1", "500 us"): "16KiB",
+    ("2+1", "TCP"): "256KiB",
+}
+"""Hosts and their link, each with the longest size. The first three are drawn."""
 
 
 class Job(NamedTuple):
@@ -33,7 +43,7 @@ class Job(NamedTuple):
     mpi: str
     command: str
     ranks: str = "2"
-    """A number, or hosts x ranks per host."""
+    """A number; or hosts x ranks per host, or each host's ranks."""
     code: str = "current"
     """Or "no kernel", or "release"."""
     variant: str = ""
@@ -49,6 +59,7 @@ def jobs() -> Iterator[Job]:
     for mpi in MPIS:
         yield Job("map", mpi, "speed_map.py")
         yield Job("fresh", mpi, "speed_map.py --rows fresh/kept", code="no kernel")
+        yield Job("once", mpi, "used_once.py")
         yield Job("fully_shard", mpi, "fully_shard_step.py")
     for mpi, code in [*product(MPIS, ["current"]), ("mpich", "no kernel")]:
         yield Job("lengths", mpi, "new_lengths.py", code=code)
@@ -56,9 +67,12 @@ def jobs() -> Iterator[Job]:
             yield Job("memory", mpi, f"bfloat16_memory.py --algorithm {algorithm}", code=code, variant=algorithm)
     # On shared cores and slow links, 32 MiB would take longer than all other sizes together.
     short = "speed_map.py --rows map --sizes 16,1KiB,16KiB,256KiB,4MiB --seconds 0.08"
-    layouts = [*product(("3", "4", "2x2"), ("mpich", "openmpi")), ("2x1", "mpich")]
-    for (ranks, mpi), code in product(layouts, ("current", "release")):
-        yield Job("hosts" if "x" in ranks else "ranks", mpi, short, ranks, code)
+    for ranks, mpi, code in product("34", ("mpich", "openmpi"), ("current", "release")):
+        yield Job("ranks", mpi, short, ranks, code)
+    sizes = ["16", "1KiB", "16KiB", "256KiB", "4MiB"]
+    for ((ranks, link), longest), mpi in product(LAYOUTS.items(), MPIS):
+        command = f"speed_map.py --rows hosts --sizes {','.join(sizes[: sizes.index(longest) + 1])} --seconds 0.25"
+        yield Job("hosts", mpi, command, ranks, variant=link)
 
 
 def unavailable(job: Job) -> str:
@@ -85,7 +99,8 @@ def measure(job: Job, map_options: Sequence[str], scratch: Path) -> dict[str, An
     try:
         source = unpack(RELEASE, scratch) if job.code == "release" else ROOT / "src"
         variables = {"PYTHONPATH": str(source)} | ({"HPCDL_KERNEL": "0"} if job.code == "no kernel" else {})
-        measurement = Measurement(job.part, job.mpi, job.ranks, [str(BENCHMARKS / program), *arguments])
+        kind, words = "network" if job.part == "hosts" else job.part, [str(BENCHMARKS / program), *arguments]
+        measurement = Measurement(kind, job.mpi, job.ranks, words, job.variant)
         problem, found = on_all_ranks(measurement, ROOT / FOLDERS[job.mpi] / "bin", variables)
         if not problem and not all(Path(file).is_relative_to(source) for file in found.pop("sources")):
             problem = "a rank imported another copy of hpcdl than the one to be measured"
@@ -128,8 +143,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"{job.key}: {time.monotonic() - began:.0f} s {entry.get('problem', '')}", flush=True)
 
     known = [entries[job.key] for job in jobs() if job.key in entries]
-    if maps := {each["mpi"]: each["results"] for each in known if each["part"] == "map" and "results" in each}:
-        draw(maps, file.with_name("speed-map.svg"))
+    if maps := [(MPIS[each["mpi"]], each["results"]) for each in of(known, "map")]:
+        draw([("", maps)], MAP, "on 2 ranks", file.with_name("speed-map.svg"))
+    if bands := [band for layout in [*LAYOUTS][:3] if (band := between_hosts(known, *layout))[1]]:
+        draw(bands, HOSTS, "between hosts", file.with_name("speed-hosts.svg"))
     (options.folder / "speed.md").write_text(page(known, RELEASE), encoding="utf-8")
     print(f"wrote {options.folder / 'speed.md'}")
     return int(failed)

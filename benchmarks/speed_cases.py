@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import cycle
 from typing import Any
 
 import numpy as np
@@ -32,6 +33,10 @@ def contenders(row: str, nbytes: int, stack: ExitStack) -> Pair:
     n = max(2, nbytes // 4 // comm.size) * comm.size
     if row in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall", "gather", "scatter"):
         return collective(row, n, ours=True), collective(row, n, ours=False)
+    if row == "rotating_broadcast":
+        return rotating(n, lambda x, root: hpcdl.broadcast(x, root=root)), rotating(n, comm.Bcast)
+    if row == "barrier":
+        return Contender(hpcdl.barrier, lambda: None, bool), Contender(comm.Barrier, lambda: None, bool)
     if row == "fresh_torch":
         t, u = torch.empty(n), torch.empty(n)
         return cloned(t, hpcdl.allreduce), cloned(u, comm.Allreduce, MPI.IN_PLACE)
@@ -100,6 +105,18 @@ def cloned(x: Tensor, allreduce: Callable[..., object], *leading: object) -> Con
         allreduce(*leading, last)
 
     return Contender(call, lambda: None, lambda _: last is not None and matches(last, summed(comm.size)))
+
+
+def rotating(n: int, broadcast: Callable[[Any, int], object]) -> Contender:
+    """Describe broadcasts from one root after the other, which pass rank 0's data on."""
+    x, roots = np.empty(n, "f4"), cycle(range(comm.size))
+
+    def reset() -> None:
+        nonlocal roots
+        roots = cycle(range(comm.size))
+        fill(torch.from_numpy(x), pattern(comm.rank))
+
+    return Contender(lambda: broadcast(x, next(roots)), reset, lambda _: matches(torch.from_numpy(x), pattern(0)))
 
 
 def collective(row: str, n: int, ours: bool) -> Contender:

@@ -16,7 +16,7 @@ import torch
 from mpi4py import MPI
 from speed_cases import available, comm, contenders
 from speed_output import save
-from speed_rows import GROUPS, MAP, SIZES
+from speed_rows import GROUPS, MAP, ROWS, SIZES
 from speed_timing import race
 
 from hpcdl.choosing.units import show_bytes
@@ -35,8 +35,8 @@ def measure(row: str, nbytes: int, budget_s: float) -> dict[str, Any]:
 def rows(text: str) -> list[str]:
     """Parse names of rows and of groups of rows."""
     names = [row for name in text.split(",") for row in GROUPS.get(name, [name])]
-    if unknown := [name for name in names if name not in GROUPS["all"]]:
-        raise argparse.ArgumentTypeError(f"unknown row {unknown[0]!r}; choose from {', '.join(GROUPS['all'])}")
+    if unknown := [name for name in names if name not in ROWS]:
+        raise argparse.ArgumentTypeError(f"unknown row {unknown[0]!r}; choose from {', '.join(ROWS)}")
     return list(dict.fromkeys(names))
 
 
@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Measure and print the table, row by row."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     option = parser.add_argument
-    option("--rows", type=rows, default="all", help=f"groups ({', '.join(GROUPS)}) or {', '.join(GROUPS['all'])}")
+    option("--rows", type=rows, default="all", help=f"groups ({', '.join(GROUPS)}) or {', '.join(ROWS)}")
     option("--sizes", type=sizes, default=SIZES, help="such as 16,256KiB,4MiB")
     option("--seconds", type=float, default=0.12, help="time budget of a cell (%(default)s)")
     option("--output", metavar="FILE", help="also write JSON")
@@ -65,7 +65,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     cells = []
     say(f"{'ratio (our us)':19}" + "".join(f"{show_bytes(size):>17}" for size in options.sizes))
     for row in options.rows:
-        line = [measure(row, size, options.seconds) for size in options.sizes if available(row)]
+        chosen = options.sizes[:1] if row == "barrier" else options.sizes
+        line = [measure(row, size, options.seconds) for size in chosen if available(row)]
         say(f"{row:19}" + ("".join(f"{cell['ratio']:7.2f} ({cell['us']:7.1f})" for cell in line) or "   not available"))
         cells += line
     if ratios := [cell["ratio"] for cell in cells if cell["row"] in MAP]:

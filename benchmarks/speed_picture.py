@@ -1,4 +1,4 @@
-"""Draw the speed map as a heat map, one panel for each MPI."""
+"""Draw the speed map as a heat map: a band for each layout of ranks, with a panel for each MPI."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
 
-from results import MPIS
-from speed_rows import MAP
-
 from hpcdl.choosing.units import show_bytes
 
 LEFT, TOP, WIDTH, HEIGHT, GAP = 156, 72, 37, 22, 12  # pixels; three panels fit a README unscaled
 Cells = Sequence[Mapping[str, Any]]
+Band = tuple[str, Sequence[tuple[str, Cells]]]
+"""A title, and each MPI's name with its cells."""
 
 
 def show_ratio(ratio: float) -> str:
@@ -35,7 +34,7 @@ def text(x: float, y: float, content: str, bold: bool = False, anchor: str = "")
     return f'<text x="{x:g}" y="{y:g}"{style}>{content}</text>'
 
 
-def panel(title: str, cells: Cells, sizes: Sequence[int], left: int) -> Iterator[str]:
+def panel(title: str, cells: Cells, rows: Sequence[str], sizes: Sequence[int], left: int) -> Iterator[str]:
     """Yield the SVG elements of one MPI."""
     middle = left + len(sizes) * WIDTH / 2
     yield text(middle, 17, title, bold=True)
@@ -44,24 +43,32 @@ def panel(title: str, cells: Cells, sizes: Sequence[int], left: int) -> Iterator
         for y, word in zip((TOP - 19, TOP - 6), show_bytes(size).split(), strict=True):
             yield text(left + (column + 0.5) * WIDTH, y, word)
     for cell in cells:
-        x, y = left + sizes.index(cell["size"]) * WIDTH, TOP + list(MAP).index(cell["row"]) * HEIGHT
+        x, y = left + sizes.index(cell["size"]) * WIDTH, TOP + rows.index(cell["row"]) * HEIGHT
         yield f'<rect x="{x}" y="{y}" width="{WIDTH - 1}" height="{HEIGHT - 1}" fill="{colour(cell["ratio"])}"/>'
         yield text(x + WIDTH // 2, y + 15, show_ratio(cell["ratio"]), bold=cell["ratio"] > 1)
 
 
-def draw(maps: Mapping[str, Cells], file: Path) -> None:
-    """Write the SVG of each MPI's cells."""
-    sizes = sorted({cell["size"] for cells in maps.values() for cell in cells})
-    step = len(sizes) * WIDTH + GAP
-    width, height = max(640, LEFT + len(maps) * step), TOP + len(MAP) * HEIGHT + 28
-    legend = "hpcdl's time / MPI's time on 2 ranks. Blue: hpcdl is faster. Orange and bold: hpcdl is slower."
-    lines = [
+def draw(bands: Sequence[Band], labels: Mapping[str, str], where: str, file: Path) -> None:
+    """Write the SVG of the cells whose rows have labels."""
+    lines, width, top = [], 640, 0
+    for title, maps in bands:
+        shown = [(name, [cell for cell in cells if cell["row"] in labels]) for name, cells in maps]
+        rows = [row for row in labels if any(cell["row"] == row for _, cells in shown for cell in cells)]
+        sizes = sorted({cell["size"] for _, cells in shown for cell in cells})
+        step = max(len(sizes), 4) * WIDTH + GAP
+        lines.append(f'<g transform="translate(0 {top})">')
+        lines += [text(6, 17 + 16 * at, part, True, "start") for at, part in enumerate(title.split(", ")) if part]
+        lines += [text(LEFT - 6, TOP + at * HEIGHT + 15, labels[row], anchor="end") for at, row in enumerate(rows)]
+        for number, (name, cells) in enumerate(shown):
+            lines += panel(name, cells, rows, sizes, LEFT + number * step)
+        lines.append("</g>")
+        width, top = max(width, LEFT + len(maps) * step), top + TOP + len(rows) * HEIGHT + 10
+    height = top + 18
+    legend = f"hpcdl's time / MPI's time {where}. Blue: hpcdl is faster. Orange and bold: hpcdl is slower."
+    head = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
         'font-family="Helvetica, Arial, sans-serif" font-size="12" text-anchor="middle" fill="#111">',
         f'<rect width="{width}" height="{height}" fill="white"/>',
         text(width / 2, height - 9, legend),
-        *(text(LEFT - 6, TOP + row * HEIGHT + 15, label, anchor="end") for row, label in enumerate(MAP.values())),
     ]
-    for number, (mpi, cells) in enumerate(maps.items()):
-        lines += panel(MPIS[mpi], [cell for cell in cells if cell["row"] in MAP], sizes, LEFT + number * step)
-    file.write_text("\n".join([*lines, "</svg>\n"]))
+    file.write_text("\n".join([*head, *lines, "</svg>\n"]))

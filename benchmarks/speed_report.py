@@ -8,8 +8,9 @@ from statistics import geometric_mean
 from typing import Any
 
 from results import MIB, MPIS, wrapped
-from speed_picture import Cells, show_ratio
-from speed_rows import MAP
+from scale import sizes_of
+from speed_picture import Band, Cells, show_ratio
+from speed_rows import LONG_BYTES, LONG_ONLY, MAP
 
 from hpcdl.choosing.units import show_bytes
 
@@ -50,7 +51,8 @@ def mean(cells: Cells) -> str:
 def listed(cells: Cells) -> str:
     """List cells by row, with their sizes and ratios."""
     rows = [
-        f"`{row}` " + ", ".join(f"{show_bytes(cell['size'])} ({show_ratio(cell['ratio'])})" for cell in some)
+        f"`{row.removeprefix('rotating_')}` "
+        + ", ".join(f"{show_bytes(cell['size'])} ({show_ratio(cell['ratio'])})" for cell in some)
         for row, some in groupby(cells, lambda cell: cell["row"])
     ]
     return "; ".join(rows) or "none"
@@ -71,6 +73,47 @@ def overview(entries: Sequence[Entry]) -> Iterator[str]:
         yield "![hpcdl's time over MPI's, by call and size](speed-map.svg)"
         worst = [f"worst of `auto` {side} {show_bytes(SMALL)}" for side in ("below", "from")]
         yield table(["against", "geometric mean", "cells faster", "cells slower", *worst], rows)
+
+
+def is_in_map(cell: Entry) -> bool:
+    """Return whether a cell between hosts counts in the map."""
+    return cell["row"] not in LONG_ONLY or cell["size"] >= LONG_BYTES
+
+
+def layout(ranks: str, link: str) -> str:
+    """Return hosts and their link in words."""
+    sizes = sizes_of(ranks)
+    each = f"{sizes[0]} rank{'s' * (sizes[0] > 1)}" if len(set(sizes)) == 1 else f"{ranks} ranks"
+    return f"{len(sizes)} hosts of {each}, {'plain TCP' if link == 'TCP' else f'{link} apart'}"
+
+
+def between_hosts(entries: Sequence[Entry], ranks: str, link: str) -> Band:
+    """Return the map of one layout."""
+    found = [each for each in of(entries, "hosts") if (each["ranks"], each["variant"]) == (ranks, link)]
+    return layout(ranks, link), [(MPIS[each["mpi"]], [*filter(is_in_map, each["results"])]) for each in found]
+
+
+def hosts(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the picture between hosts, and a line for each layout and MPI."""
+    rows = []
+    for entry in of(entries, "hosts"):
+        cells = [*filter(is_in_map, entry["results"])]
+        named = [cell for cell in entry["results"] if not is_in_map(cell)]
+        where = layout(entry["ranks"], entry["variant"]), show_bytes(max(cell["size"] for cell in cells))
+        slower = f"{sum(cell['ratio'] > 1 for cell in cells)} of {len(cells)}"
+        worst = listed([max(cells, key=lambda cell: cell["ratio"])])
+        rows.append([*where, MPIS[entry["mpi"]], mean(cells), slower, worst, mean(named) if named else "-"])
+    if rows:
+        yield "## Between hosts"
+        yield "![hpcdl's time over MPI's between hosts, by layout, call and size](speed-hosts.svg)"
+        yield table(["hosts", "up to", "against", "geometric mean", "cells slower", "worst", "short by name"], rows)
+        yield wrapped(
+            "Hosts are network namespaces on one machine, so all ranks share its cores, and with them the switch that "
+            "delays each frame. The root of the broadcast rotates. MPI's root does not wait for the other ranks, "
+            "whereas hpcdl's waits for the consistency check. The last column is the geometric mean of "
+            f"`ring` and `binary_blocks` below {show_bytes(LONG_BYTES)}, which are not in the map: they take a round "
+            "for the check and then their own."
+        )
 
 
 def other_calls(entries: Sequence[Entry]) -> Iterator[str]:
@@ -104,6 +147,8 @@ def figures(entry: Entry) -> Iterator[tuple[str, str]]:
     elif entry["part"] == "memory":
         label = f"extra peak memory of a {show_bytes(row['size'])} bfloat16 sum, `{row['algorithm']}`"
         yield label, f"{row['growth_bytes'] / MIB:.1f} MiB"
+    elif entry["part"] == "once":
+        yield "`Split`, one sum and `Free`: hpcdl / MPI", "{us:.0f} / {baseline_us:.0f} us".format(**row)
     else:
         yield "`fully_shard` step without communication", f"{row['step_ms']:.0f} ms"
         yield "time added to it by hpcdl / by gloo", "{hpcdl_ms:.1f} / {gloo_ms:.1f} ms = {share:.2f}".format(**row)
@@ -112,7 +157,7 @@ def figures(entry: Entry) -> Iterator[tuple[str, str]]:
 def costs(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the table of new lengths, memory and sharded training."""
     rows: dict[str, dict[str, str]] = {}
-    for entry in of(entries, "lengths", "memory", "fully_shard"):
+    for entry in of(entries, "lengths", "memory", "once", "fully_shard"):
         for label, value in figures(entry):
             rows.setdefault(label + suffix(entry), {})[entry["mpi"]] = value
     if rows:
@@ -133,8 +178,8 @@ def changes(current: Cells, release: Cells) -> Iterator[Entry]:
 
 
 def more_ranks(entries: Sequence[Entry], release: str) -> Iterator[str]:
-    """Yield the comparison with the release, on more ranks and between hosts."""
-    runs = {(each["ranks"], each["mpi"], each["code"]): each["results"] for each in of(entries, "ranks", "hosts")}
+    """Yield the comparison with the release, on more ranks."""
+    runs = {(each["ranks"], each["mpi"], each["code"]): each["results"] for each in of(entries, "ranks")}
     rows = []
     for (ranks, mpi, code), cells in runs.items():
         if code == "current":
@@ -143,11 +188,11 @@ def more_ranks(entries: Sequence[Entry], release: str) -> Iterator[str]:
             compared = (mean(changed), listed(slower)) if changed else ("-", "-")
             rows.append([ranks, MPIS[mpi], show_bytes(max(cell["size"] for cell in cells)), mean(cells), *compared])
     if rows:
-        yield "## More ranks and several hosts"
+        yield "## More ranks on one host"
         yield wrapped(
-            f"Geometric means over the calls of the map, against MPI and against hpcdl's release `{release}`. 2x1 is "
-            "two hosts with one rank each. Hosts are network namespaces with 1 Gbit/s links, and all ranks share the "
-            "machine's cores. The release runs in a separate launch, so single cells are noisy. A cell is listed if "
+            f"Geometric means over the calls of the map, against MPI and against hpcdl's release `{release}`. The "
+            "ranks share the machine's cores. The release runs in a separate launch, so single cells are noisy. A cell "
+            "is listed if "
             f"both its time and its ratio to MPI rose by more than {MARGIN - 1:.0%}."
         )
         yield table(["ranks", "under", "up to", "time / MPI's", "time / release's", "slower than the release"], rows)
@@ -176,6 +221,7 @@ def page(entries: Sequence[Entry], release: str) -> str:
         *setting(entries),
         *(wrapped("Failed: {part}, {mpi}, {ranks} ranks, {code}: {problem}.".format(**each)) for each in failed),
         *overview(entries),
+        *hosts(entries),
         *other_calls(entries),
         *costs(entries),
         *more_ranks(entries, release),

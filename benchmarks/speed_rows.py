@@ -22,4 +22,15 @@ EXTRA = ("fresh_ring", "fresh_halving", "fresh_binary_blocks", "reduce", "alltoa
 OWN = ("float16/float32", "bfloat16/float32", "fresh/kept")
 """Rows whose baseline is another call of hpcdl."""
 
-GROUPS = {"map": tuple(MAP), "extra": EXTRA, "own": OWN, "all": (*MAP, *EXTRA, *OWN)}
+HOSTS = {
+    **{row: MAP[row] for row in ("allreduce", "planned", "iallreduce", "ring", "binary_blocks")},
+    **{row: row for row in ("reduce_scatter", "allgather", "alltoall")},
+    "rotating_broadcast": "broadcast",
+    "barrier": "barrier",
+}
+"""The rows of the map between hosts. There the root rotates: with one root, MPI's calls would overlap each other."""
+LONG_ONLY, LONG_BYTES = ("ring", "binary_blocks"), 256 << 10
+"""Between hosts, the algorithms for long vectors are in the map from this size on, and in a table below it."""
+
+GROUPS = {"map": tuple(MAP), "extra": EXTRA, "own": OWN, "hosts": tuple(HOSTS), "all": (*MAP, *EXTRA, *OWN)}
+ROWS = tuple(dict.fromkeys((*GROUPS["all"], *HOSTS)))

@@ -53,7 +53,7 @@ def missing() -> str:
 
 
 class Hosts:
-    """So many hosts on one switch, each sending at most at the rate; nothing of them outlives the `with` block.
+    """So many hosts on one switch, each sending at most at the rate, if any; nothing outlives the `with` block.
 
     If both ways, what comes to a host is held to the rate too, as by a switch's port. With a delay each frame is on its
     way for so many seconds; such a switch can neither cut nor part hosts.
@@ -90,7 +90,8 @@ class Hosts:
                 ip("-n", host, "link", "set", link, "up")
             for where, end in ((host, "eth0"), (SWITCH, port)) if self.both_ways else ((host, "eth0"),):
                 shape = f"qdisc replace dev {end} root tbf rate {self.rate} burst 128kb latency 100ms"
-                run("tc", "-n", where, *shape.split())
+                if self.rate:
+                    run("tc", "-n", where, *shape.split())
         if self.delay_s:
             words = [sys.executable, str(Path(HERE).with_name("delay.py")), str(self.delay_s)]
             words += [self._port(number) for number in range(1, self.count + 1)]
@@ -106,27 +107,41 @@ class Hosts:
         return [sys.executable, HERE, f"{NAMES}{host}", shlex.join(argv)]
 
     def mpiexec(
-        self, mpi: str, bin_dir: Path, per_host: int, argv: Sequence[str], env: Any = (), extra: Sequence[str] = ()
+        self,
+        mpi: str,
+        bin_dir: Path,
+        per_host: int | Sequence[int],
+        argv: Sequence[str],
+        env: Any = (),
+        extra: Sequence[str] = (),
     ) -> list[str]:
-        """What to run for argv to run in so many ranks on every host, under the mpich or openmpi of that bin/."""
-        numbers = range(1, self.count + 1)
+        """What to run for argv to run in so many ranks on every host, or on each, under the MPI of that bin/."""
+        counts = dict(enumerate([per_host] * self.count if isinstance(per_host, int) else per_host, 1))
+        most = max(counts.values())
         if mpi == "mpich":
             # Else UCX looks for faster networks, and in shared memory that the hosts do not share.
-            ours = {"UCX_TLS": "tcp,self" if per_host == 1 else "tcp,self,posix,cma"}
-            places = ",".join(f"{ADDRESSES}{number}:{per_host}" for number in numbers)
+            ours = {"UCX_TLS": "tcp,self" if most == 1 else "tcp,self,posix,cma"}
+            places = ",".join(f"{ADDRESSES}{number}:{count}" for number, count in counts.items())
             options = ["-launcher", "ssh", "-launcher-exec", HERE, "-hosts", places]
         elif mpi == "openmpi":
             ours = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-            places = ",".join(f"{NAMES}{number}:{per_host}" for number in numbers)
+            places = ",".join(f"{NAMES}{number}:{count}" for number, count in counts.items())
             # Told how to place them, it takes no other advice from the environment.
-            options = ["--prtemca", "plm_ssh_agent", HERE, "--host", places, "--map-by", f"ppr:{per_host}:node"]
+            mapping = f"ppr:{most}:node" if min(counts.values()) == most else "slot"
+            options = ["--prtemca", "plm_ssh_agent", HERE, "--host", places, "--map-by", mapping]
             # Without yielding a message takes 8 ms where ranks outnumber cores.
             settings = "pml ob1  btl tcp,self,sm  btl_tcp_if_include eth0  mpi_yield_when_idle 1"
             options += [word for setting in settings.split("  ") for word in ("--mca", *setting.split())]
+        elif mpi == "impi":
+            ours = {"FI_PROVIDER": "tcp", "I_MPI_FABRICS": "shm:ofi", "I_MPI_PIN": "0"}
+            if sum(counts.values()) > len(os.sched_getaffinity(0)):
+                ours |= {"I_MPI_THREAD_YIELD": "2", "I_MPI_SPIN_COUNT": "1"}
+            places = ",".join(f"{ADDRESSES}{number}:{count}" for number, count in counts.items())
+            options = ["-bootstrap", "ssh", "-bootstrap-exec", HERE, "-iface", "eth0", "-hosts", places]
         else:
-            raise ValueError(f"mpi is mpich or openmpi, not {mpi!r}")
+            raise ValueError(f"mpi is mpich, openmpi or impi, not {mpi!r}")
         variables = [f"{name}={value}" for name, value in (ours | dict(env)).items()]
-        launcher = [str(bin_dir / "mpiexec"), *options, *extra, "-n", str(per_host * self.count)]
+        launcher = [str(bin_dir / "mpiexec"), *options, *extra, "-n", str(sum(counts.values()))]
         return self.command(1, ["env", *variables, *launcher, *argv])
 
     def cut(self, number: int) -> None:
