@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import gc
 import os
+import re
+import runpy
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
 from logging import captureWarnings, getLogger
+from pathlib import Path
 from subprocess import CompletedProcess
 from typing import TYPE_CHECKING
 
@@ -19,11 +22,14 @@ from hpcdl_pytest import is_rank
 from hpcdl_pytest_marks import ranks_mark, ranks_of
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from mpi4py import MPI
 
 os.environ["HPCDL_TUNING"] = "0"  # else the user's own table would change what is tested
+
+STARTUP = str(Path(__file__).with_name("startup"))
+if STARTUP not in sys.path:
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [STARTUP, os.environ.get("PYTHONPATH")]))
+    runpy.run_path(f"{STARTUP}/sitecustomize.py")
 
 if not is_rank():  # a second of each, to import what none of them uses
     from hypothesis import HealthCheck, settings
@@ -33,6 +39,11 @@ if not is_rank():  # a second of each, to import what none of them uses
     settings.load_profile("hpcdl")
 
 QUICK_RANKS = (2, 3)
+TRAINING = re.compile(
+    r"tests/(train|torch|compress)/|tests/mpi/test_(checkpoint|compress|diloco|exact|federated|fit|formats|horovod|inference"
+    r"|mode|own_task|pipeline|reci|reco|sgd|shard_|task|torch_(?!backend)|train|unchanged)"
+)
+"""The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
 LEFT_OUT = pytest.StashKey[int]()
 
 
@@ -48,11 +59,20 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.option.all or is_rank():
         return
-    left = [item for item in items if is_thorough(item) != config.option.rest]
+    quick = {item for item in items if not is_thorough(item)}
+    quick -= later_cases([item for item in items if item in quick], config.args)
+    left = [item for item in items if (item in quick) == config.option.rest]
     if not config.option.rest:
         config.stash[LEFT_OUT] = len(left)
     config.hook.pytest_deselected(items=left)
-    items[:] = [item for item in items if is_thorough(item) == config.option.rest]
+    items[:] = [item for item in items if (item in quick) != config.option.rest]
+
+
+def later_cases(items: list[pytest.Item], arguments: list[str]) -> set[pytest.Item]:
+    """All but the first case of each test that trains, unless its file was asked for by name."""
+    named, first = {Path(each.partition("::")[0]).name for each in arguments}, {}
+    training = [item for item in items if TRAINING.match(item.nodeid) and item.path.name not in named]
+    return {item for item in training if first.setdefault(item.nodeid.partition("[")[0], item) is not item}
 
 
 def pytest_collection_finish() -> None:
@@ -103,6 +123,13 @@ def command(comm: MPI.Intracomm) -> Iterator[Callable[..., CompletedProcess[str]
     captureWarnings(False)
     for one, handlers, level, propagate in loggers:  # else what later tests log would go the commands' way
         one.handlers, one.level, one.propagate = handlers, level, propagate
+
+
+@pytest.fixture(autouse=True)
+def no_spare_queues() -> None:
+    """Else a test's communicators would get the shared memory of another test's, and allocate none."""
+    if queues := sys.modules.get("hpcdl.ranks.queues"):
+        queues.offer()
 
 
 @pytest.fixture

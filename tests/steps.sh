@@ -32,38 +32,58 @@ set_up() {
     return "$status"
 }
 
-# Users' programs under Open MPI spend most of their time starting and waiting, so the given step runs meanwhile.
-beside_programs() {
-    local programs=(make test-thorough MPI=openmpi TESTS=tests/programs) folder status=0
+# beside "STEP; STEP" COMMAND...: those steps mostly wait, so the command runs meanwhile. Their output follows its own.
+beside() {
+    local folder job
     folder=$(mktemp -d)
-    limited "${programs[@]}" "ARGS=-o cache_dir=$folder" >"$folder/output" 2>&1 &
-    local job=$!
-    "$@"
-    wait "$job" || status=$?
+    (
+        failed=() times=()
+        export PYTEST_ADDOPTS="-o cache_dir=$folder/cache"
+        eval "$1"
+        printf '%s\n' "${failed[@]}" >"$folder/failed"
+        printf '%s, beside\n' "${times[@]}" >"$folder/times"
+    ) >"$folder/output" 2>&1 &
+    job=$!
+    "${@:2}"
+    wait "$job"
     cat "$folder/output"
-    [ "$status" = 0 ] || failed+=("${programs[*]}")
+    if [ -e "$folder/times" ]; then
+        mapfile -t -O "${#times[@]}" times <"$folder/times"
+        mapfile -t -O "${#failed[@]}" failed < <(grep . "$folder/failed")
+    else
+        failed+=("$1")
+    fi
     rm -rf "$folder"
 }
 
-all_but_make_test() {
-    once make test-rest
-    once make test MPI=openmpi TESTS=tests/mpi
-    beside_programs once make test-oldest
-    once make test-numpy
-    once make test-gpu
-    once make test-gpu MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1
-    once make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
-    once make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py
-    once make survive-demo MPI=openmpi
-    once make torch-suite
-    once make test-finetune  # after the steps that are to pass without its libraries
+on_slurm() {
     if [ "$(id -u)" = 0 ]; then
         # test_survive.py starts the same Open MPI jobs under either MPI, so the second step alone runs it.
-        once make cluster-test PYTEST_ADDOPTS=--ignore=tests/cluster/test_survive.py
+        once make cluster-test ARGS=--ignore=tests/cluster/test_survive.py
         once make cluster-test MPI=openmpi
     else
         echo "SLURM is left out: only root can start it"
     fi
+}
+
+on_gpus() {
+    once make test-gpu
+    # Another transport and order of kernels, for the tests that they can change.
+    once make test-gpu MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 \
+        TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,pipeline,torchdevice}.py)"
+    once make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
+    once make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py
+    once make test-numpy
+}
+
+all_but_make_test() {
+    once make test-rest ARGS=--durations=50
+    once make test MPI=openmpi TESTS=tests/mpi
+    beside "once make test-thorough MPI=openmpi TESTS=tests/programs" once make test-oldest
+    beside on_slurm on_gpus
+    once make survive-demo MPI=openmpi
+    once make torch-suite
+    once make test-finetune  # after the steps that are to pass without its libraries
 }
 
 report() {

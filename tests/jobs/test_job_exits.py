@@ -37,6 +37,7 @@ def test_a_stopped_job_is_queued_again(tmp_path: Path, then: str) -> None:
 @pytest.mark.parametrize(
     ("script", "then"), [("run", CRASHES), *((script, HANGS) for script in ("run", "train", "array", "allreduce"))]
 )
+@pytest.mark.thorough
 def test_a_failed_job_ends_with_the_status_of_its_ranks(tmp_path: Path, script: str, then: str) -> None:
     words = ["-m", "hpcdl", "bench", "--wrong"] if script == "run" else ["--wrong"]
     with Run(tmp_path / "run", script, *words, **open_mpi(tmp_path, then), **SWEEP) as run:
@@ -44,6 +45,7 @@ def test_a_failed_job_ends_with_the_status_of_its_ranks(tmp_path: Path, script: 
     assert "--wrong" in run.log and not [*run.folder.glob(".*")]
 
 
+@pytest.mark.thorough
 def test_the_launcher_is_not_killed_while_the_program_runs(tmp_path: Path) -> None:
     """Not for a child that fails, nor during exit handlers."""
     (tmp_path / "my.py").write_text(

@@ -95,6 +95,7 @@ def test_saving_and_loading_need_no_second_copy(comm, folder, differ):
     assert optimizer.state[model[0]]["momentum_buffer"].min() == 5 + differ * comm.rank
 
 
+@pytest.mark.thorough
 def test_only_rank_0_syncs_and_deletes_when_the_ranks_states_are_small(comm, folder, monkeypatch):
     model, calls = trained(0)[0], []
     save_checkpoint(folder, model=model, keep=1, comm=comm)

@@ -1,6 +1,8 @@
 """A named schedule carries compressed and 16-bit gradients: by its own messages, and to the same sums."""
 
+from collections import defaultdict
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 from pretended import on_nodes
@@ -8,6 +10,9 @@ from pretended import on_nodes
 import hpcdl
 from hpcdl import collectives
 from hpcdl.collectives import Reduce, Send, Span
+from hpcdl.kernel import Port
+from hpcdl.kernel.instructions import CHECK_TAG
+from hpcdl.ranks import meeting
 from hpcdl.ranks.channel import channel
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -17,29 +22,40 @@ from training import same  # noqa: E402
 from hpcdl.compress import METHODS, Compression, Piece, PowerSGD, Wire, make  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 
+PEERS = defaultdict(set)
+"""By communicator."""
+
 
 class Spy:
-    """A communicator that notes to whom it sends."""
+    """A communicator that notes to whom it sends, other than for the check."""
 
-    def __init__(self, wire, peers):
-        self._wire, self._peers = wire, peers
+    def __init__(self, wire):
+        self._wire, self.Irecv, self.Recv_init = wire, wire.Irecv, wire.Recv_init
 
-    def __getattr__(self, name):
-        def send(message, peer, tag):
-            self._peers.add(peer)
-            return getattr(self._wire, name)(message, peer, tag)
+    def Isend(self, message, peer, tag):
+        PEERS[self._wire.handle].update([peer] * (tag != CHECK_TAG))
+        return self._wire.Isend(message, peer, tag)
 
-        return send if name in ("Isend", "Send_init") else getattr(self._wire, name)
+    def Send_init(self, message, peer, tag):
+        request = self._wire.Send_init(message, peer, tag)
+
+        def start():
+            PEERS[self._wire.handle].update([peer] * (tag != CHECK_TAG))
+            request.Start()
+
+        return SimpleNamespace(Start=start, Test=request.Test, Free=request.Free)
+
+
+@pytest.fixture(autouse=True)
+def spied_ports(monkeypatch):
+    monkeypatch.setattr(meeting, "Port", lambda wire, *more: Port(Spy(wire), *more))
 
 
 @contextmanager
 def receivers(comm):
-    own, peers = channel(comm), set()
-    wire, own.wire = own.wire, Spy(own.wire, peers)
-    try:
-        yield peers
-    finally:
-        own.wire = wire
+    PEERS.clear()
+    yield PEERS[channel(comm).wire.handle]
+    PEERS.clear()
 
 
 def star(group, me, span):

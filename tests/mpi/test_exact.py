@@ -210,6 +210,7 @@ def test_what_would_change_the_bits_under_ddp_is_refused(comm: MPI.Intracomm) ->
         Compression(DistributedDataParallel(network(), comm, same_result=True), PowerSGD())
 
 
+@pytest.mark.thorough
 def test_16_bits_and_a_growing_batch_come_to_the_bits_of_one(comm: MPI.Intracomm) -> None:
     def train(among: MPI.Intracomm) -> bytes:
         recipe = Recipe(optimizer="sgd", epochs=3, schedule="step", milestones=(1,), gamma=0.5, grow_batch=40)
@@ -247,6 +248,7 @@ def test_who_computes_wrong_numbers_is_named(comm: MPI.Intracomm) -> None:
     assert 10 <= exact.steps < 110
 
 
+@pytest.mark.thorough
 def test_who_was_slow_once_is_given_parts_again(comm: MPI.Intracomm) -> None:
     model, mine = build(), 0
     exact = ExactGradients(model, comm)

@@ -108,6 +108,7 @@ def test_so_it_is_after_a_resume_inside_an_epoch(comm, folder, name, container):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough
 def test_federated_rounds_of_full_batches_are_the_plain_loops_steps(comm, folder):
     """The clients are of unequal sizes, and have unequal numbers of valid targets."""
     mode = FederatedConfig(clients=4, fraction=1.0, skew="sizes")

@@ -81,6 +81,7 @@ MODES = {
 """By number of ranks: what is asked for, what the first line says of it, and what one of the last ones does."""
 
 
+@pytest.mark.thorough
 def test_each_mode_learns_and_says_what_it_did(comm: MPI.Intracomm, train: Train, folder: Path) -> None:
     for number, (mode, words, remark) in enumerate(MODES[comm.size]):
         log, batch = folder / str(number), 8 if mode.startswith("federated") else 8 * comm.size

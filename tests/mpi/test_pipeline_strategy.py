@@ -38,6 +38,7 @@ def loaded(model, folder):
 @pytest.mark.timeout(240)  # on 4 ranks and 2 cores a seed takes 2 s
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.thorough)], ids=str)
+@pytest.mark.thorough
 def test_awkward_tasks_train_as_in_a_plain_loop(comm, folder, seeds):
     for seed in seeds:
         case = generate(3 * seed + seed // 5, batches=BATCHES[seed % len(BATCHES)])

@@ -232,6 +232,7 @@ def test_a_warm_start_is_one_workers(comm: MPI.Intracomm) -> None:
 @pytest.mark.parametrize(
     "steps", [100, pytest.param(800, marks=pytest.mark.thorough)], ids=["wakes behind the end", "wakes in the midst"]
 )
+@pytest.mark.thorough
 def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm: MPI.Intracomm, steps: int) -> None:
     """What it brings when it wakes does not count. It is given up after 1.5 s, and waited for as long at the end."""
     model, told = network(), list[tuple[int, str]]()

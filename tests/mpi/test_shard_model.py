@@ -31,6 +31,7 @@ def thorough(*values):
 
 
 @pytest.mark.parametrize("seeds", [range(12, 15), thorough(range(15, 24))], ids=str)
+@pytest.mark.thorough
 def test_it_is_the_plain_loop_also_when_resumed_on_other_ranks_with_or_without_sharding(comm, folder, seeds):
     for seed in seeds:
         case = generate(seed)

@@ -18,6 +18,7 @@ SHARDED = SyncConfig(shard="optimizer")
 
 
 @pytest.mark.parametrize("seeds", [range(11, 15), pytest.param(range(15, 30), marks=pytest.mark.thorough)], ids=str)
+@pytest.mark.thorough
 def test_it_is_the_plain_loop_also_when_resumed_on_other_ranks_with_or_without_sharding(comm, folder, seeds):
     for seed in seeds:
         case = generate(seed)
@@ -64,6 +65,7 @@ def test_16_bit_runs_follow_the_unsharded_one_and_resume_to_the_same_bits(comm, 
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_a_resumed_run_keeps_its_algorithm_unless_another_is_asked_for(comm, folder):
     check_resumed_algorithm(comm, folder, SHARDED)
 

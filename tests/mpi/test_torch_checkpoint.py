@@ -174,6 +174,7 @@ def test_running_statistics_may_differ_and_are_each_ranks_own(comm: MPI.Intracom
 
 
 @pytest.mark.ranks(3, 4)
+@pytest.mark.thorough
 def test_a_sharded_model_goes_on_on_more_or_fewer_ranks(
     comm: MPI.Intracomm, folder: Path, begin: Callable[..., Any]
 ) -> None:

@@ -26,6 +26,7 @@ def run(folder: Path, text: str, start: str = "-m hpcdl.run") -> str:
     return done.stderr
 
 
+@pytest.mark.thorough
 def test_whatever_backend_is_named_the_group_is_ours_and_answers_as_gloo(tmp_path: Path) -> None:
     text = """
 from torch.distributed.device_mesh import init_device_mesh
@@ -73,6 +74,7 @@ hvd.allreduce_async(torch.ones(1))  # which nobody waits for
     assert trace.count('"bytes":308,') == 2 and '"bytes":396,' not in trace
 
 
+@pytest.mark.thorough
 def test_a_worker_that_imports_the_program_anew_starts_no_mpi(tmp_path: Path) -> None:
     text = """
 import multiprocessing

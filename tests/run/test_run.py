@@ -53,6 +53,7 @@ def test_a_module_is_run_by_its_name_and_what_the_user_has_set_for_the_master_st
     assert "RANK=7 and WORLD_SIZE=9 contradict MPI" in run.stderr
 
 
+@pytest.mark.thorough
 def test_without_a_program_it_says_what_is_missing(tmp_path: Path) -> None:
     run = run_ranks(2, *RUN)
     assert run.returncode == 2 and run.stderr.count("python -m hpcdl.run SCRIPT") == 1
@@ -115,6 +116,7 @@ import hpcdl.torch
 """
 
 
+@pytest.mark.thorough
 def test_a_rank_that_raises_ends_the_job_and_shows_why(tmp_path: Path) -> None:
     rest = "if rank == 1:\n    raise ValueError('rank 1 has had enough')\ndist.all_reduce(torch.ones(1))\n"
     run = run_ranks(3, *RUN, write(tmp_path, START + rest))

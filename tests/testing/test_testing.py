@@ -46,6 +46,7 @@ def under_mpiexec(project: Path, *words: str) -> "subprocess.CompletedProcess[st
     return run_ranks(3, "-m", "pytest", "--color=no", *words, timeout_s=60, cwd=project)
 
 
+@pytest.mark.thorough
 def test_a_failure_on_one_rank_fails_its_test_alone_with_its_output_once(project: Path) -> None:
     told = outcomes(project, "one_rank.py", "crash.py")
     assert {name: kind for name, (kind, _) in told.items()} == {
@@ -97,6 +98,7 @@ def test_ranks_may_begin_while_other_tests_run(project: Path) -> None:
     assert outcomes(project, "ahead.py", "-o", "ranks_ahead=true") == passed
 
 
+@pytest.mark.thorough
 def test_a_launcher_that_is_not_there_is_named_in_one_line(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPIEXEC", "nothere --fast")
     command = [sys.executable, "-m", "pytest", "one_rank.py"]

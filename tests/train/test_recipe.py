@@ -39,6 +39,7 @@ sys.exit("torch._dynamo" in sys.modules)
 """
 
 
+@pytest.mark.thorough
 def test_the_compiler_is_not_imported() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=120)
 

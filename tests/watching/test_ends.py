@@ -167,6 +167,7 @@ def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_ran
     assert (done.stdout + done.stderr).splitlines() == [" ".join(["closed"] * 5)] * 3
 
 
+@pytest.mark.thorough
 def test_the_first_example_prints_the_right_sum_by_each_algorithm() -> None:
     import hpcdl
 
