@@ -54,6 +54,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "thorough: left to make test-all, as are all tests on other than 2 or 3 ranks")
+    config.addinivalue_line("markers", "exhaustive: thorough, and left out of CI, whose tests run the same branches")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -86,7 +87,8 @@ def pytest_collection_finish() -> None:
 
 def is_thorough(item: pytest.Item) -> bool:
     hosts = "cluster" in item.path.parts and "HPCDL_TEST_CLUSTER" not in os.environ
-    if hosts or item.get_closest_marker("thorough") or ranks_of(item) not in (0, *QUICK_RANKS):
+    marked = item.get_closest_marker("thorough") or item.get_closest_marker("exhaustive")
+    if hosts or marked or ranks_of(item) not in (0, *QUICK_RANKS):
         return True
     # Training is slow, and three ranks show what two do. The collectives have paths of their own for two.
     uses_torch = hasattr(getattr(item, "module", None), "torch")
