@@ -54,7 +54,7 @@ VARIABLES = {
     "HPCDL_CUDA_IPC": "1: GPUs of a node exchange CuPy arrays by CUDA IPC; 0: never; else as the tuning table says",
     "HPCDL_DETECT": "0: ignore the environment variables of SLURM, PMI and Open MPI",
     "HPCDL_EXITED": "FILE: a rank of python -m hpcdl that has exited with an error adds its status; the jobs set it",
-    "HPCDL_INTERFACE": "ib0,eth0: the network interfaces for the watchdog and for MASTER_ADDR; else all are tried",
+    "HPCDL_INTERFACE": "ib0,eth0: where a job on several nodes has its watchdog and MASTER_ADDR; else all are tried",
     "HPCDL_JOBS": "FOLDER: the folder of env.sh, for a job of jobs/ that was copied elsewhere",
     "HPCDL_KERNEL": "0: copy and add with NumPy instead of the C kernel; slower, with the same bits",
     "HPCDL_NODES": "3+1 or 0,0,0,1: the ranks of COMM_WORLD behave as if on such nodes, for tests",

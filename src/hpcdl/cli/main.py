@@ -21,7 +21,7 @@ from hpcdl.errors import VariableError
 from hpcdl.logs import speaker
 from hpcdl.ranks import verdict
 from hpcdl.ranks.launch import classify, under_launcher
-from hpcdl.watching.ends import wait_until_read
+from hpcdl.watching.ends import report, wait_until_read
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -169,9 +169,7 @@ def die(error: BaseException) -> int:
     else:
         text, status = "".join(traceback.format_exception(error)), 1
     # In one write, each line with its rank and host in front: other ranks may be printing theirs.
-    sys.stdout.flush()
-    sys.stderr.write("".join(f"{who}{line}\n" for line in text.splitlines()))
-    sys.stderr.flush()
+    report("".join(f"{who}{line}\n" for line in text.splitlines()))
     if comm and comm.size > 1:
         if terminal():
             # Rank 0, if it is another, cannot show the cursor again that its progress bar has hidden.

@@ -28,6 +28,7 @@ from hpcdl.run import carry, children
 from hpcdl.run.node import ABSENT_S, SAMPLE_S, Copy, Parent
 from hpcdl.seat.departed import Departed
 from hpcdl.seat.fresh import Fresh
+from hpcdl.watching import ends
 
 STOP = signal.SIGRTMIN + 5 if hasattr(signal, "SIGRTMIN") else signal.SIGVTALRM
 """The signal that interrupts a worker on the main thread."""
@@ -117,8 +118,14 @@ class Worker:
             print(end.code, file=sys.stderr)
             return 1
         except BaseException:
-            with open(job.error_file, "wb") as file:  # where torch's ProcessContext looks
-                pickle.dump(traceback.format_exc(), file)
+            text = traceback.format_exc()
+            try:
+                with open(job.error_file, "wb") as file:  # where torch's ProcessContext looks
+                    pickle.dump(text, file)
+            except OSError:  # a full disk: without the file, torch reports the exit code
+                with suppress(OSError):
+                    os.unlink(job.error_file)
+                ends.report(text)
             return 1
         return 0
 

@@ -46,6 +46,7 @@ from hpcdl.arrays.vector import Given, Vector, check_op
 from hpcdl.collectives import Span
 from hpcdl.errors import HpcdlError, MismatchError, RankFailedError, UnsupportedArrayError
 from hpcdl.kernel.arithmetic import UFUNCS
+from hpcdl.logs import warn
 from hpcdl.ranks.nodes import group_by
 from hpcdl.running.native import op_name
 from hpcdl.running.plan import finish
@@ -155,7 +156,10 @@ class Survivors:
             raise ValueError(f"any number of ranks may be left, which {algorithm} must support: {error}") from None
         self._set_up(Members.begin(comm), _Told(policy, copies if policy == "exact" else 0, algorithm), faults)
         if settings.BEGUN and comm.rank == 0:
-            Path(settings.BEGUN).touch()
+            try:
+                Path(settings.BEGUN).touch()
+            except OSError as error:
+                warn(f"HPCDL_BEGUN={settings.BEGUN}: {error.strerror}; the job may restart these ranks if they fail")
 
     def _set_up(self, members: Members, told: _Told, faults: Iterable[Fault]) -> None:
         self.policy, self._copies, self.algorithm, self._operations, lost = told

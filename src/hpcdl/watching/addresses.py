@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from hpcdl.errors import VariableError
 MOST_IPV4, MOST_IPV6 = 4, 2
 """More would not fit into the row that ranks exchange in their first collective."""
 IPV6_TABLE = Path("/proc/net/if_inet6")
+LOOPBACK = ("127.0.0.1", "::1")
 
 
 def addresses(*, ipv6: bool = True) -> list[str]:
@@ -38,6 +40,14 @@ def addresses(*, ipv6: bool = True) -> list[str]:
             f"{socket.gethostname()} has: {known}"
         )
     return [address for address in selected if ipv6 or ":" not in address] or ["127.0.0.1"]
+
+
+def spans_nodes(ranks: int, environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether the launcher says that a job of this many ranks has several nodes."""
+    for name in ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS"):  # first: under mpiexec, SLURM's count its daemons
+        if environ.get(name, "").isdecimal():
+            return int(environ[name]) < ranks
+    return ranks > 1 and environ.get("SLURM_STEP_NUM_NODES", "1") != "1"
 
 
 def _ipv4() -> Iterator[tuple[str, str]]:

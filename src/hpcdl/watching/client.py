@@ -14,6 +14,7 @@ from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
+from hpcdl.watching.addresses import LOOPBACK
 from hpcdl.watching.server import Answer, Peer, decode, encode
 
 CONNECT_S = ASK_S = 2.0
@@ -80,7 +81,7 @@ class Client:
         by_host: dict[Host, list[Peer]] = {}
         for peer in peers:
             by_host.setdefault(host_of(peer), []).append(peer)
-        usable = {host: [self._address[host]] if host in self._address else [*host[1:]] for host in by_host}
+        usable = {host: [self._address[host]] if host in self._address else self._routes(host) for host in by_host}
 
         def probe(host: Host, address: str) -> Task:
             try:
@@ -94,6 +95,11 @@ class Client:
         doubtful = [host for host, ranks in by_host.items() if len(ranks) * len(usable[host]) > 1]
         _run([probe(host, address) for host in doubtful for address in usable[host]], deadline)
         return usable
+
+    def _routes(self, host: Host) -> list[str]:
+        """Return the addresses to try: loopback for this host, if its ranks listen there, and the others elsewhere."""
+        preferred = [address for address in host[1:] if (address in LOOPBACK) == (host == self.host)]
+        return preferred or [*host[1:]]
 
     def _exchange(self, peer: Peer, addresses: Iterable[str], message: bytes, wait_s: float) -> Task:
         known = peer.token in self._reached

@@ -25,6 +25,31 @@ TOLD_S = 2 * (READ_S + PASSED_ON_S)
 """So long a rank that has nothing else to tell waits for another one to end the job."""
 
 
+_console: list[tuple[int, str]] = []
+
+
+def also_report_to(descriptor: int, note: str) -> None:
+    """Copy reports, followed by `note`, to the console of a rank whose standard error is redirected."""
+    _console[:] = [(descriptor, note)]
+
+
+def report_to_console(text: str) -> None:
+    """Write to the console if this rank's standard error does not lead there."""
+    for descriptor, note in _console:
+        with suppress(OSError), open(descriptor, "wb", closefd=False) as console:
+            console.write(f"{text}{note}".encode(errors="replace"))
+
+
+def report(text: str) -> None:
+    """Print why a job ends or stalls. Never raises: with its log on a full disk, the job must still end."""
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    with suppress(OSError, ValueError):
+        sys.stderr.write(text)  # in one write, or the ranks' lines would mix
+        sys.stderr.flush()
+    report_to_console(text)
+
+
 def take_others_along() -> None:
     """Have an exception that nobody catches end the job, if there is one by then."""
     if not isinstance(sys.excepthook, _Abort):
@@ -76,7 +101,8 @@ class _Abort:
         watch = sys.modules.get("hpcdl.watching.watch")
         if watch is not None:
             watch.flush()
-        sys.stdout.flush()
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
         if isinstance(error, RankEndedError):  # who has ended may be about to say why, and to end the job
             time.sleep(BEHIND_S)
         with redirect_stderr(StringIO()) as text:
@@ -87,7 +113,6 @@ class _Abort:
         # torch's init_process_group puts a hook around this one that collects what is written, to show it afterwards.
         collected = isinstance(sys.stderr, StringIO) and sys.__stderr__ is not None
         with redirect_stderr(sys.__stderr__ if collected else sys.stderr):
-            # In one write, or the words of ranks that raise together would mix.
-            sys.stderr.write(f"{who}\n{text.getvalue()}")
+            report(f"{who}\n{text.getvalue()}")
             wait_until_read()
         world.Abort(130 if issubclass(kind, KeyboardInterrupt) else 1)

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
 from hpcdl.watching import record
+from hpcdl.watching.ends import report
 from hpcdl.watching.record import (
     ABOUT,
     BEGAN,
@@ -65,13 +66,12 @@ class Tracer:
         record.copy_to(self._pending)
 
     def _open_file(self, file: str) -> None:
+        flags = os.O_CREAT | os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC | os.O_NONBLOCK  # opening a FIFO would block
         try:
-            self._descriptor = os.open(file, os.O_CREAT | os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+            self._descriptor = os.open(file, flags, 0o644)
+            self._append(b"[")
         except OSError as error:
-            print(f"hpcdl: HPCDL_TRACE={file}: {error.strerror}; no trace is written", file=sys.stderr, flush=True)
-            return
-        os.pwrite(self._descriptor, b"[" + TAIL, 0)
-        self._place = 1
+            self._give_up(error, "no trace is written")
 
     # ---- from the record to lines --------------------------------------------------------------------------------
 
@@ -148,13 +148,28 @@ class Tracer:
                 return
             text = (b",\n" if self._place > 1 else b"\n") + ",\n".join(lines).encode()
             try:
-                # In one go, over the end of the array that stood there: it is valid before and after.
-                os.pwrite(self._descriptor, text + TAIL, self._place)
-                self._place += len(text)
+                self._append(text)
             except OSError as error:
-                print(f"hpcdl: HPCDL_TRACE={self.file}: {error.strerror}; it ends here", file=sys.stderr, flush=True)
-                os.close(self._descriptor)
-                self._descriptor = -1
+                self._give_up(error, "it ends here")
+
+    def _append(self, text: bytes) -> None:
+        """Write over the end of the array, in one call if there is room: the file is valid before and after."""
+        data, written = text + TAIL, 0
+        while written < len(data):  # a disk that fills up takes a part, and only the next call fails
+            written += os.pwrite(self._descriptor, data[written:], self._place + written)
+        self._place += len(text)
+
+    def _give_up(self, error: OSError, outcome: str) -> None:
+        """Warn, and close the file with the events that were written in full."""
+        report(f"hpcdl: HPCDL_TRACE={self.file}: {error.strerror}; {outcome}\n")
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            tail = TAIL if self._place else b""
+            with suppress(OSError):
+                os.ftruncate(descriptor, self._place + len(tail))
+                os.pwrite(descriptor, tail, self._place)
+            with suppress(OSError):  # NFS reports a full disk here too
+                os.close(descriptor)
 
 
 @lru_cache(maxsize=1024)

@@ -26,9 +26,9 @@ from mpi4py import MPI
 
 from hpcdl import settings
 from hpcdl.watching import client, deadlock, record
-from hpcdl.watching.addresses import addresses
+from hpcdl.watching.addresses import LOOPBACK, addresses, spans_nodes
 from hpcdl.watching.counts import Counted, cross, has_entered, name_of, steady_order
-from hpcdl.watching.ends import wait_until_read
+from hpcdl.watching.ends import report, wait_until_read
 from hpcdl.watching.exits import NOTIFIED, Exits
 from hpcdl.watching.record import (
     ABOUT,
@@ -63,6 +63,8 @@ class Watch:
     def __init__(self, rank: int, ranks: int = 1) -> None:
         self.rank, self.pid, self.serial = rank, os.getpid(), 0
         self.host, self.addresses = socket.gethostname().partition(".")[0][:40], addresses()
+        if not (several := spans_nodes(ranks)):
+            self.addresses = [*dict.fromkeys([LOOPBACK[":" in self.addresses[0]], *self.addresses])]
         self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of Counted
         self.client = client.Client((self.host, *self.addresses))
         self.exits = Exits(rank, self.client)
@@ -72,7 +74,8 @@ class Watch:
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
         self._telling: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop, self._reporting = threading.Event(), threading.Lock()
-        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, ipv6=":" in self.addresses[0])
+        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, self.addresses)
+        self.server.listen(self.addresses if several else self.addresses[:1])
         os.register_at_fork(after_in_child=self._forget)
         # A daemon: a rank that ends must not wait for it.
         threading.Thread(target=self._look, name="hpcdl watch", daemon=True).start()
@@ -85,6 +88,8 @@ class Watch:
 
     def follow(self, channel: Counted) -> None:
         """Watch this communicator too."""
+        if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
+            self.server.listen(self.addresses)  # not every launcher says so, nor knows of containers
         self.channels.add(channel)
         self.exits.follow(channel)
 
@@ -251,9 +256,7 @@ class Watch:
 
     @staticmethod
     def _say(text: str) -> None:
-        # In one write, or the ranks' words would mix.
-        sys.stderr.write(f"hpcdl: {text}\n")
-        sys.stderr.flush()
+        report(f"hpcdl: {text}\n")
 
     def teller(self, text: str) -> int:
         """Which rank tells this error, that several may raise? The lowest one that answers keeps the list."""
