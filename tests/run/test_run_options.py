@@ -45,7 +45,7 @@ def test_the_launchers_spellings_are_understood(line, expected):
         ("--standalone --nnodes 2 x.py", "one node"),
         ("-np 4 -H a:2,b:2 python x.py", "mpiexec -n RANKS -hosts"),
         ("--timeline-filename t.json -np 2 python x.py", "HPCDL_TRACE"),
-        ("--log_dir logs x.py", "mpiexec -outfile-pattern"),
+        ("--output-filename logs -np 2 python x.py", "--log-dir DIR --tee 3"),
         ("--epochs 3 x.py", "after the script"),
         ("--master x.py", "ambiguous"),
         ("-m --no-python x", "excludes"),

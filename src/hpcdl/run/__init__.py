@@ -6,7 +6,8 @@
 
 SCRIPT is what python accepts: a file, a directory, a zip file, -m MODULE, -c CODE, or - for standard input. It runs as
 __main__ and finds torchrun's environment variables. A rank that raises, or exits with a status other than 0, ends the
-job. `import horovod.torch` gives hpcdl.horovod where Horovod is not installed.
+job. `import horovod.torch` gives hpcdl.horovod where Horovod is not installed. As under torchrun, one `--` right
+after SCRIPT is dropped.
 
 Options, before SCRIPT:
   --backend hpcdl|gloo      what runs collectives on CPU tensors, whatever backend the program names (default: hpcdl)
@@ -18,6 +19,12 @@ Options, before SCRIPT:
                             where rank 0 hosts torch's store (default: MASTER_ADDR and MASTER_PORT, else a free port)
   --rdzv-id ID, --role NAME the values of TORCHELASTIC_RUN_ID and ROLE_NAME
   --max-restarts N          start the ranks again after a failure, up to N times
+  --tee N, --redirects N    copy or move stdout (1), stderr (2) or both (3) to a file for each rank; or by local rank,
+                            as in 0:3,1:2. With --tee the console's lines begin with [ROLE and local rank]:
+  --log-dir DIR             where those files go (default: a temporary directory)
+  --local-ranks-filter R,S  show only these local ranks' output; the error that ends the job is always shown
+  --duplicate-stdout-filters WORDS, --duplicate-stderr-filters WORDS
+                            copy the lines of --tee that contain one of these words to one more file
   --mpi-args WORDS          more arguments for mpiexec; --verbose prints its command line
   --no-python               SCRIPT is an executable
   --pass-local-rank         pass --local-rank=R to the script, as torch.distributed.launch does without --use-env
@@ -39,7 +46,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from hpcdl.preemption import keep_for_later
 from hpcdl.ranks.launch import started_alone
-from hpcdl.run import children, launcher, script
+from hpcdl.run import children, launcher, logs, script
 from hpcdl.run.ending import Ending
 from hpcdl.run.environment import master, prepare
 from hpcdl.run.node import Copy, Parent, connect
@@ -80,7 +87,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     problem = problem or disagreement(options, own.nodes, world.rank) or script.missing(options)
     if problem := next(filter(None, world.allgather(problem)), None):
         _refuse(problem, world.rank)
-    _run(world, own.node, options)
+    try:
+        log_folder = logs.attempt_folder(world, own.node, options)
+    except UsageError as error:
+        _refuse(str(error), world.rank)
+    _run(world, own.node, options, log_folder)
 
 
 def _refuse(problem: str, rank: int) -> NoReturn:
@@ -89,11 +100,12 @@ def _refuse(problem: str, rank: int) -> NoReturn:
     sys.exit(2)
 
 
-def _run(world: MPI.Intracomm, members: Sequence[int], options: Options) -> None:
+def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_folder: str) -> None:
     """Run the program on this rank; `members` are the ranks of its node."""
     if isinstance(sys.stdout, TextIOWrapper):  # logs are up to date, and ranks do not mix in a line
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
     prepare(world, options)
+    logs.redirect(options, log_folder, world.rank, members.index(world.rank))
     ending, node = Ending(world), None
     if world.size > 1 and options.spawn == "once":
         node = connect(world, members, ending)

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.watching.ends import wait_until_read
+from hpcdl.watching.ends import report, report_to_console, wait_until_read
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -27,6 +27,7 @@ class Ending(AbstractContextManager[None]):
 
     def __init__(self, world: MPI.Intracomm) -> None:
         self.world, self._leaving, self._pid = world, world.Dup(), os.getpid()
+        self._rank = world.rank
         self.before_failure: Callable[[Any], None] = lambda code: None
         """Is called with the exit code before this rank waits for the others to exit."""
 
@@ -45,19 +46,22 @@ class Ending(AbstractContextManager[None]):
             return
         self.before_failure(code)
         if self._has_peers() and not self._all_exit(code):
-            sys.stdout.flush()
+            with suppress(OSError, ValueError):
+                sys.stdout.flush()
             time.sleep(0.1 * min(self.world.rank, MOST_IN_TURN))  # often all do: then one of them says it
             status = code if isinstance(code, int) else 1
             reason = "" if isinstance(code, int) else f"{code}\n"
             who = f"rank {self.world.rank} of {self.world.size}"
             self.abort(f"{reason}{who} exited with status {status}, and ends the job", status)
-        if code == STOPPED and (file := os.environ.get("HPCDL_STOPPED")):
+        if code != STOPPED:
+            report_to_console(f"rank {self._rank} exited with {code!r}\n")
+        elif file := os.environ.get("HPCDL_STOPPED"):
             with suppress(OSError):
                 open(file, "w").close()
 
     def abort(self, message: str, status: int = 1) -> None:
         """Print the message and end all ranks."""
-        sys.stderr.write(f"{message}\n")
+        report(f"{message}\n")
         wait_until_read()
         self.world.Abort(status)
 
@@ -83,7 +87,7 @@ class Ending(AbstractContextManager[None]):
             trace = trace.tb_next
         hook = sys.excepthook
 
-        def report(kind: type[BaseException], error: BaseException, _: object) -> None:
+        def show(kind: type[BaseException], error: BaseException, _: object) -> None:
             sys.excepthook = hook
             if isinstance(error, FileExistsError) and self._has_peers():
                 sys.stderr.write(
@@ -95,5 +99,6 @@ class Ending(AbstractContextManager[None]):
             finally:
                 if self._has_peers():
                     self.abort(f"rank {self.world.rank} of {self.world.size} raised {kind.__name__}, and ends the job")
+                report_to_console(f"rank {self._rank} raised {kind.__name__}: {error}\n")
 
-        sys.excepthook = report
+        sys.excepthook = show

@@ -6,11 +6,14 @@ import os
 import socket
 import uuid
 import warnings
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
 import hpcdl
 from hpcdl.ranks.launch import OWN_RUN_ID, SRUN, TORCHRUN, classify, contradiction, cores_per_rank, wrong_size
+from hpcdl.run.store import confine
+from hpcdl.watching.addresses import addresses
+from hpcdl.watching.listeners import bind, bind_all, port_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -40,10 +43,7 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
     launcher, own = classify().by, channel(world)
     run_id = world.bcast(options.run_id or str(uuid.uuid4()))
     os.environ.update(
-        RANK=str(world.rank),
-        WORLD_SIZE=str(world.size),
-        LOCAL_RANK=str(hpcdl.local_rank()),
-        LOCAL_WORLD_SIZE=str(hpcdl.local_size()),
+        rank_variables(world),
         GROUP_RANK=str(own.nodes.index(own.node)),
         GROUP_WORLD_SIZE=str(len(own.nodes)),
         ROLE_NAME=options.role,
@@ -68,36 +68,41 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
         os.environ.update({f"SLURM_{name}": str(value) for name, value in true.items()})
 
 
+def rank_variables(world: MPI.Intracomm) -> dict[str, str]:
+    """Return torchrun's variables for this rank's place in the job and on its node."""
+    numbers = {"RANK": world.rank, "WORLD_SIZE": world.size}
+    numbers |= {"LOCAL_RANK": hpcdl.local_rank(world), "LOCAL_WORLD_SIZE": hpcdl.local_size(world)}
+    return {name: str(number) for name, number in numbers.items()}
+
+
 def master(world: MPI.Intracomm) -> tuple[str, str]:
     """Where rank 0 will listen: as the user has it on rank 0, else at a free port of an address that all can reach."""
     own = [os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT")]
     address, port = world.bcast(own)
     if world.rank == 0 and not port:
         # Bound, so that nobody else is given it, but not listening, so that torch's store may, once or several times.
-        _reserved.append(_bound())
-        port = str(_reserved[0].getsockname()[1])
-    return address or _reachable(world), world.bcast(port)
+        _reserved.append(bind("", reuse=True))
+        port = str(_reserved[-1].getsockname()[1])
+    one_node = hpcdl.local_size(world) == world.size
+    address = address or reachable(world)
+    if world.rank == 0:
+        confine(address, one_node=one_node)
+    return address, world.bcast(port)
 
 
-def _bound() -> socket.socket:
-    bound = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    bound.bind(("", 0))
-    return bound
-
-
-def _reachable(world: MPI.Intracomm) -> str:
-    """An address of rank 0's host that all other hosts reach."""
-    from hpcdl.watching.addresses import addresses
-
-    if hpcdl.local_size() == world.size:
+def reachable(world: MPI.Intracomm) -> str:
+    """Return an address of rank 0's host that all other hosts reach. A collective call."""
+    if hpcdl.local_size(world) == world.size:
         return "127.0.0.1"
-    with _bound() as server:
-        server.listen(1024)
-        known: list[str] = world.bcast(addresses(ipv6=False))
-        port = world.bcast(server.getsockname()[1])
+    with ExitStack() as stack:
+        own = addresses(ipv6=False)
+        servers = bind_all(own) if world.rank == 0 else {}
+        for server in servers.values():
+            stack.enter_context(server).listen(1024)  # it accepts nobody, so it holds no connection
+        known: list[str]
+        known, port = world.bcast((own, port_of(servers)))
         reached = set(known)
-        if hpcdl.local_rank() == 0:  # one of each host does
+        if hpcdl.local_rank(world) == 0:  # one of each host does
             reached = {address for address in known if _answers(address, port)}
         everybody = world.allgather(reached)
     good = [address for address in known if all(address in each for each in everybody)]

@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from hpcdl.ranks.launch import under_launcher
 from hpcdl.run.ending import STOPPED
+from hpcdl.run.logs import new_run_folder
 from hpcdl.run.options import HOSTS, MOST_RANKS, Options, UsageError, escape
 from hpcdl.run.script import missing
 
@@ -46,6 +47,8 @@ def launch_if_asked(options: Options) -> None:
     if problem := missing(options):
         raise UsageError(problem)
     start = [*mpiexec(count), *options.mpi_args, "-n", str(count), *python]
+    if folder := new_run_folder(options):
+        options.flags.append(f"--log-run-folder={folder}")
     for attempt in range(options.max_restarts + 1):
         command = [*start, f"--attempt={attempt}", *escape(options.words())]
         if options.verbose:

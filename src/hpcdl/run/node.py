@@ -12,6 +12,7 @@ from __future__ import annotations
 import atexit
 import multiprocessing
 import os
+import secrets
 import socket
 import sys
 import sysconfig
@@ -305,6 +306,16 @@ def connect(world: MPI.Intracomm, members: Sequence[int], ending: Ending) -> Par
     return member
 
 
+def _accept_rank(listener: socket.socket, token: bytes) -> socket.socket:
+    """Return the next queued connection that has sent the token: any process of the node can connect."""
+    while True:
+        connection, _ = listener.accept()
+        with suppress(OSError):
+            if secrets.compare_digest(connection.recv(len(token), socket.MSG_DONTWAIT), token):
+                return connection
+        connection.close()
+
+
 def _links(comm: MPI.Comm) -> list[Link]:
     """Return the parent's links by local rank, or a copy's one link; none if a rank cannot reach the parent."""
     name = f"hpcdl-{uuid.uuid4().hex}"
@@ -313,7 +324,7 @@ def _links(comm: MPI.Comm) -> list[Link]:
     address, key = comm.bcast(
         (f"\0{name}" if sys.platform == "linux" else os.path.join(tempfile.gettempdir(), name), bytes(process.authkey))
     )
-    process.authkey = key
+    process.authkey, token = key, comm.bcast(secrets.token_bytes(16))
     with ExitStack() as stack:
         own, reached = stack.enter_context(socket.socket(socket.AF_UNIX)), False
         with suppress(OSError):
@@ -321,12 +332,13 @@ def _links(comm: MPI.Comm) -> list[Link]:
                 own.bind(address)
                 if not address.startswith("\0"):
                     stack.callback(os.unlink, address)
-                own.listen(comm.size)
+                own.listen(socket.SOMAXCONN)
                 reached = True
         comm.Barrier()
         with suppress(OSError):
             if comm.rank > 0:
                 own.connect(address)
+                own.sendall(token)
                 reached = True
         if not all(comm.allgather(reached)):  # as between containers: only spawn calls need the links
             return []
@@ -337,7 +349,7 @@ def _links(comm: MPI.Comm) -> list[Link]:
             return [Link(connection)]
         links = {}
         for _ in range(comm.size - 1):
-            connection = Connection(own.accept()[0].detach())
+            connection = Connection(_accept_rank(own, token).detach())
             deliver_challenge(connection, key)
             links[connection.recv()] = Link(connection)
         return [links[rank] for rank in sorted(links)]

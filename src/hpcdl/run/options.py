@@ -17,13 +17,11 @@ MOST_RANKS = 4096
 
 ESCAPED = "--escaped"
 HOSTS = "mpiexec -n RANKS -hosts A:2,B:2 hpcdl run SCRIPT (Open MPI: --host A:2,B:2), or srun; see hpcdl job"
-_OUTPUT = (
-    "use mpiexec -outfile-pattern out.%r -errfile-pattern err.%r or -prepend-rank (MPICH), or mpiexec --output "
-    "dir=DIR or --output tag (Open MPI); --mpi-args passes them on"
-)
+STREAMS = {1: "stdout", 2: "stderr"}
 _EQUIVALENTS = {
-    "--log-dir --redirects -r --tee -t --local-ranks-filter --logs-specs --duplicate-stdout-filters "
-    "--duplicate-stderr-filters --output-filename --prefix-output-with-timestamp -prefix-timestamp": _OUTPUT,
+    "--output-filename --prefix-output-with-timestamp -prefix-timestamp": (
+        "use --log-dir DIR --tee 3, or pass an option of mpiexec by --mpi-args, such as Open MPI's --output timestamp"
+    ),
     "--hostfile -hostfile": "use mpiexec -n RANKS -f FILE hpcdl run SCRIPT (Open MPI: --hostfile FILE)",
     "--rdzv-conf --monitor-interval --start-timeout --shutdown-timeout --event-log-handler --disable-cache": (
         "omit it; mpiexec starts, connects and monitors the ranks"
@@ -57,18 +55,36 @@ REFUSED = {flag: advice for flags, advice in _EQUIVALENTS.items() for flag in fl
 VALUED = (
     *("--backend", "--spawn", "--nproc-per-node", "--num-proc", "--nnodes", "--node-rank", "--hosts", "--mpi-args"),
     *("--master-addr", "--master-port", "--rdzv-endpoint", "--rdzv-backend", "--rdzv-id", "--role"),
-    *("--max-restarts", "--start-method", "--attempt"),
+    *("--max-restarts", "--start-method", "--attempt", "--log-run-folder"),
+    *("--log-dir", "--redirects", "--tee", "--local-ranks-filter", "--logs-specs"),
+    *("--duplicate-stdout-filters", "--duplicate-stderr-filters"),
 )
 SWITCHES = (
     *("--help", "--module", "--standalone", "--no-python", "--run-path", "--use-env", "--pass-local-rank"),
     *("--mpi", "--verbose"),
 )
 SHORT = {"-np": "--num-proc", "--np": "--num-proc", "-n": "--num-proc", "-H": "--hosts", "-h": "--help"}
-SHORT |= {"-m": "--module"}
+SHORT |= {"-m": "--module", "-r": "--redirects", "-t": "--tee"}
 
 
 class UsageError(Exception):
     """A wrong command line, in one sentence."""
+
+
+@dataclass
+class Logs:
+    """torchrun's options for the ranks' output."""
+
+    dir: str = ""
+    run_folder: str = ""
+    """Inside `dir`, if hpcdl run has made it for all attempts before it started the ranks."""
+    redirects: dict[int | None, int] = field(default_factory=dict)
+    """By local rank, or under None for all: 1 for stdout, 2 for stderr, 3 for both."""
+    tee: dict[int | None, int] = field(default_factory=dict)
+    local_ranks: set[int] = field(default_factory=set)
+    """Those whose output reaches the console; empty for all."""
+    filters: dict[str, list[str]] = field(default_factory=dict)
+    """By stream: the words whose lines are copied to one more file."""
 
 
 @dataclass
@@ -103,6 +119,7 @@ class Options:
     mpi_args: list[str] = field(default_factory=list)
     verbose: bool = False
     pass_local_rank: bool = False
+    logs: Logs = field(default_factory=Logs)
 
     def words(self) -> list[str]:
         """Return the arguments that make a rank run the same program."""
@@ -125,6 +142,8 @@ def parse(arguments: Sequence[str]) -> Options:
         if words[0] == "-u":
             options.python = ["", words.pop(0)]
             continue
+        if re.fullmatch(r"-[rt][0-9].*", words[0]):  # as argparse reads -t3
+            words[:1] = words[0][:2], words[0][2:]
         spelled, equals, value = words.pop(0).partition("=")
         flag = _flag(spelled)
         if flag in SWITCHES and equals:
@@ -203,6 +222,34 @@ def _apply(given: dict[str, str], options: Options) -> None:
     except ValueError as error:
         raise UsageError(f"--mpi-args {given['--mpi-args']!r}: {error}") from None
     _master(given, options)
+    choice(
+        "--logs-specs", "default", advice=": torchrun's plugins need its agent; use --log-dir, --tee and --redirects"
+    )
+    options.logs = _logs(given)
+
+
+def _logs(given: dict[str, str]) -> Logs:
+    logs = Logs(given.get("--log-dir", ""), given.get("--log-run-folder", ""))
+    logs.redirects, logs.tee = (_streams(flag, given.get(flag, "0")) for flag in ("--redirects", "--tee"))
+    if ranks := given.get("--local-ranks-filter"):
+        logs.local_ranks = {_number("each rank of --local-ranks-filter", each.strip(), 0) for each in ranks.split(",")}
+    for bit, name in STREAMS.items():
+        if text := given.get(flag := f"--duplicate-{name}-filters"):
+            if logs.dir == os.devnull or not any(value & bit for value in logs.tee.values()):
+                raise UsageError(f"{flag} copies lines of --tee to a file: add --tee {bit} and a --log-dir")
+            logs.filters[name] = [word.replace("\0", ",") for word in text.replace(",,", "\0").split(",")]
+    return logs
+
+
+def _streams(flag: str, text: str) -> dict[int | None, int]:
+    if re.fullmatch(r"[0-3]", text):
+        return {None: int(text)}
+    if not re.fullmatch(r"([0-9]{1,18}:[0-3],)*[0-9]{1,18}:[0-3]", text):
+        raise UsageError(
+            f"{flag} must be 0 (nothing), 1 (stdout), 2 (stderr) or 3 (both), or these by local rank, as in 0:1,1:3; "
+            f"got {text!r}"
+        )
+    return {int(rank): int(value) for rank, value in (pair.split(":") for pair in text.split(","))}
 
 
 def _master(given: dict[str, str], options: Options) -> None:
@@ -250,19 +297,22 @@ def _program(words: list[str], given: dict[str, str], options: Options) -> None:
         raise UsageError("-m excludes --no-python and --run-path")
     literal = words[:1] == ["--"]
     words = words[literal:]
+    # torchrun's parser drops the first `--`, before or right after the program. A command for horovodrun keeps it.
+    separated = not literal and words[1:2] == ["--"]
     if "--module" in given:
         options.kind = "module"
     elif words and _is_python(words[0]):
+        separated = False
         _python(words, options)
     elif words[:1] == ["-c"] and not literal:
-        options.kind, words = "code", words[1:]
+        options.kind, words, separated = "code", words[1:], False
     elif "--no-python" in given and "--run-path" not in given:
         options.kind = "executable"
     elif words and options.total and not words[0].endswith((".py", ".pyc", ".pyz")) and shutil.which(words[0]):
-        options.kind = "executable"  # horovodrun takes a command
+        options.kind, separated = "executable", False  # horovodrun takes a command
     if options.kind == "path" and words[:1] == ["-"]:
         options.kind = "stdin"
-    options.program = words
+    options.program = [words[0], *words[2:]] if separated else words
 
 
 def _is_python(word: str) -> bool:

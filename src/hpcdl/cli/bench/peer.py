@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import platform
-import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -28,10 +26,15 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
     """Make torch.distributed's default process group of the same ranks, which meet at a store of rank 0."""
     from torch import distributed
 
-    host = "127.0.0.1" if len(set(comm.allgather(platform.node()))) == 1 else socket.gethostname()
+    from hpcdl.run.environment import reachable
+    from hpcdl.run.store import listening_descriptor
+
+    host, store = reachable(comm), None
     meet = distributed.TCPStore  # type: ignore[attr-defined]
-    store = meet(host, 0, comm.size, True, wait_for_workers=False) if comm.rank == 0 else None
-    host, port = comm.bcast((host, store and store.port))
+    if comm.rank == 0:
+        descriptor, port = listening_descriptor(host)
+        store = meet(host, port, comm.size, True, wait_for_workers=False, master_listen_fd=descriptor)
+    port = comm.bcast(store and store.port)
     store = store or meet(host, port, comm.size, False)
     distributed.init_process_group(backend, store=store, rank=comm.rank, world_size=comm.size, **options)
     try:
