@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch.amp.grad_scaler import OptState
+from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
 
@@ -104,6 +105,15 @@ def profiled(name: str, tensors: Any) -> Any:
     """Inside is an event of torch.profiler's, if one runs. The public `record_function` records no shapes."""
     on = torch.autograd.profiler._is_profiler_enabled
     return torch._C._profiler._RecordFunctionFast(f"hpcdl:{name}", tensors_in(tensors)) if on else nullcontext()
+
+
+def without_dispatch_modes() -> Any:
+    """Inside, no TorchDispatchMode sees torch's operators, as none sees what a backend in C++ does."""
+    disable: Any = _disable_current_modes
+    return disable() if torch._C._len_torch_dispatch_stack() else _NO_MODES
+
+
+_NO_MODES = nullcontext()
 
 
 def other_backends(name: str) -> dict[str, str]:

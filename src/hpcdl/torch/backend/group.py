@@ -23,6 +23,7 @@ from hpcdl.running.plan import Steps
 from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
 from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.progress import Health, Lane, MessageTask, Task
 from hpcdl.torch.backend.steps import Start, together
 from hpcdl.torch.backend.work import GroupWork, ReceiveWork, Together
@@ -124,9 +125,10 @@ class ProcessGroupHpcdl(NamedGroup):
                 "all_reduce", lambda to: sparse.all_reduce(self, tensor, given.reduceOp, to), [tensor], given
             )
         bucket = called_by_ddp()
+        target = destination(tensor, given)
 
         def start(to: Operation) -> Steps:
-            return calls.all_reduce(self, tensor, given.reduceOp, to, bucket=bucket)
+            return calls.all_reduce(self, target, given.reduceOp, to, bucket=bucket)
 
         return self._run("all_reduce", start, [tensor], given)
 
@@ -134,9 +136,10 @@ class ProcessGroupHpcdl(NamedGroup):
         """Combine several tensors each, as few messages."""
         given = options_of(dist.AllreduceCoalescedOptions, opts)
         every = list(tensors)
+        targets = destination(every, given)
 
         def start(to: Operation) -> Steps:
-            return calls.all_reduce_together(self, every, given.reduceOp, to)
+            return calls.all_reduce_together(self, targets, given.reduceOp, to)
 
         return self._run("all_reduce_coalesced", start, every, given)
 
@@ -144,7 +147,8 @@ class ProcessGroupHpcdl(NamedGroup):
         """Give all ranks the root's tensor."""
         given = options_of(dist.BroadcastOptions, opts, timeout, rootRank=root)
         tensor = one(tensors)
-        return self._run("broadcast", lambda to: calls.broadcast(self, tensor, given.rootRank, to), [tensor], given)
+        target = destination(tensor, given, written=given.rootRank != self.channel.rank)
+        return self._run("broadcast", lambda to: calls.broadcast(self, target, given.rootRank, to), [tensor], given)
 
     def reduce(
         self, tensors: Tensors, opts: Any = None, op: Any = None, timeout: Any = None, *, root: Any = None
@@ -154,9 +158,10 @@ class ProcessGroupHpcdl(NamedGroup):
         if op is not None:
             given.reduceOp = op
         tensor = one(tensors)
+        target = destination(tensor, given, written=given.rootRank == self.channel.rank)
 
         def start(to: Operation) -> Steps:
-            return calls.reduce(self, tensor, given.reduceOp, given.rootRank, to)
+            return calls.reduce(self, target, given.reduceOp, given.rootRank, to)
 
         return self._run("reduce", start, [tensor], given)
 
@@ -164,13 +169,15 @@ class ProcessGroupHpcdl(NamedGroup):
         """Collect all ranks' tensors, in a list."""
         given = options_of(AllgatherOptions, opts, timeout)
         into, mine = list_of(outputs), one(inputs)
-        return self._run("all_gather", lambda to: calls.all_gather(self, into, mine, to), [into], given, [mine])
+        targets = destination(into, given)
+        return self._run("all_gather", lambda to: calls.all_gather(self, targets, mine, to), [into], given, [mine])
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Collect all ranks' tensors in one, behind each other."""
         given = options_of(AllgatherOptions, opts)
+        target = destination(output, given)
         return self._run(
-            "all_gather_single", lambda to: calls.all_gather(self, output, mine, to), [output], given, [mine]
+            "all_gather_single", lambda to: calls.all_gather(self, target, mine, to), [output], given, [mine]
         )
 
     def allgather_coalesced(
@@ -195,18 +202,20 @@ class ProcessGroupHpcdl(NamedGroup):
         """Combine all ranks' lists of tensors; rank r gets tensor r."""
         given = options_of(dist.ReduceScatterOptions, opts, timeout, reduceOp=op)
         output, every = one(outputs), list_of(inputs)
+        target = destination(output, given)
 
         def start(to: Operation) -> Steps:
-            return calls.reduce_scatter(self, output, every, given.reduceOp, to)
+            return calls.reduce_scatter(self, target, every, given.reduceOp, to)
 
         return self._run("reduce_scatter", start, [output], given, every)
 
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> GroupWork:
         """Combine all ranks' tensors; rank r gets part r."""
         given = options_of(dist.ReduceScatterOptions, opts)
+        target = destination(output, given)
 
         def start(to: Operation) -> Steps:
-            return calls.reduce_scatter(self, output, whole, given.reduceOp, to)
+            return calls.reduce_scatter(self, target, whole, given.reduceOp, to)
 
         return self._run("reduce_scatter_single", start, [output], given, [whole])
 
@@ -224,7 +233,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def _each(self, name: str, one: Callable[..., Steps], outputs: Any, inputs: Any, given: Any) -> GroupWork:
         """The same with each pair of an output and an input, as one work."""
         results = list(outputs)
-        pairs = list(zip(results, inputs, strict=True))
+        pairs = list(zip(destination(results, given), inputs, strict=True))
 
         def start(to: Operation) -> Steps:
             for output, mine in pairs:
@@ -238,7 +247,10 @@ class ProcessGroupHpcdl(NamedGroup):
         """All ranks' tensors on the root, in a list."""
         given = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
         into, mine = list_of(outputs), one(inputs)
-        return self._run("gather", lambda to: moves.gather(self, into, mine, given.rootRank, to), [into], given, [mine])
+        targets = destination(into, given)
+        return self._run(
+            "gather", lambda to: moves.gather(self, targets, mine, given.rootRank, to), [into], given, [mine]
+        )
 
     def scatter(
         self, outputs: Tensors, inputs: Lists, opts: Any = None, timeout: Any = None, *, root: Any = None
@@ -246,8 +258,9 @@ class ProcessGroupHpcdl(NamedGroup):
         """To each rank its own of the root's tensors."""
         given = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
         output, every = one(outputs), list_of(inputs)
+        target = destination(output, given)
         return self._run(
-            "scatter", lambda to: moves.scatter(self, output, every, given.rootRank, to), [output], given, every
+            "scatter", lambda to: moves.scatter(self, target, every, given.rootRank, to), [output], given, every
         )
 
     def alltoall(
@@ -256,7 +269,8 @@ class ProcessGroupHpcdl(NamedGroup):
         """Tensor r of each rank's list goes to rank r."""
         given = options_of(dist.AllToAllOptions, opts, timeout)
         into, every = list(outputs), list(inputs)
-        return self._run("all_to_all", lambda to: moves.all_to_all(self, into, every, to), into, given, every)
+        targets = destination(into, given)
+        return self._run("all_to_all", lambda to: moves.all_to_all(self, targets, every, to), into, given, every)
 
     def all_to_all_single(
         self,
@@ -270,9 +284,10 @@ class ProcessGroupHpcdl(NamedGroup):
         """Part r of each rank's tensor goes to rank r."""
         given = options_of(dist.AllToAllOptions, opts, timeout)
         splits = list(output_splits or ()), list(input_splits or ())
+        target = destination(output, given)
 
         def start(to: Operation) -> Steps:
-            return moves.all_to_all_single(self, output, whole, *splits, to)
+            return moves.all_to_all_single(self, target, whole, *splits, to)
 
         return self._run("all_to_all_single", start, [output], given, [whole])
 
@@ -319,9 +334,10 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def _receive(self, tensor: Tensor, rank: int, whom: str, tag: int) -> ReceiveWork:
         source: list[int] = []
+        target = destination(tensor)
         work: ReceiveWork = self._message(
             f"recv of {moves.name_of(tensor)} from {whom}, tag {tag}",
-            lambda: messages.receive(self, tensor, rank, tag, source),
+            lambda: messages.receive(self, target, rank, tag, source),
             [tensor],
             lambda lane, task: ReceiveWork(lane, task, [tensor], source),
         )

@@ -25,6 +25,7 @@ from hpcdl.errors import MismatchError
 from hpcdl.ranks.meeting import NAP_S, PATIENCE_S, Awaited, Queued
 from hpcdl.running.plan import Steps, Work
 from hpcdl.torch.backend.steps import any_gpu_in_use, on_devices
+from hpcdl.torch.private import without_dispatch_modes
 from hpcdl.watching.record import ABOUT, BEGAN, ENDED, WAITS, Operation, now
 
 PATIENT_S, IDLE_S = 2e-3, 2e-4
@@ -95,7 +96,8 @@ class Task:
     def begin(self) -> Work:
         """Take the steps up to the first that has to wait."""
         assert self._steps is not None
-        self._work = Work(self._steps, self.operation, aside=True)
+        with without_dispatch_modes():
+            self._work = Work(self._steps, self.operation, aside=True)
         self.started()
         return self._work
 
@@ -110,7 +112,9 @@ class Task:
             lane.moves += there or (isinstance(awaited, Queued) and awaited.moved)
             return there
 
-        return work.go_on(passed)
+        # Timing decides which thread runs a step, and selective activation checkpointing counts a thread's operators.
+        with without_dispatch_modes():
+            return work.go_on(passed)
 
     def finish(self, error: BaseException | None = None) -> None:
         """It is over; what waits for that is called."""

@@ -33,7 +33,7 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
     timeout_s = wanted.timeout.total_seconds()
     whole = not members  # the default group
     members = members or list(range(wanted.group_size))
-    _check_numbers(wanted.group_rank, members, whole)
+    check_numbers(wanted.group_rank, members, whole)
     meet(wanted.store, wanted.group_id, wanted.group_rank, members, timeout_s)
     if whole and wanted.group_rank == 0:
         keep_serving(wanted.store)
@@ -56,9 +56,11 @@ def _refuse_mixed() -> None:
         )
 
 
-def _check_numbers(rank: int, members: Sequence[int], whole: bool) -> None:
+def check_numbers(rank: int, members: Sequence[int], whole: bool) -> None:
     """HpcdlError: torch counts its ranks otherwise than MPI."""
     world = MPI.COMM_WORLD
+    if not 0 <= rank < len(members):
+        raise HpcdlError(f"torch was told that there are {len(members)} ranks, and this is rank {rank}")
     if members[rank] == world.rank and max(members) < world.size and (not whole or len(members) == world.size):
         return
     n = len(members)

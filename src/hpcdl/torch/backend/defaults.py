@@ -1,0 +1,63 @@
+"""init_process_group("hpcdl") under plain mpiexec or srun: MPI supplies what torchrun's variables would."""
+
+from __future__ import annotations
+
+import os
+import time
+from datetime import timedelta
+from urllib.parse import parse_qs, urlparse
+
+from mpi4py import MPI
+from torch.distributed import DistBackendError
+
+import hpcdl
+from hpcdl.errors import HpcdlError
+from hpcdl.ranks.launch import started_alone
+from hpcdl.run.environment import master, rank_variables
+from hpcdl.torch.backend.start import check_numbers
+
+NAP_S = 1e-3
+
+
+def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, int]:
+    """Return the rank and world size for torch's rendezvous, and set the variables that env:// lacks.
+
+    A collective call if MASTER_ADDR or MASTER_PORT is needed and unset.
+    """
+    parts, world = urlparse(url), MPI.COMM_WORLD
+    query, from_env = parse_qs(parts.query), parts.scheme == "env"
+
+    def stated(name: str, argument: int) -> int | None:
+        text = query.get(name, [""])[0] or (os.environ.get(name.upper(), "") if from_env else "")
+        return argument if argument != -1 else int(text) if text else None
+
+    numbers = stated("rank", rank), stated("world_size", size)
+    no_master = from_env and not (os.environ.get("MASTER_ADDR") and os.environ.get("MASTER_PORT"))
+    if parts.scheme not in ("env", "tcp", "file") or (None not in numbers and not no_master):
+        return rank, size
+    if alone := started_alone(world.size, vendor=MPI.get_vendor()[0]):
+        raise HpcdlError(alone)
+    true_rank, true_size = (
+        ours if theirs is None else theirs for theirs, ours in zip(numbers, (world.rank, world.size), strict=True)
+    )
+    check_numbers(true_rank, range(true_size), True)
+    if no_master:
+        _meet(timeout.total_seconds())
+        address, port = master(world)
+        os.environ.update(MASTER_ADDR=address, MASTER_PORT=port)
+        os.environ.update({name: value for name, value in rank_variables(world).items() if not os.environ.get(name)})
+    return (rank, size) if {"rank", "world_size"} & {*query} else (true_rank, true_size)
+
+
+def _meet(timeout_s: float) -> None:
+    """Wait for all ranks within the group's timeout; MPI's blocking calls, which follow, have none."""
+    work, until = hpcdl.ibarrier(), time.monotonic() + timeout_s
+    while not work.is_completed():
+        if time.monotonic() > until:
+            raise DistBackendError(
+                f"rank {MPI.COMM_WORLD.rank} ({os.uname().nodename}) has waited {timeout_s:g} s for the other ranks to "
+                "agree on MASTER_ADDR and MASTER_PORT: all ranks must call init_process_group, and have both "
+                "variables set or not set"
+            )
+        time.sleep(NAP_S)
+    work.wait()
