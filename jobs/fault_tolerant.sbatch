@@ -42,6 +42,7 @@ for name in DISTRIBUTION GPU_BIND GPUS_PER_TASK TRES_BIND MEM_BIND CPU_BIND; do
     name=SLURM_$name
     if [[ ${!name-} && ${!name} != block ]]; then placement+=" $name=${!name}"; fi
 done
+export SLURM_EXPORT_ENV=ALL                   # else srun repeats sbatch's --export, and the ranks lack what is set here
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-${SLURM_CPUS_PER_TASK:-1}}
 if [ "$OMP_NUM_THREADS" != "${SLURM_CPUS_PER_TASK:-$OMP_NUM_THREADS}" ]; then
     warn "OMP_NUM_THREADS=$OMP_NUM_THREADS holds, though each rank has $SLURM_CPUS_PER_TASK cores"

@@ -275,3 +275,13 @@ def test_a_lost_rank_that_slurm_was_told_to_ignore_is_noticed_by_the_others(slur
     gone = {"3", *re.findall(r"task (\d): Segmentation fault", log)}
     named = re.search(rf"hpcdl: rank (\d) \({NAMES}\d\) is gone \(killed, or exited abruptly\), and is awaited", log)
     assert named and named[1] in gone, log
+
+
+@pytest.mark.parametrize("launch", ["", "srun --mpi=pmi2"][: 1 if OPEN_MPI else 2])
+def test_the_ranks_get_the_jobs_environment_whatever_sbatch_exports(slurm: Slurm, tmp_path: Path, launch: str) -> None:
+    edit = f"export FROM_A_MODULE=1 MPIR_CVAR_CH4_NETMOD=ofi; PYTHON={sys.executable} LAUNCH='{launch}'\n"
+    (tmp_path / "run.sbatch").write_text(RUN.read_text().replace('if [ "$MODULES" ]', edit + 'if [ "$MODULES" ]', 1))
+    program = "import os; print('has', {'FROM_A_MODULE', 'HPCDL_STOPPED'} <= {*os.environ})"
+    job = slurm.submit("--export=NONE", ONE_A_NODE, "run.sbatch", "-c", program, cwd=tmp_path, env=variables())
+    job.wait("COMPLETED")
+    assert job.log().count("has True") == 2, job.log()
