@@ -12,6 +12,7 @@ import threading
 import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NoReturn
 
@@ -37,6 +38,7 @@ from hpcdl.ranks.opening import Opening
 from hpcdl.ranks.pending import keep_past_exit
 from hpcdl.ranks.progress import Sequel, engine, in_flight, wait, without_blocking
 from hpcdl.ranks.queues import Queues
+from hpcdl.ranks.waits import counts_of, identify, waiting, watched
 from hpcdl.watching import watch
 from hpcdl.watching.record import ENDED, About, begin, now
 
@@ -85,6 +87,7 @@ class Channel(watch.Counted):
         """Start the set-up, without waiting for any rank. With `blocking`, the caller will wait for it next."""
         super().__init__()
         self._comm, self.rank, self.size = comm, comm.rank, comm.size
+        self._blocking_calls = counts_of(comm)
         self.lock = threading.Lock()
         self._others: dict[str, MPI.Intracomm] = {}
         self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
@@ -107,7 +110,7 @@ class Channel(watch.Counted):
         self.opening = Opening(self._open(duplicate(comm, blocking=blocking), card), self._opened)
 
     def _open(self, duplicating: Duplicating, card: str) -> Generator[Any, None, None]:
-        self.wire = yield from duplicating
+        self.wire = watched((yield from duplicating))
         known = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
         self.members, self.peers, self.nodes, self.table = known.members, known.peers, known.nodes, known.table
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
@@ -132,6 +135,8 @@ class Channel(watch.Counted):
         self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare)
         _channels.add(self)
         watch.follow(self)
+        identify(self._blocking_calls, f"{self.key} blocking", self.peers)
+        identify(counts_of(self.wire), f"{self.key} private", self.peers)
 
     def _opened(self, error: BaseException | None) -> None:
         if error is None:
@@ -238,7 +243,8 @@ class Channel(watch.Counted):
         What a thread calls must not come between what another calls, as MPI matches its collectives by their order.
         """
         if name not in self._others:
-            self._others[name] = (make or self.wire.Dup)()
+            with waiting(self.wire, f"making a communicator for {name}") if make else nullcontext():
+                self._others[name] = watched((make or self.wire.Dup)())
         return self._others[name]
 
     def apart(self, name: str) -> Generator[Any, None, MPI.Intracomm]:

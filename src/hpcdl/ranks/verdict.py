@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from hpcdl.errors import HpcdlError, MismatchError
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -38,12 +39,12 @@ def together(comm: MPI.Comm, kind: type[Exception] | None = None) -> Iterator[No
 
 def any_problem(comm: MPI.Comm, problem: str | None) -> str | None:
     """What is wrong on any rank, as one line that all ranks get alike; None if nothing is."""
-    return _line(comm.allgather(problem))
+    return _line(watched(comm).allgather(problem))
 
 
 def alike(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = MismatchError) -> None:
     """Where a rank holds another value than rank 0, all raise the same error."""
-    values = comm.allgather(value)
+    values = watched(comm).allgather(value)
     for rank, theirs in enumerate(values):
         if theirs != values[0]:
             raise kind(f"all ranks must have the same {what}: rank {rank} has {theirs}, rank 0 has {values[0]}")
@@ -51,7 +52,7 @@ def alike(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = Mism
 
 def _first(comm: MPI.Comm, error: Exception | None) -> tuple[type[Exception], str | None]:
     """The class and the text of the first rank's error, if any rank has one."""
-    told = comm.allgather(error and (_class(error), _text(error)))
+    told = watched(comm).allgather(error and (_class(error), _text(error)))
     return next((one[0] for one in told if one), HpcdlError), _line([one and one[1] for one in told])
 
 
