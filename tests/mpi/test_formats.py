@@ -139,14 +139,14 @@ def test_a_newer_checkpoint_is_refused_and_not_passed_over(comm: MPI.Intracomm, 
     model = training.network()
     _, manifest = (save_checkpoint(folder, model=model, comm=comm) / "manifest.json" for _ in range(2))
     if comm.rank == 0:
-        manifest.write_text(json.dumps({"format": "hpcdl checkpoint", "version": 3}))
-    with pytest.raises(CheckpointError, match="checkpoint-000002 has format version 3, but this hpcdl reads versions"):
+        manifest.write_text(json.dumps({"format": "hpcdl checkpoint", "version": 4}))
+    with pytest.raises(CheckpointError, match="checkpoint-000002 has format version 4, but this hpcdl reads versions"):
         load_checkpoint(folder, model=model, comm=comm)
 
 
 def test_a_trainer_refuses_a_newer_state_and_a_foreign_one(comm: MPI.Intracomm, folder: Path) -> None:
     trainer = Synchronous(training.noise(20, torch.float32), comm)
-    for state, words in (({"format": "hpcdl training", "version": 3}, "format version 3"), ([1], "no trainer's state")):
+    for state, words in (({"format": "hpcdl training", "version": 4}, "format version 4"), ([1], "no trainer's state")):
         save_checkpoint(folder, sampler=state, comm=comm, **trainer.parts)
         with pytest.raises(CheckpointError, match=words):
             trainer.resume(folder)

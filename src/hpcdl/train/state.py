@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.logs import logger
 from hpcdl.ranks.verdict import alike, any_problem, together
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.checkpoint import (
     Checkpoint,
     CheckpointError,
@@ -20,8 +20,10 @@ from hpcdl.torch.checkpoint import (
     read_newest,
     save_checkpoint,
 )
+from hpcdl.torch.checkpoint.folder import folder_of, names_checkpoint
+from hpcdl.torch.checkpoint.loading import broadcast_state
 from hpcdl.torch.versions import VERSION, version_of
-from hpcdl.train import migrate_b8bc976
+from hpcdl.train import callback_states, migrate_b8bc976
 from hpcdl.train.description import FORMAT, require_same
 from hpcdl.train.migrate_8368694 import Migration
 from hpcdl.train.progress import Figures, Meter
@@ -31,8 +33,10 @@ from hpcdl.train.released import as_released, continued, is_released
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.callbacks.base import Callback
     from hpcdl.train.loop import Run
+
+NEWEST_VERSION = 3
+"""Version 3 adds callbacks' states by rank to version 2, and is written only for a run that has one."""
 
 
 # ---- where the run is ------------------------------------------------------------------------------------------------
@@ -46,7 +50,9 @@ def position_of(run: Run) -> dict[str, Any]:
         "epochs": [dict(each) for each in run.history],
         "ends_inside_epoch": run.ends_inside_epoch,
         "last_lr": run.last_lr,
-        "callbacks": {name: state for name, each in _named(run.callbacks) if (state := each.state_dict())},
+        "callbacks": {
+            name: state for name, each in callback_states.named(run.callbacks) if (state := each.state_dict())
+        },
     }
 
 
@@ -57,17 +63,9 @@ def go_to(run: Run, position: dict[str, Any]) -> None:
     run.history[:] = map(Figures, position["epochs"])
     run.ends_inside_epoch, run.last_lr = position["ends_inside_epoch"], position["last_lr"]
     run.learner.steps = run.progress.step
-    for name, callback in _named(run.callbacks):
+    for name, callback in callback_states.named(run.callbacks):
         if name in position["callbacks"]:
             callback.load_state_dict(position["callbacks"][name])
-
-
-def _named(callbacks: list[Callback]) -> Iterator[tuple[str, Callback]]:
-    """Name each by its class, so that a resumed run may have more or fewer of them."""
-    counts = Counter[str]()
-    for each in callbacks:
-        counts[name := type(each).__name__] += 1
-        yield f"{name} {counts[name]}", each
 
 
 # ---- saving ----------------------------------------------------------------------------------------------------------
@@ -79,11 +77,16 @@ def save(run: Run, folder: Path) -> Path:
     shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
     shared |= {"sums": strategy.summed(run.meter.sums), "groups": _hyperparameters(run)}
     shared["released"] = run.task.is_released
+    callbacks = callback_states.divided(shared.pop("callbacks"), run)
     own = {"sums": run.meter.sums, **state.per_rank}
+    if callbacks.by_rank:
+        shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
+        own["callbacks"] = callbacks.own
 
     def write(comm: MPI.Intracomm) -> Path:
         # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
-        sampler = comm.bcast(shared) | {"ranks": comm.size, "common": state.replicated}
+        sampler = watched(comm).bcast(shared)
+        sampler |= {"ranks": comm.size, "common": state.replicated, "callbacks": callbacks.common}
         with strategy.consensus():
             parts = strategy.stateful()
             return save_checkpoint(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
@@ -100,28 +103,41 @@ def _hyperparameters(run: Run) -> list[dict[str, Any]]:
 
 
 def open_folder(run: Run, folder: Path, *, resumes: bool) -> None:
-    """Make sure that checkpoints can be written there, and either resume from the folder or find it empty."""
-    problem = unusable("--checkpoint", folder)
-    if not (problem or resumes) and any(folder.glob("checkpoint-*")):
+    """Make sure that checkpoints can be written there, and either resume from the folder or find it empty.
+
+    The folder may be one checkpoint, to resume from that one.
+    """
+    comm = run.strategy.start_comm
+    is_named = False
+    with suppress(OSError):  # `unusable` says why
+        is_named = comm.rank == 0 and names_checkpoint(folder)
+    is_named = watched(comm).bcast(is_named)
+    if is_named and not resumes:
+        problem: str | None = f"--checkpoint: {folder} names one checkpoint: pass --resume, or name another folder"
+    elif is_named:  # the resume says so if it is missing
+        problem = unusable("--checkpoint", folder_of(folder)) if folder.exists() else None
+    elif not (problem := unusable("--checkpoint", folder)) and not resumes and any(folder.glob("checkpoint-*")):
         problem = f"--checkpoint: {folder} holds checkpoints: pass --resume, or name another folder"
-    if problem := any_problem(run.strategy.start_comm, problem):
+    if problem := any_problem(comm, problem):
         raise CheckpointError(problem)
     if not resumes:
         return
-    with warnings.catch_warnings(record=True) as passed_over, together(run.strategy.start_comm, CheckpointError):
+    with warnings.catch_warnings(record=True) as passed_over, together(comm, CheckpointError):
         warnings.simplefilter("always")
         try:
             checkpoint = run.resume(folder)
         except CheckpointError as error:
             raise CheckpointError(f"--resume: {error}") from error
     name = checkpoint and checkpoint.path.name
-    alike(run.strategy.start_comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
+    alike(comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
     for warning in passed_over:
         logger.info("%s", warning.message)
     if checkpoint is None:
         logger.info("no checkpoint in %s yet: starting from the beginning", folder)
     else:
         logger.info("resuming from %s, step %d", checkpoint.path, checkpoint.step)
+    if is_named:
+        logger.info("new checkpoints go to %s: name that folder to resume from the newest", folder_of(folder))
 
 
 def unusable(option: str, folder: Path) -> str | None:
@@ -134,7 +150,7 @@ def unusable(option: str, folder: Path) -> str | None:
 
 
 def resume(run: Run, folder: Path) -> Checkpoint | None:
-    """Load the newest complete checkpoint, if there is one (a collective call)."""
+    """Load the named checkpoint, or a folder's newest complete one if there is one (a collective call)."""
     strategy, learner, comm = run.strategy, run.learner, run.comm
     content = read_newest(folder, strategy.needs_same_ranks or None, comm)
     if content is None:
@@ -149,6 +165,7 @@ def resume(run: Run, folder: Path) -> Checkpoint | None:
     if learner.scheduler and parts.get("optimizer") is None and not is_current and not learner.steps:
         _replay_schedule(run, content.step)
     checkpoint = load_content(content, parts, comm)
+    saved = checkpoint.sampler  # with its DTensors
     own = checkpoint.extra if saved["ranks"] == comm.size else None
     sums = own["sums"] if own else {name: sum_ / strategy.group.size for name, sum_ in saved["sums"].items()}
     if not is_current:  # the releases weighted losses by samples, not by targets
@@ -158,7 +175,7 @@ def resume(run: Run, folder: Path) -> Checkpoint | None:
         _set_hyperparameters(run, saved["groups"])
     try:
         if is_current:
-            go_to(run, saved)
+            go_to(run, saved | {"callbacks": callback_states.restored(run, saved, own, content.root.get("extra"))})
         else:
             _go_to_released(run, checkpoint.step, saved)
         strategy.load_state(saved["common"] | {"ranks": saved["ranks"]}, own)
@@ -239,7 +256,7 @@ def accepted(content: Content, run: Run) -> Content:
     parts, path = content.parts, content.path
     oldest = content.version == 1 and "kinds" not in parts
     if oldest and "sampler" not in parts:  # it did not record that this is the same on all ranks
-        parts = parts | run.comm.bcast(content.root)
+        parts = parts | broadcast_state(watched(run.comm), content.root)
     with together(run.comm, CheckpointError):
         saved, whose = parts.get("sampler"), f"{path} is of"
         keys = saved.keys() if isinstance(saved, dict) else set()
@@ -252,8 +269,13 @@ def accepted(content: Content, run: Run) -> Content:
             state = migrate_b8bc976.migrated(parts["sampler"], path, run)
         elif "format" in keys and parts["sampler"]["format"] == FORMAT:
             state = parts["sampler"]
-            version_of(state, f"the trainer's state in {path}", CheckpointError)
+            version_of(state, f"the trainer's state in {path}", CheckpointError, NEWEST_VERSION)
+        elif "sampler" in content.lacking and content.version > 1:
+            raise CheckpointError(
+                f"{path}: each of {content.ranks} ranks has saved its own sampler or State.replicated: start as many"
+            )
         else:
             raise CheckpointError(f"{path} holds no trainer's state: load it with hpcdl.torch.load_checkpoint")
         require_same(whose, state["run"], run.settings, CheckpointError)
+        callback_states.check_ranks(run, state, path)
     return content._replace(parts=parts | {"sampler": state})

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from torch import Tensor
 
 from hpcdl.torch.checkpoint.files import SHARDED, CheckpointError
+
+if TYPE_CHECKING:
+    from hpcdl.torch.checkpoint.index import Reader
 
 
 def is_spread(tensor: Any) -> bool:
@@ -23,8 +26,8 @@ def spread(value: Tensor, like: Any) -> Tensor:
     return part
 
 
-def with_torch(act: str, shards: dict[str, Tensor], path: Path, ranks: int) -> None:
-    """Save or load shards by torch.distributed.checkpoint: a collective call of torch's default process group."""
+def with_torch(shards: dict[str, Tensor], path: Path, ranks: int, reader: Reader | None = None) -> None:
+    """Save shards by torch.distributed.checkpoint, or load them from a reader: collective in torch's default group."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.api import CheckpointException
 
@@ -36,7 +39,10 @@ def with_torch(act: str, shards: dict[str, Tensor], path: Path, ranks: int) -> N
             f"are {ranks}, those {min(others)}"
         )
     try:
-        getattr(dcp, act)(shards, checkpoint_id=path / SHARDED)
+        if reader is None:
+            dcp.save(shards, checkpoint_id=path / SHARDED)  # type: ignore[attr-defined]
+        else:
+            dcp.load(shards, storage_reader=reader)  # type: ignore[attr-defined]
     except CheckpointException as error:  # on all ranks; and it is no Exception
         rank, (reason, _) = next(iter(error.failures.items()))
         line = str(reason).partition("\n")[0]

@@ -6,7 +6,9 @@ import errno
 import hashlib
 import json
 import os
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -14,10 +16,15 @@ import torch
 
 from hpcdl.errors import HpcdlError
 from hpcdl.torch.checkpoint.mapping import load_mapped
-from hpcdl.torch.versions import VERSION
 
 FORMAT = "hpcdl checkpoint"
 MANIFEST, SHARED, GATHERED, SHARDED = "manifest.json", "model.pt", "ranks.pt", "sharded"
+KEEP = "keep"
+"""An empty file that exempts its checkpoint from removal."""
+NEWEST_VERSION = 3
+"""Version 3 adds the table of DTensors to version 2, and is written only for a checkpoint that has one."""
+LISTED = re.compile(r"model\.pt|ranks\.pt|rank-\d+\.pt|shard-\d+\.bin|sharded/[^/]+")
+"""The files that a manifest may list."""
 CHUNK_BYTES = 4 << 20
 """How much of a file or a tensor is in memory at once."""
 
@@ -57,10 +64,19 @@ class _Hashing:
         self.file.flush()
 
 
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Turn an OSError into a CheckpointError with this path. Those of writing and closing a file have none."""
+    try:
+        yield
+    except OSError as error:
+        raise CheckpointError(f"{path}: {error.strerror or error}") from error
+
+
 def write(path: Path, fill: Callable[[Any], object]) -> dict[str, Any]:
     """Write and sync a file under a temporary name, then rename it. Return its entry in the manifest."""
     partial = path.with_name(f"{path.name}.partial")
-    with open(partial, "wb") as file:
+    with naming(path), open(partial, "wb") as file:
         hashing = _Hashing(file)
         try:
             fill(hashing)
@@ -106,7 +122,7 @@ def read_manifest(path: Path) -> dict[str, Any]:
     try:
         text = path.read_text("utf-8")
         manifest: dict[str, Any] = json.loads(text)
-        if manifest["format"] == FORMAT and manifest["version"] > VERSION:
+        if is_newer(manifest):
             return manifest  # to be refused by its version: its checksum may be of another kind
         del manifest["sha256"]
         same = _manifest_text(manifest) == text
@@ -116,7 +132,21 @@ def read_manifest(path: Path) -> dict[str, Any]:
         raise CheckpointError(f"{path} is corrupt: it is not the text that was written")
     if manifest["format"] != FORMAT:
         raise CheckpointError(f"{path} has the format {manifest['format']!r}, not {FORMAT!r}")
+    if not _is_well_formed(manifest):
+        raise CheckpointError(f"{path} is corrupt: it does not list the step, the ranks and the files of a checkpoint")
     return manifest
+
+
+def is_newer(manifest: dict[str, Any]) -> bool:
+    """Return whether a later hpcdl has written this manifest."""
+    return bool(manifest["format"] == FORMAT and manifest["version"] > NEWEST_VERSION)
+
+
+def _is_well_formed(manifest: dict[str, Any]) -> bool:
+    files = manifest.get("files")
+    if not isinstance(files, dict) or SHARED not in files or not {"step", "ranks"} <= manifest.keys():
+        return False
+    return all(LISTED.fullmatch(name) and isinstance(each, dict) and "bytes" in each for name, each in files.items())
 
 
 def entry_of(path: Path) -> dict[str, Any]:
@@ -133,6 +163,8 @@ def verify(path: Path, entry: dict[str, Any]) -> None:
     """Raise CheckpointError unless the file matches its entry. Version 1 has no checksums of shards."""
     try:
         size = path.stat().st_size
+        if not path.is_file():  # reading a pipe or a device may never end
+            raise CheckpointError(f"{path} is corrupt: it is not a regular file")
         if size != entry["bytes"]:
             raise CheckpointError(f"{path} is corrupt: it has {size} bytes, {entry['bytes']} were written")
         if "sha256" in entry and entry_of(path) != entry:
@@ -151,6 +183,6 @@ def sync(folder: Path) -> None:
         os.fsync(descriptor)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some file systems can sync files alone
-            raise
+            raise OSError(error.errno, error.strerror, str(folder)) from error
     finally:
         os.close(descriptor)

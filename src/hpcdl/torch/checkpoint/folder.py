@@ -1,15 +1,20 @@
-"""The numbered checkpoints of a folder: which exist, which is next, and which are removed."""
+"""The numbered checkpoints of a folder: which exist, which is next, and what a path means."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from hpcdl.torch.checkpoint.files import MANIFEST, sync
+from hpcdl.torch.checkpoint.files import FORMAT, LISTED, MANIFEST, SHARDED, rank_file, sync
 
 NAME = re.compile(r"checkpoint-(\d{6,})")
+UNFINISHED = re.compile(rf"({LISTED.pattern})(\.partial)?|{SHARDED}|manifest\.json\.partial|\.nfs\w+")
+"""What the directory of an unfinished checkpoint may hold. NFS renames a removed file that is still open."""
 
 
 def numbered(folder: Path, number: int) -> Path:
@@ -47,15 +52,75 @@ def begin(folder: Path, number: int) -> int:
     return number
 
 
-def oldest_kept(folder: Path, keep: int) -> int:
-    """Return the lowest number of the newest `keep` complete checkpoints."""
-    return sorted(complete_in(folder))[-keep:][0]
+@contextmanager
+def writing(path: Path) -> Iterator[bool]:
+    """Lock a checkpoint's directory against removal by another job, and yield False if another process has the lock.
+
+    The lock ends with its process. On a file system that has no locks, this yields True.
+    """
+    descriptor, is_free = os.open(path, os.O_RDONLY), True
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            is_free = not isinstance(error, BlockingIOError)
+        yield is_free
+    finally:
+        os.close(descriptor)
 
 
-def remove_before(folder: Path, oldest: int) -> None:
-    """Remove the checkpoints with lower numbers."""
-    for number in numbers_in(folder):
-        if number < oldest:
-            # The manifest goes first: else a checkpoint that is half removed would look corrupt.
-            (numbered(folder, number) / MANIFEST).unlink(missing_ok=True)
-            shutil.rmtree(numbered(folder, number), ignore_errors=True)
+def is_abandoned(path: Path) -> bool:
+    """Return whether it is an unfinished checkpoint that nobody is writing. Another program's directory is not."""
+    try:
+        with writing(path) as is_free:
+            return is_free and all(map(UNFINISHED.fullmatch, os.listdir(path)))
+    except OSError:
+        return False
+
+
+def remove(path: Path) -> None:
+    """Remove a checkpoint. Of a symbolic link, only the link."""
+    if path.is_symlink():
+        path.unlink(missing_ok=True)
+    else:
+        # The manifest goes first: else a checkpoint that is half removed would look corrupt.
+        (path / MANIFEST).unlink(missing_ok=True)
+        shutil.rmtree(path, ignore_errors=True)
+
+
+# ---- a checkpoint in place of its folder ---------------------------------------------------------------------------
+
+
+def is_checkpoint(path: Path) -> bool:
+    """Return whether the directory is one checkpoint, under whatever name, and not a folder of them."""
+    if not path.is_dir() or complete_in(path):
+        return False
+    if (path / rank_file(0)).exists() and (NAME.fullmatch(path.name) or (path / MANIFEST).exists()):
+        return True
+    if not (path / MANIFEST).is_file():
+        return False
+    with open(path / MANIFEST, "rb") as file:
+        return FORMAT.encode() in file.read(100)
+
+
+def names_checkpoint(path: Path) -> bool:
+    """Return whether a path to load from means one checkpoint, which may be unfinished or missing."""
+    if is_checkpoint(path):
+        return True
+    if not re.fullmatch(r"checkpoint-\d+", path.name) or numbers_in(path):
+        return False
+    # checkpoint-4711042 may well be a new folder that is named after its job.
+    return path.name.startswith("checkpoint-0") or bool(complete_in(path.parent))
+
+
+def folder_of(checkpoint: Path) -> Path:
+    """Return the folder that a checkpoint lies in. A link such as `latest` is followed."""
+    is_indirect = checkpoint.name in ("", "..") or (checkpoint.is_symlink() and not NAME.fullmatch(checkpoint.name))
+    return (checkpoint.resolve() if is_indirect else checkpoint).parent
+
+
+def candidates(path: Path) -> list[Path]:
+    """Return the complete checkpoints that a path stands for, the newest first."""
+    if is_checkpoint(path):
+        return [path]
+    return [numbered(path, number) for number in sorted(complete_in(path), reverse=True)]

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from hpcdl.arrays.device import HOST
 from hpcdl.ranks.verdict import together
+from hpcdl.ranks.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, spread
 from hpcdl.torch.checkpoint.files import SHARED, CheckpointError
@@ -205,7 +206,8 @@ def fill(tensors: Sequence[SavedTensor], path: Path, wire: MPI.Intracomm) -> Non
     common = [each for each in tensors if each.extents[0].file == SHARED]
     own = [each for each in tensors if each.extents[0].file != SHARED and each.destinations]
     wanted = np.array([bool(each.destinations) for each in common], np.uint8)
-    wire.Allreduce(MPI.IN_PLACE, wanted, MPI.BOR)
+    with waiting(wire, "Allreduce"):
+        wire.Allreduce(MPI.IN_PLACE, wanted, MPI.BOR)
     with together(wire, CheckpointError):  # before anything is overwritten
         for name in {extent.file for each in own for extent in _needed(each)}:
             if not (path / name).is_file():
@@ -278,7 +280,8 @@ def _broadcast(
                 _read_bytes(path / chunk.file, chunk.offset, data)
             except (OSError, CheckpointError) as error:
                 errors.append(error)
-        wire.Bcast(data)
+        with waiting(wire, "Bcast"):
+            wire.Bcast(data)
         yield chunk.start, torch.from_numpy(data).view(saved.dtype)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -15,20 +15,16 @@ from torch import nn
 from hpcdl.arrays.device import HOST
 from hpcdl.logs import warn
 from hpcdl.ranks.verdict import alike, together
+from hpcdl.ranks.waits import waiting
 from hpcdl.torch.checkpoint.dtensors import with_torch
-from hpcdl.torch.checkpoint.files import (
-    GATHERED,
-    MANIFEST,
-    SHARED,
-    CheckpointError,
-    rank_file,
-    read_manifest,
-    verify,
-)
+from hpcdl.torch.checkpoint.extra_dtensors import TABLE, with_dtensors
+from hpcdl.torch.checkpoint.files import GATHERED, MANIFEST, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
 from hpcdl.torch.checkpoint.fitting import fitted, with_destinations
-from hpcdl.torch.checkpoint.folder import complete_in, numbered, numbers_in
-from hpcdl.torch.checkpoint.lazy import SavedTensor, allocated, fill, mapped, open_tensors, saved_in
+from hpcdl.torch.checkpoint.folder import complete_in, names_checkpoint, numbered, numbers_in
+from hpcdl.torch.checkpoint.integrity import Damaged, manifest_of, replicated_files, verify_files
+from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_in
 from hpcdl.torch.checkpoint.migrations import kinds_from_version_1
+from hpcdl.torch.checkpoint.retention import note_named
 from hpcdl.torch.checkpoint.shards import is_sharded, with_shards
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.random_states import restore_random
@@ -47,10 +43,6 @@ class Checkpoint(NamedTuple):
     sampler: Any
     extra: Any
     path: Path
-
-
-class _Damaged(CheckpointError):
-    """This checkpoint is not whole; an older one may be."""
 
 
 class Content(NamedTuple):
@@ -78,6 +70,9 @@ def load_checkpoint(
 ) -> Checkpoint | None:
     """Load the newest complete checkpoint and return its `Checkpoint`, or None if there is none. A collective call.
 
+    `folder` may also be one checkpoint. That one is then loaded, and no other if it is missing or corrupt.
+    No file of a checkpoint can run code.
+
     With the same number of ranks training continues bit for bit as if it had not been interrupted. With another number
     only the replicated state can be loaded, and only if asked to, by `per_rank=False`, or by None, which takes the rest
     too if there are as many ranks. Random states then stay as they are, and `sampler` and `extra` are None if they were
@@ -90,15 +85,27 @@ def load_checkpoint(
     """
     content = read_newest(folder, per_rank, comm)
     parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
-    return None if content is None else load_content(content, parts, comm)
+    if content is None:
+        return None
+    checkpoint = load_content(content, parts, comm)
+    left_out = [name for name in content.root if name in content.lacking]  # on rank 0
+    if left_out and per_rank is None and content.version > 1:
+        warn(
+            f"{content.path}: each of {content.ranks} ranks saved its own {' and '.join(left_out)}, which is not loaded"
+        )
+    return checkpoint
 
 
 def read_newest(folder: str | Path, per_rank: bool | None, comm: MPI.Comm | None) -> Content | None:
-    """Read the newest complete checkpoint without loading it; None if there is none. A collective call."""
+    """Read the newest complete checkpoint, or the named one, without loading it; None if there is none. Collective."""
     from hpcdl.ranks.channel import channel  # starts MPI
 
     wire, folder = channel(comm).wire, Path(folder)
     alike(wire, "per_rank", per_rank, CheckpointError)
+    with together(wire, CheckpointError):
+        is_named = wire.rank == 0 and names_checkpoint(folder)
+    if wire.bcast(is_named):
+        return _named(wire, folder, per_rank)
     content, refused = _newest(wire, folder, per_rank)
     if refused and wire.rank == 0:
         instead = f"{content.path} is loaded instead" if content else "there is none to load"
@@ -120,9 +127,12 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
         if content.version == 1:
             saved = saved | {"kinds": kinds_from_version_1(saved.get("kinds", {}), wanted)}
         states, spread = fitted(content.path, saved, wanted)
-    if spread:
+    if content.version >= 3:
         with together(wire, CheckpointError):
-            with_torch("load", spread, content.path, wire.size)
+            needed = {name: states[name] for name in (*wanted, "sampler", "extra") if name in states}
+            states |= with_dtensors(needed, saved[TABLE], wanted["model"], wire.size)
+    if any(wire.allgather(bool(spread))):
+        _load_spread(wire, content.path, spread)
     try:
         for name, part in wanted.items():
             with _overwriting(wanted, states, wire) if name == "model" else nullcontext():
@@ -144,11 +154,42 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
     return Checkpoint(content.step, states.get("sampler"), states.get("extra"), content.path)
 
 
+def _load_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, torch.Tensor]) -> None:
+    """Fill the tensors that torch.distributed.checkpoint has saved."""
+    from hpcdl.torch.checkpoint.index import Reader  # imports torch.distributed.checkpoint, which takes a second
+
+    with together(wire, CheckpointError):
+        reader = Reader(path / SHARDED)
+    with together(wire, CheckpointError):
+        with_torch(spread, path, wire.size, reader)
+
+
 def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intracomm) -> AbstractContextManager[None]:
     """Have a ShardedOptimizer's ranks load a model that is the same for all into their one copy of its parameters."""
     overwriting = getattr(parts.get("optimizer"), "overwriting_parameters", None)
     is_common = all(extent.file == SHARED for each in saved_in(states["model"]) for extent in each.extents)
     return overwriting() if overwriting and all(wire.allgather(is_common)) else nullcontext()
+
+
+def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
+    """Read this checkpoint, and no other in its place."""
+    with together(wire, CheckpointError):
+        problem = None
+        if wire.rank == 0 and not (path / MANIFEST).is_file():
+            what = f"was never completed: it has no {MANIFEST}" if path.exists() else "does not exist"
+            others = ", ".join(numbered(path.parent, number).name for number in sorted(complete_in(path.parent))[-5:])
+            problem = f"{path} {what}; " + (f"the newest in {path.parent} are {others}" if others else "name a folder")
+    if problem := wire.bcast(problem):
+        raise CheckpointError(problem)
+    try:
+        content = _read(wire, path, per_rank)
+    except Damaged as error:
+        raise CheckpointError(f"{error}; name its folder to load the newest intact checkpoint") from error
+    # Nothing can be removed from a folder that cannot be listed.
+    with together(wire, CheckpointError), suppress(PermissionError):
+        if wire.rank == 0:
+            note_named(path, saves=False)
+    return content
 
 
 def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[Content | None, list[str]]:
@@ -170,7 +211,7 @@ def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[C
             continue
         try:
             return _read(wire, path, per_rank), refused
-        except _Damaged as error:
+        except Damaged as error:
             refused.append(str(error))
             damaged = True
     if damaged:
@@ -180,12 +221,9 @@ def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[C
 
 def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     """One checkpoint, every file of it checked before anything is used."""
-    first = wire.rank == 0
-    with together(wire, _Damaged):
-        manifest = read_manifest(path) if first else {}
-    manifest = wire.bcast(manifest)
+    first, manifest = wire.rank == 0, manifest_of(wire, path)
     # Not damage: to resume from an older checkpoint instead would throw away the newer steps.
-    version = version_of(manifest, wire.bcast(str(path)), CheckpointError)
+    version = version_of(manifest, wire.bcast(str(path)), CheckpointError, NEWEST_VERSION)
     files, ranks = manifest["files"], manifest["ranks"]
     apart = manifest.get("apart", ["sampler", "extra"])  # which an older one does not tell
     if per_rank and ranks != wire.size:
@@ -196,45 +234,34 @@ def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
         )
     per_rank = ranks == wire.size if per_rank is None else per_rank
     has_file = rank_file(wire.rank) in files and (per_rank or first)
-    with together(wire, _Damaged):
-        for name in _to_verify(wire, files, per_rank):
-            verify(path / name, files[name])
-    with together(wire, _Damaged):
+    verify_files(wire, path, files if per_rank else replicated_files(files), again=True)
+    with together(wire, Damaged):
         parts = with_shards(open_tensors(path / SHARED)) if first else {}
+        if first and not isinstance(parts.get("model"), dict):
+            raise CheckpointError(f"{path / SHARED} holds no model")
         own = open_tensors(path / rank_file(wire.rank)) if has_file else {}
         gathered = open_tensors(path / GATHERED) if first and per_rank and GATHERED in files else {}
-    parts = _broadcast(wire, parts)
+    parts = broadcast_state(wire, parts)
     lazy = saved_in([parts, own, gathered])
     parts, own, gathered = _eager(parts), _eager(own), allocated(gathered)
     fill(lazy, path, wire)
     packed = [gathered[rank].numpy() if rank in gathered else None for rank in range(wire.size)] if first else None
     mine = wire.scatter(packed)
-    with together(wire, _Damaged):
+    with together(wire, Damaged):
         if mine is not None:
             own = torch.load(io.BytesIO(mine), map_location=HOST.name, weights_only=True)
     root = {name: own.get(name) for name in ("sampler", "extra")} if first else {}
     if version > 1 or not per_rank:  # what all ranks have alike is saved by rank 0 alone
-        common = _broadcast(wire, {name: value for name, value in root.items() if name not in apart})
+        common = broadcast_state(wire, {name: value for name, value in root.items() if name not in apart})
         own = own | common if per_rank else common
     parts["model"].update(own.get("buffers", {}))
     return Content(path, version, ranks, manifest["step"], parts | own, [] if per_rank else apart, root, lazy)
 
 
-def _to_verify(wire: MPI.Intracomm, files: dict[str, Any], per_rank: bool) -> list[str]:
-    """Return this rank's share of the files that may be read. Where it can, a rank verifies what it wrote."""
-    names = [name for name in (SHARED, GATHERED) if name in files] if wire.rank == 0 else []
-    if rank_file(wire.rank) in files and (per_rank or wire.rank == 0):
-        names.append(rank_file(wire.rank))
-    shards = [name for name in files if name.startswith("shard-")]
-    names += [name for name in shards if int(Path(name).stem.removeprefix("shard-")) % wire.size == wire.rank]
-    return names + [name for name in files if "/" in name][wire.rank :: wire.size]
-
-
 def _eager(parts: dict[str, Any]) -> dict[str, Any]:
-    """Give a destination to all tensors but those of the model and of the optimizer's state, which may be large."""
-    eager = {
-        name: part if name in ("model", "buffers", "optimizer") else allocated(part) for name, part in parts.items()
-    }
+    """Give a destination to all tensors but those of the model, the optimizer's state and the table of DTensors."""
+    large = ("model", "buffers", "optimizer", TABLE)
+    eager = {name: part if name in large else allocated(part) for name, part in parts.items()}
     if isinstance(optimizer := eager.get("optimizer"), dict):
         eager["optimizer"] = {
             key: mapped(value, _if_scalar) if key == "state" else allocated(value) for key, value in optimizer.items()
@@ -246,15 +273,20 @@ def _if_scalar(value: Any) -> Any:
     return allocated(value) if isinstance(value, SavedTensor) and not value.shape else value
 
 
-def _broadcast(wire: MPI.Intracomm, state: dict[str, Any]) -> dict[str, Any]:
-    """Broadcast what rank 0 has loaded safely. Pickle alone cannot take tensors of newer dtypes, such as float8."""
+def broadcast_state(wire: MPI.Intracomm, state: dict[str, Any]) -> dict[str, Any]:
+    """Broadcast what rank 0 has loaded from a checkpoint. The others load it under the same restrictions."""
     from mpi4py.util import pkl5  # starts MPI
 
     file = io.BytesIO()
-    if wire.rank == 0:
-        torch.save(state, file)
-    content = pkl5.Intracomm(wire).bcast(np.frombuffer(file.getbuffer(), np.uint8))
-    return state if wire.rank == 0 else torch.load(io.BytesIO(content), weights_only=False)
+    with together(wire, Damaged):
+        if wire.rank == 0 and wire.size > 1:
+            torch.save(state, file)
+    with waiting(wire, "bcast"):
+        content = pkl5.Intracomm(wire).bcast(np.frombuffer(file.getbuffer(), np.uint8))
+    with together(wire, Damaged), torch.serialization.safe_globals([SavedTensor, Extent]):
+        if wire.rank:
+            state = torch.load(io.BytesIO(content), map_location=HOST.name, weights_only=True)
+    return state
 
 
 def _refuse(wire: MPI.Intracomm, reason: str) -> NoReturn:

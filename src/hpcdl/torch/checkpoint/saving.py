@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import shutil
+from contextlib import ExitStack
 from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,12 +18,15 @@ from hpcdl.arrays.device import HOST
 from hpcdl.logs import warn
 from hpcdl.ranks.verdict import alike, together
 from hpcdl.torch.checkpoint import files
-from hpcdl.torch.checkpoint.dtensors import with_torch
-from hpcdl.torch.checkpoint.files import GATHERED, SHARDED, SHARED, CheckpointError, rank_file
-from hpcdl.torch.checkpoint.folder import begin, create, numbered, numbers_in, oldest_kept, remove_before
+from hpcdl.torch.checkpoint.dtensors import is_spread, with_torch
+from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
+from hpcdl.torch.checkpoint.files import GATHERED, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
+from hpcdl.torch.checkpoint.folder import begin, create, folder_of, is_checkpoint, numbered, numbers_in, writing
+from hpcdl.torch.checkpoint.retention import note_named, prune
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.states import difference, digest, plain
 from hpcdl.torch.kinds import kinds
+from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.random_states import random_states
 from hpcdl.torch.versions import VERSION
 
@@ -47,7 +52,10 @@ def save_checkpoint(
     comm: MPI.Comm | None = None,
     keep: int = 2,
 ) -> Path:
-    """Write a new checkpoint of all ranks, and remove all but the newest `keep`; a collective call.
+    """Write a new checkpoint of all ranks, and remove all but the newest `keep` intact ones; a collective call.
+
+    If `folder` is itself a checkpoint, the new one is written beside it, and it and the later ones are never removed.
+    Nor are they after `load_checkpoint` has gone back to an earlier one. Unfinished checkpoints are removed first.
 
     The replicated state of the model, the optimizer, the scheduler and the scaler is written once. Where ranks differ,
     as between two averages of `LocalSGD` or in a pipeline, each rank's own is kept, and only as many ranks can resume
@@ -58,8 +66,9 @@ def save_checkpoint(
 
     The random states of torch (also on the model's GPUs and the current one), NumPy and `random` are each rank's own,
     and so are `sampler` and `extra`: tensors, numbers, strings, and lists, tuples, sets and dicts of them. Their
-    tensors and arrays come back as CPU tensors, paths as strings, NumPy's numbers as Python's. If a rank fails, all
-    raise the same `CheckpointError`, and the earlier checkpoints are as they were.
+    tensors and arrays come back as CPU tensors, paths as strings, NumPy's numbers as Python's. A DTensor, which all
+    ranks of its mesh must pass, is saved whole and comes back sharded, on any number of ranks. If a rank fails, all
+    raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are as they were.
     """
     from hpcdl.ranks.channel import channel  # starts MPI
 
@@ -71,9 +80,10 @@ def save_checkpoint(
 
     given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     given = {name: part for name, part in given.items() if part is not None}
+    table = DTensorTable()
     with together(wire, CheckpointError):
-        mine = {"sampler": plain(sampler, "sampler"), "extra": plain(extra, "extra")}
-        parts, compared, spread = _states(given, first)
+        mine = {name: plain(value, name, table.reference) for name, value in (("sampler", sampler), ("extra", extra))}
+        parts, compared, spread = _states(given, first, table)
     apart = _apart(wire, compared | mine) if wire.size > 1 else []
     if own := [name for name in given if name in apart]:
         found = difference(compared[own[0]], comm)
@@ -83,31 +93,62 @@ def save_checkpoint(
                 "resume from it. If all should have the same: broadcast_parameters, broadcast_optimizer_state"
             )
 
-    shards = ShardWriter(wire, {name: part for name, part in given.items() if is_sharded(part)})
+    sharded: dict[str, Any] = {name: part for name, part in given.items() if is_sharded(part)}
+    if table.prepare(model, wire):
+        sharded[TABLE] = table
+    shards = ShardWriter(wire, sharded)
     own_state = {name: part for name, part in (compared | parts).items() if name in apart and not first}
     own_state |= {name: value for name, value in mine.items() if name in apart or first}
-
     with together(wire, CheckpointError):
-        highest = max(numbers_in(folder), default=0)
-    number = 1 + max(wire.allgather(highest))
-    with together(wire, CheckpointError):
-        if first:
-            number = begin(folder, number)
-    path = numbered(folder, wire.bcast(number))
+        own_state["random"] = random_states(model)
 
-    deletes = first  # one rank on each disk: the one that created the directory there
+    folder = _folder(wire, folder)
+    with together(wire, CheckpointError):
+        visible = numbers_in(folder)
+    number = 1 + max(wire.allgather(max(visible, default=0)))
+    prune(wire, folder, keep, visible)
+    with ExitStack() as locks:
+        with together(wire, CheckpointError):
+            if first:
+                number = begin(folder, number)
+                locks.enter_context(writing(numbered(folder, number)))
+        number = wire.bcast(number)
+        version = NEWEST_VERSION if TABLE in sharded else VERSION
+        manifest = {"format": files.FORMAT, "version": version, "step": step, "ranks": wire.size, "apart": apart}
+        _write(wire, numbered(folder, number), manifest, parts, own_state, shards, spread)
+    prune(wire, folder, keep, visible, new=number)
+    return numbered(folder, number)
+
+
+def _folder(wire: MPI.Intracomm, path: Path) -> Path:
+    """Return the folder to write into: the path, or the folder of the checkpoint that it names."""
+    with together(wire, CheckpointError):
+        if is_named := wire.rank == 0 and is_checkpoint(path):
+            note_named(path, saves=True)
+    return folder_of(path) if wire.bcast(is_named) else path
+
+
+def _write(
+    wire: MPI.Intracomm,
+    path: Path,
+    manifest: dict[str, Any],
+    parts: dict[str, Any],
+    own: dict[str, Any],
+    shards: ShardWriter,
+    spread: dict[str, Tensor],
+) -> None:
+    """Write all files into the directory that rank 0 has created. If that fails, remove it."""
+    deletes = first = wire.rank == 0  # one rank on each disk: the one that created the directory there
     try:
         with together(wire, CheckpointError):
             if not first and not path.exists():
                 if spread:
                     raise CheckpointError(f"{path} is not seen by all ranks, as a sharded model needs it")
                 deletes = create(path)
-            own_state["random"] = random_states(model)
-        written = _write_states(wire, path, parts, own_state, shards)
+        written = _write_states(wire, path, parts, own, shards)
         if spread:
             written |= _write_spread(wire, path, spread)
         entries = {name: entry for each in wire.gather(written) or () for name, entry in each.items()}
-        manifest = {"format": files.FORMAT, "version": VERSION, "step": step, "ranks": wire.size, "apart": apart}
         with together(wire, CheckpointError):
             if first:
                 files.write_manifest(path, {**manifest, "files": entries})
@@ -116,13 +157,6 @@ def save_checkpoint(
             shutil.rmtree(path, ignore_errors=True)
         wire.Barrier()
         raise
-    with together(wire, CheckpointError):
-        oldest = oldest_kept(folder, keep) if first else 0
-    oldest = wire.bcast(oldest)
-    with together(wire, CheckpointError):
-        if deletes:
-            remove_before(folder, oldest)
-    return path
 
 
 def _write_states(
@@ -170,7 +204,7 @@ def _packed(state: dict[str, Any]) -> bytearray | None:
 def _write_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, Tensor]) -> dict[str, Any]:
     """Write the tensors of `fully_shard`. Return the manifest's entries for this rank's share of their files."""
     with together(wire, CheckpointError):
-        with_torch("save", spread, path, wire.size)
+        with_torch(spread, path, wire.size)
         names = sorted(os.listdir(path / SHARDED)) if wire.rank == 0 else []
     names = wire.bcast(names)
     with together(wire, CheckpointError):
@@ -185,13 +219,15 @@ def _whole(name: str, value: Any, least: int) -> int:
     return int(value)
 
 
-def _states(given: dict[str, Any], first: bool) -> tuple[dict[str, Any], dict[str, Any], dict[str, Tensor]]:
-    """Return the states of the unsharded parts, what of them the ranks compare, and the DTensors in them."""
+def _states(
+    given: dict[str, Any], first: bool, table: DTensorTable
+) -> tuple[dict[str, Any], dict[str, Any], dict[str, Tensor]]:
+    """Return the states of the unsharded parts, what of them the ranks compare, and the DTensors for torch to save."""
     # ZeroRedundancyOptimizer has its whole state on one rank, where it was consolidated.
     alone = {name for name, part in given.items() if hasattr(part, "consolidate_state_dict")}
     spread: dict[str, Tensor] = {}
     states = {
-        name: plain(part.state_dict(), name, spread)
+        name: _state(name, part, spread, table)
         for name, part in given.items()
         if not is_sharded(part) and (first or name not in alone)
     }
@@ -203,6 +239,21 @@ def _states(given: dict[str, Any], first: bool) -> tuple[dict[str, Any], dict[st
         compared["model"] = {name: each for name, each in model.items() if name in parameters}
         compared["buffers"] = {name: each for name, each in model.items() if name not in parameters}
     return states, compared, spread
+
+
+def _state(name: str, part: Any, spread: dict[str, Tensor], table: DTensorTable) -> Any:
+    """Return a part's state. The DTensors that `fitted` can place go into `spread`, and all others into the table."""
+    state = part.state_dict()
+    entries = {f"model.{key}" for key, each in state.items() if is_spread(each)} if name == "model" else ()
+    has_parameters = name != "model" and bool(parameters_of(part))
+
+    def stand_in(place: str, tensor: Tensor) -> Any:
+        if place not in entries and not (has_parameters and re.match(rf"{name}\.state\.\d+\b", place)):
+            return table.reference(place, tensor)
+        spread[place] = tensor
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+
+    return plain(state, name, stand_in)
 
 
 def _apart(wire: MPI.Intracomm, states: dict[str, Any]) -> list[str]:

@@ -20,6 +20,7 @@ from torch import Tensor
 from hpcdl.arrays.device import HOST
 from hpcdl.arrays.torch import lent
 from hpcdl.ranks.verdict import together
+from hpcdl.ranks.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import SHARED, CheckpointError, shard_file
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, Shard, chunks_of, mapped, open_tensors
@@ -54,8 +55,8 @@ def is_sharded(part: Any) -> bool:
 def with_shards(value: Any) -> Any:
     """Return the content of model.pt with a `SavedTensor` for each tensor that is in the shard files."""
     if type(value) is dict and EXTENTS in value:
-        extents = [Extent(shard_file(rank), *where) for rank, *where in value[EXTENTS]]
-        return SavedTensor(value["shape"], value["dtype"], extents, range(len(value["shape"])))
+        extents = [Extent(shard_file(int(rank)), *where) for rank, *where in value[EXTENTS]]
+        return SavedTensor(value["shape"], value["dtype"], extents, [*range(len(value["shape"]))])
     if isinstance(value, dict):
         for key, each in value.items():
             value[key] = with_shards(each)
@@ -123,7 +124,7 @@ class ShardWriter:
         with together(wire, CheckpointError):
             try:
                 if wire.rank == 0:
-                    with open(path / SHARED, "r+b") as file:
+                    with files.naming(path / SHARED), open(path / SHARED, "r+b") as file:
                         for extent, offer in zip(extents, offers, strict=True):
                             for chunk in chunks_of(extent, offer.dtype):
                                 file.seek(chunk.offset)
@@ -198,11 +199,13 @@ class ShardWriter:
                 yield from _bytes_of(self._values[offer.number])
             elif offer.rank == wire.rank:
                 for data in _bytes_of(self._values[offer.number]):
-                    wire.Ssend(data, 0)
+                    with waiting(self._wire, "Ssend to rank 0", collective=False):
+                        wire.Ssend(data, 0)
             elif wire.rank == 0:
                 for chunk in chunks_of(Extent(SHARED, 0, offer.start, offer.stop), offer.dtype):
                     data = np.empty((chunk.stop - chunk.start) * offer.dtype.itemsize, np.uint8)
-                    wire.Recv(data, offer.rank, 0)
+                    with waiting(self._wire, f"Recv from rank {offer.rank}", collective=False):
+                        wire.Recv(data, offer.rank, 0)
                     yield data
 
 

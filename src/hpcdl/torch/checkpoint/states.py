@@ -5,9 +5,10 @@ from __future__ import annotations
 import copy
 import dataclasses
 import hashlib
+import math
 from argparse import Namespace
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import date
 from enum import Enum
 from pathlib import PurePath
@@ -26,7 +27,7 @@ from hpcdl.torch.objects import as_bytes, check_consistent
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["CheckpointError", "Stateful", "difference", "digest", "plain"]
+__all__ = ["CheckpointError", "Stateful", "contents", "difference", "digest", "plain"]
 
 PLAIN = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device}
 
@@ -39,11 +40,11 @@ class Stateful(Protocol):
     def load_state_dict(self, state_dict: dict[str, Any]) -> Any: ...
 
 
-def plain(value: Any, name: str, shards: dict[str, Tensor] | None = None) -> Any:
+def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None = None) -> Any:
     """The same in types that torch loads without running code, or what is nearest to it.
 
-    Who saves when his job is stopped has no second try: what can be kept is kept. Tensors that are spread over ranks go
-    into `shards`, by their names, and leave an empty one of their shape; without it this rank's part is taken.
+    Who saves when his job is stopped has no second try: what can be kept is kept. A DTensor is replaced by what
+    `stand_in` returns for its name and itself, and is refused without that.
     """
     if isinstance(value, Shard):
         return value
@@ -59,20 +60,19 @@ def plain(value: Any, name: str, shards: dict[str, Tensor] | None = None) -> Any
     if isinstance(value, Namespace) or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
         value = vars(value)
     if isinstance(value, Tensor) and hasattr(value, "to_local"):
-        if shards is None:
-            return value.to_local()
-        shards[name] = value
-        return torch.empty(value.shape, dtype=value.dtype, device="meta")
+        if stand_in is None:
+            raise CheckpointError(f"{name} is a DTensor, which cannot be saved here: give this rank's part as a Shard")
+        return stand_in(name, value)
     if isinstance(value, Tensor) or type(value) in PLAIN or _is_row(value):
         return value
     if isinstance(value, dict):
         # The state of a module has more than its entries, which a copy takes along.
         kept = copy.copy(value) if type(value) in (OrderedDict, Counter) else {}
         for key, each in value.items():
-            kept[plain(key, f"a key of {name}")] = plain(each, f"{name}.{key}", shards)
+            kept[plain(key, f"a key of {name}")] = plain(each, f"{name}.{key}", stand_in)
         return kept
     if isinstance(value, list | tuple | deque | set | frozenset):
-        every = [plain(each, f"{name}[{number}]", shards) for number, each in enumerate(value)]
+        every = [plain(each, f"{name}[{number}]", stand_in) for number, each in enumerate(value)]
         return tuple(every) if isinstance(value, tuple) else set(every) if isinstance(value, set | frozenset) else every
     if isinstance(value, PurePath | date):
         return str(value)
@@ -100,6 +100,17 @@ def digest(state: Any) -> bytes:
         else:
             found.update(f"{name} {each!r}".encode())
     return found.digest()
+
+
+def contents(state: Any) -> set[bytes]:
+    """Return a digest of each value that holds something: all but None, zeros, infinities and empty ones."""
+    return {digest({name: each}) for name, each in _leaves(state) if not _is_blank(each)}
+
+
+def _is_blank(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return _has_bits(value) and not as_bytes(_dense(value)).any()
+    return not value or value in (math.inf, -math.inf)
 
 
 def difference(state: Any, comm: MPI.Comm | None) -> str:

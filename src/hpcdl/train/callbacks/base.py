@@ -45,7 +45,11 @@ class Callback:
         """Release what `on_start` has opened. It comes after every `on_end`, or with the run's exception."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a checkpoint is to keep, the same on all ranks."""
+        """Return what a checkpoint is to keep: tensors, DTensors, numbers, strings and their containers.
+
+        If it differs between ranks, each gets its own back. Then only as many ranks can resume, unless the main rank
+        alone has recorded anything.
+        """
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -1,0 +1,164 @@
+"""DTensors outside the model and its optimizer's state, as in `extra`: saved whole, and sharded again on loading.
+
+Each leaves a reference to an entry of the table `dtensors` in model.pt. Its elements go to the shard files.
+"""
+
+from __future__ import annotations
+
+import copy
+import zlib
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from hpcdl.ranks.verdict import together
+from hpcdl.torch.checkpoint.dtensors import is_spread
+from hpcdl.torch.checkpoint.files import CheckpointError
+from hpcdl.torch.checkpoint.lazy import Shard, allocated, read_into
+from hpcdl.torch.kinds import core
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+TABLE, REFERENCE = "dtensors", "hpcdl.dtensor"
+
+
+class DTensorTable:
+    """Collects the DTensors of a checkpoint. It is `Sharded`, as far as saving goes."""
+
+    def __init__(self) -> None:
+        self.tensors: dict[str, Any] = {}
+        self._entries: dict[str, Any] = {}
+        self._counts = Counter[str]()
+
+    def reference(self, name: str, tensor: Any) -> dict[str, str]:
+        """Add a DTensor, and return what stands for it: the same on the ranks of its mesh, and on no others."""
+        self._counts[name] += 1  # {"a.b": x} and {"a": {"b": y}} have one name
+        mesh = zlib.crc32(repr(_ranks_of(tensor)).encode())
+        self.tensors[key := f"{name} ({self._counts[name]}, mesh {mesh:08x})"] = tensor.detach()
+        return {REFERENCE: key}
+
+    def prepare(self, model: nn.Module, wire: MPI.Intracomm) -> bool:
+        """Cut the tensors into shards (a collective call). Return whether any rank has one."""
+        every = dict(wire.allgather((dist.get_rank() if self.tensors else None, set(self.tensors))))
+        if not any(every.values()):
+            return False
+        with together(wire, CheckpointError):
+            for key, tensor in self.tensors.items():
+                if missing := [rank for rank in _ranks_of(tensor) if key not in every.get(rank, ())]:
+                    raise CheckpointError(
+                        f"{key.rpartition(' (')[0]} is a DTensor, and rank {missing[0]} of its mesh does not save it: "
+                        "pass it on all of them, or pass its to_local()"
+                    )
+            own = _dtensors_of(model)
+        with together(wire, CheckpointError):
+            for key, tensor in sorted(self.tensors.items()):  # in one order, as some need a collective call
+                self._entries[key] = {"values": _shard(tensor), **_layout(tensor, own)}
+        return True
+
+    def sharded_state_dict(self) -> dict[str, Any]:
+        """Return the table."""
+        return self._entries
+
+
+def _ranks_of(tensor: Any) -> list[int]:
+    ranks: list[int] = tensor.device_mesh.mesh.flatten().tolist()
+    return ranks
+
+
+def _dtensors_of(model: nn.Module) -> dict[str, Any]:
+    return {core(name): each for name, each in model.state_dict().items() if is_spread(each)}
+
+
+def _first_element(tensor: Any) -> int | None:
+    """Return where this rank's elements begin in the whole tensor; None unless they are consecutive rows."""
+    from torch.distributed.tensor import Shard as ByDimension
+
+    split = [(axis, each) for axis, each in enumerate(tensor.placements) if not each.is_replicate()]
+    if not split:
+        return 0
+    if len(split) > 1 or type(split[0][1]) is not ByDimension or split[0][1].dim:
+        return None
+    mesh, axis, rows = tensor.device_mesh, split[0][0], tensor.shape[0]
+    return int(min(rows, -(-rows // mesh.size(axis)) * mesh.get_local_rank(axis)) * tensor.shape[1:].numel())
+
+
+def _shard(tensor: Any) -> Shard:
+    if (start := _first_element(tensor)) is not None:
+        return Shard(tensor.to_local(), start, tensor.shape)
+    ranks, whole = _ranks_of(tensor), tensor.full_tensor().reshape(-1)
+    start, stop = (len(whole) * (ranks.index(dist.get_rank()) + end) // len(ranks) for end in (0, 1))
+    return Shard(whole[start:stop].clone(), start, tensor.shape)
+
+
+def _layout(tensor: Any, own: dict[str, Any]) -> dict[str, Any]:
+    """Describe how a tensor is sharded, if possible by an entry of the model: that follows the number of ranks."""
+    mesh, placements = tensor.device_mesh, tensor.placements
+    on_mesh = [name for name, each in own.items() if each.device_mesh == mesh]
+    twin = next((name for name in on_mesh if (own[name].shape, own[name].placements) == (tensor.shape, placements)), "")
+    spans_all = mesh.size() == dist.get_world_size()
+    return {
+        "dimensions": [getattr(each, "dim", None) for each in placements],
+        "mesh_of": twin or next(iter(on_mesh), None),
+        "same_placements": bool(twin),
+        "mesh": (mesh.device_type, tuple(mesh.shape), mesh.mesh_dim_names) if spans_all else None,
+    }
+
+
+# ---- loading -------------------------------------------------------------------------------------------------------
+
+
+def with_dtensors(states: dict[str, Any], table: dict[str, Any], model: nn.Module, ranks: int) -> dict[str, Any]:
+    """Return the states with a tensor for each reference, which `fill` then reads. All ranks call it."""
+    own = _dtensors_of(model)
+    layouts = dict.fromkeys(each["mesh"] for each in table.values() if each["mesh"] and not each["mesh_of"])
+    meshes = {layout: _new_mesh(*layout, ranks) for layout in layouts}
+
+    def resolved(value: Any) -> Any:
+        if type(value) is dict and REFERENCE in value:
+            entry = table[value[REFERENCE]]
+            if entry["mesh_of"] is None:
+                return _destination(entry, meshes.get(entry["mesh"]), None)
+            like = own.get(entry["mesh_of"])
+            if like is None:
+                return allocated(entry["values"])
+            return _destination(entry, like.device_mesh, like.placements if entry["same_placements"] else None)
+        if isinstance(value, dict):
+            changed = copy.copy(value)  # a module's state has attributes too
+            for key, each in value.items():
+                changed[key] = resolved(each)
+            return changed
+        return type(value)(map(resolved, value)) if type(value) in (list, tuple) else value
+
+    return {name: resolved(state) for name, state in states.items()}
+
+
+def _new_mesh(device: str, shape: tuple[int, ...], names: tuple[str, ...] | None, ranks: int) -> Any:
+    """Return a mesh of all ranks like a saved one that was not the model's, or None if there can be none."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    shape = (ranks,) if len(shape) == 1 else shape
+    if not dist.is_initialized() or {dist.get_world_size(), torch.Size(shape).numel()} != {ranks}:
+        return None
+    return init_device_mesh(device if torch.cuda.is_available() else "cpu", shape, mesh_dim_names=names)
+
+
+def _destination(entry: dict[str, Any], mesh: Any, placements: Any) -> Any:
+    """Return a DTensor on the mesh that is to be filled; without a mesh that fits, a whole CPU tensor."""
+    from torch.distributed import tensor as dtensor
+
+    saved, dimensions = entry["values"], entry["dimensions"]
+    if mesh is None or (placements is None and mesh.ndim != len(dimensions)):
+        return allocated(saved)
+    placements = placements or [dtensor.Replicate() if each is None else dtensor.Shard(each) for each in dimensions]
+    tensor = dtensor.empty(saved.shape, dtype=saved.dtype, device_mesh=mesh, placements=placements)
+    start = _first_element(tensor)
+    local: Tensor = tensor.to_local()
+    if start is None:
+        read_into(saved, tensor)
+    elif local.numel():
+        read_into(saved, local, start)
+    return tensor

@@ -1,0 +1,83 @@
+"""Reading the index of torch.distributed.checkpoint without running its code.
+
+The index is a pickle, which torch loads unrestricted. Here it is read into inert records, and torch gets a new index
+that is built from their numbers and names.
+"""
+
+from __future__ import annotations
+
+import pickle
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import FileSystemReader, filesystem, metadata
+
+from hpcdl.torch.checkpoint.files import CheckpointError
+
+INDEX = ".metadata"
+_RECORDS = ("torch.distributed.checkpoint.metadata", "torch.distributed.checkpoint.filesystem")
+_UNUSED = {("torch.serialization", "_get_layout"), ("pathlib", "PosixPath"), ("pathlib._local", "PosixPath")}
+
+
+class _Record:
+    """Stands for any object of the index, and keeps its pickled state."""
+
+    state: Any
+
+    def __init__(self, *arguments: Any) -> None:
+        pass
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if module in _RECORDS or (module, name) in _UNUSED:
+            return type("Record", (_Record,), {})  # a class of its own, since a pickle can set attributes on it
+        if module == "torch" and (name == "Size" or isinstance(vars(torch).get(name), torch.dtype)):
+            return vars(torch)[name]
+        raise pickle.UnpicklingError(f"it refers to {module}.{name}, and a checkpoint must not run code")
+
+
+class Reader(FileSystemReader):
+    """Reads the tensors in a folder. Constructing it reads the index, and raises CheckpointError if that is not one."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        try:
+            with open(_file_in(folder, INDEX), "rb") as file:
+                self._index = _rebuilt(_Unpickler(file).load().state, folder)
+        except Exception as error:
+            raise CheckpointError(f"{folder / INDEX} is not an index of sharded tensors: {error}") from error
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> metadata.Metadata:
+        """Return the index."""
+        return self._index
+
+
+def _rebuilt(index: dict[str, Any], folder: Path) -> metadata.Metadata:
+    """Return an index of tensors only: torch unpickles any other entry, again unrestricted."""
+    tensors: dict[str, Any] = {name: _tensor(each.state) for name, each in index["state_dict_metadata"].items()}
+    places = {}
+    for key, place in index["storage_data"].items():
+        name, offset, length = (place.state[field] for field in ("relative_path", "offset", "length"))
+        where = metadata.MetadataIndex(str(key.state["fqn"]), key.state.get("offset"))
+        places[where] = filesystem._StorageInfo(name, int(offset), int(length))
+    for name in {place.relative_path for place in places.values()}:
+        _file_in(folder, name)
+    return metadata.Metadata(tensors, storage_data=places)
+
+
+def _tensor(entry: dict[str, Any]) -> metadata.TensorStorageMetadata:
+    boxes = [(torch.Size(each.state["offsets"]), torch.Size(each.state["sizes"])) for each in entry["chunks"]]
+    properties = metadata.TensorProperties(entry["properties"].state[0])
+    chunks = [metadata.ChunkStorageMetadata(*box) for box in boxes]
+    return metadata.TensorStorageMetadata(properties, torch.Size(entry["size"]), chunks)
+
+
+def _file_in(folder: Path, name: str) -> Path:
+    if "/" in name or not (folder / name).is_file():
+        raise ValueError(f"the folder has no file {name!r}")
+    return folder / name

@@ -1,0 +1,74 @@
+"""Verifying a checkpoint against its manifest, with the files divided among the ranks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hpcdl.ranks.verdict import together
+from hpcdl.torch.checkpoint.files import GATHERED, SHARED, CheckpointError, rank_file, read_manifest, verify
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+REMEMBERED = 4096
+_verified: dict[Path, tuple[Any, ...]] = {}
+"""The files that this process has read and found intact, each with its status at that time."""
+
+
+class Damaged(CheckpointError):
+    """This checkpoint is corrupt; an older one may be intact."""
+
+
+def manifest_of(wire: MPI.Intracomm, path: Path) -> dict[str, Any]:
+    """Return the manifest that rank 0 reads (a collective call). Raise Damaged if it is corrupt."""
+    with together(wire, Damaged):
+        manifest = read_manifest(path) if wire.rank == 0 else None
+    shared: dict[str, Any] = wire.bcast(manifest)
+    return shared
+
+
+def verify_files(wire: MPI.Intracomm, path: Path, files: dict[str, Any], *, again: bool) -> None:
+    """Raise Damaged on all ranks unless these files match their entries in the manifest.
+
+    A file that this process has verified, and that has not been changed since, is read only if `again`.
+    """
+    with together(wire, Damaged):
+        for name in _share(wire, files):
+            file, before = path / name, _verified.pop(path / name, None)
+            status = _status(file, files[name])
+            if again or status is None or status != before:
+                verify(file, files[name])
+            if len(_verified) >= REMEMBERED:
+                del _verified[next(iter(_verified))]
+            _verified[file] = status or ()
+
+
+def is_intact(wire: MPI.Intracomm, path: Path) -> bool:
+    """Return whether all files of a checkpoint match its manifest (a collective call)."""
+    try:
+        verify_files(wire, path, manifest_of(wire, path)["files"], again=False)
+    except Damaged:
+        return False
+    return True
+
+
+def replicated_files(files: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries that are needed to load everything but the other ranks' own states."""
+    return {name: entry for name, entry in files.items() if name == rank_file(0) or not name.startswith("rank-")}
+
+
+def _share(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
+    """Return this rank's share. Where it can, a rank verifies what it wrote: the disk may be its node's own."""
+    names = [name for name in (SHARED, GATHERED) if name in files] if wire.rank == 0 else []
+    by_rank = [name for name in files if name.startswith(("rank-", "shard-"))]
+    names += [name for name in by_rank if int(Path(name).stem.partition("-")[2]) % wire.size == wire.rank]
+    return names + [name for name in files if "/" in name][wire.rank :: wire.size]
+
+
+def _status(file: Path, entry: dict[str, Any]) -> tuple[Any, ...] | None:
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, entry

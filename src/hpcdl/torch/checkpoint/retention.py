@@ -1,0 +1,93 @@
+"""Which checkpoints of a folder are kept, and the removal of the others.
+
+The same rule applies before a save and after it, so that whatever a killed job has left is gone before room is needed.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hpcdl.ranks.verdict import together
+from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync
+from hpcdl.torch.checkpoint.folder import complete_in, folder_of, is_abandoned, numbered, numbers_in, remove
+from hpcdl.torch.checkpoint.integrity import is_intact
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+_named: set[tuple[Path, int]] = set()
+"""The checkpoints that this process was given by name, each with the time at which its manifest was written."""
+_to_protect: dict[Path, set[int]] = {}
+"""By folder: the checkpoints that its next save protects. Loading writes nothing."""
+
+
+def note_named(path: Path, *, saves: bool) -> None:
+    """Note, on rank 0, that a checkpoint is loaded by name, or that new ones are to be saved beside it.
+
+    If there are later ones, the run has gone back: they and the named one are not its to remove.
+    """
+    folder, path = folder_of(path).resolve(), path.resolve()
+    complete = complete_in(folder)
+    own = {number for number in complete if numbered(folder, number).resolve() == path}
+    later = {number for number in complete if number > max(own, default=-1)}
+    identity = path, (path / MANIFEST).stat().st_mtime_ns if (path / MANIFEST).exists() else 0
+    if saves and identity in _named:
+        later = set()  # what has come since is this run's own
+    _named.add(identity)
+    if later or saves:
+        _to_protect.setdefault(folder, set()).update(own, later)
+
+
+def prune(wire: MPI.Intracomm, folder: Path, keep: int, visible: list[int], new: int | None = None) -> None:
+    """Remove unfinished checkpoints, and all but `keep` complete ones (a collective call).
+
+    `visible` are the numbers that this rank saw before the save, and `new` is the checkpoint that it has written.
+    """
+    first = wire.rank == 0
+    with together(wire, CheckpointError):
+        counted = _counted(folder) if first else []
+    surplus = _surplus(wire, folder, wire.bcast(counted), keep, new)
+    with together(wire, CheckpointError):
+        for number in visible if first else ():
+            if number in surplus or is_abandoned(numbered(folder, number)):
+                remove(numbered(folder, number))
+        # Where rank 0 has seen nothing it may have moved to another node, and the others' files are all that is left.
+        remaining = numbers_in(folder) if first and (visible or new is not None) else None
+    remaining = wire.bcast(remaining)
+    with together(wire, CheckpointError):
+        for number in set(visible) - set(remaining) if remaining is not None and not first else ():
+            path = numbered(folder, number)  # on this node's own disk, if it is still there
+            if is_abandoned(path) or (new is not None and (path / MANIFEST).is_file() and not _is_protected(path)):
+                remove(path)
+
+
+def _counted(folder: Path) -> list[int]:
+    """Return the complete checkpoints that count towards `keep`, the newest first."""
+    complete = sorted(complete_in(folder), reverse=True)
+    for number in _to_protect.get(folder.resolve(), set()).intersection(complete):
+        if not _is_protected(path := numbered(folder, number)):
+            (path / KEEP).touch()
+            sync(path)
+    _to_protect.pop(folder.resolve(), None)
+    return [number for number in complete if not _is_protected(numbered(folder, number))]
+
+
+def _is_protected(path: Path) -> bool:
+    if (path / KEEP).exists() or not os.access(path, os.W_OK):
+        return True
+    with suppress(CheckpointError, OSError):
+        return is_newer(read_manifest(path))  # which this hpcdl cannot verify
+    return False
+
+
+def _surplus(wire: MPI.Intracomm, folder: Path, counted: list[int], keep: int, new: int | None) -> list[int]:
+    """Return all but the newest `keep` that are intact. Corrupt ones stay while there are too few of those."""
+    intact: list[int] = []
+    for number in counted if len(counted) > keep else ():
+        # The new one is read back by the next save, unless it is about to be the only one.
+        if len(intact) < keep and ((number == new and keep > 1) or is_intact(wire, numbered(folder, number))):
+            intact.append(number)
+    return (intact + [number for number in counted if number not in intact])[keep:]
