@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import codecs
+import os
 import re
+import stat
 import zlib
 from importlib import import_module
 from os import PathLike
-from pathlib import Path
 
+DEVICE_BYTES = 16 << 20
+"""The most that is read from a device, such as /dev/zero."""
 _COMPRESSED = {"gzip": rb"\x1f\x8b\x08", "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P\x90)", "lzma": rb"\xfd7zXZ\x00"}
 """The modules of the standard library that unpack a file, by its first bytes."""
 _UNSUPPORTED = {b"PK\x03\x04": "a zip archive", b"\x28\xb5\x2f\xfd": "compressed by zstd"}
@@ -21,12 +24,17 @@ _MARKS = {
 }
 
 
-def read_bytes(file: str | PathLike[str]) -> bytes:
+def read_bytes(file: str | PathLike[str], most: int | None = None) -> bytes:
     """Return a file's content, unpacked if it is compressed by gzip, bzip2 or xz, whatever its name.
 
-    Raise OSError if it cannot be read, and ValueError if it cannot be unpacked.
+    Raise OSError if it cannot be read, and ValueError if it cannot be unpacked or has more than `most` bytes.
     """
-    data = Path(file).read_bytes()
+    with open(file, "rb") as opened:
+        if most is None and stat.S_ISCHR(os.fstat(opened.fileno()).st_mode):
+            most = DEVICE_BYTES
+        data = opened.read(-1 if most is None else most + 1)
+    if most is not None and len(data) > most:
+        raise ValueError(f"{file} has more than {most >> 20} MiB, or no end: is it the right file?")
     for magic, what in _UNSUPPORTED.items():
         if data.startswith(magic):
             raise ValueError(f"{file} is {what}: unpack it first")
@@ -41,12 +49,12 @@ def read_bytes(file: str | PathLike[str]) -> bytes:
     return data
 
 
-def read_text(file: str | PathLike[str]) -> str:
+def read_text(file: str | PathLike[str], most: int | None = None) -> str:
     """Return the text of a file in UTF-8, UTF-16 or UTF-32, without a byte order mark and with \\n as line end.
 
     Raise OSError if it cannot be read, and ValueError with the cause and the remedy if it is not such a text.
     """
-    data = read_bytes(file)
+    data = read_bytes(file, most)
     encoding = _encoding(data)
     try:
         text = data.decode(encoding)

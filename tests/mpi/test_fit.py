@@ -266,8 +266,12 @@ def test_early_stopping_and_the_best_model_survive_a_resume(comm, folder):
 def test_what_cannot_be_watched_is_named(comm, folder):
     with pytest.raises(ValueError, match="--early-stopping requires a test set"):
         fit(replace(task(), test=None), config(early_stopping=1), comm)
-    result = fit(task(), config(keep_best="f1", output=folder), comm)
-    assert result.status == 1 and "needs the metric f1, but the task has only test_loss, accuracy" in result.problem
+    with pytest.raises(ValueError, match="needs the metric f1, but the task has only test_loss, accuracy"):
+        fit(task(), config(keep_best="f1", output=folder), comm)
+    # A metric that is lost on the way fails the run.
+    fleeting = task(measure=lambda model, batch: {"f1": 0} if model[0].weight.grad is None else {"f2": 0})
+    result = fit(fleeting, config(keep_best="f1", output=folder), comm)
+    assert result.status == 1 and "needs the metric f1, but the task has only test_loss, f2" in result.problem
     assert (folder / "model.safetensors").exists()  # the work so far is not lost
 
 

@@ -155,6 +155,9 @@ def test_a_mode_needs_enough_ranks(mode, ranks, message):
         ("rmse", ("rmse", False)),
         ("min:f1", ("f1", False)),
         ("power", ("power", True)),
+        *[(name, (name, False)) for name in ("fid", "brier_score", "ece", "val_l1", "LPIPS", "crps", "kl_div")],
+        *[(name, (name, True)) for name in ("fidelity", "l2_recall", "piece", "neg_kl")],
+        ("max:fid", ("fid", True)),
     ],
 )
 def test_the_direction_of_a_metric(metric, monitor):

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from hpcdl.compress.method import Method
 
+LARGEST_BLOCK = 2**24
+"""The most elements that share a scale. They are counted in float32, and each matrix is padded to whole blocks."""
 METHODS = {
     "dgc": "dgc.DGC",
     "topk": "sparse.TopK",

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hpcdl.compress.catalogue import LARGEST_BLOCK
 from hpcdl.compress.codecs import Levels, Means, Noise, Signs
 from hpcdl.compress.dense import dense
 from hpcdl.compress.method import Memory, Method, Piece
@@ -192,4 +193,6 @@ def _checked(name: str, block: int) -> int:
     """A length of blocks. ValueError: it is none."""
     if type(block) is not int or block < 1:
         raise ValueError(f"{name} must be a positive integer, got {block!r}")
+    if block > LARGEST_BLOCK:
+        raise ValueError(f"{name} must be at most {LARGEST_BLOCK}, got {block}")
     return block

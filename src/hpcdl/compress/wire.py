@@ -65,6 +65,13 @@ class Wire:
         self._timed(lambda: hpcdl.reduce_scatter(narrow, self.comm, algorithm=algorithm))
         return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
 
+    def sum_to_root(self, x: Tensor, root: int) -> None:
+        """Put the sum of a float vector, which travels in the wire's dtype, into that of one rank."""
+        narrow, scale = self._narrowed(x)
+        self._timed(lambda: hpcdl.reduce(narrow, self.comm, root=root, algorithm="tree"))
+        if self.rank == root:
+            x.copy_(narrow).div_(scale)
+
     def _narrowed(self, x: Tensor) -> tuple[Tensor, Tensor | float]:
         """Return a copy in the wire's dtype, and the factor that has brought it into that range."""
         if self.dtype is not torch.float16 or x.dtype in SHORT_TYPES:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
 import torch
@@ -22,6 +22,24 @@ def autocast(precision: str, model: nn.Module) -> AbstractContextManager[Any]:
     """Return the context for the model's forward pass in this precision, on the device of its first parameter."""
     dtype = PRECISIONS[precision]
     return nullcontext() if dtype is None else torch.autocast(device_of(next(model.parameters(), None)).type, dtype)
+
+
+def rate_of(group: Mapping[str, Any]) -> float:
+    """Return a parameter group's learning rate; NaN if it has none, as when the optimiser finds its own."""
+    return math.nan if group.get("lr") is None else float(group["lr"])
+
+
+@contextmanager
+def _scaled_rates(optimizer: torch.optim.Optimizer, factor: float) -> Iterator[None]:
+    """Multiply the learning rates inside. What the optimiser does to them there is kept."""
+    groups = optimizer.param_groups if factor != 1 else []
+    before = [group["lr"] for group in groups]
+    for group in groups:
+        group["lr"] = group["lr"] * factor
+    scaled = [*map(rate_of, groups)]
+    yield
+    for group, old, given in zip(groups, before, scaled, strict=True):
+        group["lr"] = old if rate_of(group) == given else group["lr"] / factor
 
 
 class Scheduler(Protocol):
@@ -57,8 +75,8 @@ class Learner:
 
     @property
     def lr(self) -> float:
-        """The rate of the next update."""
-        return float(self.optimizer.param_groups[0]["lr"])
+        """The rate of the next update; NaN if the optimiser has none."""
+        return rate_of(self.optimizer.param_groups[0])
 
     def autocast(self) -> AbstractContextManager[Any]:
         """What forward runs within."""
@@ -86,6 +104,12 @@ class Learner:
         assert self.clip_norm
         nn.utils.clip_grad_norm_(self.model.parameters(), self.clip_norm)
 
+    def clip_from(self, norm: float) -> None:
+        """Clip by torch's formula, given the norm of a gradient of which this rank has only a part."""
+        assert self.clip_norm
+        if not (factor := self.clip_norm / (norm + 1e-6)) >= 1:
+            self.scale_gradients(factor)
+
     def update(self, loss: float, *, rate: float = 1.0) -> bool:
         """Take a step by the gradients of this loss; was it taken? Loss scaling leaves out what overflows.
 
@@ -96,18 +120,13 @@ class Learner:
             self.scaler.unscale_(self.optimizer)
         if self.clip_norm:
             self.clip_gradients()
-        groups = self.optimizer.param_groups
-        rates = [group["lr"] for group in groups]
-        for group in groups:
-            group["lr"] = group["lr"] * rate
-        if self.scaler:
-            self.scaler.step(self.optimizer)
-            self.scaler.update()
-            taken = not self.scaler.skipped
-        else:
-            self.optimizer.step()
-        for group, own in zip(groups, rates, strict=True):
-            group["lr"] = own
+        with _scaled_rates(self.optimizer, rate):
+            if self.scaler:
+                self.scaler.step(self.optimizer)
+                self.scaler.update()
+                taken = not self.scaler.skipped
+            else:
+                self.optimizer.step()
         self.steps += 1
         if taken:
             self.advance()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -158,18 +159,28 @@ def _can_run(model: nn.Module) -> bool:
 
 
 @contextmanager
-def _untouched(model: nn.Module) -> Iterator[None]:
+def untouched(model: nn.Module) -> Iterator[None]:
     """Inside, the model is in evaluation mode. Afterwards its attributes, buffers and the random state are restored."""
     attributes = [(module, dict(vars(module))) for module in model.modules()]
     try:
         with keeping_random_states(), preserved_buffers(model), torch.no_grad():
             for module, _ in attributes:
-                module.training = False  # not eval(), which may merge weights
+                module.training = False
+                for name in ("train", "eval"):  # an override may merge weights, which rounds them
+                    if getattr(type(module), name) is not getattr(nn.Module, name):
+                        vars(module)[name] = partial(getattr(nn.Module, name), module)
+                if isinstance(module, nn.Embedding | nn.EmbeddingBag):  # which would renormalise its weights
+                    module.max_norm = None
             yield
     finally:
         for module, saved in attributes:
             vars(module).clear()
             vars(module).update(saved)
+
+
+def eagerly() -> AbstractContextManager[Any]:
+    """Return a context without torch.compile, which would take long and count towards the limit of recompilations."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
 
 
 def _run(task: Task, model: nn.Module, probes: list[list[tuple[int, Any]]]) -> tuple[list[list[_Pass]], bool]:
@@ -183,9 +194,7 @@ def _run(task: Task, model: nn.Module, probes: list[list[tuple[int, Any]]]) -> t
         returned = tuple(map(float, returned)) if is_counted(returned) else float(returned)
         return _Pass(samples, data, returned, calls.means[0] if len(calls.means) == 1 else None)
 
-    # Compiling for these few passes would take long, and count towards torch's limit of recompilations.
-    eagerly = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
-    with eagerly, _untouched(model):
+    with eagerly(), untouched(model):
         passes = [[run(*each) for each in probes[0]]]
         is_random = str(run(*probes[0][0], seed=1).returned) != str(passes[0][0].returned)
         for probe in probes[1:]:

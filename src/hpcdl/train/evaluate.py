@@ -6,11 +6,14 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from copy import copy
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from hpcdl.logs import logger
 from hpcdl.torch.exact.replay import keeping_random_states, seed_all
@@ -18,6 +21,7 @@ from hpcdl.train.data import Batches, Loading, MicroBatch, open_batches
 from hpcdl.train.labels import usual_labels
 from hpcdl.train.loss import Loss, accuracy, cross_entropy, is_counted
 from hpcdl.train.metrics import WholeSetMetrics
+from hpcdl.train.predictions import on_host
 
 if TYPE_CHECKING:
     from hpcdl.train.group import Group
@@ -50,6 +54,7 @@ def evaluate(
     move: Callable[[Any], Any] = lambda data: data,
     equal_passes: bool = False,
     workers: int | None = None,
+    trial: int = 0,
 ) -> dict[str, float]:
     """Return the task's metrics on its test set, with the loss as "test_loss"; a collective call.
 
@@ -60,6 +65,7 @@ def evaluate(
     - `within`, `move`: the context of forward passes, and what brings a batch to the model's device.
     - `equal_passes`: all ranks run the same number of forward passes, as a sharded model needs.
     - `workers`: processes that load batches; by default those of the test DataLoader.
+    - `trial`: each rank takes only this many batches from the start. If a task's function fails, raise TrialError.
     """
     test = task.test
     if test is None:
@@ -75,31 +81,86 @@ def evaluate(
         drop_last=test.drop_last and per_round == test.batch_size,
         workers=test.workers if workers is None else workers,
     )
-    whole_set = WholeSetMetrics(task.metrics) if task.metrics else None
+    if trial:
+        loading = replace(loading, batch_size=lambda epoch: batch_size, rank=0, size=1)
+        loading = replace(loading, drop_last=loading.drop_last and batch_size <= per_round)
+    failures = _Failures(group, task.path, is_trial=bool(trial))
+    whole_set = None
+    with failures.caught("metrics()"):
+        whole_set = WholeSetMetrics(task.metrics) if task.metrics else None
     rows: list[tuple[tuple[int, int], dict[str, tuple[float, float]]]] = []
     with _evaluating(model), closing(open_batches(test, loading, group, lockstep=False, notes=False)) as batches:
-        for batch in batches:
-            micro_batches, outputs = batch.micro_batches, []
-            if equal_passes:
-                missing = max(group.gather(len(micro_batches))) - len(micro_batches)
-                micro_batches = micro_batches + [batches.filler() for _ in range(missing)]
-            for micro in micro_batches:
-                seed_all(micro.seed)
-                with within():
-                    output = task.predict(model, move(_shallow(micro.data))) if whole_set else None
-                    measured = _measure(model, task, loss, micro, move)
-                if micro.samples:
-                    rows.append(((batch.step, micro.number), measured))
-                    outputs.append(_on_host(output))
-            if whole_set:
-                for output in (each for theirs in group.gather(outputs) for each in theirs):
-                    whole_set.update(output)
-            if batch.ends_epoch:
-                break
-        found = _means(
-            [row for _, row in sorted((row for each in group.gather(rows) for row in each), key=lambda row: row[0])]
-        )
-        return found | (whole_set.compute() if whole_set else {})
+        try:
+            for batch in batches:
+                micro_batches, outputs = batch.micro_batches, []
+                if equal_passes:
+                    missing = max(group.gather(len(micro_batches))) - len(micro_batches)
+                    micro_batches = micro_batches + [batches.filler() for _ in range(missing)]
+                for micro in micro_batches:
+                    seed_all(micro.seed)
+                    output = None
+                    with within():
+                        if whole_set:
+                            with failures.caught("predict()"):
+                                output = on_host(task.predict(model, move(_shallow(micro.data))))
+                        with failures.caught("measure() or loss()"):
+                            measured = _measure(model, task, loss, micro, move)
+                            rows += [((batch.step, micro.number), measured)] if micro.samples else []
+                    outputs += [(output, micro.samples)] if micro.samples else []
+                failures.share()
+                if whole_set:
+                    every = group.gather(outputs)
+                    with failures.caught("metrics()"):
+                        for each in chain(*every[: 1 if trial and not batches.is_sharded else None]):
+                            whole_set.update(*each)
+                if batch.ends_epoch or batch.step + 1 == trial:
+                    break
+        finally:
+            if trial:
+                batches.rewind()
+        found = _means([row for _, row in sorted(chain(*group.gather(rows)), key=lambda row: row[0])])
+        with failures.caught("metrics()"):
+            found |= whole_set.compute() if whole_set else {}
+        failures.share()
+        return found
+
+
+class TrialError(Exception):
+    """A task's function has failed in a trial of the evaluation; raised on all ranks of its group."""
+
+    def __init__(self, text: str, kind: str, in_metrics: bool) -> None:
+        super().__init__(text, kind, in_metrics)
+        self.kind, self.in_metrics = kind, in_metrics
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class _Failures:
+    """In a trial, keeps the first error of a task's function until the ranks can raise it together."""
+
+    def __init__(self, group: Group, path: Path | None, *, is_trial: bool) -> None:
+        self._group, self._path, self._is_trial = group, path, is_trial
+        self._error: Exception | None = None
+        self._report: tuple[str, str, bool] | None = None
+
+    @contextmanager
+    def caught(self, function: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if not self._is_trial:
+                raise
+            frames = [each for each in extract_tb(error.__traceback__) if Path(each.filename).resolve() == self._path]
+            where = f"{frames[-1].filename}:{frames[-1].lineno}: " if frames else ""
+            kind = type(error).__name__
+            text = f"{where}{kind} in {function}: {' '.join(str(error).split())}"
+            if self._error is None:
+                self._error, self._report = error, (text, kind, function == "metrics()")
+
+    def share(self) -> None:
+        if self._is_trial and (report := next(filter(None, self._group.gather(self._report)), None)):
+            raise TrialError(*report) from self._error
 
 
 @contextmanager
@@ -174,13 +235,3 @@ def _means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
         total = sum(weight for _, weight in pairs)
         found[name] = sum(mean * weight for mean, weight in pairs) / total if total else math.nan
     return found
-
-
-def _on_host(output: Any) -> Any:
-    """Return predictions as they are sent to other ranks: on the host, and without the storage that a view keeps."""
-    if isinstance(output, tuple):
-        return tuple(map(_on_host, output))
-    if isinstance(output, Tensor):
-        output = output.detach().cpu()
-        return output.float() if output.dtype in (torch.bfloat16, torch.float16) else output.clone()
-    return output.copy() if isinstance(output, np.ndarray) else output

@@ -21,14 +21,25 @@ class ConfigError(ValueError):
         self.options = options
 
 
+class TooLargeError(ConfigError):
+    """An option's value is of the right kind, but more than can be served."""
+
+
 class Rule(NamedTuple):
     """The values that an option allows, in words and as a test, and what the help calls such a value."""
 
     words: str
     allows: Callable[[Any], object]
     metavar: str
+    most: float | None = None
+    """The largest value that can be served. By default integers have 64 bits."""
+
+    def up_to(self, most: float) -> Rule:
+        """Return the same rule with a largest value."""
+        return self._replace(most=most)
 
 
+LARGEST_INT = 2**63 - 1
 POSITIVE_INT = Rule("a positive integer", lambda value: value >= 1, "N")
 NATURAL = Rule("an integer of at least 0", lambda value: value >= 0, "N")
 SEED = Rule(f"an integer from 0 to {2**32 - 1}", lambda value: 0 <= value < 2**32, "N")
@@ -81,6 +92,10 @@ class Option(NamedTuple):
             return
         if not (any(_is_a(value, kind) for kind in self.types) and self.rule.allows(value)):
             raise self.refusal(value)
+        for each in value if isinstance(value, list | tuple) else [value]:
+            most = self.rule.most or (LARGEST_INT if isinstance(each, Integral) else math.inf)
+            if isinstance(each, Real) and each > most:  # type: ignore[operator]
+                raise TooLargeError(f"{flag(self.name)} must be at most {most}, got {each}", self.name)
 
     def refusal(self, value: Any) -> ConfigError:
         """Return the error for a wrong value."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from hpcdl.ranks.waits import watched
+
 if TYPE_CHECKING:
     from mpi4py import MPI
 
@@ -33,7 +35,7 @@ class CommGroup:
 
     def gather(self, value: Value) -> list[Value]:
         """Return every rank's value, in rank order, on all ranks; a collective call."""
-        return self.comm.allgather(value)
+        return watched(self.comm).allgather(value)
 
 
 class Alone:

@@ -21,6 +21,7 @@ from hpcdl.train.callbacks import Callback, built_in
 from hpcdl.train.data.shards import unite_shards
 from hpcdl.train.description import describe_run
 from hpcdl.train.group import CommGroup
+from hpcdl.train.optimizers import hyperparameters
 from hpcdl.train.placement import (
     AUTO,
     open_device,
@@ -36,6 +37,7 @@ from hpcdl.train.released import continued, resumes_released
 from hpcdl.train.schedulers import after_evaluation
 from hpcdl.train.task import Task, told
 from hpcdl.train.training_mode import frozen_modules
+from hpcdl.train.trial import check_evaluation
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -140,6 +142,7 @@ class Run:
         self.stopped_by: str | None = None
         self.is_interrupted = False
         self._problem: str | None = None
+        self._is_checked = False
         self._metrics: dict[str, float] | None = None
         if task.scheduler and (schedule := config.recipe.schedule) != "constant":
             logger.info("--schedule %s replaces the task's scheduler()", schedule)
@@ -181,6 +184,7 @@ class Run:
             raise ValueError("the model has no parameter to train: set requires_grad on at least one")
         optimizer = strategy.make_optimizer(strategy.optimized)
         self.learner = strategy.learner = strategy.make_learner(optimizer)
+        self.initial_groups = hyperparameters(optimizer)
         self.optimizer_summary = strategy.recipe.words(optimizer)
         self.initial_rates = strategy.recipe.described(self.learner.lr, momentum_of(optimizer), self.growth.first)
         self.learner.scheduler = strategy.make_scheduler(optimizer)
@@ -244,11 +248,11 @@ class Run:
         return self.last_checkpoint
 
     def resume(self, folder: str | Path) -> Checkpoint | None:
-        """Load the newest complete checkpoint, or return None if there is none (a collective call).
+        """Load the newest complete checkpoint of a folder, or the one that is named (a collective call).
 
-        The same number of ranks continues to the same bits; another number sees the same global batches. Raise
-        CheckpointError, on all ranks, if the checkpoint is of a run with other `settings` or another model. The device
-        may change, and so may the optimiser's hyperparameters unless a schedule sets them.
+        Return None if there is none. The same number of ranks continues to the same bits; another number sees the same
+        global batches. Raise CheckpointError, on all ranks, if the checkpoint is of a run with other `settings` or
+        another model. The device may change, and so may the optimiser's hyperparameters unless a schedule sets them.
         """
         checkpoint = state.resume(self, Path(folder))
         if checkpoint:
@@ -266,6 +270,15 @@ class Run:
             getattr(callback, event)(self, *arguments)
 
     # ---- the loop ------------------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Try the evaluation on a test batch, once, before the first step (a collective call).
+
+        Raise ConfigError, on all ranks, if it fails or lacks a metric that an option needs.
+        """
+        if not (self._is_checked or self.progress.done or self.strategy.has_joined):
+            check_evaluation(self)
+            self._is_checked = True
 
     def fit(self) -> Result:
         """Train to the end, and return the result (a collective call)."""
@@ -286,6 +299,7 @@ class Run:
 
     def train(self) -> Iterator[Figures]:
         """Train until a limit of `progress` or a stop, and yield the figures of each epoch."""
+        self.check()
         progress, strategy = self.progress, self.strategy
         logs = any(type(each).on_log is not Callback.on_log for each in self.callbacks)
         results = strategy.steps()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from inspect import signature
 from typing import Any
 
@@ -25,6 +26,8 @@ KINDS: dict[str, tuple[Any, float, dict[str, Any]]] = {
     "lars": (LARS, 4.0, {}),
 }
 """The optimisers by name, each with its default learning rate and other arguments."""
+LISTS = ("params", "param_names")
+"""The entries of a group that have an item for each parameter."""
 
 
 def make_optimizer(recipe: Recipe, module: nn.Module, batch: int, own: Callable[..., Optimizer] | None) -> Optimizer:
@@ -42,6 +45,40 @@ def make_optimizer(recipe: Recipe, module: nn.Module, batch: int, own: Callable[
     if recipe.momentum is not None:
         _set_momentum(made, recipe.momentum)
     return made
+
+
+def hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """Return a copy of each parameter group without its parameters."""
+    groups = optimizer.param_groups
+    return [{name: _copy(each) for name, each in group.items() if name not in LISTS} for group in groups]
+
+
+def newly_chosen(groups: list[dict[str, Any]], before: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+    """Return the hyperparameters of each group that differ from those `before`; all if those are unknown."""
+    if before is None or len(before) != len(groups):
+        return groups
+    return [
+        {name: value for name, value in group.items() if name not in old or not _same(value, old[name])}
+        for group, old in zip(groups, before, strict=True)
+    ]
+
+
+def _copy(value: Any) -> Any:
+    return (
+        value.detach().clone()
+        if isinstance(value, torch.Tensor)
+        else copy(value)
+        if isinstance(value, list | dict)
+        else value
+    )
+
+
+def _same(one: Any, other: Any) -> bool:
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        return len(one) == len(other) and all(map(_same, one, other))
+    if hasattr(one, "tolist") or hasattr(other, "tolist"):
+        return _same(*(each.tolist() if hasattr(each, "tolist") else each for each in (one, other)))
+    return bool(one == other)
 
 
 def _call(own: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
@@ -66,7 +103,7 @@ def _set_weight_decay(optimizer: Optimizer, weight_decay: float) -> None:
                 for at, each in enumerate(group["params"])
                 if each.requires_grad and one_dimensional(each) == is_vector
             ]
-            lists = {key: [group[key][at] for at in keep] for key in ("params", "param_names") if key in group}
+            lists = {key: [group[key][at] for at in keep] for key in LISTS if key in group}
             groups.append(group | lists | {"weight_decay": decay})
         for each in group["params"]:
             if not each.requires_grad:

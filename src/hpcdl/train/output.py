@@ -17,7 +17,7 @@ from hpcdl.logs import logger
 from hpcdl.ranks.verdict import together
 from hpcdl.torch import DistributedDataParallel
 from hpcdl.train.safetensors import check_storable, write_safetensors
-from hpcdl.train.staging import publish, staging
+from hpcdl.train.staging import promote, publish, staging
 
 WEIGHTS = "model.safetensors"
 PREFERRED = ("adapter_config.json", WEIGHTS)
@@ -99,6 +99,11 @@ def save_output(
                 deque(state.tensors, maxlen=0)
 
 
+def promote_candidate(directory: Path, model: nn.Module) -> None:
+    """Replace the folder's model by the one that is held in its subfolder. Only the writing rank calls it."""
+    _warn_of_other_weights(directory, unwrapped(model), promote(directory))
+
+
 def unwrapped(model: nn.Module) -> nn.Module:
     """Return the model inside torch.compile and data-parallel wrappers."""
     while inner := _inner_name(model):
@@ -143,14 +148,18 @@ def _write(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Stre
     except Exception as error:
         reason = getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"
         raise OutputError(f"cannot save the model in {directory}: {reason}") from error
+    _warn_of_other_weights(directory, model, written)
+    if failure:
+        reason = f"{type(failure).__name__}: {failure}"
+        raise OutputError(f"the model is saved in {directory}, but the task's save() failed: {reason}") from failure
+
+
+def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]) -> None:
     for name in PREFERRED if hasattr(model, "save_pretrained") else ():
         if name in written:
             break
         if (directory / name).exists():
             logger.warning("from_pretrained may load %s instead of the trained model: move it away", directory / name)
-    if failure:
-        reason = f"{type(failure).__name__}: {failure}"
-        raise OutputError(f"the model is saved in {directory}, but the task's save() failed: {reason}") from failure
 
 
 def _write_model(folder: Path, model: Any, state: Mapping[str, Tensor] | Streamed | None) -> None:

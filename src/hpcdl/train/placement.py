@@ -17,6 +17,7 @@ import hpcdl
 from hpcdl.arrays.device import HOST, Device, TorchDevice, choose_device
 from hpcdl.logs import logger
 from hpcdl.ranks.verdict import together
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.random_states import gpus_of
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def open_device(name: str | torch.device | None, comm: MPI.Intracomm, local_rank
             if name.partition(":")[0] == TorchDevice.type and choose_device(AUTO, 0).is_host:
                 raise ValueError(f"{error}, or {_remedy()}") from None
             raise
-    on_host = comm.allgather(device.is_host)
+    on_host = watched(comm).allgather(device.is_host)
     if len(set(on_host)) > 1:
         raise ValueError(
             f"with device {AUTO}, rank {on_host.index(False)} has a GPU and rank {on_host.index(True)} has none "
@@ -68,7 +69,7 @@ def granted_gpus(environ: Mapping[str, str] = os.environ) -> str | None:
 
 def report_idle_gpus(comm: MPI.Intracomm) -> None:
     """Say why "auto" has chosen the CPU, if the job has GPUs. A collective call."""
-    if (granted := next(filter(None, comm.allgather(granted_gpus())), None)) and comm.rank == 0:
+    if (granted := next(filter(None, watched(comm).allgather(granted_gpus())), None)) and comm.rank == 0:
         logger.warning(
             "TRAINING ON THE CPU: this job was given GPUs (%s), but torch %s finds none. To use them, %s; device cuda "
             "makes this an error, and device cpu silences it",

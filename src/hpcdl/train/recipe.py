@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from importlib import import_module
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl.train.fields import (
     BELOW_ONE,
+    LARGEST_INT,
     NATURAL,
     NON_NEGATIVE,
     POSITIVE,
@@ -48,6 +50,8 @@ LOWEST, LOW_MOMENTUM = 0.1, 0.85
 """A cycle's lowest learning rate as a fraction of the highest, and its lowest momentum (arXiv 1708.07120)."""
 CYCLE_EPOCHS = 4.0
 FACTOR = Rule("a number between 0 and 1", lambda value: 0 < value < 1, "FACTOR")
+RATE, DECAY = POSITIVE.up_to(1e37), NON_NEGATIVE.up_to(1e37)
+"""torch converts these to float32, Adam's first learning rate after multiplying it by 10."""
 ASCENDING = Rule(
     "ascending positive integers, such as 30,60,80",
     lambda epochs: [0, *epochs] == sorted({0, *epochs}),
@@ -72,16 +76,16 @@ class Recipe:
         None, POSITIVE_INT, "stop after N optimiser steps; without --epochs, the data is repeated until then"
     )
     optimizer: str | None = option(None, one_of(*OPTIMIZERS), "use this instead of the task's; adam is AdamW")
-    lr: float | None = option(None, POSITIVE, "learning rate, at any number of ranks (default: the optimiser's)")
+    lr: float | None = option(None, RATE, "learning rate, at any number of ranks (default: the optimiser's)")
     base_batch: int | None = option(
         None, POSITIVE_INT, "the learning rate is meant for a global batch of N: scale it linearly"
     )
     momentum: float | None = option(None, BELOW_ONE, "momentum; for Adam, the first beta")
     weight_decay: float | None = option(
-        None, NON_NEGATIVE, "weight decay of all parameters except biases and normalisation layers"
+        None, DECAY, "weight decay of all parameters except biases and normalisation layers"
     )
     exclude_lr: float | None = option(
-        None, POSITIVE, "with lars: the learning rate of biases and normalisation layers (default: --lr / 100)"
+        None, RATE, "with lars: the learning rate of biases and normalisation layers (default: --lr / 100)"
     )
     schedule: str = option(
         "constant",
@@ -89,7 +93,9 @@ class Recipe:
         "step: multiply by --gamma at --milestones; linear, cosine, polynomial: decay to 0 at the end; cyclic: up and "
         "down between --min-lr and --lr; onecycle: one such cycle, then far lower",
     )
-    warmup_epochs: float = option(0.0, NON_NEGATIVE, "raise the learning rate linearly over this many epochs")
+    warmup_epochs: float = option(
+        0.0, NON_NEGATIVE.up_to(LARGEST_INT), "raise the learning rate linearly over this many epochs"
+    )
     warmup_steps: int = option(0, NATURAL, "raise the learning rate linearly over N steps")
     milestones: tuple[int, ...] | None = option(
         None, ASCENDING, "with step: the epochs after which it decays (default: 1/3, 2/3 and 8/9 of the run)"
@@ -98,7 +104,9 @@ class Recipe:
     grow_batch: int | None = option(
         None, POSITIVE_INT, "with step: divide the batch size by --gamma, up to N, before the learning rate decays"
     )
-    cycle_epochs: float | None = option(None, POSITIVE, f"with cyclic: epochs in a cycle (default: {CYCLE_EPOCHS:g})")
+    cycle_epochs: float | None = option(
+        None, POSITIVE.up_to(LARGEST_INT), f"with cyclic: epochs in a cycle (default: {CYCLE_EPOCHS:g})"
+    )
     min_lr: float | None = option(
         None, POSITIVE, "with cyclic, onecycle: the lowest learning rate (default: --lr / 10)"
     )
@@ -203,7 +211,7 @@ class Recipe:
             "warmup_epochs": float(self.warmup_epochs),
             "epochs": self.epoch_limit,
             "base_batch": self.base_batch,
-            "lr": lr / self.scale(batch),
+            "lr": None if math.isnan(lr) else lr / self.scale(batch),
             "momentum": momentum,
             "weight_decay": float(self.weight_decay or 0),
             "exclude_lr": self.exclude_lr,
@@ -223,8 +231,8 @@ class Recipe:
         """Return the optimiser and the options that were set, in one line."""
         given = [each for each in changed(self) if each[0] not in ("epochs", "optimizer", "lr", "momentum")]
         more = "".join(f", {name.replace('_', ' ')} {value}" for name, value in given)
-        name, lr = type(optimizer).__name__, optimizer.param_groups[0]["lr"]
-        return f"{name}, lr {lr:g}, momentum {momentum_of(optimizer):g}{more}"
+        name, lr = type(optimizer).__name__, optimizer.param_groups[0].get("lr")
+        return f"{name}, lr {'its own' if lr is None else format(lr, 'g')}, momentum {momentum_of(optimizer):g}{more}"
 
 
 def _builder(name: str) -> Any:
@@ -240,4 +248,4 @@ def default_milestones(length: int) -> tuple[int, ...]:
 def momentum_of(optimizer: Optimizer) -> float:
     """Return an optimiser's momentum: the first beta of Adam, and 0 if it has none."""
     group = optimizer.param_groups[0]
-    return float(group["betas"][0] if "betas" in group else group.get("momentum", 0.0))
+    return float((group["betas"][0] if group.get("betas") else group.get("momentum")) or 0.0)

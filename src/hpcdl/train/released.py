@@ -6,22 +6,26 @@ momentum of a task's optimiser in two modes. The position in an epoch and the le
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
 from hpcdl.logs import logger
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.checkpoint.files import rank_file
-from hpcdl.torch.checkpoint.folder import complete_in, numbered
+from hpcdl.torch.checkpoint.folder import candidates
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task import Task
+
+T = TypeVar("T")
 
 
 def is_released(saved: Any) -> bool:
@@ -33,18 +37,24 @@ def is_released(saved: Any) -> bool:
 
 def resumes_released(config: TrainConfig, comm: MPI.Intracomm) -> bool:
     """Return whether the configuration resumes such a run (a collective call). No tensor is read."""
+    return bool(of_resumed_run(config, comm, is_released))
+
+
+def of_resumed_run(config: TrainConfig, comm: MPI.Intracomm, ask: Callable[[dict[str, Any]], T]) -> T | None:
+    """Return what `ask` finds in the trainer's state that is to be resumed; None without one (a collective call)."""
     if not config.resume or config.checkpoint is None:
-        return False
-    return bool(comm.bcast(is_released(_newest_state(Path(config.checkpoint))) if comm.rank == 0 else None))
+        return None
+    saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
+    found: T | None = watched(comm).bcast(ask(saved) if isinstance(saved, dict) else None)
+    return found
 
 
 def _newest_state(folder: Path) -> Any:
     # The resume itself reports whatever cannot be read.
     with suppress(OSError):
-        for number in sorted(complete_in(folder), reverse=True):
+        for path in candidates(folder):
             with suppress(Exception):
-                file = numbered(folder, number) / rank_file(0)
-                return torch.load(file, map_location="cpu", weights_only=True, mmap=True)["sampler"]
+                return torch.load(path / rank_file(0), map_location="cpu", weights_only=True, mmap=True)["sampler"]
     return None
 
 

@@ -37,6 +37,9 @@ def make_scheduler(
         name = flag("warmup_epochs" if recipe.warmup_epochs else "warmup_steps")
         raise ConfigError(f"{name} must not be longer than the run ({total} steps), got {warmup} steps")
     warms_up = bool(recipe.warmup_epochs or warmup)
+    if (warms_up or recipe.schedule != "constant") and any(each.get("lr") is None for each in optimizer.param_groups):
+        option = f"--schedule {recipe.schedule}" if recipe.schedule != "constant" else "a warm-up"
+        raise ConfigError(f"{option} requires a learning rate, but that of {type(optimizer).__name__} is None")
     made: LRScheduler | None
     if own and recipe.schedule == "constant":
         made = _of_task(own(optimizer, total, updates(1) if updates else None), updates)

@@ -14,6 +14,9 @@ from hpcdl.logs import logger
 
 STAGING, RECORD = ".hpcdl-partial", ".hpcdl-output.json"
 """The subfolder in which files are written, and the list of those that were put in place, with size and time."""
+CANDIDATE, MARK = "hpcdl-candidate", ".hpcdl-run"
+"""The subfolder with a model that replaces the folder's own once its run has succeeded, and the file that names it."""
+LOGS = ("log.jsonl", "events.out.tfevents")
 OPTIONAL = ("README.md",)
 """Generated model cards, which give way to the user's own."""
 
@@ -29,6 +32,43 @@ def staging(directory: Path) -> Iterator[Path]:
         yield staged
     finally:
         shutil.rmtree(staged, ignore_errors=True)
+
+
+def has_model(directory: Path) -> bool:
+    """Return whether the folder has a file that may belong to a model: any but logs and hidden ones."""
+    return any(each.is_file() and not each.name.startswith((".", *LOGS)) for each in directory.iterdir())
+
+
+def mark_candidate(directory: Path, name: str) -> None:
+    """Record whose model the candidate is."""
+    if not is_candidate(directory, name):
+        (directory / CANDIDATE / MARK).write_text(name, encoding="utf-8")
+
+
+def is_candidate(directory: Path, name: str) -> bool:
+    """Return whether the folder has a candidate of this name."""
+    with suppress(OSError):
+        return (directory / CANDIDATE / MARK).read_bytes() == name.encode()
+    return False
+
+
+def promote(directory: Path) -> list[str]:
+    """Publish the candidate's files, and return their names. The candidate stays whole until they are in place."""
+    candidate = directory / CANDIDATE
+    with staging(directory) as staged:
+        ignore = shutil.ignore_patterns(RECORD, MARK, STAGING)
+        shutil.copytree(candidate, staged, ignore=ignore, copy_function=_link, dirs_exist_ok=True)
+        written = publish(staged)
+    (candidate / MARK).unlink()
+    shutil.rmtree(candidate, ignore_errors=True)
+    return written
+
+
+def _link(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # the file system has no hard links
+        shutil.copy2(source, target)
 
 
 def publish(staged: Path) -> list[str]:

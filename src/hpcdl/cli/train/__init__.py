@@ -16,6 +16,7 @@ from hpcdl.cli.train.survive import fit_alone, has_parent, join, run_surviving
 from hpcdl.errors import FaultyRankError
 from hpcdl.logs import logger
 from hpcdl.preemption import SIGNALS
+from hpcdl.ranks.waits import watched
 from hpcdl.train.config import SurviveConfig
 from hpcdl.train.fields import ConfigError
 
@@ -81,5 +82,5 @@ def _destroy_process_group(comm: MPI.Intracomm) -> None:
     """End torch's process group, if a strategy has made one."""
     dist = sys.modules.get("torch.distributed")
     if dist and dist.is_initialized():
-        comm.Barrier()  # the others may still be using rank 0's store, which ends with it
+        watched(comm).Barrier()  # the others may still be using rank 0's store, which ends with it
         dist.destroy_process_group()

@@ -12,6 +12,7 @@ from mpi4py import MPI
 from hpcdl.cli.agreed import rest
 from hpcdl.errors import RankFailedError
 from hpcdl.logs import logger
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.exact import ExactGradients
 from hpcdl.torch.learner import Learner
 from hpcdl.train.strategies.exact import ExactStrategy
@@ -103,7 +104,9 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
     elif isinstance(strategy, ExactStrategy):  # any rank can load any micro-batch
         parts = [batch.micro_batch(number).data for number in range(len(batch.sizes))]
     else:
-        parts = [data for each in run.comm.allgather([micro.data for micro in batch.micro_batches]) for data in each]
+        parts = [
+            data for each in watched(run.comm).allgather([micro.data for micro in batch.micro_batches]) for data in each
+        ]
     learner = Learner(
         model,
         strategy.make_optimizer(model),

@@ -8,6 +8,7 @@ from typing import Any
 from hpcdl.textfiles import read_text
 from hpcdl.train.fields import ConfigError
 
+MOST_BYTES = 16 << 20
 TASK = "task."
 """An option with this prefix is the task's, whatever its name."""
 
@@ -22,7 +23,7 @@ def read_config(file: str) -> dict[str, Any]:
     else:
         import tomli as tomllib  # type: ignore[import-not-found, unused-ignore]
     try:
-        document = tomllib.loads(read_text(file))
+        document = tomllib.loads(read_text(file, MOST_BYTES))
     except OSError as error:
         raise ConfigError(f"--config {file}: {error.strerror}", "config") from error
     except (tomllib.TOMLDecodeError, RecursionError) as error:

@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
@@ -86,7 +87,14 @@ class Console(Callback):
         self._print(run, self._held)
         if run.is_interrupted:
             where = f"stopped at step {run.progress.step} by {result.stopped_by}"
-            logger.info("%s: %s is written, continue with --resume", where, run.last_checkpoint)
+            last, named = run.last_checkpoint, run.config.checkpoint
+            # The same command line would go back to the checkpoint that it names.
+            folder = (
+                f"--checkpoint {last.parent} "
+                if last and named and Path(named).resolve() != last.parent.resolve()
+                else ""
+            )
+            logger.info("%s: %s is written, continue with %s--resume", where, last, folder)
         elif result.stopped_by and not result.problem:
             logger.info("stopped at step %d: %s", run.progress.step, result.stopped_by)
         if result.lines:

@@ -19,6 +19,7 @@ from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
 from hpcdl.ranks.launch import cores_per_rank
 from hpcdl.ranks.verdict import alike, together
+from hpcdl.ranks.waits import watched
 from hpcdl.train.config import ConfigError, CustomConfig, ModeConfig, SameResultConfig, TrainConfig
 from hpcdl.train.fields import flag
 from hpcdl.train.task_options import parameters_of, task_options
@@ -139,7 +140,7 @@ def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> s
 
 
 def _require_same(comm: MPI.Intracomm, values: Mapping[str, Any], kind: str) -> None:
-    every = comm.allgather({name: str(value) for name, value in values.items() if name not in MAY_DIFFER})
+    every = watched(comm).allgather({name: str(value) for name, value in values.items() if name not in MAY_DIFFER})
     for name in sorted({name for each in every for name in each}):
         if any(each.get(name) != every[0].get(name) for each in every):
             alike(comm, f"{kind}{flag(name)}", every[comm.rank].get(name), Refused)
@@ -158,6 +159,7 @@ def build(
     try:
         config = request.config.for_task(task)
         run = Run(task, config, comm, callbacks=callbacks, strategy=make_strategy(config) if make_strategy else None)
+        run.check()
     except (ValueError, TypeError, HpcdlError, CheckpointError) as error:  # the same on all ranks
         raise Refused(str(error)) from error
     more = [*filter(None, [request.task]), *(f"{flag(name)}={each}" for name, each in request.task_options.items())]

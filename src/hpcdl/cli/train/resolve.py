@@ -18,7 +18,7 @@ from hpcdl.train.config import TrainConfig
 from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.flat import from_options
 from hpcdl.train.config.modes import FAULTS
-from hpcdl.train.fields import SECONDS, SWITCH, ConfigError, Option, flag
+from hpcdl.train.fields import SECONDS, SWITCH, ConfigError, Option, TooLargeError, flag
 from hpcdl.train.task_options import REQUIRED, TaskOption, check_names
 from hpcdl.train.values import Words, convert, shown
 
@@ -183,7 +183,7 @@ def typed_value(option: Option, value: Any) -> Any:
     try:
         if option.rule is FAULTS:
             typed: Any = tuple(map(_fault, value if isinstance(value, Words | list) and value else [value]))
-        elif option.rule is SECONDS and isinstance(value, Words | str):
+        elif option.rule.allows is SECONDS.allows and isinstance(value, Words | str):
             (text,) = value if isinstance(value, Words) else (value,)
             typed = 0.0 if number(text) == 0 else parse_seconds(text)
         elif str in option.types and isinstance(value, Words):
@@ -193,6 +193,8 @@ def typed_value(option: Option, value: Any) -> Any:
         else:
             typed = convert(value, reduce(or_, option.types))
         option.check(typed)
+    except TooLargeError:
+        raise
     except (ValueError, argparse.ArgumentTypeError) as error:
         why = f": {error}" if option.rule is FAULTS and str(error) else ""
         why += " in quotes" if isinstance(value, str) and str not in option.types else ""

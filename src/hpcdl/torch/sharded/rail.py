@@ -25,10 +25,15 @@ class Rail(NamedTuple):
 
     comm: MPI.Intracomm
     algorithm: str | Callable[..., Any]
+    dtype: torch.dtype | None = None
+    """The 16 bits in which wider gradients travel."""
 
     def reduce_scatter(self, flat: Tensor, shards: Sequence[slice]) -> None:
         """Put the mean over the ranks into each rank's own shard; the other shards are left undefined."""
         if self.comm.size == 1:
+            return
+        if self.dtype and flat.dtype in (torch.float32, torch.float64):
+            self._reduce_scatter_narrow(flat, shards)
             return
         if _are_equal(shards):
             hpcdl.reduce_scatter(
@@ -40,6 +45,16 @@ class Rail(NamedTuple):
             parts[self.comm.rank].copy_(mean)
         for owner, rest in _rests(flat, shards):
             hpcdl.reduce(rest, self.comm, op="mean", root=owner, algorithm="tree")
+
+    def _reduce_scatter_narrow(self, flat: Tensor, shards: Sequence[slice]) -> None:
+        from hpcdl.compress.wire import Wire  # that package imports this one
+
+        wire, size = Wire(self.comm, self.algorithm, self.dtype), self.comm.size
+        for parts in _common(flat, shards):
+            parts[self.comm.rank].copy_(wire.sum_to_shares(torch.cat(parts)).div_(size))
+        for owner, rest in _rests(flat, shards):
+            wire.sum_to_root(rest, owner)
+            rest.div_(size)
 
     def allgather(self, flat: Tensor, shards: Sequence[slice]) -> None:
         """Copy each rank's own shard to all ranks."""

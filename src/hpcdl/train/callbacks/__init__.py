@@ -35,12 +35,17 @@ def built_in(config: TrainConfig, given: Iterable[Callback]) -> list[Callback]:
     Those that save come last, so that a checkpoint holds what the others made of its step.
     """
     callbacks: list[Callback] = [Divergence(), Communication()]
+    is_guessed = ":" not in (config.keep_best or "")
     if config.eval_every:
         callbacks.append(Evaluator(config.eval_every))
     if config.output is not None:
-        callbacks.append(KeepBest(config.output, *config.monitor) if config.keep_best else Output(config.output))
+        callbacks.append(
+            KeepBest(config.output, *config.monitor, is_guessed=is_guessed)
+            if config.keep_best
+            else Output(config.output)
+        )
     if config.early_stopping:
-        callbacks.append(EarlyStopping(config.early_stopping, *config.monitor))
+        callbacks.append(EarlyStopping(config.early_stopping, *config.monitor, is_guessed=is_guessed))
     if config.log_dir is not None:
         callbacks += [JsonLog(config.log_dir), TensorBoard(config.log_dir)]
     for each in given:

@@ -12,6 +12,7 @@ import numpy as np
 
 from hpcdl.choosing.model import BUILT_IN
 from hpcdl.collectives import Link
+from hpcdl.ranks.waits import waiting
 from hpcdl.train.advice import FACTOR, MUCH, Observed, Step, Times, advice, times_of
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.config import PipelineConfig, SyncConfig
@@ -121,12 +122,13 @@ def measure_link(comm: MPI.Intracomm) -> Link:
     # The first long message uses up what a shaped link allows in a burst.
     for nbytes in (0, 0, 0, 0, PROBE_BYTES, PROBE_BYTES):
         data, began = np.zeros(nbytes, np.uint8), perf_counter()
-        if wire.rank == first:
-            wire.Send(data, second)
-            wire.Recv(empty, second)
-        elif wire.rank == second:
-            wire.Recv(data, first)
-            wire.Send(empty, first)
+        with waiting(wire, "Recv", collective=False):
+            if wire.rank == first:
+                wire.Send(data, second)
+                wire.Recv(empty, second)
+            elif wire.rank == second:
+                wire.Recv(data, first)
+                wire.Send(empty, first)
         seconds.append(perf_counter() - began)
     round_trip = min(seconds[:4])
     # So long a message waits for the receiver's consent, which is a second round trip.

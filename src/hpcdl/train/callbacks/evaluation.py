@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.logs import logger
 from hpcdl.train.callbacks.base import Callback
 
 if TYPE_CHECKING:
@@ -17,6 +20,13 @@ def require_test_set(run: Run, option: str) -> None:
     """Raise ValueError if the task has no test set."""
     if run.task.test is None:
         raise ValueError(f"{option} requires a test set, but the task has none: return one from data()")
+
+
+def missing_metric(option: str, name: str, names: Collection[str]) -> str:
+    """Return the message for an option whose metric is not among these."""
+    close = get_close_matches(re.sub(r"^(eval|val(id(ation)?)?)_", "test_", name), names, n=1)
+    hint = f": did you mean {close[0]}?" if close else ""
+    return f"{option} needs the metric {name}, but the task has only {', '.join(names)}{hint}"
 
 
 class Evaluator(Callback):
@@ -36,20 +46,32 @@ class Evaluator(Callback):
 
 
 class Best:
-    """The best value of a metric so far, and its step."""
+    """The best value of a metric so far, and its step. `is_guessed`: the direction follows only from the name."""
 
-    def __init__(self, metric: str, maximise: bool, option: str) -> None:
-        self.metric, self.maximise, self.option = metric, maximise, option
+    def __init__(self, metric: str, maximise: bool, option: str, *, is_guessed: bool = False) -> None:
+        self.metric, self.maximise, self.option, self.is_guessed = metric, maximise, option, is_guessed
         self.value: float | None = None
         self.step = 0
 
     def __str__(self) -> str:
         return f"{self.metric} {self.value:.6g} at step {self.step}"
 
+    @property
+    def goal(self) -> str:
+        """The direction and the metric, in words."""
+        return f"the {'highest' if self.maximise else 'lowest'} {self.metric}"
+
+    def announce(self) -> None:
+        """Say in which direction the metric is taken, and how to change that if it was guessed."""
+        better, prefix = ("lower", "min") if self.maximise else ("higher", "max")
+        other = f": if {better} is better, pass --keep-best {prefix}:{self.metric}"
+        is_obvious = self.metric in ("test_loss", "accuracy")
+        logger.info("%s looks for %s%s", self.option, self.goal, other if self.is_guessed and not is_obvious else "")
+
     def improves(self, run: Run, metrics: Mapping[str, float]) -> bool:
         """Note an evaluation, and return whether it is the best. The run fails if it lacks the metric."""
         if self.metric not in metrics:
-            run.fail(f"{self.option} needs the metric {self.metric}, but the task has only {', '.join(metrics)}")
+            run.fail(missing_metric(self.option, self.metric, metrics))
             return False
         value = metrics[self.metric]
         if math.isnan(value) or not (
@@ -64,7 +86,9 @@ class Best:
         return {"metric": self.metric, "maximise": self.maximise, "value": self.value, "step": self.step}
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
-        """Resume and return True, unless the state is of another metric."""
+        """Resume and return True, unless the state is of another metric. A guess gives way to the run's direction."""
+        if self.is_guessed and state["metric"] == self.metric:
+            self.maximise = state["maximise"]
         if (state["metric"], state["maximise"]) != (self.metric, self.maximise):
             return False
         self.value, self.step = state["value"], state["step"]
@@ -74,12 +98,17 @@ class Best:
 class EarlyStopping(Callback):
     """Stop after `patience` evaluations in a row that have not improved the metric."""
 
-    def __init__(self, patience: int, metric: str = "test_loss", maximise: bool = False) -> None:
-        self.patience, self.best, self.waited = patience, Best(metric, maximise, "--early-stopping"), 0
+    def __init__(
+        self, patience: int, metric: str = "test_loss", maximise: bool = False, *, is_guessed: bool = False
+    ) -> None:
+        self.patience, self.waited = patience, 0
+        self.best = Best(metric, maximise, "--early-stopping", is_guessed=is_guessed)
 
     def on_setup(self, run: Run) -> None:
         """There must be a test set. A run that has stopped early stays stopped, unless it gets more patience."""
         require_test_set(run, self.best.option)
+        if run.is_main and not (run.config.keep_best or run.strategy.has_joined):
+            self.best.announce()
         self._stop_if_due(run)
 
     def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:

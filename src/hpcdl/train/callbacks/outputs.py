@@ -3,66 +3,110 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from hpcdl.logs import logger
+from hpcdl.ranks.verdict import together
+from hpcdl.ranks.waits import watched
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.callbacks.evaluation import Best, require_test_set
-from hpcdl.train.output import OutputError, check_output
+from hpcdl.train.output import OutputError, check_output, promote_candidate
+from hpcdl.train.staging import CANDIDATE, has_model, is_candidate, mark_candidate
 
 if TYPE_CHECKING:
+    from mpi4py import MPI
+
     from hpcdl.train.loop import Result, Run
+
+T = TypeVar("T")
 
 
 class Output(Callback):
-    """Write the model to a folder at the end, unless the run was interrupted or has diverged."""
+    """Write the model to a folder at the end, unless the run was interrupted or has diverged.
+
+    Only a run that succeeds replaces an earlier model. Until then, its own is held in a subfolder.
+    """
 
     def __init__(self, directory: str | Path) -> None:
         self.directory = directory
+        self._is_held = False
+        """Whether the folder has an earlier model."""
+        self._id = ""
+        """Tells this run's held model from that of another run."""
 
     def on_setup(self, run: Run) -> None:
         """Refuse a folder that cannot be written, before any work is done."""
         check_output(self.directory, run.strategy.start_comm, run.model)
+        if not run.strategy.has_joined:
+            self._is_held = _of_rank_0(run.strategy.start_comm, lambda: has_model(Path(self.directory)))
 
     def on_end(self, run: Run, result: Result) -> None:
         """Write the model."""
         if run.is_interrupted or (run.history and not math.isfinite(run.history[-1].loss)):
             return
         try:
-            run.export(self.directory)
+            self._id = f"the last model, of step {run.progress.step}"
+            self._export(run)
         except OutputError as error:
             result.fail(str(error))
         else:
-            result.lines.append(f"the model is in {self.directory}")
+            result.lines.append(f"the model is in {self._hand_over(run, result)}")
+
+    def _export(self, run: Run) -> None:
+        directory = Path(self.directory)
+        run.export(directory / CANDIDATE if self._is_held else directory)
+        if self._is_held:
+            _on_writer(run, lambda: mark_candidate(directory, self._id))
+
+    def _hand_over(self, run: Run, result: Result) -> str:
+        """Put a held model in place if the run has succeeded. Return where the model is, in words."""
+        directory = Path(self.directory)
+        try:
+            if not (self._is_held and _on_writer(run, lambda: is_candidate(directory, self._id))):
+                return str(self.directory)
+            if result.status == 0:
+                _on_writer(run, lambda: promote_candidate(directory, run.model))
+                return str(self.directory)
+        except OutputError as error:
+            result.fail(str(error))
+        return f"{directory / CANDIDATE}, and the earlier one is still in {self.directory}"
 
 
 class KeepBest(Output):
     """Write the model to a folder whenever an evaluation improves the metric."""
 
-    def __init__(self, directory: str | Path, metric: str = "test_loss", maximise: bool = False) -> None:
+    def __init__(
+        self, directory: str | Path, metric: str = "test_loss", maximise: bool = False, *, is_guessed: bool = False
+    ) -> None:
         super().__init__(directory)
-        self.best = Best(metric, maximise, "--keep-best")
+        self.best = Best(metric, maximise, "--keep-best", is_guessed=is_guessed)
 
     def on_setup(self, run: Run) -> None:
         """There must be a test set, and on a resume the best model so far."""
         require_test_set(run, self.best.option)
         super().on_setup(run)
-        comm = run.strategy.start_comm
-        if run.resumed_from and self.best.value is not None and comm.bcast(comm.rank == 0 and self._is_empty()):
-            logger.info("%s lacks the best model so far (%s): keeping the best from here on", self.directory, self.best)
-            self.best.value = None
-
-    def _is_empty(self) -> bool:
-        return not any(Path(self.directory).iterdir())
+        if run.is_main and not run.strategy.has_joined:
+            self.best.announce()
+        if run.resumed_from and self.best.value is not None:
+            is_there = _of_rank_0(run.strategy.start_comm, lambda: is_candidate(Path(self.directory), self._id))
+            if not (is_there or self._is_held):
+                logger.info(
+                    "%s lacks the best model so far (%s): keeping the best from here on", self.directory, self.best
+                )
+                self.best.value = None
+            self._is_held |= is_there
 
     def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
         """Write the model if it is the best."""
         before = self.best.state_dict()
         if self.best.improves(run, metrics):
+            self._id = (
+                self._id or f"the best model since {self.best.metric} {self.best.value!r} at step {self.best.step}"
+            )
             try:
-                run.export(self.directory)
+                self._export(run)
             except OutputError as error:
                 self.best.load_state_dict(before)
                 run.fail(str(error))
@@ -74,12 +118,28 @@ class KeepBest(Output):
                 logger.warning("--keep-best: %s was never a number, so the last model is kept", self.best.metric)
             super().on_end(run, result)
         else:
-            result.lines.append(f"the best model ({self.best}) is in {self.directory}")
+            result.lines.append(
+                f"the best model ({self.best}) is in {self._hand_over(run, result)}; it has {self.best.goal}"
+            )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the best value."""
-        return self.best.state_dict()
+        """Return the best value, and where its model is."""
+        return self.best.state_dict() | {"id": self._id, "is_held": self._is_held}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume with it."""
-        self.best.load_state_dict(state)
+        self._is_held = state.get("is_held", False)
+        if self.best.load_state_dict(state):
+            self._id = state.get("id", "")
+
+
+def _of_rank_0(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
+    """Run an action on the folder on rank 0. Return its result, or raise OutputError, on all ranks."""
+    with together(comm, OutputError):
+        mine = action() if comm.rank == 0 else None
+    found: T = watched(comm).bcast(mine)
+    return found
+
+
+def _on_writer(run: Run, action: Callable[[], T]) -> T | None:
+    return run.strategy.write(lambda comm: _of_rank_0(comm, action), "the model")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from copy import copy
 from dataclasses import dataclass
 from inspect import signature
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from hpcdl.compress.catalogue import make, maker
+from hpcdl.compress.catalogue import LARGEST_BLOCK, defaults, make, maker
 from hpcdl.train.fields import (
     FRACTION,
     NATURAL,
@@ -14,11 +16,13 @@ from hpcdl.train.fields import (
     POSITIVE_FRACTION,
     POSITIVE_INT,
     SWITCH,
+    ConfigError,
     Rule,
     changed,
     check_fields,
     one_of,
     option,
+    options_of,
 )
 
 if TYPE_CHECKING:
@@ -28,6 +32,7 @@ PREFIX = "compress_"
 SHARED = ("seed", "momentum", "clip_norm")
 """The options that a compression method takes from the run."""
 CHUNK = Rule("an integer from 1 to 65536", lambda value: 1 <= value <= 65536, "N")
+BLOCK = POSITIVE_INT.up_to(LARGEST_BLOCK)
 DENSITY = "fraction of each matrix's elements that is sent"
 
 
@@ -90,7 +95,7 @@ class OneBitConfig(CompressionConfig):
     """Send one bit for each element and two means for each column, with error feedback."""
 
     name = "onebit"
-    column: int = option(512, POSITIVE_INT, "number of consecutive elements that share two means")
+    column: int = option(512, BLOCK, "number of consecutive elements that share two means")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +104,7 @@ class QSGDConfig(CompressionConfig):
 
     name = "qsgd"
     bits: int = option(8, one_of(2, 4, 8), "bits for each element")
-    bucket: int = option(512, POSITIVE_INT, "number of consecutive elements that share a norm")
+    bucket: int = option(512, BLOCK, "number of consecutive elements that share a norm")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,7 +121,7 @@ class SignSGDConfig(CompressionConfig):
 
     name = "signsgd"
     feedback: bool = option(False, SWITCH, "send scaled signs with error feedback instead of voting")
-    block: int = option(512, POSITIVE_INT, "number of consecutive elements that share a scale")
+    block: int = option(512, BLOCK, "number of consecutive elements that share a scale")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,3 +148,27 @@ class BF16Config(CompressionConfig):
 
 COMPRESSIONS: dict[str, type[CompressionConfig]] = {each.name: each for each in CompressionConfig.__subclasses__()}
 """The options of each method, by the name that --compress takes."""
+
+
+def with_run_options(method: Method, shared: Mapping[str, Any]) -> Method:
+    """Return a method's object with those options of the run that it takes, as `CompressionConfig.make` sets them.
+
+    The object is not changed, and shares its state with the result. Raise ConfigError if it has other values.
+    """
+    for name, default in defaults(method.name).items():
+        if (value := shared.get(name)) is None or (present := getattr(method, name, value)) == value:
+            continue
+        if present != default:
+            raise ConfigError(
+                f"{name} is {value:g} for the run, but {present:g} for {type(method).__name__}: set only one", name
+            )
+        method = copy(method)
+        setattr(method, name, value)
+    return method
+
+
+def changed_switches(method: Method) -> Iterator[tuple[str, Any]]:
+    """Yield the switches of a method's object that differ from their defaults, by the names of their flags."""
+    for each in options_of(COMPRESSIONS.get(method.name, CompressionConfig)):
+        if each.rule is SWITCH and (value := getattr(method, each.name, each.default)) != each.default:
+            yield PREFIX + each.name, value

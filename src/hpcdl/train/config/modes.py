@@ -60,7 +60,7 @@ def _shard() -> Any:
 
 
 def _bucket_cap_mb() -> Any:
-    return option(25.0, POSITIVE, "gradients are reduced in buckets of up to this many MiB")
+    return option(25.0, POSITIVE.up_to(2**40), "gradients are reduced in buckets of up to this many MiB")
 
 
 def _overlap() -> Any:
@@ -99,8 +99,8 @@ class CompressedConfig(ModeConfig):
     wire_dtype: str | None = option(
         None,
         one_of("bfloat16", "float16"),
-        "communication dtype; sums are float32. With --mode sync it applies between nodes (default: there that of "
-        "--precision)",
+        "communication dtype; sums are float32. With --mode sync it applies between nodes (default: for "
+        "gradients between nodes that of --precision, unless --algorithm or --compress is given)",
     )
     compress: CompressionConfig | Method | str | None = None
 
@@ -137,7 +137,7 @@ class SyncConfig(CompressedConfig):
         if self.shard == "model":
             return resolve_name(f"{STRATEGIES}.sharded.model:ShardedModelStrategy")
         has_buckets = self.bucket_cap_mb != SyncConfig.bucket_cap_mb or self.overlap in ("on", True)
-        kind = "AllReduced" if has_buckets or self.compress or self.wire_dtype else "ShardedOptimizer"
+        kind = "AllReduced" if has_buckets or self.compress else "ShardedOptimizer"
         return resolve_name(f"{STRATEGIES}.sharded.optimizer:{kind}Strategy")
 
 
@@ -312,7 +312,7 @@ class FederatedConfig(CompressedConfig):
     name, strategy = "federated", f"{STRATEGIES}.federated:FederatedStrategy"
     clients: int = option(20, POSITIVE_INT, "number of clients; a rank simulates several")
     fraction: float = option(0.5, POSITIVE_FRACTION, "fraction of the clients that is sampled in a round")
-    local_epochs: int = option(1, POSITIVE_INT, "a client's passes over its samples in a round")
+    local_epochs: int = option(1, POSITIVE_INT.up_to(10**4), "a client's passes over its samples in a round")
     skew: str = option(
         "none",
         SKEW,

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays.device import DEVICE_NAME
 from hpcdl.train.config.combinations import check_combinations
-from hpcdl.train.config.compression import PREFIX, CompressionConfig
+from hpcdl.train.config.compression import PREFIX, CompressionConfig, changed_switches, with_run_options
 from hpcdl.train.config.modes import VARIANTS, CustomConfig, ModeConfig, SyncConfig
 from hpcdl.train.fields import (
     DIRECTORY,
@@ -41,15 +42,27 @@ DATA, COMPUTE, EVALUATION, OUTPUT = "data", "device and precision", "evaluation"
 DEVICE = Rule("cpu, cuda, cuda:N or auto", DEVICE_NAME.fullmatch, "DEVICE")
 METRIC = Rule("a metric's name, optionally after min: or max:", re.compile(r"(m(in|ax):)?[^:]+").fullmatch, "METRIC")
 LOWER_IS_BETTER = re.compile(r"loss|error|perplexity|(^|_)(ppl|r?mse|mae|mape|nll|[wc]er|bp[cb])($|_)", re.IGNORECASE)
+DISTANCE = re.compile(
+    r"(^|[\W_])(f[iva]d\d*k?|kid|brier|[em]ce|l[12]|lpips|crps|kld?|jsd|mmd|emd|chamfer|wasserstein|hausdorff|hd95|epe"
+    r"|[nr]rmse|nmse|r?msle|smape|mase|[td]er|eer|f[pn]r|distance|divergence|entropy|regret)($|[\W_])",
+    re.IGNORECASE,
+)
+SCORE = re.compile(
+    r"(^|[\W_])(acc|accuracy|f1|recall|precision|auc|m?ap|m?iou|tpr|skill|neg|negative|reward)", re.IGNORECASE
+)
+"""Lower is better for a distance, unless its name is only part of a score's, as in l2_recall."""
+MOST_THREADS = max(1024, os.cpu_count() or 1)
+"""Far more than there are cores make OpenMP end the process, and as many workers exhaust the node."""
+DAY_S = 86_400
 
 
 @dataclass(frozen=True, kw_only=True)
 class PaceConfig:
     """Simulated stragglers: ranks sleep, so they take no other rank's core."""
 
-    step_time: float | None = option(None, SECONDS, "each step lasts at least this long, such as 20ms")
+    step_time: float | None = option(None, SECONDS.up_to(DAY_S), "each step lasts at least this long, such as 20ms")
     slow_rank: int | None = option(None, NATURAL._replace(metavar="RANK"), "the rank whose steps last longer")
-    slow_factor: float = option(5.0, POSITIVE, "how many times as long the steps of --slow-rank last")
+    slow_factor: float = option(5.0, POSITIVE.up_to(10**5), "how many times as long the steps of --slow-rank last")
     jitter: float = option(0.0, FRACTION, "each step is longer or shorter by up to this fraction, at random")
 
     def __post_init__(self) -> None:
@@ -87,10 +100,13 @@ class TrainConfig:
     )
     drop_last: bool = option(False, SWITCH, "drop the last batch of an epoch if it is incomplete", group=DATA)
     workers: int | None = option(
-        None, NATURAL, "DataLoader processes for each rank (default: those of the task's DataLoader, or 0)", group=DATA
+        None,
+        NATURAL.up_to(MOST_THREADS),
+        "DataLoader processes for each rank (default: those of the task's DataLoader, or 0)",
+        group=DATA,
     )
     prefetch: int | None = option(
-        None, POSITIVE_INT, "steps that each DataLoader process loads ahead (default: 2)", group=DATA
+        None, POSITIVE_INT.up_to(10**4), "steps that each DataLoader process loads ahead (default: 2)", group=DATA
     )
 
     device: str | None = option(
@@ -105,7 +121,7 @@ class TrainConfig:
     clip_norm: float | None = option(None, POSITIVE, "clip the norm of the averaged gradient", group=COMPUTE)
     threads: int | None = option(
         None,
-        POSITIVE_INT,
+        POSITIVE_INT.up_to(MOST_THREADS),
         "torch's threads in each rank (default: OMP_NUM_THREADS, or the rank's part of the node's cores; 1 with "
         "--same-result and --survive)",
         group=COMPUTE,
@@ -118,8 +134,8 @@ class TrainConfig:
     keep_best: str | None = option(
         None,
         METRIC,
-        "--output gets the model with the best value of this metric, not the last one. Losses, errors and perplexity "
-        "are minimised and other metrics maximised; min:METRIC and max:METRIC choose",
+        "--output gets the model with the best value of this metric, not the last one. Losses, errors, perplexity "
+        "and known distances such as fid are minimised, other metrics maximised; min:METRIC and max:METRIC choose",
         group=EVALUATION,
     )
     early_stopping: int | None = option(
@@ -135,7 +151,12 @@ class TrainConfig:
     output: str | Path | None = option(
         None, DIRECTORY, "write the trained model to DIR, as safetensors that load without hpcdl", group=OUTPUT
     )
-    checkpoint: str | Path | None = option(None, DIRECTORY, "write a checkpoint to DIR after every epoch", group=OUTPUT)
+    checkpoint: str | Path | None = option(
+        None,
+        DIRECTORY,
+        "write a checkpoint to DIR after every epoch; with --resume it may also name one checkpoint in such a folder",
+        group=OUTPUT,
+    )
     checkpoint_every: int | None = option(None, POSITIVE_INT, "also write one every N steps", group=OUTPUT)
     resume: bool = option(False, SWITCH, "resume from the newest complete checkpoint, if there is one", group=OUTPUT)
     log_dir: str | Path | None = option(
@@ -165,7 +186,7 @@ class TrainConfig:
             found["mode"] = mode.source if isinstance(mode, CustomConfig) else mode.name
         if method := getattr(mode, "compress", None):
             found["compress"] = method.name
-            found |= changed(method, PREFIX) if isinstance(method, CompressionConfig) else ()
+            found |= changed(method, PREFIX) if isinstance(method, CompressionConfig) else changed_switches(method)
         return found
 
     def for_task(self, task: Task) -> TrainConfig:
@@ -189,17 +210,22 @@ class TrainConfig:
         factor = 1.0 if pace.slow_rank is None else pace.slow_factor
         return Pace(pace.step_time, pace.slow_rank, factor, pace.jitter, self.seed)
 
-    def make_compression(self) -> Method | None:
-        """Return the mode's compression method, a new one if it was given by its options; None if there is none."""
+    def make_compression(self, *, clips: bool = True, momentum: float | None = None) -> Method | None:
+        """Return the mode's compression method with the run's options; None if there is none.
+
+        With `clips`, a method that can clip gets `clip_norm`. `momentum` is a mode's own choice for a method that is
+        given by its options. Raise ConfigError if a method's object contradicts the run.
+        """
         method: Any = getattr(self.mode, "compress", None)
+        shared = {"momentum": self.recipe.momentum, "clip_norm": self.clip_norm if clips else None}
         if isinstance(method, CompressionConfig):
-            method = method.make(seed=self.seed, momentum=self.recipe.momentum, clip_norm=self.clip_norm)
-        made: Method | None = method
-        return made
+            return method.make(seed=self.seed, **shared | ({} if momentum is None else {"momentum": momentum}))
+        return method and with_run_options(method, shared)
 
     @property
     def monitor(self) -> tuple[str, bool]:
         """The metric that `keep_best` and `early_stopping` watch, and whether higher values are better."""
         direction, _, name = (self.keep_best or "test_loss").rpartition(":")
         name = "test_loss" if name == "loss" else name
-        return name, direction == "max" if direction else not LOWER_IS_BETTER.search(name)
+        is_lower = LOWER_IS_BETTER.search(name) or (DISTANCE.search(name) and not SCORE.search(name))
+        return name, direction == "max" if direction else not is_lower

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +18,8 @@ from hpcdl.train.data.samples import Samples
 
 PROBE_SAMPLES = 8
 """How many samples are loaded for the checks at the start."""
+COUNTED_EPOCHS = 10_000
+"""The most epochs of a sampler that are drawn to find the length of a schedule."""
 
 
 class MicroBatch(NamedTuple):
@@ -131,6 +134,9 @@ def probe_spans(samples: int, largest: int) -> list[list[range]]:
 class Batches(ABC):
     """A rank's view of a run's global batches. Iteration is endless, and continues from `epoch` and `step`."""
 
+    is_sharded = False
+    """Whether each rank reads other samples, as from a stream that shards itself."""
+
     def __init__(self, samples: Samples, loading: Loading) -> None:
         self.samples, self.loading = samples, loading
         self.epoch, self.step = 0, 0
@@ -163,6 +169,10 @@ class Batches(ABC):
         self.close()
         self.epoch, self.step = epoch, step
 
+    def rewind(self) -> None:
+        """Go back to the start, and leave the dataset as if it had not been read."""
+        self.seek(0, 0)
+
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
         return {"epoch": self.epoch, "step": self.step}
@@ -179,6 +189,27 @@ class Batches(ABC):
     @abstractmethod
     def steps_in(self, epoch: int) -> int | None:
         """Return the number of steps in an epoch; None if it is unknown."""
+
+    def steps_before(self, epochs: float, milestones: Sequence[int] = ()) -> int | None:
+        """Return the number of steps in the first `epochs` epochs; None if it is unknown.
+
+        The batch size changes only at the milestones. A sampler's epochs may all differ, so they are counted one by
+        one; in a run of more than `COUNTED_EPOCHS`, all are taken to have the samples of the first.
+        """
+        if (first := self.steps_in(0)) is None:
+            return None
+        whole, rest = divmod(epochs, 1)
+        whole = int(whole)
+        starts: Sequence[int] = sorted({0, whole, *(each for each in milestones if each < whole)})
+        if not self.samples.sampler:
+            counts = [self.steps_in(epoch) or 0 for epoch in starts]
+        elif whole <= COUNTED_EPOCHS:
+            starts = range(whole + 1)
+            counts = [self.steps_in(epoch) or 0 for epoch in starts]
+        else:
+            counts = [-(-first * self.loading.batch_size(0) // self.loading.batch_size(epoch)) for epoch in starts]
+        spans = zip(counts, pairwise(starts), strict=False)
+        return sum(count * (stop - start) for count, (start, stop) in spans) + round(rest * counts[-1])
 
     @property
     @abstractmethod

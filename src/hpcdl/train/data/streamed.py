@@ -56,7 +56,7 @@ class StreamedBatches(Batches):
     def _examine(self) -> tuple[list[Probe], bool]:
         """Read the first samples, and find out whether workers and ranks get different ones."""
         error, heads = None, []
-        untouched = self._bookmark(self._randomness(0))
+        self._untouched = self._bookmark(self._randomness(0))
         try:
             heads = [
                 *islice(self._read(0, PROBE_SAMPLES, self._collate_probes, self._randomness(0)), 1 + (self.workers > 1))
@@ -67,9 +67,7 @@ class StreamedBatches(Batches):
                 self.workers = 1
         except Exception as raised:
             error, marks = raised, []
-        if untouched:
-            self.samples.dataset.load_state_dict(untouched["stream"])
-        self._state.set(self._initial)
+        self.rewind()
         told = self._group.gather((error and f"{type(error).__name__}: {error}", marks[:1]))
         if problem := next((text for text, _ in told if text), None):
             raise DataError(f"the stream cannot be read: {problem}") from error
@@ -120,6 +118,13 @@ class StreamedBatches(Batches):
         """Continue with this step of this epoch, both counted from 0."""
         super().seek(epoch, step)
         self._bookmarks = []
+
+    def rewind(self) -> None:
+        """Also give the stream its first position and random states."""
+        super().rewind()
+        if self._untouched:
+            self.samples.dataset.load_state_dict(deepcopy(self._untouched["stream"]))
+        self._state.set(self._initial)
 
     @property
     def _readers(self) -> dict[str, int]:

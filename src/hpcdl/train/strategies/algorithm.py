@@ -3,16 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+import hpcdl
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
+from hpcdl.train.released import of_resumed_run
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.config import TrainConfig
+
+RELEASED = "binary_blocks"
+"""The all-reduce of runs whose checkpoints do not record one."""
 
 
-def algorithm_of(configured: Any, saved: dict[str, Any] | None = None) -> Any:
-    """Return the all-reduce algorithm: the configured one, else that of the resumed run, else auto."""
-    # Checkpoints without one are of a release whose default it was.
-    return configured or ("auto" if saved is None else saved.get("algorithm", "binary_blocks"))
+def algorithm_of(configured: Any) -> Any:
+    """Return the all-reduce algorithm of a new run."""
+    return configured or "auto"
+
+
+def require_algorithm(algorithm: Any, comm: MPI.Intracomm) -> None:
+    """Raise ValueError, on all ranks, if the algorithm cannot serve them (a collective call)."""
+    hpcdl.allreduce(np.zeros(1), comm, algorithm=algorithm)
 
 
 def algorithm_state(algorithm: Any) -> dict[str, str]:
@@ -33,3 +49,19 @@ def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[
         logger.info("using the %s %s instead of the run's %s: %s", what, current, saved, error)
         return None
     return saved
+
+
+def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm: MPI.Intracomm) -> Any:
+    """Return the all-reduce to resume with, for a mode that only has to name it in its calls (a collective call)."""
+    saved = state.get("algorithm", RELEASED)
+    return (
+        resumed_algorithm(configured, current, saved, lambda name: require_algorithm(name, comm), "all-reduce")
+        or current
+    )
+
+
+def allreduce_to_build(config: TrainConfig, comm: MPI.Intracomm) -> Any:
+    """Return the all-reduce for sums that cannot change it once built, also on a resume (a collective call)."""
+    configured = getattr(config.mode, "algorithm", None)
+    saved = of_resumed_run(config, comm, lambda state: state.get("common", {}).get("algorithm")) or "auto"
+    return resumed_allreduce(configured, algorithm_of(configured), {"algorithm": saved}, comm)

@@ -23,7 +23,7 @@ from hpcdl.torch.optimizer_state import load_state
 from hpcdl.train.config import ElasticConfig, GossipConfig, LocalConfig
 from hpcdl.train.data import Batches, GlobalBatch
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state
+from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_allreduce
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -168,7 +168,8 @@ class AveragingStrategy(Strategy):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume each rank's own model; another number of ranks starts from the consensus with new optimisers."""
         self.averaging.load_state_dict(replicated)
-        self.averaging.algorithm = algorithm_of(getattr(self.config.mode, "algorithm", None), replicated)
+        configured = getattr(self.config.mode, "algorithm", None)
+        self.averaging.algorithm = resumed_allreduce(configured, self.averaging.algorithm, replicated, self.comm)
         if per_rank:
             self.model.load_state_dict(per_rank["model"], strict=False)
             load_state(self.learner.optimizer, per_rank["optimizer"])

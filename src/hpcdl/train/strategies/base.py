@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-import hpcdl
 from hpcdl.arrays.device import Device
 from hpcdl.preemption import preemption
 from hpcdl.torch.learner import Learner, Scheduler
@@ -27,6 +27,8 @@ from hpcdl.train.loss import Loss
 from hpcdl.train.output import save_output
 from hpcdl.train.placement import moved
 from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.strategies.algorithm import require_algorithm
+from hpcdl.train.strategies.rules import learner_options
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -107,7 +109,7 @@ class Strategy:
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         if (algorithm := getattr(config.mode, "algorithm", None)) and not self.fails_alone:
-            hpcdl.allreduce(np.zeros(1), comm, algorithm=algorithm)  # which refuses one that cannot serve these ranks
+            require_algorithm(algorithm, comm)
         self.task, self.config, self.comm = task, config, comm
         self.recipe = config.recipe
         self.host_task = task
@@ -144,8 +146,7 @@ class Strategy:
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Return what clips the gradients and steps the optimiser."""
-        options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
-        return Learner(self.module, optimizer, self.task.mean_loss, **options)
+        return Learner(self.module, optimizer, self.task.mean_loss, **learner_options(self.config))
 
     def make_scheduler(self, optimizer: torch.optim.Optimizer) -> Scheduler | None:
         """Return a new scheduler for an optimiser, or None if the learning rate is constant."""
@@ -154,10 +155,7 @@ class Strategy:
 
     def steps_in(self, epochs: float) -> int | None:
         """Return the number of steps in the first `epochs` epochs, or None if it is unknown."""
-        whole, rest = divmod(epochs, 1)
-        counts = [self.batches.steps_in(epoch) for epoch in range(int(whole) + 1)]
-        known = [count for count in counts if count is not None]
-        return sum(known[:-1]) + round(rest * known[-1]) if len(known) == len(counts) else None
+        return self.batches.steps_before(epochs, self.run.growth.milestones)
 
     def start(self) -> None:
         """Finish building: all attributes are set, and no checkpoint is loaded yet."""
@@ -253,9 +251,22 @@ class Strategy:
         """Return the metrics on the test set; a collective call inside `consensus`."""
         return self.evaluate_among(self.group)
 
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Return the metrics on the first test batches, or raise TrialError (a collective call)."""
+        is_lazy = any(map(nn.parameter.is_lazy, chain(self.model.parameters(), self.model.buffers())))
+        # The first training batch is to initialise lazy layers.
+        return self.evaluate_among(
+            self.start_group, trial=batches, model=_copied(self.model) if is_lazy else self.model
+        )
+
+    @property
+    def eval_batch_size(self) -> int:
+        """The samples of one forward pass of the evaluation."""
+        return eval_batch_size(self.task, self.config, self.batches)
+
     def evaluate_among(self, group: Group, **options: Any) -> dict[str, float]:
         """Evaluate the model on these ranks. The options replace those of `hpcdl.train.evaluate.evaluate`."""
-        usual: dict[str, Any] = {"batch_size": eval_batch_size(self.task, self.config, self.batches), "loss": self.loss}
+        usual: dict[str, Any] = {"batch_size": self.eval_batch_size, "loss": self.loss}
         usual |= {"within": self.learner.autocast, "workers": self.config.workers}
         if not self.run.device.is_host:
             usual["move"] = partial(moved, device=self.run.device)
@@ -367,6 +378,12 @@ class Strategy:
     def export(self, directory: Path) -> None:
         """Write the model for use without hpcdl; a collective call inside `consensus`."""
         self.write(lambda comm: save_output(directory, self.model, self.task, comm=comm), "the model")
+
+
+def _copied(model: nn.Module) -> nn.Module:
+    """Return a deep copy of a lazy model. torch cannot copy a buffer that is not initialised."""
+    lazy = [each for each in model.buffers() if nn.parameter.is_lazy(each)]
+    return deepcopy(model, {id(each): type(each)(False, each.device, each.dtype) for each in lazy})
 
 
 def diverged(last: Mapping[str, Any], first: str | None) -> str | None:

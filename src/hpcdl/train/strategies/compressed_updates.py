@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpcdl.compress import DGC, UpdateCompression
-from hpcdl.train.config.compression import CompressionConfig
 from hpcdl.train.config.modes import CompressedConfig
 from hpcdl.train.fields import ConfigError
 from hpcdl.train.strategies import compression_rules
+from hpcdl.train.strategies.rules import torch_dtype
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
@@ -26,13 +26,10 @@ def update_compression(
     mode = config.mode
     if not isinstance(mode, CompressedConfig):  # a strategy of the user's own
         return None
-    method = mode.compress
-    if isinstance(method, CompressionConfig):  # without --clip-norm, which applies to each step's gradient
-        method = method.make(seed=config.seed, momentum=config.recipe.momentum if momentum is None else momentum)
+    method = config.make_compression(clips=False, momentum=momentum)  # --clip-norm applies to each step's gradient
     if method is None and mode.wire_dtype is None:
         return None
-    dtype = getattr(torch, mode.wire_dtype) if mode.wire_dtype else None
-    return UpdateCompression(method, wire_dtype=dtype, decay=decay)
+    return UpdateCompression(method, wire_dtype=torch_dtype(mode.wire_dtype), decay=decay)
 
 
 def recipe_with(compression: UpdateCompression | None, recipe: Recipe, *, clips_sum: bool = False) -> Recipe:

@@ -5,10 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.logs import logger
+from hpcdl.train.released import of_resumed_run
+
 if TYPE_CHECKING:
+    from mpi4py import MPI
     from torch.optim import Optimizer
 
     from hpcdl.compress import Method
+    from hpcdl.train.config import TrainConfig
     from hpcdl.train.recipe import Recipe
 
 SIGN_RATE = 0.001
@@ -39,6 +44,30 @@ def adjusted(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
     for group in optimizer.param_groups if method else ():
         if steps_without_momentum(method, recipe):  # and so the decay would be that much weaker
             group |= {"momentum": 0.0, "weight_decay": group["weight_decay"] / (1 - method.momentum)}
-        elif method.name == "signsgd" and recipe.lr is None and "betas" not in group:
-            group["lr"] *= SIGN_RATE
+    return optimizer
+
+
+def sign_rate(method: Method | None, config: TrainConfig, comm: MPI.Intracomm) -> float | None:
+    """Return signSGD's factor of the default learning rate, or None for another method (a collective call).
+
+    Only a majority vote needs one. Earlier releases applied it with feedback too, and their runs continue so.
+    """
+    if method is None or method.name != "signsgd":
+        return None
+    if not getattr(method, "feedback", False):
+        return SIGN_RATE
+    return of_resumed_run(config, comm, lambda saved: saved.get("common", {}).get("sign_rate", SIGN_RATE)) or 1.0
+
+
+def for_signs(factor: float | None, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
+    """Multiply the learning rates by the factor, unless --lr has set them or Adam normalises its steps anyway."""
+    groups = [each for each in optimizer.param_groups if "betas" not in each and each.get("lr") is not None]
+    if factor not in (None, 1) and recipe.lr is None and groups:
+        for group in groups:
+            group["lr"] = group["lr"] * factor  # not in place: groups may share a tensor
+        logger.info(
+            "signsgd multiplies the optimiser's learning rate by %g, to %g: --lr sets it as it is",
+            factor,
+            groups[0]["lr"],
+        )
     return optimizer

@@ -12,7 +12,6 @@ from hpcdl.arrays.device import Device
 from hpcdl.torch.exact import Among, ExactGradients
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.objects import broadcast_parameters
-from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.checks import check_task
 from hpcdl.train.config import MICRO_BATCHES
 from hpcdl.train.consistency import hash_line
@@ -20,7 +19,9 @@ from hpcdl.train.data import Batches, GlobalBatch, make_batches
 from hpcdl.train.loss import Loss
 from hpcdl.train.placement import total_of
 from hpcdl.train.progress import StepResult
+from hpcdl.train.strategies.algorithm import algorithm_state, allreduce_to_build
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
+from hpcdl.train.strategies.rules import loss_scaler
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -68,15 +69,15 @@ class ExactStrategy(Strategy):
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Add loss scaling."""
         learner = super().make_learner(optimizer)
-        if self.config.precision == "fp16":
-            learner.scaler = GradScaler(self.comm, device=self.run.device.type)
+        learner.scaler = loss_scaler(self.config, self.comm, device=self.run.device.type)
         return learner
 
     def start(self) -> None:
         """Make the sums."""
         audit = getattr(self.config.mode, "audit", 0.0)
         options: dict[str, Any] = {"seed": self.config.seed, "audit": audit, "among": self.among}
-        if self.among is None and (algorithm := getattr(self.config.mode, "algorithm", None)):
+        self.algorithm = algorithm = "auto" if self.among else allreduce_to_build(self.config, self.comm)
+        if algorithm != "auto":
             options["algorithm"] = algorithm
             self.summary += f" by {getattr(algorithm, '__name__', algorithm)}"
         self.exact = self.make_sums(**options)
@@ -125,8 +126,8 @@ class ExactStrategy(Strategy):
         return common | {"micro_batch": self.micro_batch}
 
     def state(self) -> State:
-        """The fixed-point scales of the next step."""
-        return State(self.exact.state_dict(), {})
+        """The fixed-point scales of the next step, and the all-reduce."""
+        return State(self.exact.state_dict() | algorithm_state(self.algorithm), {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume to the same bits."""

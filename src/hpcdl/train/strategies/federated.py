@@ -6,6 +6,7 @@ import math
 import warnings
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from functools import partial
 from itertools import accumulate as partial_sums
 from time import perf_counter
@@ -20,12 +21,14 @@ from hpcdl.logs import logger
 from hpcdl.sgd import FederatedAveraging, deal
 from hpcdl.sgd.averaging.base import is_averaged, tensors_of
 from hpcdl.sgd.federated.clients import Numbers
+from hpcdl.torch.learner import rate_of
 from hpcdl.train.config import ConfigError, FederatedConfig, TrainConfig
 from hpcdl.train.data import Batches, MicroBatch, Samples, make_batches
 from hpcdl.train.data.batches import split
 from hpcdl.train.data.randomness import seed_of
+from hpcdl.train.optimizers import hyperparameters, newly_chosen
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state
+from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_allreduce
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -48,6 +51,8 @@ BATCH_SIZE = 32
 LABELS_AT_ONCE = 1000
 FIRST_SCALE = 2.0**16
 """The loss scale of the first round, torch's default."""
+COUNTED_ROUNDS, SAMPLED_ROUNDS = 100_000, 1000
+"""The steps of a run with more rounds than the first number are estimated from as many rounds as the second."""
 SCALE_GROWTH_STEPS = 2000
 """After this many steps without an overflow the scale doubles, as torch's does."""
 
@@ -149,6 +154,10 @@ class FederatedStrategy(Strategy):
         """Return the steps of the rounds that make up these epochs; who takes part follows from the seed."""
         wanted = math.ceil(epochs * len(self.task.train))
         while self._totals[-1][0] < wanted:
+            if len(self._totals) >= SAMPLED_ROUNDS:
+                samples, steps = self._totals[SAMPLED_ROUNDS - 1]
+                if wanted * SAMPLED_ROUNDS > samples * COUNTED_ROUNDS:
+                    return wanted * steps // max(1, samples)
             batch_size = self.run.growth.batch(self._totals[-1][0] // len(self.task.train))
             samples, steps = _totals(self.averaging.batch_sizes(len(self._totals) - 1, batch_size=batch_size))
             self._totals.append((self._totals[-1][0] + samples, self._totals[-1][1] + steps))
@@ -185,7 +194,7 @@ class FederatedStrategy(Strategy):
         sums = {name: total / self.group.size for name, total in new.items()} | byte_sums(self.compression)
         sums |= {"seconds": perf_counter() - began, "waited_s": averaging.waited_s - waited_s}
         epoch = progress.epoch if self._cut else int(min((samples + seen) // length, progress.epochs or math.inf))
-        lr = float(schedule[-1][0]["lr"]) if schedule else lr
+        lr = rate_of(schedule[-1][0]) if schedule else lr
         ends = epoch > progress.epoch
         return StepResult(seen - earlier.seen, sums, steps - taken, skipped, ends_epoch=ends, epoch=epoch, lr=lr)
 
@@ -231,11 +240,11 @@ class FederatedStrategy(Strategy):
 
     def _follow_schedule(self, steps: int) -> Schedule:
         """Advance the schedule, and return the hyperparameters of each parameter group at each of these steps."""
-        groups, found = self.learner.optimizer.param_groups, []
+        found = []
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # only clients' optimisers step
             for _ in range(steps):
-                found.append([{name: group[name] for name in group if name not in _LISTS} for group in groups])
+                found.append(hyperparameters(self.learner.optimizer))
                 self.learner.advance()
         return found
 
@@ -246,9 +255,11 @@ class FederatedStrategy(Strategy):
         self.learner.scaler, skipped = learner.scaler, 0  # the backward pass goes through it
         self.training_mode()
         total = targets = 0.0
-        for step, (indices, hyperparameters) in enumerate(zip(batches, schedule, strict=False)):
+        for step, (indices, planned) in enumerate(zip(batches, schedule, strict=False)):
             began = perf_counter()
-            for group, values in zip(learner.optimizer.param_groups, hyperparameters, strict=False):
+            # Only what the schedule changes: an optimiser may adapt its own groups.
+            changes = newly_chosen(planned, schedule[step - 1] if step else None)
+            for group, values in zip(learner.optimizer.param_groups, deepcopy(changes), strict=False):
                 group.update(values)
             learner.optimizer.zero_grad()
             micro_batches = self._micro_batches(indices, seed_of(self.config.seed, "client", client, number, step))
@@ -301,16 +312,15 @@ class FederatedStrategy(Strategy):
         self.averaging.load_state_dict(own | {"steps": progress.step})
         self._scale = replicated.get("scale", self._scale)
         self._cut = Cut(**replicated["cut"]) if "cut" in replicated else None
-        self.averaging.algorithm = algorithm_of(self.mode.algorithm, replicated)
+        self.averaging.algorithm = resumed_allreduce(
+            self.mode.algorithm, self.averaging.algorithm, replicated, self.comm
+        )
         progress.samples, self.dropped = replicated["seen"], replicated["dropped"]
         complete = min(progress.samples // len(self.task.train), progress.epochs or progress.samples)
         # A release saved between a round and its evaluation.
         if complete > progress.epoch and self.run.meter.sums and not self._cut:
             progress.ending_epoch = complete
         self.remark = self._rounds_so_far()
-
-
-_LISTS = ("params", "param_names")
 
 
 def _totals(batch_sizes: Mapping[int, list[int]]) -> tuple[int, int]:

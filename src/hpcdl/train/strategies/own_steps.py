@@ -9,6 +9,7 @@ from hpcdl.torch.exact.replay import seed_all
 from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.data import Batches, MicroBatch, make_batches
 from hpcdl.train.placement import total_of
+from hpcdl.train.strategies.rules import loss_scaler
 
 if TYPE_CHECKING:
     from hpcdl.train.strategies.base import Strategy
@@ -25,7 +26,7 @@ def own_scaler(strategy: Strategy, **options: Any) -> GradScaler | None:
     """Return loss scaling for this rank alone, if the precision needs it."""
     from mpi4py import MPI
 
-    return GradScaler(MPI.COMM_SELF, **options) if strategy.config.precision == "fp16" else None
+    return loss_scaler(strategy.config, MPI.COMM_SELF, **options)
 
 
 def accumulate(

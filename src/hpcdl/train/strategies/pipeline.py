@@ -25,16 +25,17 @@ from hpcdl.logs import logger
 from hpcdl.ranks.channel import channel
 from hpcdl.ranks.launch import cores_per_rank
 from hpcdl.ranks.verdict import together
+from hpcdl.ranks.waits import watched
 from hpcdl.sgd.pipeline import Mesh, Pipeline, mesh_of, own
 from hpcdl.sgd.stage_link import pack
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.exact.replay import keeping_random_states, seed_all
 from hpcdl.torch.learner import Learner, autocast
-from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.checks import check_task
 from hpcdl.train.config import PipelineConfig
 from hpcdl.train.consistency import spread
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
+from hpcdl.train.evaluate import TrialError
 from hpcdl.train.fields import changed, flag
 from hpcdl.train.loss import Loss, cross_entropy
 from hpcdl.train.output import Streamed, save_output
@@ -42,7 +43,7 @@ from hpcdl.train.placement import total_of
 from hpcdl.train.process_group import start_process_group
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.strategies import pipeline_calls as calls
-from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state
+from hpcdl.train.strategies.algorithm import RELEASED, algorithm_of, algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -61,6 +62,7 @@ from hpcdl.train.strategies.pipeline_state import (
     load_stage_optimizer,
     skeleton,
 )
+from hpcdl.train.strategies.rules import gradient_rounding, learner_options, loss_scaler
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -88,7 +90,7 @@ class PipelineStrategy(Strategy):
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
         self.mode = mode = config.mode if isinstance(config.mode, PipelineConfig) else PipelineConfig()
-        start_process_group(comm, mode.algorithm or "auto")
+        start_process_group(comm, algorithm_of(mode.algorithm))
         self.mesh = mesh_of(mode.stages, mode.split)
         self.data_rank, self.data_size = self.mesh.replica, self.mesh.shape[0]
         self._replicas = _Replicas(self.mesh)
@@ -100,6 +102,7 @@ class PipelineStrategy(Strategy):
         self.compression = update_compression(config)
         self.recipe = recipe_with(self.compression, self.recipe, clips_sum=bool(config.clip_norm))
         self.needs_same_ranks = self.compression is not None  # residuals are each rank's own
+        self._rounding = gradient_rounding(config, comm) if self.data_size > 1 and not self.is_reproducible else None
         self._use(mode.algorithm)
 
     def _use(self, algorithm: Any) -> None:
@@ -117,7 +120,7 @@ class PipelineStrategy(Strategy):
             f"{self.data_size} replicas x {mode.stages} stages x {mode.split} parts of layers, "
             f"{'sharded optimiser, ' * bool(mode.shard)}{self._reduction()}"
             f"{mode.pipeline_schedule} with {self._count} micro-batches, {algorithm}",
-            self.compression,
+            self.compression or self._rounding,
         )
 
     def _reduction(self) -> str:
@@ -128,7 +131,7 @@ class PipelineStrategy(Strategy):
     def replicas_comm(self) -> MPI.Intracomm:
         """The ranks that hold the same part of the same stage. Its first use is a collective call."""
         comm, each = self.comm, self.mode.stages * self.mode.split
-        split = partial(comm.Split, comm.rank % each, comm.rank)
+        split = partial(watched(comm).Split, comm.rank % each, comm.rank)
         return channel(comm).other(f"replicas of {each} ranks", cast("Callable[[], MPI.Intracomm]", split))
 
     # ---- building ------------------------------------------------------------------------------------------------
@@ -153,7 +156,7 @@ class PipelineStrategy(Strategy):
                 schedule=self.mode.pipeline_schedule,
                 pace=self.config.make_pace(),
                 device=None if self.config.device is None else device.name,
-                compress=self.compression,
+                compress=self.compression or self._rounding,
                 bucket_cap_mb=mode.bucket_cap_mb,
                 overlap=self.overlaps,
             )
@@ -178,9 +181,13 @@ class PipelineStrategy(Strategy):
         check_task(self.task, self.model, batches, self._replicas, same_result=self.is_reproducible, run_model=False)
         found = self._on_last_stage(lambda whole: check_task(self.task, whole, batches, self._replicas))
         # The loss may need larger micro-batches, which all stages must count alike.
-        batches.min_samples, size = self.comm.bcast((batches.min_samples, batches.loading.micro_batch), self._leader)
+        batches.min_samples, size = watched(self.comm).bcast(
+            (batches.min_samples, batches.loading.micro_batch), self._leader
+        )
         batches.loading = replace(batches.loading, micro_batch=size)
-        agreed = self.comm.bcast(found and replace(found, function=cross_entropy), self._leader)  # which can be pickled
+        agreed = watched(self.comm).bcast(
+            found and replace(found, function=cross_entropy), self._leader
+        )  # which can be pickled
         return replace(agreed, function=self.task.loss)  # type: ignore[no-any-return]
 
     def _try_loss(self, whole: nn.Module | None) -> None:
@@ -246,7 +253,8 @@ class PipelineStrategy(Strategy):
         learner.optimizer.zero_grad()
         if self._sharded:
             self._sharded.clear_split_gradients()
-        if before := self.compression and self.compression.state_dict():
+        before = self.compression and self.compression.state_dict()
+        if self.compression or self._rounding:
             pipeline.loss_scale = learner.scaler.get_scale() if learner.scaler else 1.0
         total, targets = self._add_gradients(batch)
         if self._sharded:
@@ -324,8 +332,24 @@ class PipelineStrategy(Strategy):
     def evaluate(self) -> dict[str, float]:
         """Each replica evaluates its part of the test set."""
         found = self._on_last_stage(lambda whole: self.evaluate_among(self._replicas, model=whole), cast=True)
-        metrics: dict[str, float] = self.comm.bcast(found, self._leader)
+        metrics: dict[str, float] = watched(self.comm).bcast(found, self._leader)
         return metrics
+
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """The last stage tries it, and the others hear of its error."""
+
+        def attempt(whole: nn.Module) -> dict[str, float] | TrialError:
+            try:
+                return self.evaluate_among(self._replicas, model=whole, trial=batches)
+            except TrialError as error:
+                return error
+
+        found: dict[str, float] | TrialError = watched(self.comm).bcast(
+            self._on_last_stage(attempt, cast=True), self._leader
+        )
+        if isinstance(found, TrialError):
+            raise found
+        return found
 
     def _on_last_stage(self, function: Callable[[nn.Module], T], *, cast: bool = False) -> T | None:
         within = partial(autocast, self.config.precision if cast else "fp32", self.module)
@@ -358,12 +382,9 @@ class PipelineStrategy(Strategy):
 
         Release b8bc976 saved each rank's optimiser as its own: on other stages its state starts anew.
         """
-        before = self.algorithm
-        try:
-            self._use(algorithm := algorithm_of(self.mode.algorithm, replicated))
-        except ValueError as error:  # on all ranks: it cannot serve this number of them
-            logger.info("using the all-reduce %s instead of the run's %s: %s", before, algorithm, error)
-            self._use(before)
+        saved, before = replicated.get("algorithm", RELEASED), self.algorithm
+        if not resumed_algorithm(self.mode.algorithm, before, saved, self._use, "all-reduce"):
+            self._use(before)  # one of the groups may have accepted it
         with together(self.comm):
             if per_rank and self.compression:
                 self.compression.load_state_dict(per_rank["compression"])
@@ -381,8 +402,7 @@ class StageLearner(Learner):
 
     def __init__(self, strategy: PipelineStrategy, optimizer: torch.optim.Optimizer) -> None:
         config, self._comm, self._pipeline = strategy.config, strategy.comm, strategy.pipeline
-        scaler = GradScaler(self._comm) if config.precision == "fp16" else None
-        options: dict[str, Any] = {"precision": config.precision, "clip_norm": config.clip_norm, "scaler": scaler}
+        options = learner_options(config) | {"scaler": loss_scaler(config, self._comm)}
         super().__init__(strategy.module, optimizer, strategy.task.mean_loss, **options)
 
     def update(self, loss: float, *, rate: float = 1.0) -> bool:
@@ -393,13 +413,10 @@ class StageLearner(Learner):
             return super().update(loss, rate=rate)
 
     def clip_gradients(self) -> None:
-        assert self.clip_norm
         pipeline = self._pipeline
         counted = [each for each in self.model.parameters() if each.grad is not None and pipeline.owns(each)]
         squares = [_norm(each.grad).square() for each in counted if pipeline.mesh.replica == 0]
-        norm = math.sqrt(hpcdl.allreduce(np.array([total_of(squares)], np.float64), self._comm)[0])
-        if not norm + 1e-6 <= self.clip_norm:  # torch's formula
-            self.scale_gradients(self.clip_norm / (norm + 1e-6))
+        self.clip_from(math.sqrt(hpcdl.allreduce(np.array([total_of(squares)], np.float64), self._comm)[0]))
 
     def gradients(self) -> Iterator[tuple[str, Tensor]]:
         for name, gradient in super().gradients():

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.ranks.verdict import together
+from hpcdl.ranks.waits import watched
 from hpcdl.sgd.pipeline import PassHooks, shared
 from hpcdl.torch.exact.replay import seed_all
 from hpcdl.torch.exact.staged import StageGradients
@@ -27,6 +28,7 @@ from hpcdl.train.consistency import sha256_of_tensors
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.placement import total_of
 from hpcdl.train.strategies import pipeline_calls as calls
+from hpcdl.train.strategies.algorithm import algorithm_state, allreduce_to_build
 from hpcdl.train.strategies.base import State
 from hpcdl.train.strategies.pipeline import PipelineStrategy, StageLearner
 from hpcdl.train.strategies.pipeline_state import gathered
@@ -76,6 +78,7 @@ class ExactPipelineStrategy(PipelineStrategy):
         self.pipeline.link.keeps_strides = True
         self.pipeline.stage = stage  # the same layers, in the module whose calls the sums may repeat
         replicas = self.replicas_comm
+        self._sum_algorithm = allreduce_to_build(self.config, replicas)
         with together(self.comm):
             self.exact = StageGradients(
                 stage,
@@ -84,7 +87,7 @@ class ExactPipelineStrategy(PipelineStrategy):
                 passed_on=[each for each in self.tied.values() if not self.pipeline.owns(each)],
                 shared=[name for name, each in stage.named_buffers() if holders[each] > 1],
                 seed=self.config.seed,
-                algorithm=self.mode.algorithm or "auto",
+                algorithm=self._sum_algorithm,
             )
         names_of_buffers = {each: name for name, each in self.model.named_buffers()}
         self._gridded = [names[each] for each in stage.parameters() if each.requires_grad]
@@ -145,7 +148,7 @@ class ExactPipelineStrategy(PipelineStrategy):
         """Add the hash of the whole model."""
         lines, problem = super().report(seconds)
         digest = sha256_of_tensors(each for _, each in gathered(self.model, self.pipeline))
-        return [*lines, f"sha256 of the model: {self.comm.bcast(digest)}"], problem
+        return [*lines, f"sha256 of the model: {watched(self.comm).bcast(digest)}"], problem
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """The result depends on the micro-batches too."""
@@ -154,9 +157,11 @@ class ExactPipelineStrategy(PipelineStrategy):
     def state(self) -> State:
         """Return the fixed-point scales of the next step by name: of a tied weight, those of its first stage."""
         own = self.exact.state_dict()
-        every = self.comm.allgather(dict(zip(self._gridded, own["grids"], strict=True)))
+        every = watched(self.comm).allgather(dict(zip(self._gridded, own["grids"], strict=True)))
         grids = {name: grid for each in reversed(every) for name, grid in each.items()}
-        return State({"version": VERSION, "steps": own["steps"], "grids": grids}, {})
+        return State(
+            {"version": VERSION, "steps": own["steps"], "grids": grids} | algorithm_state(self._sum_algorithm), {}
+        )
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume to the same bits, on any stages."""

@@ -20,6 +20,7 @@ from torch import nn
 
 from hpcdl.errors import HpcdlError, RankFailedError
 from hpcdl.logs import logger
+from hpcdl.ranks.waits import waiting
 from hpcdl.sgd import Report, Serving
 from hpcdl.sgd.server.first import First, Updates
 from hpcdl.sgd.server.flat import Flat
@@ -45,6 +46,7 @@ from hpcdl.train.strategies.compressed_updates import (
     update_compression,
 )
 from hpcdl.train.strategies.own_steps import even_batches, own_scaler
+from hpcdl.train.strategies.rules import gradient_rounding
 from hpcdl.train.strategies.server_epochs import Epochs
 from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, states_for
 from hpcdl.watching.ends import wait_until_read
@@ -93,6 +95,7 @@ class ServedStrategy(Strategy):
         self.recipe = recipe_with(
             self.compression, self.recipe, clips_sum=bool(config.clip_norm and not self.asynchronous)
         )
+        self._rounding = gradient_rounding(config, comm)
         self._worker_states: list[dict[str, Any]] = [{} for _ in range(self.workers)]
         """On rank 0, each worker's residuals and loss scale, as they were last known."""
         if task.train.length is not None and task.train.length < self.workers:
@@ -150,7 +153,9 @@ class ServedStrategy(Strategy):
         """Refuse what servers cannot do. From here on, rank 0 evaluates and saves alone."""
         self._whole_parameters = bool(self.compression) or isinstance(self.learner.optimizer, LARS)
         Flat(self.model, whole=self._whole_parameters).slices(self.servers)
-        self.summary = described(self.summary, self.compression)
+        if len(self._trainable()) < self.servers:  # rounded messages hold whole parameters
+            self._rounding = None
+        self.summary = described(self.summary, self.compression or self._rounding)
         self._watches_metric = isinstance(self.learner.scheduler, OnPlateau)
         if self._watches_metric and self.servers > 1:
             raise ConfigError(
@@ -175,7 +180,7 @@ class ServedStrategy(Strategy):
             pace=self.config.make_pace(),
             scheduler=self._shard_scheduler,
             on_leave=lambda worker, why: logger.warning("rank %d %s: the others continue without it", worker, why),
-            compress=self.compression,
+            compress=self.compression or self._rounding,
             whole_parameters=self._whole_parameters,
             **own | fields,
         )
@@ -191,7 +196,8 @@ class ServedStrategy(Strategy):
             # The loop decides when it ends.
             order, serving = self.roles(samples=1, seen=progress.samples, worker_state=self._work.state_dict)
             if self.servers > 1:
-                states = pkl5.Intracomm(self.comm).bcast(self._states, 0)
+                with waiting(self.comm, "bcast"):
+                    states = pkl5.Intracomm(self.comm).bcast(self._states, 0)
                 self._states = states if self.comm.rank < self.servers else {}
             self._session = Session(self.model, self._shard_optimizer, self.comm, order, serving)
             self._states = {}
@@ -200,6 +206,8 @@ class ServedStrategy(Strategy):
     def _shard_optimizer(self, pieces: Pieces) -> torch.optim.Optimizer:
         """Return an optimiser with the groups that the task or recipe makes of the whole model."""
         optimizer = self.make_optimizer(self.model)
+        if self.learner.scheduler is None:  # an optimiser may have adapted its rates before a checkpoint
+            _copy_rates(self.learner.optimizer, optimizer)
         trainable = [each for each in self.model.parameters() if each.requires_grad]
         optimizer.state.update({trainable[index]: state for index, state in self._states.items()})
         return pieces.restrict(optimizer)
@@ -459,4 +467,5 @@ class ServedStrategy(Strategy):
 
 def _copy_rates(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:
     for one, other in zip(source.param_groups, target.param_groups, strict=True):
-        other["lr"] = one["lr"]
+        if "lr" in one:
+            other["lr"] = one["lr"]

@@ -12,7 +12,7 @@ from torch import nn
 
 from hpcdl.sgd import DelayCompensation, staleness_aware
 from hpcdl.sgd.server.order import Order, asynchronous, softsync_group, with_backups
-from hpcdl.train.config import BackupWorkersConfig, ParameterServerConfig, TrainConfig
+from hpcdl.train.config import BackupWorkersConfig, ConfigError, ParameterServerConfig, TrainConfig
 from hpcdl.train.strategies.own_steps import has_users_optimizer
 from hpcdl.train.strategies.server import ServedStrategy
 
@@ -61,6 +61,16 @@ class ParameterServerStrategy(ServedStrategy):
             "rate": staleness_aware if mode.stale_rate else None,
             "compensate": DelayCompensation(self._strength, decay) if self._strength else None,
         }
+
+    def start(self) -> None:
+        """Refuse the options that need a learning rate, if the optimiser has none."""
+        super().start()
+        if math.isnan(self.learner.lr) and (self.mode.stale_rate or self.mode.fetch_every > 1):
+            option, name = (
+                "--stale-rate" if self.mode.stale_rate else "--fetch-every",
+                type(self.learner.optimizer).__name__,
+            )
+            raise ConfigError(f"{option} requires a learning rate, but that of {name} is None")
 
     def _optimizer_of(self, module: nn.Module) -> torch.optim.Optimizer:
         """Replace a default momentum by twice the learning rate, as asynchrony acts like momentum.

@@ -13,7 +13,6 @@ from torch import nn
 
 import hpcdl
 from hpcdl.arrays.device import Device
-from hpcdl.logs import logger
 from hpcdl.torch.ddp.hooks import AllReduce
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.learner import Learner
@@ -23,20 +22,16 @@ from hpcdl.train.data import GlobalBatch
 from hpcdl.train.placement import total_of
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.strategies import compression_rules
-from hpcdl.train.strategies.algorithm import algorithm_state, resumed_algorithm
+from hpcdl.train.strategies.algorithm import RELEASED, algorithm_of, algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.compressed import Compressed
+from hpcdl.train.strategies.rules import gradient_dtype, loss_scaler, report_idle_ranks, torch_dtype
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task import Task
-
-WIRE = {"fp32": None, "bf16": "bfloat16", "fp16": "float16"}
-"""The default communication dtype between nodes, by precision."""
-RELEASED_ALGORITHM = "binary_blocks"
-"""The all-reduce of runs whose checkpoints do not record one."""
 
 
 class SyncStrategy(Strategy):
@@ -51,9 +46,10 @@ class SyncStrategy(Strategy):
         self.mode = mode = config.mode if isinstance(config.mode, SyncConfig) else SyncConfig()
         self.method = config.make_compression()
         self.compressed: Compressed | None = None
-        self.algorithm = mode.algorithm or "auto"
-        self.wire_dtype = mode.wire_dtype or (None if mode.algorithm or self.method else WIRE[config.precision])
+        self.algorithm = algorithm_of(mode.algorithm)
+        self.wire_dtype = gradient_dtype(config)
         self.recipe = compression_rules.recipe_for(self.method, self.recipe)
+        self._sign_rate = compression_rules.sign_rate(self.method, config, comm)
         self.needs_same_ranks = self.method is not None  # error-feedback residuals are each rank's own
         self._scaler: GradScaler | None = None
         self._targets = self._correction = self._waited_s = 0.0
@@ -61,7 +57,7 @@ class SyncStrategy(Strategy):
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Wrap the model. Each loss is weighted by its part of the global batch, so gradients are summed."""
         self.model, mode = make_model(), self.mode
-        self._scaler = GradScaler(self.comm) if self.config.precision == "fp16" else None
+        self._scaler = loss_scaler(self.config, self.comm)
         return DistributedDataParallel(
             self.model,
             self.comm,
@@ -69,7 +65,7 @@ class SyncStrategy(Strategy):
             algorithm=self.algorithm,
             bucket_cap_mb=mode.bucket_cap_mb,
             overlap={"on": True, "off": False}.get(str(mode.overlap), mode.overlap),
-            wire_dtype=getattr(torch, self.wire_dtype) if self.wire_dtype else None,
+            wire_dtype=torch_dtype(self.wire_dtype),
             scaler=self._scaler,
         )
 
@@ -80,7 +76,8 @@ class SyncStrategy(Strategy):
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Follow the compression method's rules."""
-        return compression_rules.adjusted(self.method, self.recipe, super().make_optimizer(module))
+        optimizer = compression_rules.adjusted(self.method, self.recipe, super().make_optimizer(module))
+        return compression_rules.for_signs(self._sign_rate, self.recipe, optimizer)
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Add loss scaling."""
@@ -93,12 +90,10 @@ class SyncStrategy(Strategy):
         if self.method:
             self.compressed = Compressed(self, self.method, self.mode.exchange)
         self._describe()
-        batch, size = self.batch_size, self.comm.size
-        if (count := -(-batch // (self.micro_batch or 1))) < size:
-            what = f"{count} micro-batches of {self.micro_batch}" if self.micro_batch else f"{count} samples"
-            logger.info("%d of %d ranks are idle: a global batch of %d is only %s", size - count, size, batch, what)
+        report_idle_ranks(self.batch_size, self.micro_batch, self.comm.size)
         if (pace := self.config.make_pace()).step_s:
-            mine = len(range(self.comm.rank, count, size)) if self.micro_batch else 1
+            count = -(-self.batch_size // (self.micro_batch or 1))
+            mine = len(range(self.comm.rank, count, self.comm.size)) if self.micro_batch else 1
             pace.hold(self.model, self.comm.rank, passes=max(1, mine))
 
     def _describe(self) -> None:
@@ -194,7 +189,8 @@ class SyncStrategy(Strategy):
 
     def state(self) -> State:
         """The all-reduce, and the residuals of compression."""
-        return State(algorithm_state(self.algorithm), self.compressed.state_dict() if self.compressed else {})
+        signs = {} if self._sign_rate is None else {"sign_rate": self._sign_rate}
+        return State(algorithm_state(self.algorithm) | signs, self.compressed.state_dict() if self.compressed else {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's all-reduce, on whose order of additions the bits depend, unless another was asked for."""
@@ -203,17 +199,17 @@ class SyncStrategy(Strategy):
         reducer = self.module.reducer
         # The releases ran no schedule with compression or with 16 bits.
         is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
-        algorithm = replicated.get("algorithm", RELEASED_ALGORITHM if is_plain else "auto")
+        algorithm = replicated.get("algorithm", RELEASED if is_plain else "auto")
         if kept := resumed_algorithm(self.mode.algorithm, self.algorithm, algorithm, self._use, "all-reduce"):
             self.algorithm = kept
             self._describe()
 
     def _use(self, algorithm: str) -> None:
         """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
-        reducer, dtype = self.module.reducer, self.mode.wire_dtype
+        reducer, dtype = self.module.reducer, gradient_dtype(self.config, algorithm)
         if self.compressed:
             self.compressed.compression.use(algorithm)
         elif reducer.hook is reducer.allreduce:
-            made = AllReduce(reducer.comm, algorithm, getattr(torch, dtype) if dtype else None, average=reducer.average)
+            made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
             made.bind(reducer.buckets, beside=reducer.overlap)
             self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made

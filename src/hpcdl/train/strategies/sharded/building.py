@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from hpcdl.arrays.device import HOST
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.objects import broadcast_parameters, tensor_problem
 from hpcdl.torch.private import shares_storage
 
@@ -64,7 +65,7 @@ def build(make_model: Callable[[], nn.Module], comm: MPI.Intracomm) -> nn.Module
         held = (vars(module) | module._buffers).items()
         others |= {f"{name}.{key}": each for key, each in held if isinstance(each, Tensor) and each not in own}
     kinds = {name: (each.shape, each.dtype) for name, each in others.items() if _is_writable(each)}
-    everybody = comm.allgather(kinds)
+    everybody = watched(comm).allgather(kinds)
     alike = [name for name in everybody[0] if all(each.get(name) == everybody[0][name] for each in everybody)]
     broadcast_parameters([(name, others[name].detach()) for name in alike], comm)
     return model

@@ -17,6 +17,7 @@ from hpcdl.train.data import MicroBatch
 from hpcdl.train.loss import Loss
 from hpcdl.train.strategies.base import MakeModel
 from hpcdl.train.strategies.exact import ExactStrategy
+from hpcdl.train.strategies.rules import learner_options
 from hpcdl.train.strategies.sharded.exact_update import ExactShardLearner, whole
 from hpcdl.train.strategies.sharded.model import ShardedModelStrategy
 
@@ -34,6 +35,7 @@ class ExactShardedModelStrategy(ExactStrategy, ShardedModelStrategy):
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
         self.mode = SyncConfig(algorithm=getattr(config.mode, "algorithm", None), overlap="off")
+        self.wire_dtype = None  # the sums are integers
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Shard the model."""
@@ -47,7 +49,7 @@ class ExactShardedModelStrategy(ExactStrategy, ShardedModelStrategy):
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Clip and step with the roundings of whole tensors."""
-        options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
+        options = learner_options(self.config)
         return ExactShardLearner(self.model, optimizer, self.task.mean_loss, scaler=self.scaler, **options)
 
     def make_sums(self, **options: Any) -> ShardGradients:

@@ -22,6 +22,7 @@ from hpcdl.compress.half import Half
 from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
 from hpcdl.logs import logger
+from hpcdl.ranks.waits import watched
 from hpcdl.torch import backend
 from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.torch.ddp.parallel import overlap_options
@@ -42,10 +43,16 @@ from hpcdl.train.progress import StepResult
 from hpcdl.train.strategies.base import MakeModel
 from hpcdl.train.strategies.compressed import IN_MEMORY, settings_of
 from hpcdl.train.strategies.pipeline_state import StagedOptimizer
+from hpcdl.train.strategies.rules import learner_options, loss_scaler
 from hpcdl.train.strategies.sharded.building import build
 from hpcdl.train.strategies.sharded.module import ShardedModel
 from hpcdl.train.strategies.sharded.narrow import NarrowReduceScatter
-from hpcdl.train.strategies.sharded.overlap import Overlap, OverlappedReduceScatter, plain_reduce_scatter
+from hpcdl.train.strategies.sharded.overlap import (
+    Overlap,
+    OverlappedReduceScatter,
+    PlainReduceScatter,
+    plain_reduce_scatter,
+)
 from hpcdl.train.strategies.sharded.quantised import QuantisedReduceScatter
 from hpcdl.train.strategies.sharded.shards import SavedModel, gathered, local
 from hpcdl.train.strategies.sharded.step import ShardedStrategy
@@ -87,15 +94,12 @@ class ShardLearner(Learner):
 
     def clip_gradients(self) -> None:
         """Clip by the norm of all shards (a collective call)."""
-        assert self.clip_norm
         comm = self.sharded.comm
         own = [local(each) for _, each in super().gradients() if isinstance(each, DTensor) or comm.rank == 0]
         norms = [torch.linalg.vector_norm(each, dtype=torch.promote_types(each.dtype, torch.float32)) for each in own]
         squares = np.zeros(comm.size)
         squares[comm.rank] = float(torch.stack([each.double() for each in norms]).square().sum()) if norms else 0.0
-        norm = math.sqrt(hpcdl.allreduce(squares, comm).sum())
-        if not (factor := self.clip_norm / (norm + 1e-6)) >= 1:
-            self.scale_gradients(factor)
+        self.clip_from(math.sqrt(hpcdl.allreduce(squares, comm).sum()))
 
     def update(self, loss: float, *, rate: float = 1.0) -> bool:
         """Complete the gradients, and step (a collective call)."""
@@ -109,6 +113,7 @@ class ShardedModelStrategy(ShardedStrategy):
 
     _quantised: QuantisedReduceScatter | None = None
     _overlap: Overlap | None = None
+    _is_narrow = False
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
@@ -132,16 +137,16 @@ class ShardedModelStrategy(ShardedStrategy):
         self.model = build(lambda: make_model(place=False), self.comm)
         self.sharded = ShardedModel(self.model, group_mesh(self._group, device.type), device, self.comm)
         release_freed_memory()
-        self.scaler = self.scaler and ShardScaler(self.comm)
+        self.scaler = loss_scaler(self.config, self.comm, ShardScaler)
         blocks = len(self.sharded.blocks)
         self.what_is_sharded = f"model sharded in {blocks} block{'s' * (blocks != 1)}"
         if self.method:
             self.what_is_sharded += f", gradients compressed by {self.method.name}"
             if device.is_host and not has_a_wire(self.comm):
                 logger.info(IN_MEMORY)
-        elif self.mode.wire_dtype:
-            self.what_is_sharded += f", gradients in {self.mode.wire_dtype} between nodes"
-        if self.mode.overlap in ("on", True) and all(self.comm.allgather(overlap_options(True, self.comm)["overlap"])):
+        if self.mode.overlap in ("on", True) and all(
+            watched(self.comm).allgather(overlap_options(True, self.comm)["overlap"])
+        ):
             self._overlap = Overlap(dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm)))
             self.what_is_sharded += ", overlap on"
         self._set_reduction(self.algorithm)
@@ -163,12 +168,13 @@ class ShardedModelStrategy(ShardedStrategy):
         narrow, overlap = self._narrow(algorithm), self._overlap
         if overlap:
             self.sharded.reduce_by(partial(OverlappedReduceScatter, overlap, narrow or plain_reduce_scatter))
-        elif narrow:
-            self.sharded.reduce_by(lambda _: narrow)
+        elif narrow or self._is_narrow:
+            self.sharded.reduce_by(lambda _: narrow or PlainReduceScatter())
+        self._is_narrow = narrow is not None
 
     def _narrow(self, algorithm: str | Callable[..., Any]) -> QuantisedReduceScatter | NarrowReduceScatter | None:
         """Return the reduce-scatter that compresses, or sends 16 bits between nodes, if that was asked for."""
-        method, name = self.method, self.mode.wire_dtype
+        method, name = self.method, self.wire_dtype
         if isinstance(method, QSGD):
             self._quantised = QuantisedReduceScatter(Wire(own_communicator(self.comm, "gradients"), algorithm), method)
             return self._quantised
@@ -186,8 +192,7 @@ class ShardedModelStrategy(ShardedStrategy):
         """Clip by the norm of all shards."""
         if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
             raise ValueError(f"--shard model: {type(optimizer).__name__} cannot step on shards: use another optimiser")
-        options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
-        learner = ShardLearner(self.model, optimizer, self.task.mean_loss, **options)
+        learner = ShardLearner(self.model, optimizer, self.task.mean_loss, **learner_options(self.config))
         learner.sharded = self.sharded
         return learner
 
@@ -219,6 +224,11 @@ class ShardedModelStrategy(ShardedStrategy):
         if self.task.test is None:
             return {}
         return self.sharded.run(lambda: self.evaluate_among(self.group, equal_passes=True, within=self._evaluating))
+
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Every rank runs the same number of forward passes here too."""
+        options: dict[str, Any] = {"equal_passes": True, "within": self._evaluating, "trial": batches}
+        return self.sharded.run(lambda: self.evaluate_among(self.group, **options))
 
     @contextmanager
     def _autocast(self) -> Iterator[None]:

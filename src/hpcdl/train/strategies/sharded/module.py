@@ -19,6 +19,7 @@ import hpcdl
 from hpcdl.arrays.device import Device
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.ranks.verdict import alike, together
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.checkpoint.lazy import mapped
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.train.strategies.sharded.blocks import blocks_of, check_shardable, replicated_in
@@ -71,7 +72,7 @@ class ShardedModel:
         for each in model.parameters():
             each.data = each.data.to(device.name) if each in replicated else each.data.contiguous()
         broadcast_parameters([pair for pair in model.named_parameters() if pair[1] in replicated], comm)
-        wire = comm.Dup()
+        wire = watched(comm).Dup()
         for number, (prefix, unit) in enumerate([*self.blocks.items(), ("", model)]):
             wholes = {
                 name: None if comm.rank else each.data

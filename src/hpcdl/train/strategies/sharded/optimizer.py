@@ -14,6 +14,7 @@ from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.sharded import ShardedOptimizer
 from hpcdl.train.strategies.base import MakeModel, Strategy
 from hpcdl.train.strategies.exact import ExactStrategy
+from hpcdl.train.strategies.rules import learner_options, torch_dtype
 from hpcdl.train.strategies.sharded.step import ShardedStrategy
 from hpcdl.train.strategies.sync import SyncStrategy
 
@@ -50,14 +51,18 @@ class ShardedOptimizerStrategy(ShardedStrategy):
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Shard the optimiser."""
-        self._optimizer = _sharded(self, optimizer, algorithm=self.algorithm, broadcast_buffers=False)
+        options: dict[str, Any] = {"algorithm": self.algorithm}
+        if self.wire_dtype:
+            options["wire_dtype"] = torch_dtype(self.wire_dtype)
+        self._optimizer = _sharded(self, optimizer, broadcast_buffers=False, **options)
         self.what_is_sharded = _words(self._optimizer)
-        options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
-        return ShardedLearner(self.model, self._optimizer, self.task.mean_loss, **options)
+        return ShardedLearner(self.model, self._optimizer, self.task.mean_loss, **learner_options(self.config))
 
     def set_algorithm(self, algorithm: str) -> None:
         """Tell the optimiser."""
         self._optimizer.set_algorithm(algorithm)
+        if self.config.precision != "fp32":
+            self._optimizer.set_wire_dtype(torch_dtype(self.wire_dtype))
 
 
 class AllReducedStrategy(SyncStrategy):

@@ -26,6 +26,16 @@ def plain_reduce_scatter(output: Tensor, gradients: Tensor, group: Any, op: Any)
     (getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor)(output, gradients, op, group)
 
 
+class PlainReduceScatter(CustomReduceScatter):
+    """Takes the place of another custom reduce-scatter, as `fully_shard` has no way back to its default."""
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
+    ) -> None:
+        """Put this rank's shard of the sum or mean into the output (a collective call)."""
+        plain_reduce_scatter(output_tensor, input_tensor, group, op)
+
+
 class _Running(NamedTuple):
     output: Tensor
     """The memory of which `fully_shard` has made the block's gradients."""

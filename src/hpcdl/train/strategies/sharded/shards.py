@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from hpcdl.arrays.device import HOST
 from hpcdl.arrays.torch import lent
+from hpcdl.ranks.waits import waiting, watched
 from hpcdl.torch.checkpoint.lazy import allocated, mapped
 from hpcdl.torch.objects import as_bytes
 from hpcdl.train.strategies.pipeline_state import as_shard, read_part
@@ -46,7 +47,7 @@ def gathered(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None) ->
     names: dict[int, list[str]] = {}
     for name, value in state.items():
         names.setdefault(id(value), []).append(name)  # tied weights stay one tensor
-    wire = comm.Dup()
+    wire = watched(comm).Dup()
     for tied in names.values():
         whole = value = state[tied[0]]
         if isinstance(value, DTensor) and wire.rank:
@@ -69,13 +70,15 @@ def _parts(rows: Tensor) -> Iterator[Tensor]:
 
 def _send(rows: Tensor, rank: int, wire: MPI.Intracomm) -> None:
     for part in _parts(rows):
-        wire.Ssend(lent(part.to(HOST.name)), rank)  # synchronous, so that nothing piles up at the receiver
+        with waiting(wire, "Ssend", collective=False):
+            wire.Ssend(lent(part.to(HOST.name)), rank)  # synchronous, so that nothing piles up at the receiver
 
 
 def _receive(rows: Tensor, rank: int, wire: MPI.Intracomm) -> None:
     for part in _parts(rows):
         arrived = part if part.is_cpu else torch.empty_like(part, device=HOST.name)
-        wire.Recv(lent(arrived), rank)
+        with waiting(wire, "Recv", collective=False):
+            wire.Recv(lent(arrived), rank)
         part.copy_(arrived)
 
 

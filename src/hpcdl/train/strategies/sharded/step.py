@@ -9,17 +9,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import hpcdl
-from hpcdl.logs import logger
 from hpcdl.ranks.channel import channel
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
-from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.placement import total_of
 from hpcdl.train.progress import StepResult
-from hpcdl.train.strategies.algorithm import algorithm_state, resumed_algorithm
+from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.strategies.rules import gradient_dtype, loss_scaler, report_idle_ranks
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -39,8 +38,9 @@ class ShardedStrategy(Strategy):
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
         self.mode = config.mode if isinstance(config.mode, SyncConfig) else SyncConfig()
-        self.algorithm = self.mode.algorithm or "auto"
-        self.scaler = GradScaler(comm) if config.precision == "fp16" else None
+        self.algorithm = algorithm_of(self.mode.algorithm)
+        self.wire_dtype = gradient_dtype(config)
+        self.scaler = loss_scaler(config, comm)
 
     def start(self) -> None:
         """Turn on loss scaling and pacing, and say if ranks will be idle."""
@@ -48,10 +48,7 @@ class ShardedStrategy(Strategy):
         self.learner.scaler = self.scaler
         self._buffers = Buffers(Wrapped({"module": self.model}, ()), channel(self.comm).wire)
         self._pace = self.config.make_pace()
-        batch, size = self.batch_size, self.comm.size
-        if (count := -(-batch // (self.micro_batch or 1))) < size:
-            what = f"{count} micro-batches of {self.micro_batch}" if self.micro_batch else f"{count} samples"
-            logger.info("%d of %d ranks are idle: a global batch of %d is only %s", size - count, size, batch, what)
+        report_idle_ranks(self.batch_size, self.micro_batch, self.comm.size)
 
     def passes(self, batch: GlobalBatch) -> Sequence[MicroBatch]:
         """Return the micro-batches that this rank runs forward and backward."""
@@ -100,14 +97,26 @@ class ShardedStrategy(Strategy):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm, on whose order of additions the bits depend, unless another was asked for."""
         algorithm = replicated.get("algorithm", "auto")
-        if kept := resumed_algorithm(self.mode.algorithm, self.algorithm, algorithm, self.set_algorithm, "algorithm"):
+        if kept := resumed_algorithm(self.mode.algorithm, self.algorithm, algorithm, self._use, "algorithm"):
             self.algorithm = kept
             self.describe()
 
+    def _use(self, algorithm: str) -> None:
+        """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
+        before, self.wire_dtype = self.wire_dtype, gradient_dtype(self.config, algorithm)
+        try:
+            self.set_algorithm(algorithm)
+        except Exception:
+            self.wire_dtype = before
+            raise
+
     def set_algorithm(self, algorithm: str) -> None:
-        """Have later steps use this reduce-scatter and all-gather (a collective call)."""
+        """Have later steps use this reduce-scatter and all-gather, and `wire_dtype` (a collective call)."""
         raise NotImplementedError
 
     def describe(self) -> None:
         """Set the `summary`."""
-        self.summary = f"{self.what_is_sharded}, reduce-scatter {getattr(self.algorithm, '__name__', self.algorithm)}"
+        narrow = f", gradients in {self.wire_dtype} between nodes" if self.wire_dtype else ""
+        self.summary = (
+            f"{self.what_is_sharded}{narrow}, reduce-scatter {getattr(self.algorithm, '__name__', self.algorithm)}"
+        )

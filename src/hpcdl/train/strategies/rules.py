@@ -1,0 +1,67 @@
+"""What options mean, wherever a strategy needs them: each rule stands here once."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from hpcdl.compress.updates import UpdateCompression
+from hpcdl.logs import logger
+from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.optim.scaler import GradScaler
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.config import TrainConfig
+
+WIRE = {"fp32": None, "bf16": "bfloat16", "fp16": "float16"}
+"""The default communication dtype between nodes, by precision."""
+
+
+def learner_options(config: TrainConfig) -> dict[str, Any]:
+    """Return the options of the run that every `Learner` takes."""
+    return {"precision": config.precision, "clip_norm": config.clip_norm}
+
+
+def loss_scaler(
+    config: TrainConfig, comm: MPI.Intracomm, kind: type[GradScaler] = GradScaler, **options: Any
+) -> GradScaler | None:
+    """Return loss scaling that these ranks share, if the precision needs it."""
+    return kind(comm, **options) if config.precision == "fp16" else None
+
+
+def gradient_dtype(config: TrainConfig, algorithm: Any = None) -> str | None:
+    """Return the 16-bit dtype in which gradients travel between nodes, or None if they keep their own.
+
+    That is --wire-dtype, or else the dtype of --precision, unless the run compresses or has a named algorithm.
+    `algorithm` is one that a resumed run has kept.
+    """
+    wanted, named, method = (getattr(config.mode, name, None) for name in ("wire_dtype", "algorithm", "compress"))
+    return wanted or (None if named or algorithm or method else WIRE[config.precision])
+
+
+def torch_dtype(name: str | None) -> torch.dtype | None:
+    """Return torch's dtype of this name, or None for None."""
+    return getattr(torch, name) if name else None
+
+
+def gradient_rounding(config: TrainConfig, comm: MPI.Intracomm) -> UpdateCompression | None:
+    """Return what sends gradients in the 16 bits of --precision, for a mode that would compress them as updates.
+
+    It has no residuals, so it adds nothing to a checkpoint. None on one node, and if --wire-dtype has decided.
+    """
+    dtype = gradient_dtype(config)
+    if not dtype or getattr(config.mode, "wire_dtype", None) or not has_a_wire(comm):
+        return None
+    rounding = UpdateCompression(wire_dtype=torch_dtype(dtype))
+    rounding.keeps_residuals = False
+    return rounding
+
+
+def report_idle_ranks(batch: int, micro_batch: int | None, ranks: int) -> None:
+    """Say so if a global batch has fewer parts than there are ranks."""
+    if (count := -(-batch // (micro_batch or 1))) < ranks:
+        what = f"{count} micro-batches of {micro_batch}" if micro_batch else f"{count} samples"
+        logger.info("%d of %d ranks are idle: a global batch of %d is only %s", ranks - count, ranks, batch, what)
