@@ -103,11 +103,11 @@ _POSITION = ("step", "epoch", "ending_epoch", "samples", "epoch_samples", "skipp
 
 
 class Meter:
-    """This rank's sums over the steps of an epoch."""
+    """This rank's sums over the steps of an epoch, and in `taken` what they were at the last log record."""
 
-    def __init__(self, sums: Mapping[str, float] | None = None) -> None:
+    def __init__(self, sums: Mapping[str, float] | None = None, taken: Mapping[str, float] | None = None) -> None:
         self.sums = dict(sums or {})
-        self._taken = dict(self.sums)
+        self.taken = dict(self.sums if taken is None else taken)
 
     def add(self, more: Mapping[str, float]) -> None:
         """Add terms by name."""
@@ -117,6 +117,6 @@ class Meter:
 
     def take_new(self) -> dict[str, float]:
         """Return what was added since the last call."""
-        new = {name: value - self._taken.get(name, 0.0) for name, value in self.sums.items()}
-        self._taken = dict(self.sums)
+        new = {name: value - self.taken.get(name, 0.0) for name, value in self.sums.items()}
+        self.taken = dict(self.sums)
         return new

@@ -26,6 +26,7 @@ from hpcdl.torch.versions import VERSION, version_of
 from hpcdl.train import callback_states, migrate_b8bc976
 from hpcdl.train.description import FORMAT, require_same
 from hpcdl.train.migrate_8368694 import Migration
+from hpcdl.train.optimizers import newly_chosen
 from hpcdl.train.progress import Figures, Meter
 from hpcdl.train.randomness import separate_streams
 from hpcdl.train.released import as_released, continued, is_released
@@ -76,9 +77,10 @@ def save(run: Run, folder: Path) -> Path:
     strategy, state = run.strategy, run.strategy.state()
     shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
     shared |= {"sums": strategy.summed(run.meter.sums), "groups": _hyperparameters(run)}
+    shared |= {"logged_sums": strategy.summed(run.meter.taken), "initial_groups": run.initial_groups}
     shared["released"] = run.task.is_released
     callbacks = callback_states.divided(shared.pop("callbacks"), run)
-    own = {"sums": run.meter.sums, **state.per_rank}
+    own = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
     if callbacks.by_rank:
         shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
         own["callbacks"] = callbacks.own
@@ -167,11 +169,13 @@ def resume(run: Run, folder: Path) -> Checkpoint | None:
     checkpoint = load_content(content, parts, comm)
     saved = checkpoint.sampler  # with its DTensors
     own = checkpoint.extra if saved["ranks"] == comm.size else None
-    sums = own["sums"] if own else {name: sum_ / strategy.group.size for name, sum_ in saved["sums"].items()}
+    sums = _own_sums("sums", saved, own, strategy.group.size)
     if not is_current:  # the releases weighted losses by samples, not by targets
         sums |= {name: sums[name] * strategy.loss.targets_per_sample for name in ("loss", "counted") if name in sums}
-    run.meter = Meter(sums)
-    if learner.scheduler and parts.get("optimizer") is None and is_current:
+    run.meter = Meter(
+        sums, _own_sums("logged_sums", saved, own, strategy.group.size) if "logged_sums" in saved else None
+    )
+    if parts.get("optimizer") is None and is_current:
         _set_hyperparameters(run, saved["groups"])
     try:
         if is_current:
@@ -182,13 +186,18 @@ def resume(run: Run, folder: Path) -> Checkpoint | None:
     except ValueError as error:
         raise CheckpointError(f"{checkpoint.path}: {error}") from error
     if learner.scheduler is None:  # without a schedule they are for whoever resumes to choose
-        _set_hyperparameters(run, chosen)
+        _set_hyperparameters(run, newly_chosen(chosen, saved.get("initial_groups")))
     if not is_current:
         run.last_lr = learner.lr
     # In the releases' checkpoints all ranks have the same random state.
     if own is None or (strategy.random_stream and not is_current):
         separate_streams(run.config.seed, strategy.random_stream, checkpoint.step)
     return checkpoint
+
+
+def _own_sums(key: str, saved: dict[str, Any], own: dict[str, Any] | None, ranks: int) -> dict[str, float]:
+    """Return this rank's sums; on another number of ranks, an equal share of the total."""
+    return dict(own[key]) if own else {name: total / ranks for name, total in saved[key].items()}
 
 
 @contextmanager

@@ -87,7 +87,6 @@ def _surplus(wire: MPI.Intracomm, folder: Path, counted: list[int], keep: int, n
     """Return all but the newest `keep` that are intact. Corrupt ones stay while there are too few of those."""
     intact: list[int] = []
     for number in counted if len(counted) > keep else ():
-        # The new one is read back by the next save, unless it is about to be the only one.
-        if len(intact) < keep and ((number == new and keep > 1) or is_intact(wire, numbered(folder, number))):
+        if len(intact) < keep and (number == new or is_intact(wire, numbered(folder, number))):
             intact.append(number)
     return (intact + [number for number in counted if number not in intact])[keep:]

@@ -6,7 +6,8 @@ import io
 import os
 import re
 import shutil
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,7 @@ from hpcdl.torch.checkpoint.dtensors import is_spread, with_torch
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import GATHERED, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
 from hpcdl.torch.checkpoint.folder import begin, create, folder_of, is_checkpoint, numbered, numbers_in, writing
+from hpcdl.torch.checkpoint.integrity import is_intact
 from hpcdl.torch.checkpoint.retention import note_named, prune
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.states import difference, digest, plain
@@ -115,9 +117,17 @@ def save_checkpoint(
         number = wire.bcast(number)
         version = NEWEST_VERSION if TABLE in sharded else VERSION
         manifest = {"format": files.FORMAT, "version": version, "step": step, "ranks": wire.size, "apart": apart}
-        _write(wire, numbered(folder, number), manifest, parts, own_state, shards, spread)
+        path = numbered(folder, number)
+        with _removed_on_error(wire, path, needs_one_disk=bool(spread)):
+            written = _write_states(wire, path, parts, own_state, shards)
+            if spread:
+                written |= _write_spread(wire, path, spread)
+            _complete(wire, path, manifest, written)
+            # The next save reads it back, but by then it would be the only one.
+            if keep == 1 and not is_intact(wire, path):
+                raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
     prune(wire, folder, keep, visible, new=number)
-    return numbered(folder, number)
+    return path
 
 
 def _folder(wire: MPI.Intracomm, path: Path) -> Path:
@@ -128,35 +138,30 @@ def _folder(wire: MPI.Intracomm, path: Path) -> Path:
     return folder_of(path) if wire.bcast(is_named) else path
 
 
-def _write(
-    wire: MPI.Intracomm,
-    path: Path,
-    manifest: dict[str, Any],
-    parts: dict[str, Any],
-    own: dict[str, Any],
-    shards: ShardWriter,
-    spread: dict[str, Tensor],
-) -> None:
-    """Write all files into the directory that rank 0 has created. If that fails, remove it."""
+@contextmanager
+def _removed_on_error(wire: MPI.Intracomm, path: Path, *, needs_one_disk: bool) -> Iterator[None]:
+    """Create the checkpoint's directory on the disks that lack rank 0's, and remove them all if writing fails."""
     deletes = first = wire.rank == 0  # one rank on each disk: the one that created the directory there
     try:
         with together(wire, CheckpointError):
             if not first and not path.exists():
-                if spread:
+                if needs_one_disk:
                     raise CheckpointError(f"{path} is not seen by all ranks, as a sharded model needs it")
                 deletes = create(path)
-        written = _write_states(wire, path, parts, own, shards)
-        if spread:
-            written |= _write_spread(wire, path, spread)
-        entries = {name: entry for each in wire.gather(written) or () for name, entry in each.items()}
-        with together(wire, CheckpointError):
-            if first:
-                files.write_manifest(path, {**manifest, "files": entries})
+        yield
     except CheckpointError:
         if deletes:
             shutil.rmtree(path, ignore_errors=True)
         wire.Barrier()
         raise
+
+
+def _complete(wire: MPI.Intracomm, path: Path, manifest: dict[str, Any], written: dict[str, Any]) -> None:
+    """Write the manifest, with the entries of all ranks."""
+    entries = {name: entry for each in wire.gather(written) or () for name, entry in each.items()}
+    with together(wire, CheckpointError):
+        if wire.rank == 0:
+            files.write_manifest(path, {**manifest, "files": entries})
 
 
 def _write_states(
