@@ -49,6 +49,11 @@ def _name(dtype: Any) -> str:
     return str(dtype).removeprefix("torch.")  # torch puts it together anew each time
 
 
+def is_dtensor(x: object) -> bool:
+    """Return whether it is a DTensor, without importing that class."""
+    return hasattr(x, "to_local")
+
+
 class Lent:
     """A flat CPU tensor as what NumPy takes the memory of. A tensor's own numpy() would have its storage refuse to be
     resized ever after, which torch's sharded training does with its own."""
@@ -83,6 +88,13 @@ class TorchFamily(Family):
                 f"a torch tensor of layout {x.layout}, type {x.dtype} on {x.device}: only dense tensors on a CPU or a "
                 "CUDA device are supported"
             )
+        if type(x) not in PLAIN_TENSORS:
+            if is_dtensor(x):
+                raise UnsupportedArrayError(
+                    "a DTensor has no memory of its own: pass x.to_local() for this rank's shard, or x.full_tensor()"
+                )
+            if hasattr(x, "__tensor_flatten__") and x.data_ptr() in (0, x.storage_offset() * x.element_size()):
+                raise UnsupportedArrayError(f"a {type(x).__name__} only wraps other tensors: pass a plain tensor")
         item = x.element_size()
         dtype = _name(x.dtype)
         if x.device.type == "cuda" and dtype in ("uint16", "uint32", "uint64"):  # on a CPU NumPy adds them
@@ -93,7 +105,7 @@ class TorchFamily(Family):
         """What may be written to outside of `torch.inference_mode()`, in the same memory, also if x was made inside."""
         import torch
 
-        if not x.is_inference():
+        if not x.is_inference() or is_dtensor(x):  # which `look` refuses
             return x
         with torch.inference_mode(False):
             plain = torch.empty(0, dtype=x.dtype, device=x.device)

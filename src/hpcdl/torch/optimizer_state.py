@@ -28,8 +28,10 @@ def load_state(part: Any, saved: dict[str, Any], *, own_kernels: bool = True) ->
         saved = {**saved, "param_groups": [*map(_for_this_device, saved["param_groups"], part.param_groups)]}
     part.load_state_dict(saved)
     parameters = parameters_of(part)
-    if not (parameters and hasattr(part, "state") and {"state", "param_groups"} <= saved.keys()):
-        return
+    if not (
+        parameters and isinstance(getattr(part, "state", None), dict) and {"state", "param_groups"} <= saved.keys()
+    ):
+        return  # also for a sharded state, which keeps its dtypes itself
     numbers = (number for group in saved["param_groups"] for number in group["params"])
     for number, parameter in zip(numbers, parameters, strict=False):
         if parameter in part.state and number not in saved.get(MASTER_WEIGHTS, ()):  # else float32 suited the master

@@ -90,7 +90,7 @@ def needs_sparse(optimizer: Optimizer, parameter: Tensor) -> bool:
     """Return whether the optimiser takes only sparse gradients: SparseAdam, or one whose state is sparse."""
     if isinstance(optimizer, optim.SparseAdam):
         return True
-    state = optimizer.state.get(parameter, {})
+    state = optimizer.state.get(parameter, {}) if isinstance(optimizer.state, dict) else None  # else it is sharded
     return isinstance(state, dict) and any(isinstance(each, Tensor) and each.is_sparse for each in state.values())
 
 

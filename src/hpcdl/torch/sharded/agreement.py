@@ -12,6 +12,7 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.errors import MismatchError, in_step, shown
+from hpcdl.torch.checksums import checksum
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -22,7 +23,8 @@ READING = "a use of .grad"
 
 _ONE_RANK_ALONE = (
     "All ranks must make the same calls. To use .grad on some ranks only, call optimizer.synchronize() on all of them "
-    "first; state_dict() must be called on all ranks too, or use hpcdl.torch.save_checkpoint"
+    "first; all must look up the same parameters in optimizer.state; state_dict() must be called on all ranks too, or "
+    "use hpcdl.torch.save_checkpoint"
 )
 
 
@@ -69,8 +71,8 @@ def unequal_options(wire: MPI.Intracomm, options: dict[str, str]) -> MismatchErr
     return in_step(
         MismatchError(
             f"{name} is {first.get(name)} on rank 0 and {theirs.get(name)} on rank {rank}: step the scheduler on all "
-            "ranks, with the same metric. An optimiser that keeps statistics of all parameters in its groups cannot be "
-            "sharded"
+            "ranks, with the same metric. An optimiser that keeps statistics of all parameters in its groups needs "
+            "independent=False"
         )
     )
 
@@ -83,6 +85,19 @@ def checksum_of_options(options: dict[str, str]) -> int:
 def checksum_of_buffers(buffers: Iterable[Tensor]) -> int:
     """Return a checksum of flat buffers that takes one pass at the speed of memory, also on a GPU."""
     return crc32(repr([int(each.view(torch.int64).sum()) for each in buffers]).encode())
+
+
+def checksum_of_state(value: Any) -> int:
+    """Return a checksum of the tensors, numbers and strings in a state."""
+    if isinstance(value, dict):
+        return crc32("".join(sorted(f"{key}{checksum_of_state(each)}" for key, each in value.items())).encode())
+    if isinstance(value, Tensor):
+        value = value.shape, int(checksum(value))
+    elif isinstance(value, list | tuple):
+        value = [*map(checksum_of_state, value)]
+    elif not isinstance(value, int | float | str):
+        value = type(value).__name__
+    return crc32(repr(value).encode())
 
 
 def _is_number(value: Any) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from hpcdl.torch.memory import keep_freed_memory
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import agreement
+from hpcdl.torch.sharded.access import StateAccess
 from hpcdl.torch.sharded.agreement import HAS_GRADIENT, IS_WRITTEN, LACKS_GRADIENT, NEEDS_BLOCK, READING
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.gradients import Gradients, Stage
@@ -27,6 +29,7 @@ from hpcdl.torch.sharded.heap import Heap, release_freed_memory
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.state import State
 from hpcdl.torch.sharded.update import Shards
+from hpcdl.torch.sharded.view import StateView
 
 _open: weakref.WeakSet[Coordinator] = weakref.WeakSet()
 
@@ -39,6 +42,8 @@ class Meeting(NamedTuple):
     partly_used: list[Entry]
     written: list[Entry]
     are_buffers_alike: bool
+    is_state_changed: bool
+    """Whether any rank has gathered, assigned or removed state."""
 
     @property
     def blocks(self) -> list[Block]:
@@ -57,28 +62,51 @@ class Coordinator:
     def __init__(self, parameters: Parameters, shards: Shards, buffers: Buffers | None, *, reduced: bool) -> None:
         self.parameters, self.shards, self.buffers, self.state = parameters, shards, buffers, State(parameters, shards)
         self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_for_reader))
+        self.access = StateAccess(parameters, shards, self.state, weakref.WeakMethod(self._gather_for_reader))
         self.steps, self._heap = 0, Heap()
         self._comm, self._wire, self._closed_because = parameters.comm, parameters.channel.wire, ""
-        with self.call("ShardedOptimizer()"):
+        with self.call("ShardedOptimizer()", stores_state=True):
             _open.add(self)
 
     @contextmanager
-    def call(self, name: str, *, checks_writes: bool = False) -> Iterator[Meeting]:
-        """Enclose a collective call. Inside, gradients are plain tensors and autograd is off."""
+    def call(
+        self, name: str, *, checks_writes: bool = False, stores_state: bool = False, view: StateView | None = None
+    ) -> Iterator[Meeting]:
+        """Enclose a collective call. Inside, gradients are plain tensors, autograd is off, and `state` has the pieces.
+
+        With `stores_state` these have what the program has done to the whole state.
+        """
         if self._closed_because:
             raise RuntimeError(f"this ShardedOptimizer cannot be used: {self._closed_because}")
-        with torch.inference_mode(False), torch.no_grad(), as_plain_tensors():
-            yield self._meet(name, checks_writes=checks_writes)
+        with torch.inference_mode(False), torch.no_grad(), as_plain_tensors(), self.access.pieces(view):
+            met = self._meet(name, checks_writes=checks_writes)
+            if stores_state and met.is_state_changed:
+                self.access.store()
+            yield met
 
     @contextmanager
-    def together(self) -> Iterator[None]:
-        """End with a barrier, at which one rank's error becomes that of all."""
-        failure = None
+    def begin_step(self) -> Iterator[Meeting]:
+        """As `call`, once the ranks have the same parameters, state and buffers."""
+        with self.call("step()", checks_writes=True, stores_state=True) as met:
+            if met.written:
+                self.parameters.accept_writes(met.written)
+            if self.buffers:
+                self.buffers.broadcast(alike=met.are_buffers_alike)
+            yield met
+
+    @contextmanager
+    def updating(self) -> Iterator[None]:
+        """Enclose an update. It ends with a barrier, at which one rank's error becomes that of all."""
+        failure, before = None, self.access.before_step()
         try:
             yield
         except Exception as error:
             failure = error
-        if hpcdl.allreduce(np.array([failure is not None]), self._comm, op="max")[0]:
+        own = np.array([failure is not None, self.access.is_stale(before)])
+        has_failed, is_stale = hpcdl.allreduce(own, self._comm, op="max")
+        if is_stale:
+            self.access.after_step(before)
+        if has_failed:
             with together(self._wire):
                 if failure:
                     raise failure
@@ -90,17 +118,21 @@ class Coordinator:
         if gradients:
             gradients.collect()
         new, problem = parameters.discover(self.shards.optimizer.param_groups), parameters.converted()
-        entries, current = [*parameters.entries.values(), *new], {*parameters_of(self.shards.optimizer)}
+        listed = parameters_of(self.shards.optimizer)
+        entries, current = [*parameters.entries.values(), *new], {*listed}
+        if len(current) < len(listed) and not self.shards.is_replicated:
+            problem = _listed_twice(listed, entries)
         written, values = parameters.inspect() if checks_writes and not problem else (set(), 0)
         options = agreement.options_of(self.shards.optimizer.param_groups) if checks_writes else {}
         buffers = self.buffers.checksum() if self.buffers and checks_writes else 0
         stage = gradients.stage.value if gradients else 0
         if self.is_at(Stage.WHOLE):  # if the program has since written each rank's own values, they are averaged again
             stage = agreement.checksum_of_buffers(block.gradients for block in parameters.blocks)
-        flags = [bool(problem), *(_flags(each, each.parameter in current, each in written) for each in entries)]
+        flags: list[int] = [bool(problem), self.access.is_changed]
+        flags += [_flags(each, each.parameter in current, each in written) for each in entries]
         checksums = [stage, agreement.checksum_of_options(options), values, buffers]
         heard = agreement.agree(self._comm, self._wire, f"{call} after {self.steps} steps", flags, checksums)
-        (has_problem, *flags), (same_stage, same_options, same_values, same_buffers) = heard
+        (has_problem, is_state_changed, *flags), (same_stage, same_options, same_values, same_buffers) = heard
 
         def flagged(mask: int) -> list[Entry]:
             return [entry for entry, flag in zip(entries, flags, strict=True) if flag & mask == mask]
@@ -119,7 +151,9 @@ class Coordinator:
             problem = f"{partly_used[0].name} has a gradient on some ranks only, so the gradients are not reduced"
             raise in_step(MismatchError(f"{problem}: pass reduced=False"))
         suspects = flagged(IS_WRITTEN) if same_values else [each for each in entries if each.block]
-        return Meeting(dict.fromkeys(flagged(HAS_GRADIENT)), partly_used, suspects, same_buffers)
+        return Meeting(
+            dict.fromkeys(flagged(HAS_GRADIENT)), partly_used, suspects, same_buffers, bool(is_state_changed)
+        )
 
     def _adopt(self, new: Sequence[Entry], trainable: Sequence[Entry]) -> None:
         if new:
@@ -134,7 +168,7 @@ class Coordinator:
                 self.shards.add(block)
             if self.gradients:
                 self.gradients.make_local()  # new blocks may keep gradients, which only `scatter` moves
-            self.state.adopt(trainable)
+            self.access.adopt(trainable)
 
     def _close(self, reason: str) -> None:
         self._closed_because = reason
@@ -184,6 +218,12 @@ class Coordinator:
                 block.gather_gradients()
             self.gradients.stage = Stage.WHOLE
 
+    def _gather_for_reader(self, view: StateView, entry: Entry) -> Any:
+        with self.call(f"a use of optimizer.state of {entry.name}", view=view) as met:
+            if met.is_state_changed:  # so a loop over all parameters needs memory for one at a time
+                self.access.store(referenced=False)
+            return self.state.gather(entry)
+
     def _average_for_reader(self) -> None:
         with self.call(READING) as met:
             if met.partly_used:  # the reader may have listed the gradients that its rank has
@@ -194,6 +234,12 @@ class Coordinator:
                     )
                 )
             self.gather(met)
+
+
+def _listed_twice(parameters: Sequence[Tensor], entries: Sequence[Entry]) -> str:
+    counts = Counter(parameters)
+    name = next(each.name for each in entries if counts[each.parameter] > 1)
+    return f"{name} is in the optimiser's groups twice, and would be updated once: list each parameter once"
 
 
 def _flags(entry: Entry, is_current: bool, is_written: bool) -> int:

@@ -20,9 +20,10 @@ from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors, hooks_of
-from hpcdl.torch.sharded import heap, wrapped
+from hpcdl.torch.sharded import heap, replicated, wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator, sharded_parameters
 from hpcdl.torch.sharded.gradients import Stage
+from hpcdl.torch.sharded.independence import is_independent
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.update import Shards
 
@@ -38,13 +39,14 @@ class ShardedOptimizer(Optimizer):
     `step()` averages the gradients of all ranks and gives all of them the parameters that the wrapped optimiser would.
     Each rank does and stores only its share of that. The ranks of a CPU node use one copy of the parameters in shared
     memory; between nodes and on GPUs a reduce-scatter and an all-gather take the place of the all-reduce. torch's
-    element-wise optimisers are cut anywhere. All others, subclasses included, get whole tensors and must treat each
-    on its own. All ranks start with rank 0's parameters and state.
+    element-wise optimisers are cut anywhere. All others, subclasses included, get whole tensors. The wrapped
+    optimiser's own methods and attributes are this one's too. All ranks start with rank 0's parameters and state.
 
     Backward passes are not collective, and add up until `zero_grad()`. The constructor, `step`, `clip_grad_norm_`,
     `synchronize`, `add_param_group`, `state_dict` and `load_state_dict` are collective calls. So is the first use of
     the values of any `.grad` after backward, which calls `synchronize()`: torch's clipping and GradScaler therefore
-    work, at the cost of an all-gather. A program may write to parameters if all ranks end up with the same values.
+    work, at the cost of an all-gather. So is looking up a parameter in `state`, which gives its whole state. A program
+    may change parameters and state if all ranks end up with the same values.
 
     - `model`: gives names to messages, and has its other parameters and its buffers start as rank 0's.
     - `comm`: an mpi4py intracommunicator, COMM_WORLD by default.
@@ -54,6 +56,8 @@ class ShardedOptimizer(Optimizer):
     - `broadcast_buffers`: after each step the model's buffers (running statistics) are rank 0's.
     - `reduced`: `.grad` is the same on all ranks already, by `ExactGradients` or DistributedDataParallel. It is then
       left alone, and a step has the bits of the unsharded one. By default true if `model` is such a wrapper.
+    - `independent`: whether the optimiser treats each tensor on its own. If not, every rank runs its whole step and
+      keeps all its state. By default an unknown class is tried on small tensors, with a warning if it does not.
 
     TypeError, ValueError on all ranks: a bad argument. MismatchError on all ranks: their calls, learning rates or
     writes differ. After Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, and Xu et al. 2020, arXiv 2004.13336.
@@ -70,6 +74,7 @@ class ShardedOptimizer(Optimizer):
         master_weights: bool = True,
         broadcast_buffers: bool = True,
         reduced: bool | None = None,
+        independent: bool | None = None,
     ) -> None:
         from hpcdl.ranks.channel import channel  # starts MPI
 
@@ -78,16 +83,17 @@ class ShardedOptimizer(Optimizer):
             wrapped.check(optimizer)
             if model is not None and not isinstance(model, nn.Module):
                 raise TypeError(f"model must be a torch.nn.Module or None, got {type(model).__name__}")
+            if not (independent is None or isinstance(independent, bool)):
+                raise TypeError(f"independent must be True, False or None, got {independent!r}")
         own = {*parameters_of(optimizer)}
         if reduced is None:
             is_ddp = isinstance(model, DistributedDataParallel | nn.parallel.DistributedDataParallel)
             reduced = model is not None and is_ddp and own <= {*model.parameters()}
         options = {"algorithm": getattr(algorithm, "__name__", algorithm), "share_parameters": share_parameters}
         options |= {"master_weights": master_weights, "broadcast_buffers": broadcast_buffers, "reduced": reduced}
+        options["independent"] = independent
         alike(self._wire, "arguments", {"optimizer": type(optimizer).__name__, "model": model is not None, **options})
 
-        self.optimizer = optimizer
-        """The wrapped optimiser. Its groups are this one's; its `state` is that of this rank's pieces."""
         self._model, buffers = model, None
         if model is not None and not reduced:
             skipped = own | sharded_parameters()
@@ -95,14 +101,38 @@ class ShardedOptimizer(Optimizer):
             broadcast_parameters([*others, *(model.named_buffers() if broadcast_buffers else ())], comm)
             buffers = Buffers(Wrapped({"module": model}, ()), self._wire) if broadcast_buffers else None
         wrapped.copy_state_of_rank_0(optimizer, comm)
-        shards = Shards(optimizer, master_weights=master_weights, reduced=reduced)
+        if independent is None:
+            independent = is_independent(optimizer, self._wire, master_weights=master_weights)
+        shards = Shards(optimizer, master_weights=master_weights, reduced=reduced, replicated=not independent)
+        share = share_parameters and independent
         parameters = Parameters(
-            model, comm, algorithm, elementwise=shards.elementwise, share=share_parameters, gradients=not reduced
+            model, comm, algorithm, elementwise=shards.elementwise, share=share, gradients=not reduced
         )
         self._ranks = Coordinator(parameters, shards, buffers, reduced=reduced)
+        self.optimizer = optimizer
+        """The wrapped optimiser. Its groups and its `state` are this one's."""
         vars(self).update(hooks_of(optimizer))  # a hook runs around these calls, whichever of the two it was given to
         self._patch_step_function()
         wrapped.forward_calls(optimizer, self)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name in wrapped.NOT_FORWARDED or "optimizer" not in vars(self):
+            raise AttributeError(f"'ShardedOptimizer' object has no attribute {name!r}")
+        return getattr(self.optimizer, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        inner = vars(self).get("optimizer")
+        is_ours = inner is None or name in vars(self) or hasattr(type(self), name)
+        if is_ours or (name.startswith("_") and not hasattr(inner, name)):
+            object.__setattr__(self, name, value)
+        else:
+            setattr(self.optimizer, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        if name in vars(self):
+            object.__delattr__(self, name)
+        else:
+            delattr(self.optimizer, name)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -115,7 +145,7 @@ class ShardedOptimizer(Optimizer):
 
     @property
     def state(self) -> Any:
-        """The state of this rank's pieces. `state_dict()` gives that of each parameter."""
+        """The state by parameter, as without sharding. Looking one up gathers its state (a collective call)."""
         return self.optimizer.state
 
     @state.setter
@@ -123,9 +153,18 @@ class ShardedOptimizer(Optimizer):
         self.optimizer.state = state
 
     @property
-    def defaults(self) -> dict[str, Any]:  # type: ignore[override]
+    def defaults(self) -> dict[str, Any]:
         """The wrapped optimiser's defaults."""
         return self.optimizer.defaults
+
+    @defaults.setter
+    def defaults(self, defaults: dict[str, Any]) -> None:
+        self.optimizer.defaults = defaults
+
+    @property
+    def local_state(self) -> dict[Any, Any]:
+        """The state that this rank stores, by piece of a parameter. Using it is not collective."""
+        return self._ranks.access.local()
 
     @property
     def shares_parameters(self) -> bool:
@@ -135,29 +174,38 @@ class ShardedOptimizer(Optimizer):
 
     # ---- training ------------------------------------------------------------------------------------------------
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Average the gradients and update the parameters (a collective call). Return this rank's loss of a closure."""
-        with torch.enable_grad():
-            loss = None if closure is None else closure()
-        with self._ranks.call("step()", checks_writes=True) as met:
-            if met.written:
-                self._ranks.parameters.accept_writes(met.written)
-            if self._ranks.buffers:
-                self._ranks.buffers.broadcast(alike=met.are_buffers_alike)
+    def step(self, closure: Callable[[], Any] | None = None, **options: Any) -> Any:
+        """Average the gradients and update the parameters (a collective call). Return this rank's loss of a closure.
+
+        `options` go to the wrapped optimiser's step, and must be the same on all ranks.
+        """
+        if self._ranks.shards.is_replicated:
+            result = replicated.step(self._ranks, closure, options)
+        else:
+            if options and self._ranks.shards.elementwise:
+                raise TypeError(f"{type(self.optimizer).__name__}.step() takes no argument {next(iter(options))!r}")
+            with torch.enable_grad():
+                result = None if closure is None else closure()
+            self._step_shards(options)
+        self.optimizer._opt_called = True  # type: ignore[attr-defined]  # a scheduler of it warns otherwise
+        return result
+
+    def _step_shards(self, options: dict[str, Any]) -> None:
+        with self._ranks.begin_step() as met:
             is_one_node, states = all(block.sums_in_memory for block in met.blocks), len(self.state)
             sums = self._ranks.is_at(Stage.LOCAL) and self._ranks.shards.elementwise and is_one_node
             if not sums:
                 self._ranks.scatter(met)
-            with self._ranks.together():
+            with self._ranks.updating():
                 try:
-                    self._ranks.shards.update(met.used, sums=sums)
+                    self._ranks.shards.update(met.used, options, sums=sums)
                 finally:  # the copies stay equal, whatever the optimiser raises
-                    for block in met.blocks:
+                    # An optimiser that gets whole tensors may also move those without a gradient.
+                    for block in met.blocks if self._ranks.shards.elementwise else self._ranks.parameters.blocks:
                         block.publish()
                     self._ranks.parameters.mark_updated(met.used)
-        self._ranks.end_step(has_new_state=len(self.state) > states)
-        self.optimizer._opt_called = True  # type: ignore[attr-defined]  # a scheduler of it warns otherwise
-        return loss
+            has_new_state = len(self.state) > states
+        self._ranks.end_step(has_new_state=has_new_state)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear this rank's gradients, as the wrapped optimiser does."""
@@ -175,6 +223,8 @@ class ShardedOptimizer(Optimizer):
         with self._ranks.call(f"clip_grad_norm_({max_norm}, {norm_type}, {error_if_nonfinite})") as met:
             if not norm_type > 0:
                 raise in_step(ValueError(f"norm_type must be above 0, got {norm_type}"))
+            if self._ranks.shards.is_replicated:
+                self._ranks.gather(met)
             if self._ranks.gradients is None or self._ranks.is_at(Stage.WHOLE) or not met.used:
                 own = {entry.parameter: None for entry in met.used}
                 # In the model's order, which decides how the norm is rounded.
@@ -233,7 +283,7 @@ class ShardedOptimizer(Optimizer):
         """
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
-        with self._ranks.call("state_dict()"):
+        with self._ranks.call("state_dict()", stores_state=True):
             state = self._ranks.state.whole()
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             state = post_hook(self, state) or state
@@ -248,21 +298,26 @@ class ShardedOptimizer(Optimizer):
             with together(self._wire):
                 self._ranks.state.check(state_dict)
             with together(self._wire):
+                self._ranks.access.forget()
                 self._ranks.state.load(state_dict, own_kernels=False)
                 self._ranks.state.settle()
+            self._ranks.access.survey()
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return this rank's part of the state, for `save_checkpoint` (a collective call)."""
-        with self._ranks.call("save_checkpoint()"):
+        with self._ranks.call("save_checkpoint()", stores_state=True):
             return self._ranks.state.by_shard()
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Say which parts of a saved state this rank needs, for `load_checkpoint` (a collective call)."""
         with self._ranks.call("load_checkpoint()"):
-            self._ranks.state.check(state)
-            self._ranks.state.load(state, own_kernels=True)
+            with together(self._wire):
+                self._ranks.state.check(state)
+                self._ranks.access.forget()
+                self._ranks.state.load(state, own_kernels=True)
+            self._ranks.access.survey()
 
     @contextmanager
     def overwriting_parameters(self) -> Iterator[None]:

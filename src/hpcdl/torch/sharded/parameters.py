@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import hpcdl
+from hpcdl.arrays.torch import is_dtensor
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
 from hpcdl.ranks.verdict import together
@@ -200,7 +201,7 @@ class Parameters:
 def _check(new: Sequence[Entry], known: Sequence[Entry]) -> None:
     """Refuse parameters that cannot move into a flat buffer."""
     for entry in new:
-        if hasattr(entry.parameter, "to_local"):
+        if is_dtensor(entry.parameter):
             raise TypeError(f"{entry.name} is a DTensor, which is sharded already: use the optimiser unwrapped")
     spans = [
         (str(each.device), each.data_ptr(), each.data_ptr() + each.nbytes, entry.name)

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checkpoint.lazy import SavedTensor, Shard, mapped, read_into
+from hpcdl.torch.nested import downloaded, uploaded
 from hpcdl.torch.objects import allgather_object
 from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, load_state, parameters_of
 from hpcdl.torch.sharded import wrapped
+from hpcdl.torch.sharded.agreement import checksum_of_state
 from hpcdl.torch.sharded.block import Entry
 from hpcdl.torch.sharded.heap import release_freed_memory
 from hpcdl.torch.sharded.layout import shifted
@@ -28,6 +32,13 @@ class Run(NamedTuple):
     start: int
 
 
+@dataclass
+class Uncut:
+    """An entry of the program's own in an element-wise optimiser's state, of which each piece has all."""
+
+    value: Any
+
+
 class State:
     """Saves and loads the state of the pieces. Master weights are one more entry beside "state" and "param_groups"."""
 
@@ -40,11 +51,15 @@ class State:
     def whole(self) -> dict[str, Any]:
         """Return a copy of the whole state on every rank (a collective call)."""
         own, entries = self._own(), self._entries()
+        if self._shards.is_replicated:
+            return copy.deepcopy(own)
+        self._check_extras(own)
         return own | {name: self._gathered(own[name], entries) for name in ("state", MASTER_WEIGHTS) if name in own}
 
     def by_shard(self) -> dict[str, Any]:
         """Return this rank's part of the state, for a checkpoint (a collective call)."""
         own = self._own()
+        self._check_extras(own)
         for part in (own[name] for name in ("state", MASTER_WEIGHTS) if name in own):
             for number, entry in enumerate(entries := self._entries()):
                 if self._shards.elementwise and _is_cut_out_of_order(entry):
@@ -56,12 +71,20 @@ class State:
                     part[number] = mapped(part[number], lambda each, entry=entry: _as_shard(each, entry))  # type: ignore[misc]
         return own
 
+    def _check_extras(self, own: dict[str, Any]) -> None:
+        """Raise MismatchError if the optimiser's own `state_dict` has added something of this rank's tensors only."""
+        if self._shards.elementwise or self._shards.is_replicated:
+            return
+        extras = {key: checksum_of_state(own[key]) for key in own.keys() - {"state", "param_groups", MASTER_WEIGHTS}}
+        first, *others = self._parameters.channel.wire.allgather(extras)
+        for key in (key for each in others for key in sorted(first | each) if first.get(key) != each.get(key)):
+            problem = f"{key!r} of {type(self._optimizer).__name__}.state_dict() depends on the tensors that a rank has"
+            raise in_step(MismatchError(f"{problem}: pass independent=False"))
+
     def _own(self) -> dict[str, Any]:
         """Return the unsharded layout with what this rank has of it, where a cut tensor is a `Run`."""
         self.settle()
         optimizer, entries = self._optimizer, self._entries()
-        for key in [key for key, state in optimizer.state.items() if isinstance(state, dict) and not state]:
-            del optimizer.state[key]  # left by a look into the defaultdict
         with wrapped.restricted(optimizer, self._grouped_tensors()):
             local = optimizer.state_dict()
         local_states = (local["state"].get(number) for group in local["param_groups"] for number in group["params"])
@@ -88,6 +111,15 @@ class State:
         own_state = local | {"state": states, "param_groups": groups}
         return own_state | {MASTER_WEIGHTS: masters} if self._shards.has_masters else own_state
 
+    def gather(self, entry: Entry) -> Any:
+        """Return a copy of one parameter's whole state on every rank (a collective call)."""
+        pieces, own = self._shards.pieces[entry], {}
+        if states := [self._optimizer.state[each.tensor] for each in pieces if each.tensor in self._optimizer.state]:
+            state = _joined_states(states, pieces) if self._shards.elementwise else states[0]
+            own[0] = mapped(state, lambda each: each if isinstance(each, Run) else downloaded(each))
+        whole = uploaded(self._gathered(own, [entry]).get(0, {}), entry.parameter.device)
+        return mapped(whole, lambda each: each.clone() if isinstance(each, Tensor) else each)  # no views
+
     def _gathered(self, own: dict[Any, Any], entries: Sequence[Entry]) -> dict[Any, Any]:
         """Return the whole values of all ranks' entries, by parameter number (a collective call)."""
         everybody = allgather_object(mapped(own, _on_host), self._parameters.comm)
@@ -105,12 +137,16 @@ class State:
         if theirs != ours:
             raise ValueError(f"the state has groups of {theirs} parameters, the optimiser has groups of {ours}")
         for number, entry in zip(_numbers(saved), self._entries(), strict=True):
-            state = saved["state"].get(number, {}) if self._shards.elementwise else {}
-            tensors = {key: each for key, each in state.items() if _is_per_element(key, each)}
-            for key, each in (tensors | {"master weight": saved.get(MASTER_WEIGHTS, {}).get(number)}).items():
-                if each is not None and each.shape != entry.parameter.shape:
-                    shapes = f"{tuple(each.shape)} in the state, the parameter has {tuple(entry.parameter.shape)}"
-                    raise ValueError(f"{key} of {entry.name} has shape {shapes}")
+            self.check_entry(entry, saved["state"].get(number, {}))
+            _check_shape("master weight", saved.get(MASTER_WEIGHTS, {}).get(number), entry)
+
+    def check_entry(self, entry: Entry, state: Any) -> None:
+        """Raise TypeError or ValueError if a parameter's whole state cannot be cut."""
+        if self._shards.elementwise:
+            if not isinstance(state, dict):
+                raise TypeError(f"the state of {entry.name} must be a dict, got {type(state).__name__}")
+            for key in wrapped.PER_ELEMENT:
+                _check_shape(key, state.get(key), entry)
 
     @torch.no_grad()
     def load(self, saved: dict[str, Any], *, own_kernels: bool) -> None:
@@ -138,16 +174,20 @@ class State:
             load_state(self._optimizer, local, own_kernels=own_kernels)
         # Loading may have copied tensors that are yet to be filled.
         for tensor, state in zip((each for group in tensors for each in group), states, strict=True):
-            if state:
+            if isinstance(state, dict) and state:
                 kept = {key: each for key, each in state.items() if key not in wrapped.SCALARS}
                 self._optimizer.state[tensor].update(kept)
 
-    def adopt(self, entries: Sequence[Entry]) -> None:
-        """Cut the whole state that these parameters had before they got pieces."""
-        for entry in entries:
-            if state := self._optimizer.state.pop(entry.parameter, None):
-                self._optimizer.state.update(zip(self._tensors(entry), self._cut(state, entry), strict=True))
+    def put(self, entry: Entry, state: Any) -> None:
+        """Keep this rank's part of one parameter's whole state."""
+        self.remove(entry)
+        self._optimizer.state.update(zip(self._tensors(entry), self._cut(state, entry), strict=True))
         self.settle()
+
+    def remove(self, entry: Entry) -> None:
+        """Drop this rank's part of one parameter's state."""
+        for tensor in self._tensors(entry):
+            self._optimizer.state.pop(tensor, None)
 
     def settle(self) -> None:
         """Finish a `load` whose tensors have been filled."""
@@ -155,26 +195,22 @@ class State:
             destination, source = self._pending.pop()
             destination.copy_(source)
 
-    def _cut(self, state: dict[str, Any], entry: Entry) -> list[dict[str, Any]]:
+    def _cut(self, state: Any, entry: Entry) -> list[Any]:
         """Return the state of each of this rank's tensors of a parameter."""
         tensors, pieces = self._tensors(entry), self._shards.pieces.get(entry, [])
         if not (pieces and self._shards.elementwise):
             casts = self._shards.elementwise or any(piece.has_master for piece in pieces)
-            return [
-                {
-                    key: mapped(value, partial(_copied, like=None if key in wrapped.SCALARS else like, casts=casts))
-                    for key, value in state.items()
-                }
-                for like in tensors
-            ]
+            return [_copied_state(state, like, casts=casts) for like in tensors]
         states: list[dict[str, Any]] = [{} for _ in pieces]
         for key, value in state.items():
-            if _is_per_element(key, value):
+            if _is_per_element(key, value) and (key in wrapped.PER_ELEMENT or _is_like(value, tensors[0], entry)):
                 flat = tensors[0].new_empty(pieces[-1].span.stop - pieces[0].span.start)
                 self._read(value, flat, pieces[0])
-                parts = [flat[shifted(piece.span, pieces[0].span.start)] for piece in pieces]
-            else:
+                parts: list[Any] = [flat[shifted(piece.span, pieces[0].span.start)] for piece in pieces]
+            elif key in wrapped.SCALARS or value is None:
                 parts = [copy.deepcopy(value) for _ in pieces]
+            else:
+                parts = [Uncut(mapped(value, partial(_copied, like=tensors[0], casts=False)))] * len(pieces)
             for own, part in zip(states, parts, strict=True):
                 own[key] = part
         return states
@@ -202,7 +238,9 @@ class State:
 
     def _tensors(self, entry: Entry) -> list[Tensor]:
         """Return the keys of a parameter's state here. All ranks keep that of one that was never trainable."""
-        return [piece.tensor for piece in self._shards.pieces[entry]] if entry.block else [entry.parameter]
+        if not entry.block or self._shards.is_replicated:
+            return [entry.parameter]
+        return [piece.tensor for piece in self._shards.pieces[entry]]
 
     def _grouped_tensors(self) -> list[list[Tensor]]:
         entries = self._parameters.entries
@@ -219,6 +257,16 @@ def _start(piece: Piece) -> int:
 
 def _is_per_element(key: str, value: Any) -> bool:
     return isinstance(value, Tensor | SavedTensor) and key not in wrapped.SCALARS
+
+
+def _is_like(value: Tensor | SavedTensor, piece: Tensor, entry: Entry) -> bool:
+    return value.shape == entry.shape and value.dtype == piece.dtype
+
+
+def _check_shape(name: str, value: Any, entry: Entry) -> None:
+    if isinstance(value, Tensor | SavedTensor) and value.shape != entry.parameter.shape:
+        shapes = f"{tuple(value.shape)} in the state, the parameter has {tuple(entry.parameter.shape)}"
+        raise ValueError(f"{name} of {entry.name} has shape {shapes}")
 
 
 def _is_in_c_order(entry: Entry) -> bool:
@@ -247,7 +295,7 @@ def _joined_states(states: Sequence[dict[str, Any]], pieces: Sequence[Piece]) ->
                 state[key] = flat[shifted(piece.span, pieces[0].span.start)].copy_(state[key])
                 release_freed_memory()
         joined[key] = Run(_joined([state[key] for state in states]), _start(pieces[0]))
-    return {key: joined[key] for key in states[0]}
+    return {key: each.value if isinstance(each := joined[key], Uncut) else each for key in states[0]}
 
 
 def _as_shard(value: Any, entry: Entry) -> Any:
@@ -279,6 +327,16 @@ def _united(values: Sequence[Any], entry: Entry) -> Any:
 
 def _allocated(value: Any) -> Any:
     return mapped(value, lambda each: _copied(each, None, False) if isinstance(each, SavedTensor) else each)
+
+
+def _copied_state(state: Any, like: Tensor, *, casts: bool) -> Any:
+    """Return a copy of the whole state of `like`, which need not be a dict."""
+    if not isinstance(state, dict):
+        return mapped(state, partial(_copied, like=like, casts=casts))
+    return {
+        key: mapped(value, partial(_copied, like=None if key in wrapped.SCALARS else like, casts=casts))
+        for key, value in state.items()
+    }
 
 
 def _copied(value: Any, like: Tensor | None, casts: bool) -> Any:

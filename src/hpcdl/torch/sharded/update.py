@@ -19,6 +19,9 @@ from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.layout import flattened, overlap, shifted
 from hpcdl.torch.sharded.means import Mean
 
+HALVES = (torch.bfloat16, torch.float16)
+"""The dtypes that get master weights."""
+
 
 @dataclass(eq=False)
 class Piece:
@@ -44,8 +47,10 @@ Tile = tuple[Block, slice, list[Piece]]
 class Shards:
     """The `pieces` of each parameter that this rank owns, and their update."""
 
-    def __init__(self, optimizer: Optimizer, *, master_weights: bool, reduced: bool) -> None:
-        self.optimizer, self.elementwise = optimizer, wrapped.is_elementwise(optimizer)
+    def __init__(self, optimizer: Optimizer, *, master_weights: bool, reduced: bool, replicated: bool) -> None:
+        self.is_replicated = replicated
+        """Whether the optimiser needs all tensors at once. Then there are no pieces, and every rank has all state."""
+        self.optimizer, self.elementwise = optimizer, wrapped.is_elementwise(optimizer) and not replicated
         self.pieces: dict[Entry, list[Piece]] = {}
         self.has_masters = self.keeps_gradients = False
         self._tiles: list[Tile] = []
@@ -54,11 +59,13 @@ class Shards:
     def add(self, block: Block) -> None:
         """Cut this rank's shard of a new block into pieces."""
         self.pieces |= {entry: [] for entry in block.entries}
+        if self.is_replicated:
+            return
         if self.elementwise and block.sums_in_memory and not self._reduced:
             block.keep_own_gradients()
             self.keeps_gradients = True
         masters = None
-        if self._master_weights and block.dtype in (torch.bfloat16, torch.float16):
+        if self._master_weights and block.dtype in HALVES:
             masters, self.has_masters = block.values[block.shard].float(), True
         for tile in block.tiles(block.shard) if self.elementwise else [block.shard]:
             spans = [(entry, overlap(entry.span, tile)) for entry in block.entries]
@@ -76,15 +83,16 @@ class Shards:
             return Piece(entry, span, values, view(masters[shifted(span, block.shard.start)]).requires_grad_())
         return Piece(entry, span, values, values if self.elementwise else entry.parameter)
 
-    def update(self, used: Collection[Entry], *, sums: bool) -> None:
-        """Step the pieces of the used parameters. With `sums` the node's gradients are averaged on the way."""
+    def update(self, used: Collection[Entry], options: dict[str, Any], *, sums: bool) -> None:
+        """Step the pieces of the used parameters. With `sums` the node's gradients are averaged on the way.
+
+        `options` are further arguments of the step of an optimiser that gets whole tensors.
+        """
         groups = {each: number for number, group in enumerate(self.optimizer.param_groups) for each in group["params"]}
         if not self.elementwise:
             # Once, and with the unused ones: it may count its calls, or move parameters that have no gradient.
             pieces = [each for own in self.pieces.values() for each in own if each.entry.parameter in groups]
-            place = {each: number for number, each in enumerate(groups)}
-            pieces.sort(key=lambda each: place[each.entry.parameter])
-            self._step_whole(pieces, [self._gradient(each) if each.entry in used else None for each in pieces], groups)
+            self._step_whole(pieces, [self._gradient(each) if each.entry in used else None for each in pieces], options)
             return
         tiles = [(block, tile, [each for each in own if each.entry in used]) for block, tile, own in self._tiles]
         tiles = [(block, tile, pieces) for block, tile, pieces in tiles if pieces]
@@ -153,21 +161,20 @@ class Shards:
         flat = entry.block.gradients[piece.span]
         return flat if self.elementwise else entry.shaped(flat)
 
-    def _step_whole(self, pieces: Sequence[Piece], gradients: list[Tensor | None], groups: dict[Tensor, int]) -> None:
-        tensors: list[list[Tensor]] = [[] for _ in self.optimizer.param_groups]
+    def _step_whole(self, pieces: Sequence[Piece], gradients: list[Tensor | None], options: dict[str, Any]) -> None:
         with ExitStack() as undo:
             for piece, gradient in zip(pieces, gradients, strict=True):
                 tensor = piece.tensor
-                tensors[groups[piece.entry.parameter]].append(tensor)
                 if piece.has_master:
                     refresh_master(piece)
+                    tensor.__dict__ = vars(piece.entry.parameter)  # marks such as `no_weight_decay`
                 else:  # the model's view of it is copy-on-write
                     undo.callback(setattr, tensor, "data", tensor.data)
                     tensor.data = piece.values
                 undo.callback(setattr, tensor, "grad", tensor.grad)
                 tensor.grad = None if gradient is None else self._as_accepted(gradient, piece)
-            with wrapped.restricted(self.optimizer, tensors):
-                wrapped.step(self.optimizer)
+            with wrapped.only(self.optimizer, {each.entry.parameter: each.tensor for each in pieces}):
+                wrapped.step(self.optimizer, **options)
             for piece in pieces:
                 if piece.tensor.data_ptr() != piece.values.data_ptr():  # a master, or the step has assigned to .data
                     piece.values.copy_(piece.tensor)

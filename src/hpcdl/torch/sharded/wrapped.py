@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +27,14 @@ ELEMENTWISE = (
 )
 SCALARS = ("step", "mu_product", "eta", "mu")
 """What these keep once for a tensor. Only the name tells it from the other state of a 0-dimensional parameter."""
+PER_ELEMENT = (
+    *("momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "grad_avg", "sum"),
+    *("acc_delta", "prev", "step_size", "ax"),
+)
+"""What they keep in the parameter's shape. Any other entry is the program's."""
 FORWARDED = ("step", "state_dict", "load_state_dict", "add_param_group")
+NOT_FORWARDED = ("_sharded_by", "_step_supports_amp_scaling")
+"""Attributes that the wrapper lacks. With the second, torch's GradScaler would leave unscaling to the step."""
 
 
 def check(optimizer: Any) -> None:
@@ -39,6 +47,17 @@ def check(optimizer: Any) -> None:
         raise TypeError(f"this {type(optimizer).__name__} is distributed or sharded already: pass a plain optimiser")
     if any(group.get("differentiable") for group in optimizer.param_groups):
         raise ValueError("an optimiser with differentiable=True cannot be sharded")
+    for name in FORWARDED:
+        method = vars(optimizer).get(name)
+        # A scheduler's wrapper marks itself, and functools.wraps copies that mark to a wrapper of it.
+        is_schedulers = hasattr(method, "_wrapped_by_lr_sched") and not hasattr(
+            getattr(method, "__wrapped__", None), "_wrapped_by_lr_sched"
+        )
+        if method and not is_schedulers:
+            raise TypeError(
+                f"{name} of this {type(optimizer).__name__} was replaced, and the replacement would not be called: "
+                "replace that of the ShardedOptimizer instead, or register a hook"
+            )
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:
@@ -91,7 +110,30 @@ def restricted(optimizer: Optimizer, tensors: Sequence[list[Tensor]]) -> Iterato
             group["params"] = own
 
 
-def step(optimizer: Optimizer) -> None:
+@contextmanager
+def only(optimizer: Optimizer, tensors: Mapping[Tensor, Tensor]) -> Iterator[None]:
+    """As `restricted`, with the tensors that stand for some parameters, in their order and with their names."""
+    groups = optimizer.param_groups
+    named = [(group, group["param_names"]) for group in groups if "param_names" in group]
+    for group, names in named:
+        group["param_names"] = [name for name, each in zip(names, group["params"], strict=False) if each in tensors]
+    try:
+        with restricted(
+            optimizer, [[tensors[each] for each in group["params"] if each in tensors] for group in groups]
+        ):
+            yield
+    finally:
+        for group, names in named:
+            group["param_names"] = names
+
+
+def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
     """Run the optimiser's step without torch's global hooks, which run once around the whole sharded step."""
     method: Any = type(optimizer).step
-    (method.__wrapped__ if getattr(method, "hooked", False) else method)(optimizer)
+    return (method.__wrapped__ if getattr(method, "hooked", False) else method)(optimizer, *args, **kwargs)
+
+
+def takes_closure(optimizer: Optimizer) -> bool:
+    """Return whether the first argument of its step is a closure, as in torch."""
+    first = [*inspect.signature(type(optimizer).step).parameters.values()][1:2]
+    return any("closure" in each.name or each.kind is each.VAR_POSITIONAL for each in first)

@@ -1,0 +1,146 @@
+"""`optimizer.state` as a program sees it: whole and by parameter, although each rank stores only its pieces."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from hpcdl.torch.private import shares_storage
+
+if TYPE_CHECKING:
+    from hpcdl.torch.sharded.block import Entry
+
+
+class StateView(MutableMapping[Any, Any]):
+    """Behaves as torch's `defaultdict(dict)`. Looking up a parameter's sharded state gathers it (a collective call).
+
+    The result is a plain dict of plain tensors. It is cut again at the next step, with what the program has done to it.
+    """
+
+    def __init__(
+        self, entries: Mapping[Tensor, Entry], gather: Callable[[], Callable[[StateView, Entry], Any] | None]
+    ) -> None:
+        self.local: dict[Any, Any] = defaultdict(dict)
+        """What the optimiser's step works on: the state of this rank's pieces, and all that is not sharded."""
+        self.present: dict[Entry, None] = {}
+        """The sharded parameters that have state on any rank."""
+        self.whole: dict[Entry, Any] = {}
+        """Those that were gathered or assigned. These take precedence over their pieces."""
+        self.unsharded: dict[Any, None] = {}
+        """The other keys: parameters that were never trainable, and what is no parameter."""
+        self.has_removals = False
+        self._entries, self.gather = entries, gather
+
+    def entry(self, key: Any) -> Entry | None:
+        """Return the key's entry if it is a sharded parameter."""
+        entry = self._entries.get(key)
+        return entry if entry and entry.block else None
+
+    def __contains__(self, key: Any) -> bool:
+        return entry in self.present if (entry := self.entry(key)) else key in self.unsharded
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter([*self.unsharded, *(each.parameter for each in self.present)])
+
+    def __len__(self) -> int:
+        return len(self.unsharded) + len(self.present)
+
+    def __getitem__(self, key: Any) -> Any:
+        if key not in self:
+            self[key] = {}
+        if not (entry := self.entry(key)):
+            return self.local[key]
+        if entry not in self.whole:
+            if not (gather := self.gather()):
+                raise RuntimeError("this optimiser's state was sharded: keep the ShardedOptimizer, and use that")
+            self.whole[entry] = gather(self, entry)
+        return self.whole[entry]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        if entry := self.entry(key):
+            self.present[entry], self.whole[entry] = None, value
+        else:
+            self.unsharded[key], self.local[key] = None, value
+
+    def __delitem__(self, key: Any) -> None:
+        if key not in self:
+            raise KeyError(key)
+        if entry := self.entry(key):
+            del self.present[entry]
+            self.whole.pop(entry, None)
+            self.has_removals = True
+        else:
+            del self.unsharded[key], self.local[key]
+
+    # Mapping's own versions of these rely on a KeyError, which a defaultdict never raises.
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        if key not in self:
+            return default
+        return self[key]
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+        if key not in self and default:
+            return default[0]
+        value = self.get(key)
+        del self[key]
+        return value
+
+    def popitem(self) -> tuple[Any, Any]:
+        if not self:
+            raise KeyError("popitem(): the optimiser has no state")
+        key = [*self][-1]
+        return key, self.pop(key)
+
+    def clear(self) -> None:
+        for key in self:
+            del self[key]
+        self.local.clear()
+
+    def copy(self) -> defaultdict[Any, Any]:
+        """Return a shallow copy, as a dict does (a collective call)."""
+        return defaultdict(dict, self.items())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.copy().__reduce__()  # type: ignore[return-value]
+
+    def __repr__(self) -> str:
+        return f"<sharded optimiser state of {[*self.unsharded, *(each.name for each in self.present)]}>"
+
+
+def is_referenced(container: Any, key: Any) -> bool:
+    """Return whether anything but the container refers to this item, to a part of it, or to their memory."""
+    alone = {0: object()}
+    has_others = sys.getrefcount(container[key]) > sys.getrefcount(alone[0])
+    value = container[key]
+    if isinstance(value, Tensor):
+        return has_others or (value.layout == torch.strided and shares_storage(value))
+    if isinstance(value, dict | list | tuple):
+        keys = value if isinstance(value, dict) else range(len(value))
+        return (has_others and not isinstance(value, tuple)) or any(is_referenced(value, each) for each in keys)
+    return has_others and hasattr(value, "__dict__") and not callable(value)
+
+
+def overwritten(old: Any, new: Any) -> Any:
+    """Return `old` with the contents of `new`, so that references to it follow; or `new` if it is of another form."""
+    if isinstance(old, Tensor) and isinstance(new, Tensor):
+        if (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout):
+            with suppress(RuntimeError):  # an expanded tensor, or one that was made in inference mode
+                return old.copy_(new)
+    elif isinstance(old, dict) and isinstance(new, dict):
+        items = {key: overwritten(old.get(key), each) for key, each in new.items()}
+        old.clear()
+        old.update(items)
+        return old
+    return new
