@@ -13,6 +13,7 @@ from .algorithms.circulant import circulant, circulant_cost
 from .algorithms.direct import direct, direct_cost
 from .algorithms.doubling import doubling, doubling_cost
 from .algorithms.halving import folded, folded_cost, folded_owners, halving, halving_cost, halving_owners
+from .algorithms.prefix import chain, chain_cost, prefix_doubling, prefix_doubling_cost
 from .algorithms.ring import ring, ring_cost
 from .algorithms.tree import tree, tree_cost, tree_owners
 from .own import busiest, checked
@@ -53,6 +54,15 @@ FLAT = {
         Algorithm("tree", tree, tree_cost, owners=tree_owners),
     )
 }
+
+PAIRWISE = ("gather", "scatter", "alltoall", "alltoallv", "allgatherv", "gatherv", "scatterv")
+"""The collectives in which each piece goes straight from one rank to another."""
+SCANS = ("scan", "exscan")
+PREFIX = {
+    "doubling": Algorithm("doubling", prefix_doubling, prefix_doubling_cost, whole=True),
+    "chain": Algorithm("chain", chain, chain_cost, whole=True),
+}
+"""The algorithms of the scans, which cannot be derived from an all-reduce. Their cost is that of a scan."""
 
 HIERARCHICAL = {"by_node": (by_node, by_node_cost), "by_master": (by_master, by_master_cost)}
 """What runs a flat algorithm between nodes, and its cost in two parts."""
@@ -158,6 +168,10 @@ def find(
 
     Raises ValueError for an unknown name, or if it does not support `size` ranks. By default all ranks are on one node.
     """
+    if collective in SCANS:
+        if not isinstance(algorithm, str) or (prefix_name := ALIASES.get(algorithm, algorithm)) not in PREFIX:
+            raise ValueError(f"{algorithm} does not support {collective}; its schedules are {', '.join(PREFIX)}")
+        return PREFIX[prefix_name]
     if callable(algorithm):
         own = _own(algorithm)
         if collective != "allreduce":
@@ -181,6 +195,10 @@ def find(
 
 def names(size: int = 1, collective: str = "allreduce", nodes: Nodes | None = None) -> list[str]:
     """Return the names of the algorithms that support a collective on `size` ranks; with `nodes`, also by_node:X."""
+    if collective in SCANS:
+        return [*PREFIX]
+    if collective in PAIRWISE:
+        return ["direct"]
     between = [] if nodes is None else _able(len(nodes), collective)
     return [
         *_able(size, collective),

@@ -14,8 +14,8 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
-from .catalogue import Algorithm
-from .schedule import Copy, Nodes, Reduce, Round, ScheduleError, Send, Span, Step, cut
+from .catalogue import SCANS, Algorithm
+from .schedule import Copy, Nodes, Reduce, Round, ScheduleError, Send, Span, Step, blocks
 from .whole import Program, Schedule
 
 MOST_PROVED = 64
@@ -72,7 +72,9 @@ def play(
         if player.number == len(player.rounds):
             return
         active = [(index, step) for index, step in enumerate(player.steps) if step.span.lo < step.span.hi]
-        if clash := _clash([step for _, step in active]):
+        # The last round of an exclusive scan sends the finished sum from scratch, and receives into the result.
+        shifts = schedule.collective == "exscan" and player.number == len(player.program.reducing)
+        if not shifts and (clash := _clash([step for _, step in active])):
             raise wrong(player, clash[0], f"{clash[1]} touches what the same round receives in place")
         player.open_steps = len(active)
         for index, step in active:
@@ -174,13 +176,14 @@ def verify(schedule: Schedule) -> None:
     - every send meets one receive of the same span, in an order that cannot deadlock;
     - every rank ends with what its collective promises, each contribution counted exactly once;
     - each sum is in the span that whoever completes it returns, where a mean is divided;
-    - all ranks add in the same bracketing, (lower rank's, higher rank's): their bits are equal.
+    - all ranks add in the same bracketing, (lower rank's, higher rank's): their bits are equal. In a scan each
+      rank has a sum of its own.
     """
     bit = {rank: 1 << place for place, rank in enumerate(schedule.group)}
     everybody = sum(bit.values())
     done = 1 << schedule.size  # beside the ranks: the value is finished
-    owners = [rank for rank, block in zip(schedule.group, cut(Span(0, schedule.n), schedule.size), strict=True)
-              for _ in range(block.size)]  # fmt: skip
+    parts = blocks(schedule.n, schedule.size, schedule.edges)
+    owners = [rank for rank, block in zip(schedule.group, parts, strict=True) for _ in range(block.size)]
     brackets: dict[tuple[int, int], int] = {}
     from_owners = schedule.collective in ("allgather", "gather", "alltoall")
     from_root = schedule.collective in ("broadcast", "scatter")
@@ -209,9 +212,13 @@ def verify(schedule: Schedule) -> None:
             return owners[element] == rank
         if schedule.collective == "alltoall":
             return owners[element * schedule.size % schedule.n] == rank
+        if schedule.collective == "exscan":
+            return rank != schedule.group[0]
         return schedule.collective not in ("reduce", "gather") or rank == schedule.root
 
-    def promised(element: int) -> int:
+    def promised(rank: int, element: int) -> int:
+        if schedule.collective in SCANS:
+            return (bit[rank] << (schedule.collective == "scan")) - 1 | done
         if from_owners:
             return bit[owners[element]]
         return bit[schedule.root] if from_root else everybody | done
@@ -220,11 +227,11 @@ def verify(schedule: Schedule) -> None:
         rank: [(bit[rank], place) if has(rank, element) else (0, -1) for element in range(schedule.n)]
         for place, rank in enumerate(schedule.group)
     }
-    brackets_of: dict[int, int] = {}
+    brackets_of: dict[tuple[int, int], int] = {}
     for rank, vector in play(schedule, start, add, finish).items():
         for element in (element for element in range(schedule.n) if wants(rank, element)):
-            (counted, bracket), right = vector[element], promised(element)
-            if counted == right and brackets_of.setdefault(element, bracket) == bracket:
+            (counted, bracket), right = vector[element], promised(rank, element)
+            if counted == right and brackets_of.setdefault((element, right), bracket) == bracket:
                 continue
             lacking = [other for other in schedule.group if bit[other] & right & ~counted]
             foreign = [other for other in schedule.group if bit[other] & counted & ~right]

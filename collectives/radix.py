@@ -75,9 +75,6 @@ class RadixSchedule(Schedule):
     Without `nodes`, each rank is a node. They must be in the order of their first ranks, each in ascending order.
     """
 
-    edges: Sequence[int] | None = None
-    """Where each rank's part of the vector begins, and the last one ends, if the parts are not even."""
-
     ordered = True
 
     def program(self, rank: int) -> Program:
@@ -163,6 +160,7 @@ def radix_schedule(
     nodes: Sequence[int] | Sequence[Sequence[int]] | None = None,
     collective: str = "allreduce",
     root: int | None = None,
+    counts: Sequence[int] | None = None,
 ) -> RadixSchedule:
     """Return the `Schedule` of `radix`, also for gather, scatter and alltoall. The arguments are those of `schedule`.
 
@@ -172,9 +170,10 @@ def radix_schedule(
         raise ValueError(f"no collective is called {collective!r}; there are {', '.join(COLLECTIVES)}")
     if collective == "alltoall" and size > 0 and (n := 2 * size**2 if n is None else n) % size**2:
         raise ValueError(f"n must be a multiple of {size**2}, for a piece from each of {size} ranks to each, got {n}")
-    checked = schedule("direct", size, n, nodes=nodes, root=root)
+    like = "allgather" if collective in ("gather", "scatter") else collective
+    checked = schedule("direct", size, n, nodes=nodes, collective=like, root=root, counts=counts)
     ordered = checked.nodes and tuple(sorted(tuple(sorted(node)) for node in checked.nodes))
-    return RadixSchedule(collective, RADIX, checked.group, checked.n, checked.root, ordered)
+    return RadixSchedule(collective, RADIX, checked.group, checked.n, checked.root, ordered, checked.edges)
 
 
 def merged(spans: Iterable[Span]) -> list[Span]:

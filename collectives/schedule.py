@@ -11,6 +11,7 @@ A schedule is, for each rank, a list of rounds; a round is a tuple of steps. Wha
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias
@@ -94,6 +95,20 @@ def block_owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple
         yield place, Span(lo, min(end, hi))
         place += 1
         lo, end = end, end + each + (place < longer)
+
+
+def edge_owners(edges: Sequence[int], part: Span) -> Iterator[tuple[int, Span]]:
+    """The places with elements of a part, each with those, where place r has `edges[r]` to `edges[r + 1]`."""
+    lo, hi = part
+    while lo < hi:
+        place = bisect_right(edges, lo) - 1
+        yield place, Span(lo, min(edges[place + 1], hi))
+        lo = edges[place + 1]
+
+
+def blocks(n: int, parts: int, edges: Sequence[int] | None = None) -> list[Span]:
+    """Cut n elements at the edges, which begin with 0 and end with n; without edges, evenly."""
+    return cut(Span(0, n), parts) if edges is None else [Span(lo, hi) for lo, hi in pairwise(edges)]
 
 
 def overlap(one: Span, other: Span) -> Span:

@@ -6,6 +6,8 @@ Only the half that reduces is written in the algorithms. What follows it is made
 - reduce-scatter: each finished piece is dealt to the rank whose block it is;
 - reduce: each finished piece is dealt to the root;
 - all-gather and broadcast: reduce-scatter and reduce, mirrored.
+
+The scans have algorithms of their own. An exclusive scan is the scan of all ranks but the last, shifted by one rank.
 """
 
 from __future__ import annotations
@@ -13,14 +15,34 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
+from numbers import Integral
 from typing import ClassVar, NamedTuple
 
 from .algorithms.by_node import packed
-from .catalogue import Algorithm, find
-from .schedule import Copy, Function, Nodes, Round, Send, Span, block, block_owners, cut, deal, drain, mirror
+from .catalogue import SCANS, Algorithm, find
+from .schedule import (
+    Copy,
+    Function,
+    Nodes,
+    Round,
+    Send,
+    Span,
+    block,
+    block_owners,
+    blocks,
+    cut,
+    deal,
+    drain,
+    edge_owners,
+    mirror,
+)
 from .timing.cost import Cost, counted
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "reduce", "broadcast")
+
+MAX_RANKS = 1 << 22
+"""The most ranks of a `schedule`. Its lists of ranks and rounds take memory in proportion."""
 
 
 class Program(NamedTuple):
@@ -31,11 +53,24 @@ class Program(NamedTuple):
     handing: list[Round]
 
 
-def program(collective: str, algorithm: Algorithm, group: Sequence[int], me: int, span: Span, root: int = 0) -> Program:
-    """Return the `Program` of the rank at index `me` of the group; `root` is an index too."""
+def program(
+    collective: str,
+    algorithm: Algorithm,
+    group: Sequence[int],
+    me: int,
+    span: Span,
+    root: int = 0,
+    edges: Sequence[int] | None = None,
+) -> Program:
+    """Return the `Program` of the rank at index `me` of the group; `root` is an index too.
+
+    In a reduce-scatter or an all-gather with uneven blocks, index r has the elements `edges[r]` to `edges[r + 1]`.
+    """
     size = len(group)
+    if collective in SCANS:
+        return _scan(algorithm, group, me, span, exclusive=collective == "exscan")
     if collective not in COLLECTIVES:
-        raise ValueError(f"no collective is called {collective!r}; there are {', '.join(COLLECTIVES)}")
+        raise ValueError(f"no collective is called {collective!r}; there are {', '.join(COLLECTIVES + SCANS)}")
     rooted = collective in ("reduce", "broadcast")
     if rooted:
         # The root comes first: that is where a tree ends.
@@ -44,20 +79,38 @@ def program(collective: str, algorithm: Algorithm, group: Sequence[int], me: int
     reducing, finished = drain(algorithm.gather(group, me, span))
     if collective == "allreduce":
         return Program(reducing, finished, mirror(reducing))
-    dealt = _dealt(algorithm, group, me, span, finished, 1 if rooted else size)
+    dealt = _dealt(algorithm, group, me, span, finished, 1 if rooted else size, edges)
     if collective in ("reduce_scatter", "reduce"):
         return Program(reducing, finished, [dealt] if dealt else [])
     return Program([], Span(span.lo, span.lo), mirror([*reducing, dealt]))
 
 
-def _dealt(algorithm: Algorithm, group: Sequence[int], me: int, span: Span, finished: Span, takers: int) -> Round:
+def _scan(algorithm: Algorithm, group: Sequence[int], me: int, span: Span, *, exclusive: bool) -> Program:
+    if not exclusive:
+        return Program(*drain(algorithm.gather(group, me, span)), [])
+    receives = [Copy(group[me - 1], span)] if me else []
+    if me == len(group) - 1:
+        return Program([], Span(span.lo, span.lo), [(*receives,)] if receives else [])
+    return Program(*drain(algorithm.gather(group[:-1], me, span)), [(Send(group[me + 1], span), *receives)])
+
+
+def _dealt(
+    algorithm: Algorithm,
+    group: Sequence[int],
+    me: int,
+    span: Span,
+    finished: Span,
+    takers: int,
+    edges: Sequence[int] | None,
+) -> Round:
     """The round of `deal` in which the first `takers` places get a block of the span each."""
     nothing = Span(span.hi, span.hi)
     if algorithm.owners is None:
-        wanted = cut(span, takers) + [nothing] * (len(group) - takers)
+        wanted = blocks(span.hi, takers, edges) if edges else cut(span, takers) + [nothing] * (len(group) - takers)
         return deal(group, me, _owned(algorithm, tuple(group), span), wanted)
-    targets = block_owners(range(takers), span, finished)
-    sources = sorted(algorithm.owners(group, span, block(span, takers, me))) if me < takers else []
+    targets = edge_owners(edges, finished) if edges else block_owners(range(takers), span, finished)
+    mine = Span(*edges[me : me + 2]) if edges else block(span, takers, me) if me < takers else nothing
+    sources = sorted(algorithm.owners(group, span, mine)) if mine.size else []
     sends = [Send(group[you], piece) for you, piece in targets if you != me]
     return (*sends, *[Copy(group[you], piece) for you, piece in sources if you != me])
 
@@ -82,6 +135,8 @@ class Schedule:
     """A rank of the group."""
     nodes: Nodes | None = None
     """The ranks on each node, for the algorithms that tell nodes apart."""
+    edges: Sequence[int] | None = None
+    """Where each rank's part of the vector begins, and the last one ends, if the parts are not even."""
 
     ordered: ClassVar[bool] = False
     """Whether a round adds all its terms in the order of their ranks, the receiver's own among them."""
@@ -94,7 +149,7 @@ class Schedule:
     def program(self, rank: int) -> Program:
         """Return the rank's `Program`."""
         place, root = list(self.group).index(rank), list(self.group).index(self.root)
-        return program(self.collective, self.algorithm, self.group, place, Span(0, self.n), root)
+        return program(self.collective, self.algorithm, self.group, place, Span(0, self.n), root, self.edges)
 
     def rounds(self, rank: int) -> list[Round]:
         """Return all of the rank's rounds, in order."""
@@ -120,14 +175,18 @@ def schedule(
     collective: str = "allreduce",
     group: Sequence[int] | None = None,
     root: int | None = None,
+    counts: Sequence[int] | None = None,
 ) -> Schedule:
     """Return the `Schedule` of an algorithm, given by its name or as your own function.
 
     `n` elements (two for each rank and one more, unless given) on the ranks 0, 1, ..., size - 1, or on those of
     `group`, in its order. `nodes` are the ranks of each node, or the sizes of nodes that are filled with the group's
-    ranks one after the other; one node unless given. Raises ValueError for an unknown name, or if the algorithm does
-    not support this number of ranks or nodes.
+    ranks one after the other; one node unless given. `counts` are the elements of each rank in a reduce_scatter or
+    an allgather with uneven blocks. Raises ValueError for an unknown name, or if the algorithm does not support this
+    number of ranks or nodes.
     """
+    if not isinstance(size, Integral) or size > MAX_RANKS:
+        raise ValueError(f"size must be a whole number of ranks, at most {MAX_RANKS}, got {size!r}")
     ranks = range(size) if group is None else tuple(group)
     if size < 1 or len(ranks) != size or len(set(ranks)) != size:
         raise ValueError(f"group must hold {size} different ranks, got {ranks}")
@@ -135,10 +194,21 @@ def schedule(
         raise ValueError(f"root {root} is not one of the ranks {ranks}")
     grouped = None if nodes is None else _grouped(nodes, ranks)
     found = find(algorithm, size, collective, grouped)
-    elements = 2 * size + 1 if n is None else n
-    if elements < 0:
+    edges = None if counts is None else _edges(counts, size, n, collective)
+    elements = edges[-1] if edges else 2 * size + 1 if n is None else n
+    if not isinstance(elements, Integral) or elements < 0:
         raise ValueError(f"n must be a non-negative number of elements, got {n}")
-    return Schedule(collective, found, ranks, elements, ranks[0] if root is None else root, grouped)
+    return Schedule(collective, found, ranks, elements, ranks[0] if root is None else root, grouped, edges)
+
+
+def _edges(counts: Sequence[int], size: int, n: int | None, collective: str) -> tuple[int, ...]:
+    if collective not in ("reduce_scatter", "allgather"):
+        raise ValueError(f"{collective} takes no counts, since it has no block for each rank")
+    if len(counts) != size or not all(isinstance(count, Integral) and count >= 0 for count in counts):
+        raise ValueError(f"counts must be {size} non-negative integers, one for each rank, got {counts!r}")
+    if n not in (None, sum(counts)):
+        raise ValueError(f"counts must add up to n = {n}, got {counts!r}")
+    return tuple(accumulate(counts, initial=0))
 
 
 def _grouped(nodes: Sequence[int] | Sequence[Sequence[int]], group: Sequence[int]) -> Nodes:
