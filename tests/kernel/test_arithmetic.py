@@ -25,7 +25,7 @@ def kernel(request):
 
 def ops_of(dtype):
     ordered = ["sum", "prod"] + ["min", "max"] * ("complex" not in dtype)
-    return ordered + ["band", "bor", "bxor"] * ("int" in dtype or dtype == "bool")
+    return ordered + ["band", "bor", "bxor", "land", "lor", "lxor"] * ("int" in dtype or dtype == "bool")
 
 
 def moved(module, terms, dtype, op, divisor=1, *, wide=False, offset=0, into=None, chunk=1 << 20, how=PLAIN):
@@ -47,6 +47,8 @@ def test_both_paths_give_the_same_bits(kernel, dtype):
     for op, count, n in product(ops_of(dtype), (1, 2, 3, 5), (0, 1, 33, 515, 8259)):  # AVX-512 takes only the last
         for mixed in (False, True) if dtype in HALVES else (False,):
             terms = [awkward(dice, "float32" if mixed and dice.random() < 0.5 else dtype, n) for _ in range(count)]
+            if op.startswith("l"):
+                terms = [each * (dice.random(n) < 0.5) for each in terms]
             divides = op == "sum" and ("float" in dtype or "complex" in dtype)
             options = {
                 "divisor": int(dice.choice([1, 2, 3, 7])) if divides else 1,
@@ -101,6 +103,8 @@ def test_other_types_are_reduced_as_numpy_does(dtype):
     dice = np.random.default_rng(1)
     for op in ops_of(dtype):
         terms = [awkward(dice, dtype, 300) for _ in range(3)]
+        if op.startswith("l"):
+            terms = [each * (dice.random(300) < 0.5) for each in terms]
         if "complex" in dtype and op == "prod":  # exact, whether or not NumPy fuses
             terms = [(dice.integers(-9, 9, (300, 2)) @ [1, 1j]).astype(dtype) for _ in range(3)]
         with np.errstate(all="ignore"):

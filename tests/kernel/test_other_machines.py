@@ -31,7 +31,7 @@ def cases():
         enumerate(names("TYPES")), enumerate(names("OPS")), (1, 2, 5), (1, 515)
     ):
         floating = "float" in dtype or "complex" in dtype
-        if (floating and op.startswith("b")) or ("complex" in dtype and op in ("min", "max")):
+        if (floating and op.startswith(("b", "l"))) or ("complex" in dtype and op in ("min", "max")):
             continue
         wide = [dtype in HALVES and dice.random() < 0.3 for _ in range(count + 1)]
         terms = [awkward(dice, "float32" if each else dtype, n) for each in wide[:-1]]

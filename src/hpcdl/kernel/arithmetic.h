@@ -6,7 +6,7 @@
 #include <string.h>
 
 typedef enum { F16, BF16, F32, F64, I8, I16, I32, I64, U8, U16, U32, U64, BOOL, C64, C128 } Type;
-typedef enum { SUM, PROD, MIN, MAX, AND, OR, XOR } Op;
+typedef enum { SUM, PROD, MIN, MAX, AND, OR, XOR, LOGICAL_AND, LOGICAL_OR, LOGICAL_XOR } Op;
 
 typedef struct {
     char *at;

@@ -19,6 +19,9 @@ UFUNCS = {
     "band": "bitwise_and",
     "bor": "bitwise_or",
     "bxor": "bitwise_xor",
+    "land": "logical_and",
+    "lor": "logical_or",
+    "lxor": "logical_xor",
 }
 """What NumPy, CuPy and torch call each reduction."""
 

@@ -6,7 +6,7 @@
 static const char *const TYPES[] = {"float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64",
                                     "uint8", "uint16", "uint32", "uint64", "bool", "complex64", "complex128"};
 static const Py_ssize_t ITEMSIZES[] = {2, 2, 4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 1, 8, 16};
-static const char *const OPS[] = {"sum", "prod", "min", "max", "band", "bor", "bxor"};
+static const char *const OPS[] = {"sum", "prod", "min", "max", "band", "bor", "bxor", "land", "lor", "lxor"};
 
 /* Offsets and lengths up to here cannot overflow when they are added and multiplied by an item size. */
 #define MAX_LENGTH (PY_SSIZE_T_MAX / 64)

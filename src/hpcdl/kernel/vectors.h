@@ -88,6 +88,9 @@ FLOATING(double)
             case AND: a &= b; break; \
             case OR: a |= b; break; \
             case XOR: a ^= b; break; \
+            case LOGICAL_AND: a = (VECTOR(T))((a != 0) & (b != 0)) & 1; break; \
+            case LOGICAL_OR: a = (VECTOR(T))((a | b) != 0) & 1; break; \
+            case LOGICAL_XOR: a = (VECTOR(T))((a != 0) ^ (b != 0)) & 1; break; \
             } \
         } \
         memcpy(r.target.at + at, &a, bytes); \
