@@ -4,11 +4,14 @@ Common to all of them:
 
 - `x` is a NumPy array, a torch tensor, a CuPy array, or anything that exposes its memory through the buffer protocol or
   DLPack; of type float16, bfloat16, float32, float64, (u)int8 to (u)int64, bool, complex64 or complex128; of any shape
-  and layout, the same shape and type on all ranks.
+  and layout, the same shape and type on all ranks. Calls that reduce nothing take any type without objects, such as
+  records, strings and dates.
 - `comm` is an mpi4py intracommunicator, MPI.COMM_WORLD if not given.
-- They work in place, unless an `out` array is given: then x is left as it is. `gather`, `scatter`, `alltoall`,
-  `allgatherv` and `alltoallv` return a new array instead; the last two only have the blocking form.
-- `algorithm` is one of `hpcdl.algorithms()`; for those five it is "auto", "shared", "radix" or "direct".
+- They work in place, unless an `out` array is given: then x is left as it is. `out` may have any shape with the right
+  number of elements. `gather`, `scatter`, `alltoall` and the calls whose names end in v return a new array instead of
+  working in place; `allgatherv` and `alltoallv` only have the blocking form.
+- `algorithm` is one of `hpcdl.algorithms()`. For the calls that return a new array it is "auto", "shared", "radix" or
+  "direct", and for the scans "auto", "shared", "radix", "doubling" or "chain".
 - All ranks call the same collectives in the same order. Those that disagree get the same `MismatchError`; where an
   array is not supported all ranks get the same `UnsupportedArrayError` (also a TypeError), for another bad argument the
   same ValueError; each before any data has moved.
@@ -18,11 +21,12 @@ Common to all of them:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl import collectives
 from hpcdl.arrays.host import Array
+from hpcdl.choosing.units import whole_number
 from hpcdl.collectives.schedule import block
 from hpcdl.watching.record import traffic
 
@@ -36,6 +40,7 @@ if TYPE_CHECKING:
 
 Comm: TypeAlias = "MPI.Comm | None"
 Op: TypeAlias = "str | MPI.Op"
+Counts: TypeAlias = Sequence[int] | None
 Way: TypeAlias = str | Callable[..., Any]
 """An algorithm: the name of one, or a function that is one."""
 
@@ -44,8 +49,9 @@ def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "
     """Reduce the x of all ranks element by element, and return the result on every rank, in x or `out`.
 
     `op` is "sum", "mean" (not of integers or bool), "min", "max" (not of complex numbers; NaN spreads), "prod", "band",
-    "bor", "bxor" (bit by bit, of integers and bool), or the MPI.Op of one. Of bool, sum is or, prod is and. Integers
-    wrap as NumPy's do. float16 and bfloat16 are summed and multiplied in float32 and rounded once.
+    "bor", "bxor" (bit by bit), "land", "lor", "lxor" (logical; these six of integers and bool), or the MPI.Op of one.
+    Of bool, sum is or, prod is and. Integers wrap as NumPy's do. float16 and bfloat16 are summed and multiplied in
+    float32 and rounded once.
 
     Raises `MismatchError` if the ranks' calls differ, `UnsupportedArrayError` for an unsupported array, and ValueError
     for another invalid argument; each on all ranks, before any data moves.
@@ -66,24 +72,41 @@ def plan_allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Wa
     return _running.plan(comm, "allreduce", x, op, algorithm, out)
 
 
-def reduce_scatter(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Array:
+def reduce_scatter(
+    x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
+) -> Array:
     """Reduce the x of all ranks, and return this rank's shard: `share(x.size, comm)` of x in C order.
 
     In place the result is in that shard of x (returned flat; a view where x is in C order), and the rest of x holds
-    partial results. With `out`, an array of the shard's size, x is left as it is.
+    partial results. With `out`, an array of the shard's size, x is left as it is. With `counts`, the same on all ranks,
+    rank r's shard is the next `counts[r]` elements.
     """
+    if counts is not None:
+        from hpcdl.running import uneven
+
+        return uneven.run(comm, uneven.reduce_scatter, x, counts, op, algorithm, out)
     return _running.run(comm, "reduce_scatter", x, op, algorithm, out)
 
 
-def ireduce_scatter(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Work:
+def ireduce_scatter(
+    x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
+) -> Work:
     """Start a non-blocking `reduce_scatter`, and return its `Work`."""
+    if counts is not None:
+        from hpcdl.running import uneven
+
+        return uneven.start_reduce_scatter(comm, x, counts, op, algorithm, out)
     return _running.start(comm, "reduce_scatter", x, op, algorithm, out)
 
 
 def plan_reduce_scatter(
-    x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None
+    x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
 ) -> Plan:
     """Return a persistent `reduce_scatter` of x, as a `Plan`."""
+    if counts is not None:
+        from hpcdl.running import uneven
+
+        return uneven.plan_reduce_scatter(comm, x, counts, op, algorithm, out)
     return _running.plan(comm, "reduce_scatter", x, op, algorithm, out)
 
 
@@ -132,8 +155,41 @@ def plan_reduce(
     return _running.plan(comm, "reduce", x, op, algorithm, out, root)
 
 
+def scan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Array:
+    """Reduce the x of ranks 0 to r on each rank r, and return the result, in x or `out`."""
+    return _running.run(comm, "scan", x, op, algorithm, out)
+
+
+def iscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Work:
+    """Start a non-blocking `scan`, and return its `Work`."""
+    return _running.start(comm, "scan", x, op, algorithm, out)
+
+
+def plan_scan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Plan:
+    """Return a persistent `scan` of these arrays, as a `Plan`."""
+    return _running.plan(comm, "scan", x, op, algorithm, out)
+
+
+def exscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Array:
+    """Reduce the x of ranks 0 to r - 1 on each rank r, and return the result, in x or `out`.
+
+    Rank 0 returns None, and its x and `out` are left as they are.
+    """
+    return _running.run(comm, "exscan", x, op, algorithm, out)
+
+
+def iexscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Work:
+    """Start a non-blocking `exscan`, and return its `Work`."""
+    return _running.start(comm, "exscan", x, op, algorithm, out)
+
+
+def plan_exscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Plan:
+    """Return a persistent `exscan` of these arrays, as a `Plan`."""
+    return _running.plan(comm, "exscan", x, op, algorithm, out)
+
+
 def broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Array:
-    """Copy the root's x to every rank, and return it, in x or `out`."""
+    """Copy the root's x to every rank, and return it, in x or `out`. The root's x may be read-only."""
     return _running.run(comm, "broadcast", x, None, algorithm, out, root)
 
 
@@ -202,6 +258,68 @@ def plan_alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: 
     return _running.plan(comm, "alltoall", x, None, algorithm, out)
 
 
+def gatherv(
+    x: Array, comm: Comm = None, *, counts: Counts = None, root: int = 0, algorithm: str = "auto", out: Array = None
+) -> Array:
+    """Concatenate arrays whose first dimensions differ from rank to rank, on the root; the other ranks return None.
+
+    The root returns `out` or a new array. `counts` are the rows of every rank; any rank may pass them, and none has to.
+    A scalar counts as one row.
+    """
+    from hpcdl.running import rooted, uneven
+
+    return uneven.run(comm, rooted.steps, "gatherv", x, counts, algorithm, out, root)
+
+
+def igatherv(
+    x: Array, comm: Comm = None, *, counts: Counts = None, root: int = 0, algorithm: str = "auto", out: Array = None
+) -> Work:
+    """Start a non-blocking `gatherv`, and return its `Work`."""
+    from hpcdl.running import rooted
+
+    return rooted.start(comm, "gatherv", x, counts, algorithm, out, root)
+
+
+def plan_gatherv(
+    x: Array, comm: Comm = None, *, counts: Counts = None, root: int = 0, algorithm: str = "auto", out: Array = None
+) -> Plan:
+    """Return a persistent `gatherv` of these arrays, as a `Plan`."""
+    from hpcdl.running import rooted
+
+    return rooted.plan(comm, "gatherv", x, counts, algorithm, out, root)
+
+
+def scatterv(
+    x: Array, counts: Counts = None, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None
+) -> Array:
+    """Send the first `counts[0]` rows of the root's x to rank 0, the next `counts[1]` to rank 1, and so on.
+
+    Returns this rank's rows, in `out` or a new array. Only the root needs `counts`, and only its x is read. The other
+    ranks pass None and an `out`, or an x with the root's type and any number of rows of the same shape.
+    """
+    from hpcdl.running import rooted, uneven
+
+    return uneven.run(comm, rooted.steps, "scatterv", x, counts, algorithm, out, root)
+
+
+def iscatterv(
+    x: Array, counts: Counts = None, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None
+) -> Work:
+    """Start a non-blocking `scatterv`, and return its `Work`."""
+    from hpcdl.running import rooted
+
+    return rooted.start(comm, "scatterv", x, counts, algorithm, out, root)
+
+
+def plan_scatterv(
+    x: Array, counts: Counts = None, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None
+) -> Plan:
+    """Return a persistent `scatterv` of these arrays, as a `Plan`."""
+    from hpcdl.running import rooted
+
+    return rooted.plan(comm, "scatterv", x, counts, algorithm, out, root)
+
+
 def allgatherv(
     x: Array, comm: Comm = None, *, counts: Sequence[int] | None = None, algorithm: str = "auto", out: Array = None
 ) -> Array:
@@ -239,6 +357,14 @@ def ibarrier(comm: Comm = None) -> Work:
 def plan_barrier(comm: Comm = None) -> Plan:
     """Return a persistent `barrier`, as a `Plan`."""
     return _running.plan(comm, "allreduce", bytearray(1), "max", "auto")
+
+
+def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
+    """Wait for works and mpi4py's requests, in any mixture. Return each work's result, and None for each request.
+
+    If any has failed, the first error is raised once all have ended.
+    """
+    return _running.waitall(works)  # type: ignore[no-any-return]
 
 
 def empty(shape: int | Sequence[int], dtype: str | type = "float32", comm: Comm = None) -> NDArray[Any]:
@@ -299,7 +425,7 @@ def sent_bytes() -> int:
 def share(n: int, comm: Comm = None) -> slice:
     """Return this rank's slice of n elements: the first n % size ranks get one more than the others."""
     own = _channel(comm)
-    return slice(*block(collectives.Span(0, n), own.size, own.rank))
+    return slice(*block(collectives.Span(0, whole_number("n", n)), own.size, own.rank))
 
 
 def algorithms() -> tuple[str, ...]:
@@ -319,9 +445,10 @@ def choose(
 
     The first call on a communicator is collective.
     """
-    from hpcdl.choosing.choice import choose_for
+    from hpcdl.choosing.choice import checked_bytes, choose_for
 
     own = _channel(comm)
+    nbytes = checked_bytes(nbytes, collective, dtype, kind)
     return choose_for(collective, nbytes, own.shape, dtype, kind, own.table)
 
 
@@ -332,9 +459,10 @@ def explain(
 
     The arguments are those of `choose`. The first call on a communicator is collective.
     """
-    from hpcdl.choosing.choice import explained
+    from hpcdl.choosing.choice import checked_bytes, explained
 
     own = _channel(comm)
+    nbytes = checked_bytes(nbytes, collective, dtype, kind)
     return explained(collective, nbytes, own.shape, dtype, kind, own.table)
 
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from hpcdl.arrays.opaque import has_gaps
 from hpcdl.errors import UnsupportedArrayError
 
 Array: TypeAlias = Any
@@ -116,22 +117,14 @@ class NumpyFamily(Family):
             raise UnsupportedArrayError(
                 "a masked array is not supported, since a sum cannot honour the mask; pass x.data"
             )
-        if not x.dtype.isnative:
-            raise UnsupportedArrayError(
-                f"an array of type {x.dtype.str} is not in this machine's byte order; convert it with "
-                "x.astype(x.dtype.newbyteorder('='))"
-            )
-        if x.dtype.kind == "V" and _name(x.dtype) in TYPES:  # which another package has added, as ml_dtypes bfloat16
-            raise UnsupportedArrayError(
-                f"a NumPy array of type {x.dtype} is not supported: pass it as a torch tensor, or convert it"
-            )
         address = x.__array_interface__["data"][0]
         return Look(_name(x.dtype), x.shape, x.strides, x.itemsize, address, not x.flags.writeable)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
         """The elements of x in C order as one dimension, and whether they are a copy."""
         x = np.asarray(x)  # a subclass's own reshape and arithmetic are not wanted
-        return (x.reshape(-1), False) if x.flags.c_contiguous else (x.flatten(), True)
+        whole = x.flags.c_contiguous and (x.dtype.names is None or not has_gaps(x.dtype))
+        return (x.reshape(-1), False) if whole else (x.flatten(), True)
 
     def empty(self, like: Array, size: int, dtype: str) -> Array:
         """A new flat array beside `like`, on the same device."""

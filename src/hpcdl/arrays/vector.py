@@ -16,7 +16,8 @@ from typing import TypeAlias
 import numpy as np
 
 from hpcdl.arrays.cupy import CupyFamily
-from hpcdl.arrays.host import HALVES, INTEGERS, NUMPY, TYPES, Action, Array, NumpyFamily
+from hpcdl.arrays.host import HALVES, INTEGERS, NUMPY, NUMPY_NAMES, TYPES, Action, Array, NumpyFamily
+from hpcdl.arrays.opaque import Opaque, opaque
 from hpcdl.arrays.torch import TorchFamily
 from hpcdl.collectives import Span
 from hpcdl.errors import UnsupportedArrayError
@@ -29,6 +30,10 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
     """The family of x, and x itself or what stands for it (a view of the same memory)."""
     if isinstance(x, np.ndarray):
         return NUMPY, x
+    if isinstance(x, np.generic):  # the buffer of a date or a string shows only bytes
+        scalar = np.array(x)
+        scalar.flags.writeable = False
+        return NUMPY, scalar
     torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
     if torch is not None and isinstance(x, torch.Tensor):
         return TORCH, TORCH.writable(x)
@@ -81,13 +86,17 @@ class Vector:
 class Given(Vector):
     """Somebody's array as a vector in C order: its own memory, or a packed copy to be unpacked at the end."""
 
-    def __init__(self, x: Array, *, writable: bool = True) -> None:
+    def __init__(self, x: Array, *, writable: bool = True, reduced: bool = True) -> None:
+        """Unless it is to be `reduced`, it may be of any type without objects."""
         self.owner, self.array = family(x)
-        self.look = self.owner.look(self.array)
-        if self.look.dtype not in TYPES:
-            raise UnsupportedArrayError(
-                f"an array of type {self.look.dtype}; the supported types are {', '.join(TYPES)}"
-            )
+        self.element: str | Opaque
+        """The type, as the ranks compare it."""
+        if reduced:
+            self.look = self.owner.look(self.array)
+            self.element = _reducible(self.owner, self.array, self.look.dtype)
+        else:
+            self.array, self.element = _movable(self.owner, self.array)
+            self.look = self.owner.look(self.array)
         if writable and self.look.read_only:
             raise UnsupportedArrayError(
                 "a scalar or a read-only array cannot hold the result; pass np.array(x), or an out= array"
@@ -114,6 +123,48 @@ class Given(Vector):
         self.owner.mark_changed(self.array)
 
 
+def _reducible(owner: AnyFamily, x: Array, name: str) -> str:
+    """Return the name of the type of x, or raise UnsupportedArrayError if there is no arithmetic for it."""
+    if owner is NUMPY and not x.dtype.isnative:
+        raise UnsupportedArrayError(
+            f"an array of type {x.dtype.str} is not in this machine's byte order; convert it with "
+            "x.astype(x.dtype.newbyteorder('='))"
+        )
+    if name not in TYPES:
+        raise UnsupportedArrayError(f"an array of type {name}; the supported types are {', '.join(TYPES)}")
+    if owner is NUMPY and x.dtype.kind == "V":  # which another package has added, as ml_dtypes bfloat16
+        raise UnsupportedArrayError(
+            f"a NumPy array of type {x.dtype} is not supported: pass it as a torch tensor, or convert it"
+        )
+    return name
+
+
+def _movable(owner: AnyFamily, x: Array) -> tuple[Array, str | Opaque]:
+    """Return x, or a view in a type that its library can copy, and the type of x."""
+    if owner is not TORCH:
+        return x, NUMPY_NAMES.get(x.dtype) or opaque(x.dtype)
+    torch, name, itemsize = sys.modules["torch"], _torch_name(x), x.element_size()
+    lacks_kernels = name not in TYPES or (name in ("uint16", "uint32", "uint64") and not x.is_cpu)
+    if lacks_kernels and x.layout is torch.strided and not x.is_quantized:
+        x = x.detach().view(getattr(torch, f"int{8 * itemsize}"))
+    return x, name if name in TYPES else Opaque(name, itemsize)
+
+
+def _torch_name(x: Array) -> str:
+    return str(x.dtype).removeprefix("torch.")
+
+
+def element_of(x: Array) -> str | Opaque:
+    """Return the type of any array that can be moved."""
+    return _movable(*family(x))[1]
+
+
+def is_on_device(x: Array) -> bool:
+    """Return whether x lies on a GPU."""
+    owner, array = family(x)
+    return owner is CUPY or (owner is TORCH and array.device.type == "cuda")
+
+
 def shape_of(x: Array) -> tuple[int, ...]:
     """Return the shape of any array."""
     return tuple(family(x)[1].shape)
@@ -122,7 +173,7 @@ def shape_of(x: Array) -> tuple[int, ...]:
 def new_like(x: Array, shape: Sequence[int]) -> Array:
     """Return an uninitialised array of that shape, of the library, type and device of x."""
     owner, array = family(x)
-    return owner.empty(array, math.prod(shape), lengths_of(shape, owner.look(array).dtype)[0]).reshape(shape)
+    return owner.empty(array, math.prod(shape), _torch_name(array) if owner is TORCH else array.dtype).reshape(shape)
 
 
 def widens(dtype: str, op: str | None) -> bool:
@@ -136,7 +187,7 @@ def check_op(op: str | None, dtype: str) -> None:
         raise UnsupportedArrayError(f"the mean of {dtype} would have to be rounded: convert it, or sum and divide")
     if op in ("min", "max") and dtype.startswith("complex"):
         raise UnsupportedArrayError(f"complex numbers have no order, so {op} of {dtype} is undefined")
-    if op in ("band", "bor", "bxor") and dtype not in (*INTEGERS, "bool"):
+    if op in ("band", "bor", "bxor", "land", "lor", "lxor") and dtype not in (*INTEGERS, "bool"):
         raise UnsupportedArrayError(f"{op} requires integers or bool, got {dtype}")
 
 

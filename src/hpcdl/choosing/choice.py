@@ -12,12 +12,27 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
-from hpcdl.choosing.model import BUILT_IN, CLOSE, Shape, candidates, predict, rides, serves
+from hpcdl.arrays.host import TYPES
+from hpcdl.choosing.model import BUILT_IN, CLOSE, KINDS, Shape, candidates, predict, rides, serves
 from hpcdl.choosing.table import Rule, Table
-from hpcdl.choosing.units import columns, show_bytes, show_seconds
+from hpcdl.choosing.units import columns, show_bytes, show_seconds, whole_number
+from hpcdl.collectives import COLLECTIVES
+from hpcdl.collectives.catalogue import PAIRWISE, SCANS
 
 LONGEST_RING = 512
 """Unless a table says so, `auto` takes no ring of more ranks or nodes: compiling one takes 60 us for each."""
+
+
+def checked_bytes(nbytes: int, collective: str, dtype: str, kind: str) -> int:
+    """Return nbytes as an int. Raise ValueError unless the arguments of `hpcdl.choose` describe a call."""
+    for name, value, known in (
+        ("collective", collective, (*COLLECTIVES, *SCANS, *PAIRWISE)),
+        ("dtype", dtype, TYPES),
+        ("kind", kind, (*KINDS, "mixed")),
+    ):
+        if value not in known:
+            raise ValueError(f"{name} must be one of {', '.join(known)}, got {value!r}")
+    return whole_number("nbytes", nbytes)
 
 
 def choose_for(
@@ -46,6 +61,8 @@ def _ruled(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, ta
 def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str:
     if table is None and serves("shared", collective, shape, kind):
         return "shared"  # measured to be the fastest at every size
+    if collective in PAIRWISE:
+        return "shared" if serves("shared", collective, shape, kind) else "direct"
     if name := _ruled(collective, nbytes, shape, dtype, kind, table):
         return name
     links = table.links if table else BUILT_IN

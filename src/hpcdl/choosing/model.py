@@ -12,6 +12,7 @@ from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.choosing.short import is_short
 from hpcdl.collectives import Cost, Link, Nodes, find, names, predicted, seconds
 from hpcdl.collectives.algorithms.by_node import numbered
+from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.radix import exchanges, radix_cost
 
 KINDS = ("private", "shared", "device")
@@ -83,6 +84,7 @@ PREFERENCE = (
     "circulant",
     "binary_blocks",
     "doubling",
+    "chain",
     "folded",
     "tree",
     "direct",
@@ -119,6 +121,11 @@ def serves(name: str, collective: str, shape: Shape, kind: str) -> bool:
 
 def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> float:
     """Seconds, by the model."""
+    if collective in SCANS and name in ("shared", "radix"):
+        return predict(name, "allgather", shape.size * nbytes, shape, kind, links)
+    if collective in SCANS:
+        link = links.inside if len(shape.sizes) == 1 else links.between
+        return seconds(find(name, shape.size, collective).cost(shape.size, nbytes), link)
     if name == "shared":
         return seconds(shared_cost(shape.size, nbytes, kind), links.memory) / (1 if collective == "allreduce" else 2)
     if name == "radix":

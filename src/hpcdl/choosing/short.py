@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from hpcdl.collectives import Span
+from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.radix import REDUCING, parts_of, radix_cost
 
 SENT_BYTES = 128 << 10
@@ -13,7 +14,8 @@ SENT_BYTES = 128 << 10
 ADDED_BYTES, COPIED_BYTES = 1 << 20, 128 << 10
 """The most that a node's first rank adds up or collects alone, before the node's ranks had better share that work."""
 PIECES = 4096
-"""The most pieces of an all-to-all that a node's first rank sorts: each takes about 10 us to compile."""
+"""The most pieces of an all-to-all that a node's first rank sorts: each takes about 10 us to compile.
+Also the most terms that the kernel adds in one move."""
 
 
 def room_bytes(nodes: int) -> int:
@@ -39,6 +41,8 @@ def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *,
     if len(sizes) < 2:
         return False
     ranks, node, earlier, last, messages = _widths(sizes)
+    if collective in SCANS:  # every rank gathers all vectors, and adds up those that it needs in one move
+        return ranks <= PIECES and is_short("allgather", sizes, ranks * whole, whole, halves=halves)
 
     def given(count: int) -> int:
         return min(whole, count * share) if collective in ("allgather", "gather", "alltoall") else whole

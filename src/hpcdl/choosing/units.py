@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from operator import index
 
 
 def show_bytes(nbytes: int) -> str:
@@ -30,3 +31,13 @@ def columns(rows: Iterable[Sequence[object]], left: int = 1) -> list[str]:
         "  ".join([*map(str.ljust, row[:left], widths), *map(str.rjust, row[left:], widths[left:])]).rstrip()
         for row in cells
     ]
+
+
+def whole_number(name: str, value: int) -> int:
+    """Return an argument as an int. Raise ValueError unless it is a non-negative integer, of any library."""
+    try:
+        if index(value) >= 0:
+            return index(value)
+    except TypeError:
+        pass
+    raise ValueError(f"{name} must be a non-negative integer, got {value!r}")

@@ -24,7 +24,7 @@ from hpcdl.running.compiled import Compiled, compiled_for, of_kind
 from hpcdl.running.ipc import PEER, Peers, offer
 from hpcdl.running.native import op_name
 from hpcdl.running.relay import Relayed
-from hpcdl.running.signature import rows_of_each, share
+from hpcdl.running.signature import rows_of_each
 from hpcdl.running.turn import Turn
 
 Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
@@ -33,9 +33,9 @@ Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
 A plain tuple, as a small call takes as long as making six named ones.
 """
 
-_UNLIKE = frozenset(("reduce", "gather", "scatter", "alltoall"))
+_UNLIKE = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
 """The collectives in which ranks have different roles, or out may have to be made."""
-_REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter"))
+_REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter", "scan", "exscan"))
 _at = MPI.buffer.fromaddress
 
 
@@ -46,7 +46,7 @@ def bind(
 
     Contiguous NumPy arrays and CPU tensors are only looked at. All else, and every mistake, is left to `bind_any`.
     """
-    root = root if type(root) is int else _root(root)
+    root = root if type(root) is int else checked_root(root)
     source, target, gets = _roles(own, collective, x, out, root) if collective in _UNLIKE else (x, out, True)
     try:
         if type(source) is ndarray and source.flags.carray:
@@ -75,7 +75,7 @@ def bind(
         _check_options(collective, op, algorithm)
         compiled = compiled_for(own, signature)
     if target is None and collective == "reduce_scatter":
-        result = family(source)[1].reshape(-1)[slice(*share(compiled.n, own.rank, own.size))]
+        result = family(source)[1].reshape(-1)[compiled.share]
     if compiled.may_be_shared and lent_ranges:
         return _located(own, compiled, first, result, None)
     return compiled, (first, second), PRIVATE, result, None
@@ -114,8 +114,8 @@ def bind_later(
     own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Callable[[], Bound]:
     """Take the arrays now, on the caller's stream, and return what binds the call once the channel is open."""
-    op, root = _check_options(collective, op, algorithm), _root(root)
-    arrays = Arrays(own, collective, *_roles(own, collective, x, out, root))
+    op, root = _check_options(collective, op, algorithm), checked_root(root)
+    arrays = Arrays(own, collective, x, out, root)
     return partial(_bind_arrays, own, collective, arrays, op, algorithm, root, counts)
 
 
@@ -123,9 +123,7 @@ def _bind_arrays(
     own: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
     source, target = arrays.x, arrays.target
-    shape, kind = None if target is source else target.look.shape, "device" if source.device else "private"
-    signature = collective, source.dtype, source.look.shape, shape, op, algorithm, root, counts, kind
-    compiled = compiled_for(own, signature)
+    compiled = arrays.compile(own, collective, op, algorithm, root, counts, "device" if source.device else "private")
     if compiled.may_be_shared and not source.packed:
         return _located(own, compiled, source.host, None, arrays)
     if arrays.turn is None:
@@ -134,7 +132,8 @@ def _bind_arrays(
     return compiled, (None, None), DEVICE if arrays.peers is None else PEER, None, arrays
 
 
-def _root(root: Any) -> int:
+def checked_root(root: Any) -> int:
+    """Return the root as an int, or raise ValueError."""
     try:
         return index(root)
     except TypeError:
@@ -157,7 +156,11 @@ def _roles(own: Channel, collective: str, x: Array, out: Array, root: int) -> tu
             shape = shape_of(x)
             out = new_like(x, (rows_of_each(shape, own.size), *shape[1:]))
         return (x, out, True) if own.rank == root else (out, None, True)
-    if collective in ("reduce", "gather") and own.rank != root:
+    if collective in ("reduce", "gather", "gatherv") and own.rank != root:
+        return x, None, False
+    if collective == "scatterv" and own.rank != root:
+        return out, None, True
+    if collective == "exscan" and own.rank == 0:
         return x, None, False
     if out is None and collective in ("gather", "alltoall"):
         rows, *others = shape_of(x) or (1,)
@@ -187,30 +190,42 @@ class Arrays:
     _elsewhere: tuple[Given, Turn] | None = None
     """An out on another GPU than x, which gets a copy of the result."""
 
-    def __init__(self, own: Channel, collective: str, x: Array, out: Array, gets: bool) -> None:
-        self.x = self.target = Given(x, writable=out is None and gets)
+    def __init__(self, own: Channel, collective: str, x: Array, out: Array, root: int) -> None:
+        x, out, gets = _roles(own, collective, x, out, root)
         self._result = None if not gets else x if out is None else out
+        reduced, broadcasts = collective in _REDUCING, collective == "broadcast" and own.rank == root
+        self.x = self.target = Given(x, writable=out is None and gets and not broadcasts, reduced=reduced)
+        if broadcasts and out is None and (self.x.look.read_only or self.x.look.overlaps_itself()):
+            out = new_like(x, self.x.look.shape)  # most algorithms also pass the data through the root's array
         self._share: slice | None = None
         if out is not None:
-            self.target = Given(out)
+            self.target = Given(out, reduced=reduced)
             self._check_out(collective)
-        elif collective == "reduce_scatter":
-            self._share = slice(*share(self.x.size, own.rank, own.size))
         if self.x.device is not None:
             device = device_of(self.x.flat)
             if device_of(self.target.flat) is not device:
                 self._elsewhere = self.target, Turn(device_of(self.target.flat))
-                self.target = Given(new_like(self.x.flat, self.target.look.shape))
+                self.target = Given(new_like(self.x.flat, self.target.look.shape), reduced=reduced)
             self.turn = Turn(device)
+
+    def compile(
+        self, own: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
+    ) -> Compiled:
+        """Return the plan of a call on these arrays."""
+        x, out = self.x, None if self.target is self.x else self.target.look.shape
+        compiled = compiled_for(own, (collective, x.element, x.look.shape, out, op, algorithm, root, counts, kind))
+        if collective == "reduce_scatter" and out is None:
+            self._share = compiled.share
+        return compiled
 
     def _check_out(self, collective: str) -> None:
         x, out = self.x, self.target
-        if out.dtype != x.dtype or (x.device and x.family) is not (out.device and out.family):
+        if out.element != x.element or (x.device and x.family) is not (out.device and out.family):
             raise UnsupportedArrayError(
-                f"out is of type {out.dtype} and x of type {x.dtype}: the types must be equal, and the arrays both in "
-                "host memory or both one library's device arrays"
+                f"out is of type {out.element} and x of type {x.element}: the types must be equal, and the arrays "
+                "both in host memory or both one library's device arrays"
             )
-        if out.look == x.look and collective in ("allreduce", "reduce", "broadcast"):
+        if out.look == x.look and collective in ("allreduce", "reduce", "broadcast", "scan", "exscan"):
             self.x = out  # element for element the same memory
         elif shares_memory(x, out) and (out.look != x.look or collective in ("alltoall", "alltoallv")) and x.size:
             raise ValueError("out overlaps x: pass an array that does not, or no out")

@@ -35,7 +35,7 @@ def write(
         script.in_node(
             node.in_place(mine, total, copy=False) if in_place else node.reduce_scatter(lanes, source, total)
         )
-    program = collectives.program(call.collective, between, range(size), rank, whole, call.root)
+    program = collectives.program(call.collective, between, range(size), rank, whole, call.root, call.edges)
     messages.write(script, program, between, vectors, rank, size, size if call.op == "mean" else 1)
     if call.collective not in ("reduce", "reduce_scatter"):
         script.in_node(node.in_place(mine, target, add=False) if in_place else node.allgather(lanes, target, target))

@@ -6,7 +6,7 @@ on in `_remaining`. Importing this starts MPI.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from functools import partial
 from threading import Lock
@@ -20,7 +20,7 @@ from hpcdl.choosing import short
 from hpcdl.kernel.instructions import BY_NUMBER, DONE
 from hpcdl.ranks.agreement import agree, answered, together
 from hpcdl.ranks.channel import PLAIN, Channel, Last, channel
-from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Started, ask
+from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Message, Started, ask
 from hpcdl.ranks.progress import engine, in_flight, wait
 from hpcdl.running import host, persistent
 from hpcdl.running.arguments import Bound, bind, bind_any, bind_later, storage_of, written
@@ -117,11 +117,7 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
         own = channel(comm, False)
     held = (x, out) if type(x) is ndarray and type(out) in _NUMPY_OR_NONE else (storage_of(x), storage_of(out))
     if own.opening is not None:
-        try:
-            binding = bind_later(own, collective, x, op, algorithm, out, root)
-        except Exception as error:
-            return when_open(own, partial(_refusing, own, error))
-        return when_open(own, partial(_start, own, binding, held, None))
+        return start_bound(own, partial(bind_later, own, collective, x, op, algorithm, out, root), held)
     source, target, result = x, out, x if out is None else out
     if collective in _TO_OR_FROM_ROOT and own.rank != root:
         source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
@@ -132,6 +128,20 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
         own.interrupt(error, held)
         raise
     return _start(own, partial(bind, own, collective, x, op, algorithm, out, root), held, 3)
+
+
+def start_bound(own: Channel, take: Callable[[], Callable[[], Bound]], held: object) -> Work:
+    """Start a non-blocking call on a channel that may still be opening. `take` returns what `bind_later` does."""
+    try:
+        binding = take()
+    except Exception as error:
+        return start_refusing(own, error)
+    return when_open(own, partial(_start, own, binding, held, None))
+
+
+def start_refusing(own: Channel, error: Exception) -> Work:
+    """Take part in a non-blocking call with a refusal, which all ranks raise."""
+    return when_open(own, partial(_refusing, own, error))
 
 
 def _start(own: Channel, binding: Callable[[], Bound], held: object, depth: int | None) -> Work:
@@ -214,15 +224,20 @@ def plan(
 ) -> Plan:
     """Make a persistent plan."""
     own = channel(comm)
+    return plan_bound(own, partial(bind_any, own, collective, x, op, algorithm, out, root))
+
+
+def plan_bound(own: Channel, binding: Callable[[], Bound]) -> Plan:
+    """Make a persistent plan of the call that `binding` returns, as `bind_any` does."""
     try:
-        bound = compiled, buffers, where, _, arrays = bind_any(own, collective, x, op, algorithm, out, root)
+        bound = compiled, buffers, where, _, arrays = binding()
         execution = Execution(own, "plan_", compiled, buffers, arrays) if compiled.script else None
     except Exception as error:
         finish(agree(own, "", error))
         raise
     assert arrays is not None
     (about, code), question, queues = compiled.named("plan_"), None, None
-    operation = begin(about, 0, 0, 2)
+    operation = begin(about, 0, 0, 3)
     try:
         question = ask(own, operation, code | where)
         lowest, highest = finish(answered(own, operation, about.call, question))
@@ -242,9 +257,9 @@ def _slot_bytes(own: Channel, compiled: Compiled) -> tuple[int, int]:
     """Return how long the slots of a plan's two queues must be."""
     nbytes = whole_lines(compiled.about.nbytes)
     if compiled.rides:
-        nbytes *= {"gather": own.size, "scatter": own.size, "alltoall": len(own.node)}.get(
-            compiled.signature.collective, 1
-        )
+        collective = compiled.signature.collective
+        from_each = collective in ("gather", "scatter", "scan", "exscan")
+        nbytes *= own.size if from_each else len(own.node) if collective == "alltoall" else 1
         return (min(nbytes, short.slot_bytes(len(own.nodes))),) * 2
     return 0, 0 if compiled.signature.kind == "shared" else min(own.slot_bytes, len(own.node) * nbytes)
 
@@ -261,18 +276,20 @@ def steps_of(
     binding: Callable[[], Bound],
     move: Callable[[], Steps] | None = None,
     held: object = None,
+    form: str = "",
 ) -> Steps:
-    """The steps of the call that `binding` returns. What it raises, all ranks raise."""
+    """The steps of the call that `binding` returns, in the form "" or "i". What it raises, all ranks raise."""
     try:
         bound = compiled, _, where, _, _ = binding()
-        buffers, execution = _prepared(own, "", bound)
+        buffers, execution = _prepared(own, form, bound)
     except Exception as error:
         yield from agree(own, "", error, operation)
         raise
     move = move if where == PRIVATE else None
-    operation[ABOUT] = compiled.about
-    question = ask(own, operation, compiled.code | (MOVABLE if move else where), compiled.work, buffers)
-    return (yield from _remaining(own, operation, "", bound, execution, question, (held, binding), move))
+    operation[ABOUT], code = compiled.started if form else (compiled.about, compiled.code)
+    tag = BY_NUMBER if form else PLAIN
+    question = ask(own, operation, code | (MOVABLE if move else where), compiled.work, buffers, tag)
+    return (yield from _remaining(own, operation, form, bound, execution, question, (held, binding), move))
 
 
 def _remaining(
@@ -327,6 +344,24 @@ def _by_messages(
     if execution.native:
         execution.native.blocking = devices
     return compiled, execution
+
+
+def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
+    """Wait for all, also if one fails, and return the works' results."""
+    works, results, errors = list(works), list[Any](), []
+    for work in works:
+        if not isinstance(work, Work | MPI.Request):
+            raise TypeError(f"waitall takes hpcdl's works and mpi4py's requests, got {work!r}")
+    for work in works:
+        try:
+            if isinstance(work, MPI.Request):
+                wait(Message(work, lambda: None))
+            results.append(work.result() if isinstance(work, Work) else None)
+        except Exception as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return results
 
 
 def barrier(comm: MPI.Comm | None) -> None:

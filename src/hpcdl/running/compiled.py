@@ -11,7 +11,8 @@ from hpcdl import collectives, settings
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.choosing.choice import choose_for
 from hpcdl.choosing.model import HOST, WHOLE_BYTES
-from hpcdl.collectives import Nodes, Span, cut
+from hpcdl.collectives import Nodes, Span
+from hpcdl.collectives.catalogue import PAIRWISE, SCANS
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import Program, Routine
 from hpcdl.ranks.channel import Channel
@@ -20,9 +21,9 @@ from hpcdl.ranks.meeting import PRIVATE, UNCHECKED, code_of
 from hpcdl.ranks.memory import lent_ranges
 from hpcdl.running import by_node, messages, native, radix, relay
 from hpcdl.running.in_memory import Node
-from hpcdl.running.places import as_radix, by_peer, gathered_of, is_short, pieces_of, regions_of, vectors_of
+from hpcdl.running.places import as_radix, by_peer, divisor_of, is_short, pieces_of, regions_of, terms_of, vectors_of
 from hpcdl.running.script import OUT, WAIT, Region, Script, X
-from hpcdl.running.signature import PAIRWISE, Signature, share
+from hpcdl.running.signature import Signature, share
 from hpcdl.watching.record import About
 
 CACHED_PLANS, CACHED_LINES = 512, 200_000
@@ -43,13 +44,14 @@ class Compiled:
     scratch_bytes = 0
     """Of `work`."""
 
-    def __init__(self, own: Channel, call: Signature) -> None:
-        call.check(own.rank, own.size)
+    def __init__(self, own: Channel, signature: Signature) -> None:
+        signature.check(own.rank, own.size)
+        self.signature, self._call = signature, (call := signature.in_bytes(own.size))
         n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
         nbytes = n * ITEMSIZES[call.dtype]
         asked = "auto" if call.algorithm == "auto" else _named(own, call)
         shares = own.queues is not None and not own.no_memory and call.kind in HOST
-        self.signature, self.n, self._rank, self._size, self._check = call, n, own.rank, own.size, own.check
+        self.n, self._rank, self._size, self._check = n, own.rank, own.size, own.check
         may_ride = own.board is None and call.kind in HOST and (shares or own.queues is None)
         short = may_ride and asked in ("auto", "radix") and is_short(call, n, own.check.sizes)
         name = _chosen(own, call, nbytes, shares=shares, short=short)
@@ -65,7 +67,7 @@ class Compiled:
             self._script = script = Script(call.dtype, call.op)
             name = self._write(own, script, name, shares=shares)
             self.lines = len(script.lines)
-        self.about = About(call.describe(asked), own.key, nbytes, name)
+        self.about = About(signature.describe(asked), own.key, nbytes, name)
         self.code = UNCHECKED if self._unchecked else code_of(self.about.call)
         self.is_whole = self.routine is not None or (call.kind in HOST and name != "native")
         """Whether `work` is the whole call. If not, an `Execution` follows it."""
@@ -77,10 +79,15 @@ class Compiled:
     def script(self) -> Script | None:
         """The lines without the check; None if there is a routine."""
         if self.rides and self._script is None:
-            script = Script(self.signature.dtype, self.signature.op)
+            script = Script(self._call.dtype, self._call.op)
             radix.write(script, self._cargo(script, self._check.nodes, None))
             self._script = script
         return self._script
+
+    @cached_property
+    def share(self) -> slice:
+        """This rank's elements in a reduce-scatter."""
+        return slice(*self._call.share(self.n, self._rank, self._size))
 
     @cached_property
     def work(self) -> Routine | Program | None:
@@ -105,7 +112,7 @@ class Compiled:
 
     def _load(self) -> None:
         """Make the program in which the data rides on the check."""
-        check, script = self._check, Script(self.signature.dtype, self.signature.op)
+        check, script = self._check, Script(self._call.dtype, self._call.op)
         script.scratch_bytes = check.scratch_bytes
         cargo = self._cargo(script, check.nodes, check.inboxes)
         lines, sent_bytes = check.lines(cargo), sum(span.size for leg in cargo.legs for span in leg.sent.values())
@@ -113,7 +120,7 @@ class Compiled:
         self.lines, self.scratch_bytes = len(lines), script.scratch_bytes
 
     def _cargo(self, script: Script, nodes: Nodes, inboxes: Mapping[int, int] | None) -> Cargo:
-        schedule, layout = as_radix(self.signature, self.n, self._rank, nodes)
+        schedule, layout = as_radix(self._call, self.n, self._rank, nodes)
         return radix.Loader(script, schedule, self._rank, layout, inboxes).cargo()
 
     def named(self, form: str) -> tuple[About, int]:
@@ -133,7 +140,7 @@ class Compiled:
         another plan, and the record and code of the blocking and the non-blocking form."""
         call, (started, code) = self.signature, self.started
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
-        if returns_a_view or not self.is_whole:
+        if returns_a_view or not self.is_whole or (call.collective, self._rank) == ("exscan", 0):
             return None
         writes = call.collective not in ("reduce", "gather") or self._rank == call.root
         unless = lent_ranges if self.may_be_shared else {}
@@ -141,7 +148,7 @@ class Compiled:
 
     def _write(self, own: Channel, script: Script, name: Any, *, shares: bool) -> str:
         """Write the script, and return the algorithm's own name."""
-        call, n, rank, size = self.signature, self.n, own.rank, own.size
+        call, n, rank, size = self._call, self.n, own.rank, own.size
         if isinstance(name, relay.Relayed):
             algorithm = collectives.find(name.algorithm, size, "allreduce", own.nodes)
             relay.write(script, call, algorithm, n, rank, size)
@@ -154,7 +161,7 @@ class Compiled:
             return "direct"
         vectors = vectors_of(call, n, rank, size)
         if name == "native" or call.collective == "allgather" or (call.collective, call.root) == ("broadcast", rank):
-            lo, hi = share(n, rank, size) if call.collective == "allgather" else (0, n)
+            lo, hi = call.share(n, rank, size) if call.collective == "allgather" else (0, n)
             script.move(vectors.target.at(lo), (vectors.source.at(lo),), hi - lo)
         if name == "native":
             return "native"
@@ -165,8 +172,10 @@ class Compiled:
         elif self.in_memory:
             by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank)
         else:
-            program = collectives.program(call.collective, algorithm, range(size), rank, Span(0, n), call.root)
-            divisor = size if call.op == "mean" else 1
+            program = collectives.program(
+                call.collective, algorithm, range(size), rank, Span(0, n), call.root, call.edges
+            )
+            divisor = divisor_of(call, rank, size)
             messages.write(script, program, algorithm, vectors, rank, size, divisor, devices=call.kind == "device")
         return algorithm.name
 
@@ -205,6 +214,7 @@ def _named(own: Channel, call: Signature) -> str:
             )
         if len(own.nodes) > 1:
             sizes, other = "+".join(map(str, own.shape.sizes)), "direct" if collective in PAIRWISE else "by_node"
+            other = "auto" if collective in SCANS else other
             raise ValueError(f"shared requires all ranks on one node, got nodes of {sizes}: use {other}")
     elif name == "radix":
         pass
@@ -248,12 +258,15 @@ def _routine(own: Channel, call: Signature, n: int) -> Routine:
     """The whole collective, on the communicator's only node."""
     collective, rank, size, node = call.collective, own.rank, own.size, _node(own, call)
     if collective == "allgatherv":
-        spans, itemsize = gathered_of(call), ITEMSIZES[call.dtype]
+        spans, itemsize = call.shares(n, size), ITEMSIZES[call.dtype]
         return node.allgather(spans, Region(X, -spans[rank].lo * itemsize, itemsize), Region(OUT, 0, itemsize))
     if collective in PAIRWISE:
-        return node.pairwise(*pieces_of(call, n, rank, size), push=collective == "gather")
+        return node.pairwise(*pieces_of(call, n, rank, size), push=collective in ("gather", "gatherv"))
     source, target = regions_of(call, n, rank, size)
-    divisor = size if call.op == "mean" else 1
+    if collective in SCANS:
+        ranks = terms_of(call, rank)
+        return node.scan(n, ranks, source, target, ranks if call.op == "mean" else 1)
+    divisor = divisor_of(call, rank, size)
     if call.kind == "shared":
         return node.in_place(share(n, rank, size), target, divisor)
     if collective == "allreduce":
@@ -261,6 +274,6 @@ def _routine(own: Channel, call: Signature, n: int) -> Routine:
     if collective == "reduce":
         return node.reduce(n, call.root, source, target, divisor)
     if collective == "reduce_scatter":
-        return node.reduce_scatter(cut(Span(0, n), size), source, target, divisor)
-    spans = node.all_at(call.root, n) if collective == "broadcast" else cut(Span(0, n), size)
+        return node.reduce_scatter(call.shares(n, size), source, target, divisor)
+    spans = node.all_at(call.root, n) if collective == "broadcast" else call.shares(n, size)
     return node.allgather(spans, source, target)

@@ -64,6 +64,14 @@ class Node:
         moves = self._to_owners(spans, source, target.at(spans[self.me].lo), divisor)
         return self._routine(moves, self._cell, max([hi - lo for lo, hi in spans]))
 
+    def scan(self, n: int, ranks: int, source: Region, target: Region, divisor: int) -> Routine:
+        """This rank gets the sum over the first `ranks` ranks, or nothing if that is none."""
+        mine = source.at(0)
+        moves: list[Instruction] = [Move(self._slot, (mine,), n if self._after else 0), BARRIER]
+        if ranks:
+            moves.append(Move(target.at(0), (*self._before, mine)[:ranks], n, divisor))
+        return self._routine(moves, self._chunk, n)
+
     def allgather(self, spans: Sequence[Span], source: Region, target: Region) -> Routine:
         """Each rank gets every rank's span."""
         (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]

@@ -23,7 +23,8 @@ from hpcdl.running.plan import Steps
 
 OURS = {"sum": MPI.SUM, "min": MPI.MIN, "max": MPI.MAX, "prod": MPI.PROD}
 OURS |= {"band": MPI.BAND, "bor": MPI.BOR, "bxor": MPI.BXOR}
-OPS = ("sum", "mean", "min", "max", "prod", "band", "bor", "bxor")
+OURS |= {"land": MPI.LAND, "lor": MPI.LOR, "lxor": MPI.LXOR}
+OPS = ("sum", "mean", "min", "max", "prod", "band", "bor", "bxor", "land", "lor", "lxor")
 
 CALL_BYTES = 1 << 30
 """Longer arrays are reduced in several calls: before MPI 4, so in Open MPI 5 too, counts are C ints."""
@@ -36,8 +37,16 @@ def op_name(op: Any) -> str:
     name = next((name for name, theirs in OURS.items() if op == theirs), None) if isinstance(op, MPI.Op) else op
     if name not in OPS:
         theirs = ", ".join(f"MPI.{name.upper()}" for name in OURS)
-        raise ValueError(f"op must be one of {', '.join(OPS)}, or {theirs}; got {op!r}")
+        raise ValueError(f"op must be one of {', '.join(OPS)}, or {theirs}; got {_shown(op)}")
     return name
+
+
+def _shown(op: Any) -> str:
+    """The repr of an MPI.Op is its address, which says nothing and differs between ranks."""
+    if not isinstance(op, MPI.Op):
+        return repr(op)
+    names = (f"MPI.{name}" for name, theirs in vars(MPI).items() if isinstance(theirs, MPI.Op) and theirs == op)
+    return f"{next(names, 'a user-defined MPI.Op')}, for which only mpi4py's own calls serve"
 
 
 class Reduction:
@@ -125,7 +134,7 @@ def _mpi_op(op: str, dtype: str) -> MPI.Op:
         return _numpys_op(UFUNCS[op], dtype)
     if dtype == "bool":  # MPI has the bitwise ones for integers only
         logical = {"prod": MPI.LAND, "min": MPI.LAND, "band": MPI.LAND, "bxor": MPI.LXOR}
-        return logical.get(op, MPI.LOR)
+        return OURS[op] if op in ("land", "lxor") else logical.get(op, MPI.LOR)
     return OURS["sum" if op == "mean" else op]
 
 

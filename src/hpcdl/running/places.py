@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from math import prod
 
 from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.choosing import short
 from hpcdl.collectives import Nodes, Span
+from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.radix import RADIX, RadixSchedule
 from hpcdl.running.messages import Vectors
-from hpcdl.running.radix import Layout
+from hpcdl.running.radix import Layout, Prefix
 from hpcdl.running.script import MORE, OUT, Piece, Region, X
-from hpcdl.running.signature import Signature, share
+from hpcdl.running.signature import Signature
 
+_ROOTED = ("gather", "scatter", "gatherv", "scatterv")
 _WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
 
 
@@ -25,35 +26,38 @@ def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, R
     if call.out is None:
         return source, source
     if call.collective == "allgather":
-        source = Region(X, -share(n, rank, size).lo * itemsize, itemsize)
-    origin = -share(n, rank, size).lo * itemsize if call.collective == "reduce_scatter" else 0
+        source = Region(X, -call.share(n, rank, size).lo * itemsize, itemsize)
+    origin = -call.share(n, rank, size).lo * itemsize if call.collective == "reduce_scatter" else 0
     return source, Region(OUT, origin, itemsize)
 
 
 def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
     """The same, with the part of the vector that the result has room for."""
-    held = Span(0, 0 if call.collective == "reduce" and rank != call.root else n)
+    # The sum that a rank finishes in an exclusive scan is the next rank's result.
+    keeps = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
+    held = Span(0, n if keeps else 0)
     if call.collective == "reduce_scatter" and call.out is not None:
-        held = share(n, rank, size)
+        held = call.share(n, rank, size)
     return Vectors(n, *regions_of(call, n, rank, size), held)
 
 
-def gathered_of(call: Signature) -> list[Span]:
-    """Each rank's elements in the result of allgatherv."""
-    return [Span(lo, hi) for lo, hi in pairwise(_edges(call))]
+def terms_of(call: Signature, rank: int) -> int:
+    """Return how many ranks, from the first, contribute to this rank's result of a scan."""
+    return rank + (call.collective == "scan")
 
 
-def _edges(call: Signature) -> list[int]:
-    row = prod(call.shape[1:])
-    return [rows * row for rows in accumulate(call.counts, initial=0)]
+def divisor_of(call: Signature, rank: int, size: int) -> int:
+    """Return what the sum that this rank finishes in a schedule is divided by."""
+    return 1 if call.op != "mean" else rank + 1 if call.collective in SCANS else size
 
 
 def by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:
     """What this rank sends and what it receives, by peer."""
-    if call.collective == "gather" and rank != call.root:
-        return {call.root: ((X, 0, False), n)}, {}
-    if call.collective == "scatter" and rank != call.root:
-        return {}, {call.root: ((OUT, 0, False), n)}
+    if call.collective in _ROOTED and rank != call.root:
+        length = n if call.counts is None else call.counts[rank]
+        if call.collective.startswith("gather"):
+            return {call.root: ((X, 0, False), length)}, {}
+        return {}, {call.root: ((OUT, 0, False), length)}
     sent, received, _ = pieces_of(call, n, rank, size)
     return dict(enumerate(sent)), dict(enumerate(received))
 
@@ -67,7 +71,7 @@ def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece
         return [((buffer, start * itemsize, False), length) for start, length in zip(starts, lengths, strict=False)]
 
     if call.collective == "allgatherv":
-        lengths = [span.size for span in gathered_of(call)]
+        lengths = [span.size for span in call.shares(n, size)]
         return [((X, 0, False), lengths[rank])] * size, consecutive(OUT, lengths), max(lengths)
     if call.collective == "alltoallv":
         sent, received, longest, listed = call.counts
@@ -78,9 +82,10 @@ def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece
         longest = n // size
         sent = received = [longest] * size
     else:
-        longest, with_root = n, [n * (peer == call.root) for peer in range(size)]
-        as_root = [n * (rank == call.root)] * size
-        sent, received = (with_root, as_root) if call.collective == "gather" else (as_root, with_root)
+        lengths = call.counts or [n] * size
+        longest, with_root = max(lengths), [lengths[rank] * (peer == call.root) for peer in range(size)]
+        as_root = lengths if rank == call.root else [0] * size
+        sent, received = (with_root, as_root) if call.collective.startswith("gather") else (as_root, with_root)
     return consecutive(X, sent), consecutive(OUT, received), longest
 
 
@@ -92,8 +97,8 @@ def _as_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
     if call.collective in ("alltoall", "alltoallv"):
         row = n if call.collective == "alltoall" else size * call.counts.longest
         return "alltoall", size * row, row
-    if call.collective == "allgatherv":
-        return "allgather", n, max(call.counts) * prod(call.shape[1:])
+    if edges := call.edges:
+        return call.collective.removesuffix("v"), n, max(hi - lo for lo, hi in pairwise(edges))
     return (
         (call.collective, size * n, n)
         if call.collective in ("gather", "scatter")
@@ -111,8 +116,9 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
     """Return the call's schedule by `radix`, and where this rank's elements of its vector lie."""
     size, itemsize = sum(map(len, nodes)), ITEMSIZES[call.dtype]
     collective, whole, part = _as_vector(call, n, size)
-    edges = _edges(call) if call.collective == "allgatherv" else None
-    schedule = RadixSchedule(collective, RADIX, range(size), whole, call.root, nodes, edges)
+    if collective in SCANS:
+        collective, whole = "allgather", size * n
+    schedule = RadixSchedule(collective, RADIX, range(size), whole, call.root, nodes, call.edges)
 
     def place(piece: Piece, lo: int) -> tuple[Span, Region]:
         (buffer, offset, _), length = piece
@@ -125,8 +131,11 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
         return schedule, Layout(
             [place(((X, 0, False), n), rank * n)] if call.collective == "alltoall" else given, wanted
         )
+    if call.collective in SCANS:
+        prefix = Prefix(terms_of(call, rank), n, regions_of(call, n, rank, size)[1])
+        return schedule, Layout([place(((X, 0, False), n), rank * n)], [], prefix)
     given_spans, wanted_spans = schedule.given([rank]), schedule.wanted([rank])
-    if call.collective in ("gather", "scatter", "allgatherv"):
+    if call.collective in (*_ROOTED, "allgatherv"):
         given = [place(((X, 0, False), span.size), span.lo) for span in given_spans]
         return schedule, Layout(given, [place(((OUT, 0, False), span.size), span.lo) for span in wanted_spans])
     source, target = regions_of(call, n, rank, size)

@@ -28,11 +28,20 @@ class Held(NamedTuple):
     terms: tuple[Region, ...]
 
 
+class Prefix(NamedTuple):
+    """The result of a scan, after an all-gather: the sum of the first ranks' vectors, in their order."""
+
+    ranks: int
+    n: int
+    target: Region
+
+
 class Layout(NamedTuple):
     """Where the elements that a rank begins with lie in its arrays, and those that it ends with. There may be gaps."""
 
     given: Sequence[tuple[Span, Region]]
     wanted: Sequence[tuple[Span, Region]]
+    prefix: Prefix | None = None
 
 
 def write(script: Script, cargo: Cargo) -> None:
@@ -56,9 +65,11 @@ class Loader:
         assert schedule.nodes is not None
         self._script, self._schedule, self._rank, self._inboxes = script, schedule, rank, inboxes
         self._node = next(node for node in schedule.nodes if rank in node)
-        self._reduces, self._wanted = schedule.collective in REDUCING, layout.wanted
-        self._wide = widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
-        self._divisor = schedule.size if script.op == "mean" else 1
+        self._reduces, self._wanted, self._prefix = schedule.collective in REDUCING, layout.wanted, layout.prefix
+        self._wide = (
+            self._reduces and widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
+        )
+        self._divisor = schedule.size if self._reduces and script.op == "mean" else 1
         self._held = [Held(span, (region,)) for span, region in layout.given if span.size]
         self._blocks: set[int] = set()
         """The places in the scratch that have room for a header before them."""
@@ -69,7 +80,7 @@ class Loader:
         legs = [self._leg(steps) for steps in self._schedule.between(self._rank)]
         if len(self._node) > 1:
             return Cargo(inward, legs, self._outward())
-        return Cargo(None, legs, None, self._lines(self._copies(self._wanted, self._divisor)))
+        return Cargo(None, legs, None, self._lines(self._results(self._divisor)))
 
     def _inward(self) -> Routine:
         steps = self._schedule.inward(self._rank)
@@ -115,7 +126,20 @@ class Loader:
         before = self._copies(places, divisor) if leads else []
         if not leads or [span for span, _ in places] == [span for span, _ in self._wanted]:
             self._held, divisor = [Held(span, (region,)) for span, region in places], 1
-        return self._routine([*before, BARRIER, *self._copies(self._wanted, divisor)])
+        return self._routine([*before, BARRIER, *self._results(divisor)])
+
+    def _results(self, divisor: int) -> list[Move]:
+        """Return the moves that write the caller's result."""
+        if self._prefix is None:
+            return self._copies(self._wanted, divisor)
+        ranks, n, target = self._prefix
+        if not ranks * n:
+            return []
+        # A device adds term by term into the target, which must then not be a later term.
+        moves = self._settle([Span(0, ranks * n)]) if self._inboxes is None and len(self._node) == 1 else []
+        spans = (Span(lo, lo + n) for lo in range(0, ranks * n, n))
+        terms = tuple(held.terms[0].at(span.lo) for span in spans for held in self._within(span))
+        return [*moves, Move(target.at(0), terms, n, ranks if self._script.op == "mean" else 1)]
 
     def _receive(self, arrivals: Mapping[int, list[tuple[Span, Region]]]) -> None:
         """Take note of what the peers have sent. For a sum they all send the same spans."""

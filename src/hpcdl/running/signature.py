@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import accumulate
 from math import prod
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from hpcdl.arrays.opaque import Opaque
 from hpcdl.arrays.vector import check_op
 from hpcdl.collectives import Span
+from hpcdl.collectives.schedule import blocks
 
-ROOTED = ("reduce", "broadcast", "gather", "scatter")
-PAIRWISE = ("gather", "scatter", "alltoall", "alltoallv", "allgatherv")
-"""The collectives in which each piece goes straight from one rank to another."""
+ROOTED = ("reduce", "broadcast", "gather", "scatter", "gatherv", "scatterv")
 
 
 class Counts(NamedTuple):
@@ -29,7 +31,8 @@ class Signature(NamedTuple):
     """What a plan is compiled for."""
 
     collective: str
-    dtype: str
+    dtype: Any
+    """A name, or an `Opaque`. Plans are made for the signature `in_bytes`, which always has a name."""
     shape: tuple[int, ...]
     out: tuple[int, ...] | None
     """The shape of out; None if this rank has only one array."""
@@ -38,7 +41,8 @@ class Signature(NamedTuple):
     """A name, a user's function, or `Relayed`."""
     root: int
     counts: Any
-    """Each rank's rows in allgatherv, `Counts` in alltoallv; in their exchange of lengths, the call's name."""
+    """Each rank's rows in allgatherv, `Counts` in alltoallv, and elsewhere each rank's elements if they are not even.
+    In an exchange of lengths, the name of the call that it prepares."""
     kind: str
     """Where the arrays lie: "private", "shared" (at the same place of node-shared memory), "device", or "mixed".
 
@@ -51,8 +55,47 @@ class Signature(NamedTuple):
         """The shape that all ranks must have alike."""
         if self.collective == "alltoallv":
             return ()
-        by_out = self.out is not None and self.collective in ("allgather", "allgatherv", "scatter")
+        if self.collective == "allgatherv":
+            return sum(self.counts), *self.shape[1:]
+        if self.collective in ("gatherv", "scatterv"):
+            return (sum(self.counts),)
+        by_out = self.out is not None and self.collective in ("allgather", "scatter")
         return self.out or () if by_out else self.shape
+
+    @property
+    def edges(self) -> tuple[int, ...] | None:
+        """Where each rank's elements begin in the vector, and the last rank's end; None if they are even."""
+        if type(self.counts) is not tuple:
+            return None
+        row = prod(self.shape[1:]) if self.collective == "allgatherv" else 1
+        return tuple(count * row for count in accumulate(self.counts, initial=0))
+
+    def share(self, n: int, rank: int, size: int) -> Span:
+        """Return a rank's elements of the vector, which has n."""
+        edges = self.edges
+        return share(n, rank, size) if edges is None else Span(*edges[rank : rank + 2])
+
+    def shares(self, n: int, size: int) -> list[Span]:
+        """Return those of all ranks."""
+        return blocks(n, size, self.edges)
+
+    def in_bytes(self, size: int) -> Signature:
+        """Return a call on an `Opaque` type as the same call on bytes, and any other as it is."""
+        if not isinstance(self.dtype, Opaque):
+            return self
+        itemsize, counts = self.dtype.itemsize, self.counts
+
+        def scaled(lengths: Sequence[int]) -> tuple[int, ...]:
+            return tuple(length * itemsize for length in lengths)
+
+        if self.collective == "allgather":  # a rank's share is of whole elements
+            counts = scaled([span.size for span in self.shares(prod(self.common_shape), size)])
+        elif self.collective == "alltoallv":
+            counts = Counts(scaled(counts.sent), scaled(counts.received), counts.longest * itemsize)
+        elif self.collective in ("gatherv", "scatterv"):
+            counts = scaled(counts)
+        shape, out = (None if each is None else (*(each or (1,)), itemsize) for each in (self.shape, self.out))
+        return Signature(self.collective, "uint8", shape or (), out, *self[4:7], counts, self.kind)
 
     def describe(self, algorithm: str) -> str:
         """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto"."""
@@ -62,32 +105,47 @@ class Signature(NamedTuple):
         shape = str(lengths[0]) if len(lengths) == 1 else "x".join(map(str, lengths)) or "()"
         if collective == "alltoallv":
             shape = f"in pieces of up to {self.counts.longest}"
-        elif collective == "allgatherv":
-            rows = "+".join(map(str, self.counts))
-            shape += f" ({rows if len(rows) < 99 else f'{rows[:80]}... #{crc32(rows.encode()):08x}'} rows)"
+        elif self.counts is not None:
+            counts, unit = "+".join(map(str, self.counts)), "rows" if collective == "allgatherv" else "elements"
+            shape += f" ({counts if len(counts) < 99 else f'{counts[:80]}... #{crc32(counts.encode()):08x}'} {unit})"
         root = f", root {self.root:d}" if collective in ROOTED else ""
         return f"{collective} {self.op + ' ' if self.op else ''}of {self.dtype} {shape} by {algorithm}{root}"
 
     def check(self, rank: int, size: int) -> None:
         """Raise ValueError or TypeError if the arguments do not fit each other."""
-        if not 0 <= self.root < size:
-            raise ValueError(f"root {self.root} is not a rank of the communicator, which has {size}")
-        check_op(self.op, self.dtype)
+        check_root(self.root, size)
+        check_op(self.op, str(self.dtype))
+        collective, x = self.collective, prod(self.shape)
+        if collective == "reduce_scatter" and self.counts is not None and sum(self.counts) != x:
+            raise ValueError(f"counts must add up to the {x} elements of x, got {list(self.counts)}")
+        if collective in ("gatherv", "scatterv"):
+            result = x if self.out is None else prod(self.out)
+            wanted = sum(self.counts) if (collective, rank) == ("gatherv", self.root) else self.counts[rank]
+            if result != wanted:
+                raise ValueError(f"out must have the {wanted} elements that this rank receives, got {result}")
+            return
         if self.out is None:
             return
-        collective, x, out = self.collective, prod(self.shape), prod(self.out)
+        out = prod(self.out)
         if collective in ("allgather", "reduce_scatter"):
             name, part, other, whole = ("x", x, "out", out) if collective == "allgather" else ("out", out, "x", x)
-            if part != (length := share(whole, rank, size).size):
+            if part != (length := self.share(whole, rank, size).size):
                 raise ValueError(f"{name} has {part} elements; this rank's share of {other} has {length}")
         elif collective in ("gather", "scatter"):
             name, part, other, whole = ("x", x, "out", out) if collective == "gather" else ("out", out, "x", x)
             if whole != size * part:
                 raise ValueError(f"{other} must have {size} ranks times the {part} elements of {name}, got {whole}")
-        elif collective not in ("allgatherv", "alltoallv") and self.out != self.shape:
-            raise ValueError(f"out has the shape {tuple(self.out)}, x {tuple(self.shape)}: they must be equal")
+        elif collective not in ("allgatherv", "alltoallv") and out != x:
+            raise ValueError(f"out has the shape {tuple(self.out)}, x {tuple(self.shape)}: their sizes must be equal")
         if collective == "alltoall":
             rows_of_each(self.shape, size)
+
+
+def check_root(root: int, size: int) -> int:
+    """Return the root, or raise ValueError if it is no rank."""
+    if not 0 <= root < size:
+        raise ValueError(f"root {root} is not a rank of the communicator, which has {size}")
+    return root
 
 
 def rows_of_each(shape: tuple[int, ...], size: int) -> int:
@@ -95,7 +153,7 @@ def rows_of_each(shape: tuple[int, ...], size: int) -> int:
     if not shape or shape[0] % size:
         raise ValueError(
             f"the first dimension of x must be a multiple of the {size} ranks, got the shape {tuple(shape)}; "
-            "alltoallv takes unequal pieces"
+            "x.reshape(-1) is split by elements, and scatterv and alltoallv take unequal pieces"
         )
     return shape[0] // size
 

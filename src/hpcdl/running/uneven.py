@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
+from functools import partial
 from math import prod
 from operator import index
 from typing import Any
@@ -15,10 +16,10 @@ from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import new_like, shape_of
 from hpcdl.ranks.channel import Channel, channel
 from hpcdl.ranks.meeting import PRIVATE
-from hpcdl.running.arguments import Bound, bind
-from hpcdl.running.call import steps_of
+from hpcdl.running.arguments import Bound, bind, bind_any, bind_later, storage_of
+from hpcdl.running.call import plan_bound, start_bound, steps_of
 from hpcdl.running.compiled import compiled_for
-from hpcdl.running.plan import NAMELESS, Steps, finish
+from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish
 from hpcdl.running.signature import Counts
 from hpcdl.watching.record import ABOUT, ENDED, Operation, begin, now
 
@@ -41,7 +42,7 @@ def allgatherv(own: Channel, operation: Operation, x: Array, counts: Any, algori
         return bind(own, "allgather", mine, None, "auto", np.empty(own.size, np.int64), 0, "allgatherv")
 
     def data() -> Bound:
-        every, (rows, *row) = _counts(counts, own.size), shape_of(x) or (1,)
+        every, (rows, *row) = checked_counts(counts, own.size), shape_of(x) or (1,)
         if every[own.rank] != rows:
             raise ValueError(f"counts[{own.rank}] must be the {rows} rows of this rank's x, got {every[own.rank]}")
         return bind(own, "allgatherv", x, None, algorithm, _result(x, out, (sum(every), *row)), 0, every)
@@ -55,7 +56,7 @@ def alltoallv(own: Channel, operation: Operation, x: Array, counts: Any, algorit
     """The steps of `hpcdl.alltoallv`."""
 
     def rows() -> tuple[str, tuple[int, ...]]:
-        sent, shape = _counts(counts, own.size), shape_of(x)
+        sent, shape = checked_counts(counts, own.size), shape_of(x)
         if shape[:1] != (sum(sent),):
             raise ValueError(f"counts must add up to the rows of x, which has the shape {shape}, got {list(sent)}")
         return f"alltoallv of rows of shape {shape[1:]}", sent
@@ -68,6 +69,29 @@ def alltoallv(own: Channel, operation: Operation, x: Array, counts: Any, algorit
 
     told = yield from _told(own, operation, rows)
     return (yield from steps_of(own, operation, data)), list(told.received)
+
+
+def reduce_scatter(own: Channel, operation: Operation, *arguments: Any) -> Steps:
+    """The steps of `hpcdl.reduce_scatter` with counts. All ranks have those, so there is nothing to exchange."""
+    return steps_of(own, operation, partial(_with_counts, bind, own, *arguments))
+
+
+def start_reduce_scatter(comm: MPI.Comm | None, x: Array, counts: Any, op: Any, algorithm: Any, out: Array) -> Work:
+    """The non-blocking form."""
+    own, held = channel(comm, False), (storage_of(x), storage_of(out))
+    return start_bound(own, partial(_with_counts, bind_later, own, x, counts, op, algorithm, out), held)
+
+
+def plan_reduce_scatter(comm: MPI.Comm | None, *arguments: Any) -> Plan:
+    """The persistent form."""
+    own = channel(comm)
+    return plan_bound(own, partial(_with_counts, bind_any, own, *arguments))
+
+
+def _with_counts(
+    binder: Callable[..., Any], own: Channel, x: Array, counts: Any, op: Any, algorithm: Any, out: Array
+) -> Any:
+    return binder(own, "reduce_scatter", x, op, algorithm, out, 0, checked_counts(counts, own.size))
 
 
 def exchange(
@@ -114,7 +138,8 @@ def _told(
     return Counts(tuple(mine[:, 0].tolist()), tuple(received), max(longest))
 
 
-def _counts(given: Any, size: int) -> tuple[int, ...]:
+def checked_counts(given: Any, size: int) -> tuple[int, ...]:
+    """Return a count for each rank, or raise ValueError."""
     try:
         counts = tuple(map(index, given.tolist() if hasattr(given, "tolist") else given))
     except TypeError:
@@ -127,6 +152,9 @@ def _counts(given: Any, size: int) -> tuple[int, ...]:
 def _result(x: Array, out: Array, shape: tuple[int, ...]) -> Array:
     if out is None:
         return new_like(x, shape)
-    if shape_of(out) != shape:
-        raise ValueError(f"out must have the shape {shape} for the rows that this rank receives, got {shape_of(out)}")
+    if prod(shape_of(out)) != prod(shape):
+        raise ValueError(
+            f"out must have the shape {shape} of the rows that this rank receives, or as many elements, got "
+            f"{shape_of(out)}"
+        )
     return out
