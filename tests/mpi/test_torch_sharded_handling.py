@@ -374,6 +374,11 @@ def test_what_cannot_give_the_unsharded_result_is_refused(comm):
         ShardedOptimizer(patched, comm=comm)
     with pytest.raises(TypeError, match="independent must be"):
         Twins(comm, independent="no")
+    with pytest.raises(ValueError, match="wire_dtype must be"):
+        Twins(comm, wire_dtype="bf16")
+    single = ShardedOptimizer(GloballyClipped([nn.Parameter(torch.ones(3))], lr=0.1), comm=comm)
+    with pytest.raises(RuntimeError, match=r"GloballyClipped cannot be sharded with its new.*independent=False"):
+        single.add_param_group({"params": [nn.Parameter(torch.ones(3))]})
     twins = Twins(comm)
     with pytest.raises(TypeError, match="takes no argument 'boost'"):
         twins.optimizer.step(boost=2)

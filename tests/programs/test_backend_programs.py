@@ -76,6 +76,7 @@ from horovod.common.process_sets import ProcessSet, add_process_set
 from horovod.common.basics import HorovodBasics
 from horovod.common import util
 from horovod.runner import run
+from horovod.runner.util.threads import in_thread
 import horovod.torch.mpi_ops as mpi_ops
 import horovod.torch as hvd
 
@@ -99,6 +100,8 @@ for name, call in refused.items():
         call(None)
 assert util.mpi_built() and not util.nccl_built() and not util.extension_available("tensorflow")
 assert util.split_list([1, 2, 3], 2) == [[1, 2], [3]] and util.num_rank_is_power_2(4) > util.num_rank_is_power_2(6)
+in_thread((called := []).append, (7,)).join()
+assert called == [7]
 print("done")
 """
 

@@ -12,6 +12,7 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.device import device_of
 from hpcdl.errors import UnsupportedArrayError
+from hpcdl.torch.local_shards import layout_of, local, part_of, require_same_parts
 from hpcdl.torch.objects import batches, checked, compare_kinds, kinds_of, tensor_problem
 
 if TYPE_CHECKING:
@@ -32,13 +33,16 @@ def grouped_allreduce(
 
     They are dense tensors of any types, shapes and layouts, empty ones too, the same on all ranks in the same order;
     else all ranks get the same `MismatchError` or TypeError. The default is the sum, whereas Horovod's is the mean.
+    Of DTensors the local shards are reduced, so all ranks of `comm` must hold the same shards.
     """
     from hpcdl.ranks.channel import channel  # starts MPI, which a data loader's worker must not
 
     own = channel(comm)
     named = checked(own, tensors, UnsupportedArrayError)
     compare_kinds(own, kinds_of(named), 0)
-    for alike in batches(tensor for _, tensor in named):
+    if any(layout_of(tensor) for _, tensor in named):
+        require_same_parts(own.wire, named)
+    for alike in batches(local(tensor) for _, tensor in named):
         flat = _pack(alike)
         hpcdl.allreduce(flat, comm, op=op, algorithm=algorithm)
         _unpack(flat, alike)
@@ -59,14 +63,14 @@ def grouped_iallreduce(
     own, tensors = channel(comm, False), list(tensors)
     named = [(f"tensor {number}", each) for number, each in enumerate(tensors)]
     problem = next((f"{name!r} is {found}" for name, each in named if (found := tensor_problem(each))), None)
-    kinds = "" if problem else ", ".join(kind for _, kind in kinds_of(named))
+    kinds = "" if problem else ", ".join([*(kind for _, kind in kinds_of(named)), *filter(None, map(part_of, tensors))])
     call = f"grouped_iallreduce {op if isinstance(op, str) else 'with an MPI.Op'} by {algorithm} of {kinds}"
 
     # The tensors are packed later, under whichever stream is current then.
     turns = [Turn(device) for device in dict.fromkeys(map(device_of, () if problem else tensors)) if not device.is_host]
 
     def reductions(aside: MPI.Comm) -> Steps:
-        for alike in batches(tensors):
+        for alike in batches(map(local, tensors)):
             work = hpcdl.iallreduce(_pack(alike), aside, op=op, algorithm=algorithm)
             yield from _completion(work)
             _unpack(work.result(), alike)

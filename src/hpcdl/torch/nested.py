@@ -26,27 +26,30 @@ class Downloaded:
 
 def moved(value: Any, device: torch.device) -> Any:
     """Return the value with all its tensors on the device."""
-    return _mapped(value, lambda each: each.to(device) if isinstance(each, MOVABLE) else each)
+    return mapped(value, lambda each: each.to(device) if isinstance(each, MOVABLE) else each)
 
 
 def downloaded(value: Any) -> Any:
     """Return the value with a `Downloaded` in place of each tensor on a GPU."""
-    return _mapped(
+    return mapped(
         value, lambda each: Downloaded(each.cpu()) if isinstance(each, Tensor) and not device_of(each).is_host else each
     )
 
 
 def uploaded(value: Any, device: torch.device) -> Any:
     """Undo `downloaded`, onto this device."""
-    return _mapped(value, lambda each: each.tensor.to(device) if isinstance(each, Downloaded) else each)
+    return mapped(value, lambda each: each.tensor.to(device) if isinstance(each, Downloaded) else each)
 
 
-def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
-    """Apply the function to the leaves. A container in which nothing changes stays the same object."""
-    if not isinstance(value, list | tuple | dict) or isinstance(value, PackedSequence):
+def mapped(value: Any, function: Callable[[Any], Any], leaf: type = PackedSequence) -> Any:
+    """Apply the function to the leaves, and to tuples of the class `leaf`.
+
+    A container in which nothing changes stays the same object.
+    """
+    if not isinstance(value, list | tuple | dict) or isinstance(value, leaf):
         return function(value)
     old = value.values() if isinstance(value, dict) else value
-    new = [_mapped(each, function) for each in old]
+    new = [mapped(each, function, leaf) for each in old]
     if all(map(is_, old, new)):
         return value
     if isinstance(value, tuple):

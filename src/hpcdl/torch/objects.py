@@ -14,11 +14,13 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 import hpcdl
-from hpcdl.arrays.torch import lent
+from hpcdl.arrays.torch import is_dtensor, lent
 from hpcdl.errors import MismatchError
 from hpcdl.ranks.verdict import alike, any_problem, together
-from hpcdl.torch.nested import downloaded, uploaded
-from hpcdl.torch.optimizer_state import load_state
+from hpcdl.ranks.waits import waiting
+from hpcdl.torch.local_shards import Detached, layout_of, local, part_of, reshard, same_parts
+from hpcdl.torch.nested import downloaded, mapped, uploaded
+from hpcdl.torch.optimizer_state import load_state, parameters_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -76,7 +78,8 @@ def _from_roots(own: Channel, obj: Any, roots: list[int]) -> list[Any]:
         return obj if root == own.rank else pickle.loads(data, buffers=buffers)
 
     packed = _attempt(own, "the object cannot be pickled", lambda: pack() if own.rank in roots else None)
-    received = [(root, *pkl5.Intracomm(own.wire).bcast(packed, root)) for root in roots]
+    with waiting(own.wire, "bcast"):
+        received = [(root, *pkl5.Intracomm(own.wire).bcast(packed, root)) for root in roots]
     return list(_attempt(own, "the object cannot be rebuilt from its pickle", lambda: [unpack(*r) for r in received]))
 
 
@@ -99,12 +102,15 @@ def broadcast_parameters(parameters: Parameters, comm: MPI.Comm | None = None, *
     Takes a module (its parameters and buffers), a state_dict, named_parameters() or plain tensors: dense ones of any
     shape, layout and type, on all ranks with the same names in the same order, and with the same shapes and types; else
     all ranks get the same `MismatchError`, which names the first parameter that differs, and its rank. Anything but
-    such a tensor raises the same TypeError on all ranks.
+    such a tensor raises the same TypeError on all ranks. Of a DTensor each rank gets its own shard of the root's copy.
     """
     own = _channel(comm, root)
     named = checked(own, parameters)
     compare_kinds(own, kinds_of(named), root)
-    copy_from_root([tensor for _, tensor in named], comm, root)
+    copy_from_root([local(tensor) for _, tensor in named if not layout_of(tensor)], comm, root)
+    if shards := [local(tensor) for _, tensor in named if layout_of(tensor)]:
+        with same_parts(own.wire, named, root) as (peers, source):
+            copy_from_root(shards, peers, source)
 
 
 def check_consistent(parameters: Parameters, comm: MPI.Comm | None = None) -> str | None:
@@ -113,22 +119,31 @@ def check_consistent(parameters: Parameters, comm: MPI.Comm | None = None) -> st
     Takes what `broadcast_parameters` does, with the same TypeError: of a module it compares the buffers too. All ranks
     get the same answer, also where the names, shapes or types differ. Bits are compared, so 0.0 is not -0.0, and a NaN
     is itself; layouts are not. One hash per rank is exchanged (BLAKE2b, 16 bytes), and if these differ, one per
-    parameter.
+    parameter. A DTensor's shard is compared among the ranks that hold it.
     """
     own = _channel(comm)
     named = checked(own, parameters)
     kinds = kinds_of(named)
-    hashes = [hashlib.blake2b(lent(as_bytes(tensor).cpu()).data, digest_size=16).digest() for _, tensor in named]
+    hashes = [hashlib.blake2b(lent(as_bytes(local(each)).cpu()).data, digest_size=16).digest() for _, each in named]
     whole = hashlib.blake2b(repr((kinds, hashes)).encode(), digest_size=16).digest()
     if len(set(own.wire.allgather(whole))) == 1:
         return None
     if found := _differing(own, kinds, 0):
         return found
-    theirs = own.wire.bcast(hashes)
-    first = next((place for place, (mine, its) in enumerate(zip(hashes, theirs, strict=True)) if mine != its), None)
-    places = own.wire.allgather(first)
-    place, rank = min((place, rank) for rank, place in enumerate(places) if place is not None)
-    return f"{named[place][0]!r} on rank {rank} is not bitwise equal to rank 0's"
+    mine = [(part_of(tensor), each) for (_, tensor), each in zip(named, hashes, strict=True)]
+    everybody = own.wire.gather(mine)
+    unequal: str | None = own.wire.bcast(everybody and _first_unequal([name for name, _ in named], everybody))
+    return unequal
+
+
+def _first_unequal(names: list[str], everybody: list[list[tuple[str, bytes]]]) -> str | None:
+    """Compare each rank's hashes with those of the first rank that has the same part of the tensor."""
+    for name, hashes in zip(names, zip(*everybody, strict=True), strict=True):
+        firsts: dict[str, int] = {}
+        for rank, (part, found) in enumerate(hashes):
+            if found != hashes[first := firsts.setdefault(part, rank)][1]:
+                return f"{name!r} on rank {rank} is not bitwise equal to rank {first}'s"
+    return None
 
 
 def checked(own: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> Named:
@@ -143,6 +158,7 @@ def checked(own: Channel, parameters: Parameters, error: type[TypeError] = TypeE
 
 def _named(parameters: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(parameters, nn.Module):
+        reshard(parameters)
         yield from parameters.named_parameters()
         yield from parameters.named_buffers()
     elif isinstance(parameters, Mapping):
@@ -171,10 +187,12 @@ def tensor_problem(tensor: Any) -> str | None:
 
 def kinds_of(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, str]]:
     """The names, each with the shape and type in words."""
-    return [
-        (name, f"{str(one.dtype).removeprefix('torch.')} {tuple(one.shape)} on {one.device.type}")
-        for name, one in named
-    ]
+    return [(name, _kind(one)) for name, one in named]
+
+
+def _kind(tensor: Tensor) -> str:
+    kind = f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} on {tensor.device.type}"
+    return f"{kind}, {layout}" if (layout := layout_of(tensor)) else kind
 
 
 def compare_kinds(own: Channel, kinds: list[tuple[str, str]], root: int) -> None:
@@ -228,14 +246,14 @@ def copy_from_root(tensors: Iterable[Tensor], comm: MPI.Comm | None, root: int) 
 def batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """The tensors, of one type and together of BATCH_BYTES, or one alone."""
     # Of one type, since within a mixture some would not begin where their type's elements may.
-    waiting: dict[object, list[Tensor]] = {}
+    pending: dict[object, list[Tensor]] = {}
     for tensor in tensors:
-        batch = waiting.setdefault((tensor.dtype, tensor.device), [])
+        batch = pending.setdefault((tensor.dtype, tensor.device), [])
         if batch and sum(one.nbytes for one in batch) + tensor.nbytes > BATCH_BYTES:
             yield batch
-            batch = waiting[tensor.dtype, tensor.device] = []
+            batch = pending[tensor.dtype, tensor.device] = []
         batch.append(tensor)
-    yield from waiting.values()
+    yield from pending.values()
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
@@ -253,23 +271,33 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, comm: MPI.Comm |
     This also works if the root alone has loaded a checkpoint, or has no state yet.
 
     The optimisers must be of one class and hold parameters of the same shapes and types in the same groups; else all
-    ranks get the same `MismatchError`.
+    ranks get the same `MismatchError`. Of a DTensor's state each rank gets its own shard of the root's copy.
     """
     own = _channel(comm, root)
     alike(own.wire, "class of optimiser", type(optimizer).__qualname__)
-    named = (
+    named = [
         (f"group {number}, parameter {place}", one)
         for number, group in enumerate(optimizer.param_groups)
         for place, one in enumerate(group["params"])
-    )
+    ]
     compare_kinds(own, kinds_of(named), root)
-    if hasattr(optimizer, "sharded_state_dict"):  # its ranks hold one state between them: only options can differ
-        options = [{key: each for key, each in group.items() if key != "params"} for group in optimizer.param_groups]
-        for group, theirs in zip(optimizer.param_groups, _from_roots(own, downloaded(options), [root])[0], strict=True):
-            group.update({key: uploaded(each, group["params"][0].device) for key, each in theirs.items()})
+    if any(layout_of(each) for _, each in named):
+        with together(own.wire), same_parts(own.wire, named, root) as (peers, source):
+            _copy_state(optimizer, _channel(peers), source)
+    elif not hasattr(optimizer, "sharded_state_dict"):  # its ranks hold one state between them: only options can differ
+        _copy_state(optimizer, own, root)
         return
-    (state,) = _from_roots(own, downloaded(optimizer.state_dict()) if own.rank == root else None, [root])
-    parameters = [one for group in optimizer.param_groups for one in group["params"]]
+    options = [{key: each for key, each in group.items() if key != "params"} for group in optimizer.param_groups]
+    for group, theirs in zip(optimizer.param_groups, _from_roots(own, downloaded(options), [root])[0], strict=True):
+        group.update({key: uploaded(each, group["params"][0].device) for key, each in theirs.items()})
+
+
+def _copy_state(optimizer: torch.optim.Optimizer, own: Channel, root: int) -> None:
+    """Give the root's state dict to ranks that hold the same tensors, or the same shards of them."""
+    state = optimizer.state_dict() if own.rank == root else None
+    state = mapped(state, lambda each: Detached.of(each) if is_dtensor(each) else each)
+    (state,) = _from_roots(own, downloaded(state), [root])
+    parameters = parameters_of(optimizer)
     with together(own.wire):
         if own.rank != root:
             state = _on_devices_of(parameters, state)
@@ -284,8 +312,13 @@ def _on_devices_of(parameters: list[Tensor], state: dict[str, Any]) -> Any:
     """Put what the root had on a GPU beside its parameter, and the rest, such as a learning rate, beside the first."""
     for number, parameter in enumerate(parameters):
         if number in state["state"]:
-            state["state"][number] = uploaded(state["state"][number], parameter.device)
-    return uploaded(state, parameters[0].device) if parameters else state
+            state["state"][number] = _beside(parameter, state["state"][number])
+    return _beside(parameters[0], state) if parameters else state
+
+
+def _beside(parameter: Tensor, state: Any) -> Any:
+    state = uploaded(state, parameter.device)
+    return mapped(state, lambda each: each.beside(parameter) if isinstance(each, Detached) else each, Detached)
 
 
 def state_like(parameter: Tensor, value: Any) -> Any:
@@ -306,20 +339,21 @@ def average_metrics(
 
     A metric is a number or a tensor of one element. `weights` is this rank's number of samples, or a dict of one for
     each metric; without it all ranks count equally. A rank of weight 0 counts for nothing, whatever its value, and
-    where all weights are 0 the mean is nan.
+    where all weights are 0 the mean is nan. A DTensor counts with its whole value, for which all its ranks must call.
 
     All ranks must have the same metrics, in any order, else they get the same `MismatchError`.
     """
     own = _channel(comm)
     alike(own.wire, "metrics", sorted(metrics))
     mine = []
+    values = {name: each.full_tensor() if is_dtensor(each := metrics[name]) else each for name in sorted(metrics)}
     with together(own.wire, ValueError), torch.no_grad():
         for name in sorted(metrics):
             weight = float(1 if weights is None else weights[name] if isinstance(weights, Mapping) else weights)
             if not 0 <= weight < math.inf:
                 raise ValueError(f"the weight of {name!r} must be a number of samples, got {weight}")
             # The mean over no sample is nan, and nan times 0 too.
-            mine.append((float(metrics[name]) * weight if weight else 0.0, weight))
+            mine.append((float(values[name]) * weight if weight else 0.0, weight))
     sums = hpcdl.allreduce(np.array(mine, np.float64).reshape(-1, 2), comm).tolist()
     means = {
         name: total / weight if weight else math.nan

@@ -13,7 +13,9 @@ from torch import Tensor, nn
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.ranks.verdict import alike, together
+from hpcdl.sgd.models import check_shards, shards_state, whole_tensors_of
 from hpcdl.torch.grouped import grouped_allreduce
+from hpcdl.torch.local_shards import local, require_same_parts, reshard
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.versions import VERSION, version_of
 
@@ -24,8 +26,8 @@ if TYPE_CHECKING:
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
-    """The parameters and buffers, by name."""
-    return {**dict(model.named_parameters()), **dict(model.named_buffers())}
+    """The parameters and buffers, by name; of a DTensor this rank's shard."""
+    return {name: local(each) for name, each in whole_tensors_of(model).items()}
 
 
 def is_averaged(tensor: Tensor) -> bool:
@@ -51,6 +53,9 @@ class Averaging:
     optimiser's state stay each rank's own. Layers may be unfrozen, frozen, exchanged or converted on the way, by all
     ranks behind the same step. All ranks take as many steps.
 
+    A model may be sharded, as by `fully_shard`. Then `comm` joins the ranks that hold the same shards, which are what
+    is averaged and compressed, and each rank has its own `state_dict()`.
+
     ValueError, on all ranks: a bad argument. MismatchError, on all ranks: their models, arguments or steps differ.
     """
 
@@ -69,6 +74,7 @@ class Averaging:
             self._check()
         named = "a function" if callable(algorithm) else algorithm  # which may not be picklable
         alike(self._own.wire, type(self).__name__, settings | {"every": every, "algorithm": named})
+        require_same_parts(self._own.wire, whole_tensors_of(model).items())
         self._share_start()
         self._names: set[str] = set()
         """Of all that was averaged once: whoever has changed it since must still average it."""
@@ -92,7 +98,8 @@ class Averaging:
     def never_averaged(self) -> set[str]:
         """Return all names of the parameters that have always been frozen, and so are the same on all ranks."""
         averaged = {id(each) for each in self._averaged()[0].values()}
-        return {name for name, each in self.model.named_parameters(remove_duplicate=False) if id(each) not in averaged}
+        named = self.model.named_parameters(remove_duplicate=False)
+        return {name for name, each in named if id(local(each)) not in averaged}
 
     def _come(self, what: str) -> dict[str, Tensor]:
         """Have all ranks come for the same, with as many steps behind them and the same model; what is averaged."""
@@ -137,22 +144,25 @@ class Averaging:
         That is the mean of the ranks' models, or of ElasticAveraging the centre. To enter it is a collective call.
         """
         tensors = self._come("consensus")
-        before = [(each, each.detach().clone()) for each in tensors.values()]
+        whole = whole_tensors_of(self.model)
+        before = [(whole[name], each.detach().clone()) for name, each in tensors.items()]
         self._meet(tensors)
         try:
             yield
         finally:
+            reshard(self.model)
             with torch.no_grad():
                 for each, own in before:
-                    each.copy_(own)
+                    local(each).copy_(own)
 
     def state_dict(self) -> dict[str, Any]:
         """What a checkpoint must hold of this rank's averaging."""
-        return {"version": VERSION, "steps": self.steps}
+        return {"version": VERSION, "steps": self.steps} | shards_state(self.model)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from that state. Raise ValueError if it is of a newer format."""
         version_of(state, f"the state of {type(self).__name__}")
+        check_shards(state, self.model)
         self.steps = state["steps"]
 
 

@@ -12,6 +12,7 @@ from mpi4py import MPI
 
 from hpcdl.logs import warn
 from hpcdl.ranks.channel import channel
+from hpcdl.ranks.waits import watched
 
 T = TypeVar("T")
 
@@ -28,7 +29,7 @@ class Background:
     """
 
     def __init__(self, original: MPI.Intracomm) -> None:
-        self.comm = original.Dup()
+        self.comm = watched(original).Dup()
         channel(self.comm).pause = self._pause
         self._threads = ThreadPoolExecutor(1, "hpcdl exchange")
         self._has_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE

@@ -22,6 +22,7 @@ from hpcdl.sgd.averaging.base import Averaging, tensors_of
 from hpcdl.sgd.diloco import defaults
 from hpcdl.sgd.diloco.fragments import Fragments
 from hpcdl.sgd.diloco.outer import OuterOptimizer, host_copy, wide
+from hpcdl.sgd.models import check_shards, whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.objects import check_consistent
 from hpcdl.torch.versions import version_of
@@ -216,7 +217,8 @@ class DiLoCo(Averaging):
         """Return the tensors that are averaged, after giving each new one a fragment."""
         tensors = self._averaged()[0]
         self._known = {name: _identity(each) for name, each in tensors.items()}
-        self._fragments.assign(tensors)
+        whole = whole_tensors_of(self.model)  # all shards of a tensor must be due after the same step
+        self._fragments.assign({name: whole[name] for name in tensors})
         return tensors
 
     def _drop_replaced(self) -> None:
@@ -329,6 +331,7 @@ class DiLoCo(Averaging):
     def _check_state(self, state: dict[str, Any], tensors: Mapping[str, Tensor]) -> None:
         if "outer" not in state:
             raise ValueError("the state is not DiLoCo's: it has no outer parameters")
+        check_shards(state, self.model)
         for name in ("every", "fragments"):
             if state[name] != getattr(self, name):
                 raise ValueError(f"the state is of DiLoCo with {name}={state[name]}, got {getattr(self, name)}")

@@ -17,6 +17,7 @@ from hpcdl.ranks.verdict import alike, together
 from hpcdl.sgd.averaging.base import tensors_of
 from hpcdl.sgd.federated.clients import Numbers, play
 from hpcdl.sgd.federated.rounds import FederatedAveraging, Work, change_of
+from hpcdl.sgd.models import whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.exact.among import Among, Everybody, try_gather
 from hpcdl.torch.exact.audit import picked, witnesses, wrong
@@ -125,7 +126,7 @@ class ExactFederatedAveraging(FederatedAveraging):
     def _unrestored(self, work: Work) -> dict[str, int]:
         """Return how often each tensor of the state dict that is not restored after a client was written to."""
         state = self.model.state_dict(keep_vars=True)
-        tensors = tensors_of(self.model).items()
+        tensors = whole_tensors_of(self.model).items()
         return {name: version(each) for name, each in tensors if name in state and name not in work.before}
 
     def _add(self, work: Work, client: int, weight: float, like: Mapping[str, Tensor], sums: BinnedSums) -> None:

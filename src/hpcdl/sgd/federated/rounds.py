@@ -20,10 +20,11 @@ from hpcdl.ranks.verdict import alike, together
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
 from hpcdl.sgd.federated.clients import Numbers, asked, batches, dropped, play
 from hpcdl.sgd.federated.uploads import Uploads
-from hpcdl.sgd.models import require_unwrapped
+from hpcdl.sgd.models import check_shards, require_separate_meshes, require_unwrapped, shards_state, whole_tensors_of
 from hpcdl.sgd.pace import Pace
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.learner import Learner
+from hpcdl.torch.local_shards import holds_on_all_shards, require_same_parts
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.optim.scaler import is_finite
 from hpcdl.torch.versions import VERSION, version_of
@@ -79,6 +80,9 @@ class FederatedAveraging:
     SGD, up to rounding. What a client raises ends the round on all ranks by one HpcdlError, with the model as it was
     before. Raises ValueError on all ranks for an invalid argument. After McMahan et al. 2017, Communication-Efficient
     Learning of Deep Networks from Decentralized Data, arXiv 1602.05629, algorithm 1.
+
+    A model may be sharded, as by `fully_shard`. Then the ranks of its mesh train a client together, `comm` joins the
+    ranks that hold the same shards, and each rank has its own `state_dict()`.
     """
 
     def __init__(
@@ -123,6 +127,8 @@ class FederatedAveraging:
         """What this rank has spent in adding up, and waiting for others to."""
         self._done_at = 0.0
         """When this rank had trained its last client."""
+        require_same_parts(own.wire, whole_tensors_of(model).items())
+        require_separate_meshes(own.wire, model)
         broadcast_parameters(model, comm)
         self._wire = own.wire
         self._comm, self.algorithm, self.drop_last = comm, algorithm, drop_last
@@ -179,7 +185,7 @@ class FederatedAveraging:
 
         total, self.weight = self._add_up(Work(number, sizes, seen, train_one, before, uploaded), changes)
         tensors = tensors_of(self.model)  # a module may have replaced a buffer
-        finite = all(map(is_finite, changes.values()))
+        finite = holds_on_all_shards(all(map(is_finite, changes.values())), self.model.parameters())
         if finite and self.weight:
             with torch.no_grad():
                 for name, change in changes.items():
@@ -256,7 +262,7 @@ class FederatedAveraging:
     def state_dict(self) -> dict[str, Any]:
         """Return the state that a checkpoint needs, so that a resumed run samples the same clients."""
         clients = {"ranks": self.size, "clients": self.uploads.states} if self.uploads else {}
-        return {"version": VERSION, "rounds": self.rounds, "steps": self.steps, **clients}
+        return {"version": VERSION, "rounds": self.rounds, "steps": self.steps, **clients} | shards_state(self.model)
 
     def shared_state_dict(self) -> dict[str, Any]:
         """Return the state with all clients' residuals, for any number of ranks (a collective call)."""
@@ -266,6 +272,7 @@ class FederatedAveraging:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from that state. Raise ValueError if it is of a newer format, or if residuals would be lost."""
         version_of(state, "the state of FederatedAveraging")
+        check_shards(state, self.model)
         if "clients" in state and not self.uploads:
             raise ValueError("the state is of a run with compression: pass the same compress and wire_dtype")
         if state.get("ranks") not in (None, self.size):

@@ -12,6 +12,7 @@ from torch import Tensor
 from hpcdl.arrays.device import HOST
 from hpcdl.compress.updates import UpdateCompression, on_host
 from hpcdl.compress.wire import Wire
+from hpcdl.ranks.waits import waiting
 from hpcdl.sgd.federated.clients import play
 from hpcdl.torch.grouped import grouped_allreduce
 
@@ -90,7 +91,8 @@ class Uploads:
         """Return the states of all ranks' clients, given this rank's (a collective call)."""
         from mpi4py.util import pkl5
 
-        every = pkl5.Intracomm(self._comm).allgather(dict(states))
+        with waiting(self._comm, "allgather"):
+            every = pkl5.Intracomm(self._comm).allgather(dict(states))
         return dict(sorted(pair for each in every for pair in each.items()))
 
     def load(self, states: Mapping[int, dict[str, Any]]) -> None:

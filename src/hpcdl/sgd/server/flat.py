@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
 from hpcdl.data import part
-from hpcdl.sgd.models import require_unwrapped
+from hpcdl.sgd.models import require_unsharded, require_unwrapped
 from hpcdl.torch.objects import as_bytes
 
 
@@ -24,6 +24,7 @@ class Flat:
         named = {name: each for name, each in model.named_parameters() if each.requires_grad}
         if not named:
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train")
+        require_unsharded(model)
         first_name, first = next(iter(named.items()))
         for name, each in named.items():
             if (each.dtype, each.device) != (first.dtype, first.device):

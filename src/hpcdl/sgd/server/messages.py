@@ -19,6 +19,7 @@ from torch import Tensor
 from hpcdl.arrays.device import HOST
 from hpcdl.errors import RankFailedError
 from hpcdl.ranks.pending import keep_alive, release_completed
+from hpcdl.ranks.waits import waiting
 from hpcdl.sgd.pace import until
 from hpcdl.torch.objects import as_bytes
 
@@ -175,7 +176,8 @@ def broadcast(tensor: Tensor, comm: MPI.Comm) -> None:
     host = tensor.detach().cpu().contiguous()
     data = as_bytes(host).numpy()
     for start in range(0, len(data), MOST_BYTES):
-        comm.Bcast(data[start : start + MOST_BYTES], 0)
+        with waiting(comm, "Bcast"):
+            comm.Bcast(data[start : start + MOST_BYTES], 0)
     tensor.copy_(host)
 
 

@@ -13,6 +13,7 @@ from torch import nn
 
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.ranks.verdict import alike, together
+from hpcdl.ranks.waits import waiting
 from hpcdl.sgd.pace import until
 from hpcdl.sgd.server.first import First
 from hpcdl.sgd.server.flat import Flat
@@ -64,7 +65,8 @@ class Session:
         self._survives = has_ulfm()
         if self._survives:  # from here on, an exception ends only its own rank
             ending.opened(flat)
-        self._wire = comm.Dup()  # no message can be taken for one of the caller's
+        with waiting(comm, "Dup"):
+            self._wire = comm.Dup()  # no message can be taken for one of the caller's
         self._lines: list[Line] = []
 
         def line(peer: int, server: int) -> Line:

@@ -26,6 +26,7 @@ from hpcdl.torch.sharded.agreement import HAS_GRADIENT, IS_WRITTEN, LACKS_GRADIE
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.gradients import Gradients, Stage
 from hpcdl.torch.sharded.heap import Heap, release_freed_memory
+from hpcdl.torch.sharded.independence import Trial
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.state import State
 from hpcdl.torch.sharded.update import Shards
@@ -59,11 +60,13 @@ def sharded_parameters() -> set[Tensor]:
 class Coordinator:
     """The parts of one ShardedOptimizer. It has no `gradients` if somebody else reduces them."""
 
-    def __init__(self, parameters: Parameters, shards: Shards, buffers: Buffers | None, *, reduced: bool) -> None:
+    def __init__(
+        self, parameters: Parameters, shards: Shards, buffers: Buffers | None, trial: Trial | None, *, reduced: bool
+    ) -> None:
         self.parameters, self.shards, self.buffers, self.state = parameters, shards, buffers, State(parameters, shards)
         self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_for_reader))
         self.access = StateAccess(parameters, shards, self.state, weakref.WeakMethod(self._gather_for_reader))
-        self.steps, self._heap = 0, Heap()
+        self.steps, self._heap, self._trial = 0, Heap(), trial
         self._comm, self._wire, self._closed_because = parameters.comm, parameters.channel.wire, ""
         with self.call("ShardedOptimizer()", stores_state=True):
             _open.add(self)
@@ -156,6 +159,8 @@ class Coordinator:
         )
 
     def _adopt(self, new: Sequence[Entry], trainable: Sequence[Entry]) -> None:
+        if self._trial and trainable and self.parameters.entries:
+            self._trial.repeat()
         if new:
             for other in [*_open]:
                 if other is not self and any(each.parameter in other.parameters.entries for each in new):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
 from hpcdl.arrays.torch import is_dtensor
+from hpcdl.errors import in_step
 from hpcdl.logs import warn
 from hpcdl.ranks.verdict import any_problem
 from hpcdl.torch.ddp.sparse import needs_sparse
@@ -40,6 +41,7 @@ SCALES = (1.0, 30.0, 0.01, 1.0, 100.0, 1.0)
 """Of the gradients in each trial step. The large ones set off clipping."""
 MIN_LR = 0.01
 """A warm-up starts at 0, where every optimiser gives the same result."""
+REMEDY = "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own"
 
 
 class Outcome(NamedTuple):
@@ -51,27 +53,52 @@ class Outcome(NamedTuple):
     """What belongs to no parameter, by a description. Every rank must come to the same."""
 
 
-def is_independent(optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> bool:
-    """Return whether the ranks can each step some of its tensors (a collective call). If not, rank 0 warns."""
-    parameters = [*dict.fromkeys(parameters_of(optimizer))]
-    is_refused = any(is_dtensor(each) or tensor_problem(each) for each in parameters)
-    problem = None
-    if wrapped.class_of(optimizer) not in KNOWN and not is_refused:
+class Trial:
+    """Tries an optimiser of an unknown class: when it is wrapped, and again once it has more than one tensor."""
+
+    def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
+        self._optimizer, self._wire, self._master_weights = optimizer, wire, master_weights
+        self._is_decided = wrapped.class_of(optimizer) in KNOWN
+
+    def is_independent(self) -> bool:
+        """Return whether the ranks can each step some of its tensors (a collective call). If not, rank 0 warns."""
+        if (problem := self._problem(keeps_state=True)) and not self._wire.rank:
+            warn(
+                f"{type(self._optimizer).__name__} is not sharded, and every rank keeps all its state, since "
+                f"{problem}. {REMEDY}"
+            )
+        return not problem
+
+    def repeat(self) -> None:
+        """Raise RuntimeError on all ranks if new tensors show that it needs all at once (a collective call)."""
+        if problem := self._problem(keeps_state=False):
+            name = type(self._optimizer).__name__
+            raise in_step(RuntimeError(f"{name} cannot be sharded with its new parameters, since {problem}. {REMEDY}"))
+
+    def _problem(self, *, keeps_state: bool) -> str | None:
+        if self._is_decided:
+            return None
+        optimizer, problem = self._optimizer, None
+        parameters, state = [*dict.fromkeys(parameters_of(optimizer))], optimizer.state
         try:
-            problem = _dependence(optimizer, parameters, master_weights=master_weights)
+            optimizer.state = state if keeps_state else defaultdict(dict)
+            if not any(is_dtensor(each) or tensor_problem(each) for each in parameters):  # those are refused later
+                problem = _dependence(optimizer, parameters, master_weights=self._master_weights)
         except Exception as error:
             problem = f"a trial step on small tensors raised {type(error).__name__}: {error}"
-    if (problem := any_problem(wire, problem)) and not wire.rank:
-        warn(
-            f"{type(optimizer).__name__} is not sharded, and every rank keeps all its state, since {problem}. Pass "
-            "independent=False to accept that, or independent=True if it treats each tensor on its own"
-        )
-    return not problem
+        finally:
+            optimizer.state = state
+        problem = any_problem(self._wire, problem)
+        has_several = any(self._wire.allgather(sum(each.requires_grad for each in parameters) > 1))
+        self._is_decided = has_several and not problem
+        return problem
 
 
 def _dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_weights: bool) -> str | None:
     """Return how the result depends on which tensors the optimiser gets, if it does."""
     trained = [each for each in parameters if each.requires_grad and each.numel()]
+    if not trained:
+        return None
     whole = _trial(optimizer, parameters, parameters, masters=False, loss=1.0)
     if whole.shared["closure"] not in (0, len(SCALES)):
         return "its step calls the closure more than once"

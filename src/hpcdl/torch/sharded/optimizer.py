@@ -23,9 +23,9 @@ from hpcdl.torch.private import as_plain_tensors, hooks_of
 from hpcdl.torch.sharded import heap, replicated, wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator, sharded_parameters
 from hpcdl.torch.sharded.gradients import Stage
-from hpcdl.torch.sharded.independence import is_independent
+from hpcdl.torch.sharded.independence import Trial
 from hpcdl.torch.sharded.parameters import Parameters
-from hpcdl.torch.sharded.update import Shards
+from hpcdl.torch.sharded.update import HALVES, Shards
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -56,6 +56,7 @@ class ShardedOptimizer(Optimizer):
     - `broadcast_buffers`: after each step the model's buffers (running statistics) are rank 0's.
     - `reduced`: `.grad` is the same on all ranks already, by `ExactGradients` or DistributedDataParallel. It is then
       left alone, and a step has the bits of the unsharded one. By default true if `model` is such a wrapper.
+    - `wire_dtype`: torch.bfloat16 or torch.float16, in which gradients travel between nodes. Parameters keep theirs.
     - `independent`: whether the optimiser treats each tensor on its own. If not, every rank runs its whole step and
       keeps all its state. By default an unknown class is tried on small tensors, with a warning if it does not.
 
@@ -74,6 +75,7 @@ class ShardedOptimizer(Optimizer):
         master_weights: bool = True,
         broadcast_buffers: bool = True,
         reduced: bool | None = None,
+        wire_dtype: torch.dtype | None = None,
         independent: bool | None = None,
     ) -> None:
         from hpcdl.ranks.channel import channel  # starts MPI
@@ -83,6 +85,7 @@ class ShardedOptimizer(Optimizer):
             wrapped.check(optimizer)
             if model is not None and not isinstance(model, nn.Module):
                 raise TypeError(f"model must be a torch.nn.Module or None, got {type(model).__name__}")
+            _check_wire_dtype(wire_dtype)
             if not (independent is None or isinstance(independent, bool)):
                 raise TypeError(f"independent must be True, False or None, got {independent!r}")
         own = {*parameters_of(optimizer)}
@@ -91,7 +94,7 @@ class ShardedOptimizer(Optimizer):
             reduced = model is not None and is_ddp and own <= {*model.parameters()}
         options = {"algorithm": getattr(algorithm, "__name__", algorithm), "share_parameters": share_parameters}
         options |= {"master_weights": master_weights, "broadcast_buffers": broadcast_buffers, "reduced": reduced}
-        options["independent"] = independent
+        options |= {"wire_dtype": str(wire_dtype), "independent": independent}
         alike(self._wire, "arguments", {"optimizer": type(optimizer).__name__, "model": model is not None, **options})
 
         self._model, buffers = model, None
@@ -101,14 +104,20 @@ class ShardedOptimizer(Optimizer):
             broadcast_parameters([*others, *(model.named_buffers() if broadcast_buffers else ())], comm)
             buffers = Buffers(Wrapped({"module": model}, ()), self._wire) if broadcast_buffers else None
         wrapped.copy_state_of_rank_0(optimizer, comm)
-        if independent is None:
-            independent = is_independent(optimizer, self._wire, master_weights=master_weights)
+        trial = Trial(optimizer, self._wire, master_weights=master_weights) if independent is None else None
+        independent = trial.is_independent() if trial else bool(independent)
         shards = Shards(optimizer, master_weights=master_weights, reduced=reduced, replicated=not independent)
         share = share_parameters and independent
         parameters = Parameters(
-            model, comm, algorithm, elementwise=shards.elementwise, share=share, gradients=not reduced
+            model,
+            comm,
+            algorithm,
+            elementwise=shards.elementwise,
+            share=share,
+            gradients=not reduced,
+            wire_dtype=wire_dtype,
         )
-        self._ranks = Coordinator(parameters, shards, buffers, reduced=reduced)
+        self._ranks = Coordinator(parameters, shards, buffers, trial if independent else None, reduced=reduced)
         self.optimizer = optimizer
         """The wrapped optimiser. Its groups and its `state` are this one's."""
         vars(self).update(hooks_of(optimizer))  # a hook runs around these calls, whichever of the two it was given to
@@ -172,6 +181,11 @@ class ShardedOptimizer(Optimizer):
         blocks = self._ranks.parameters.blocks
         return bool(blocks) and all(block.memory for block in blocks)
 
+    @property
+    def is_replicated(self) -> bool:
+        """Whether every rank runs the whole step and keeps all state, as the optimiser needs all tensors at once."""
+        return self._ranks.shards.is_replicated
+
     # ---- training ------------------------------------------------------------------------------------------------
 
     def step(self, closure: Callable[[], Any] | None = None, **options: Any) -> Any:
@@ -207,10 +221,10 @@ class ShardedOptimizer(Optimizer):
             has_new_state = len(self.state) > states
         self._ranks.end_step(has_new_state=has_new_state)
 
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear this rank's gradients, as the wrapped optimiser does."""
+    def zero_grad(self, set_to_none: bool | None = None) -> None:
+        """Clear this rank's gradients, as the wrapped optimiser does. By default torch's set them to None."""
         with as_plain_tensors():
-            self.optimizer.zero_grad(set_to_none)
+            self.optimizer.zero_grad(*([] if set_to_none is None else [set_to_none]))
         if any(block.kept for block in self._ranks.parameters.blocks):
             heap.merge_freed_memory()
 
@@ -274,6 +288,12 @@ class ShardedOptimizer(Optimizer):
         with self._ranks.call(f"set_algorithm({getattr(algorithm, '__name__', algorithm)})"):
             self._ranks.parameters.set_algorithm(algorithm)
 
+    def set_wire_dtype(self, dtype: torch.dtype | None) -> None:
+        """Replace the constructor's `wire_dtype` (a collective call)."""
+        with self._ranks.call(f"set_wire_dtype({dtype})"):
+            _check_wire_dtype(dtype)
+            self._ranks.parameters.set_wire_dtype(dtype)
+
     # ---- state ---------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
@@ -333,3 +353,8 @@ class ShardedOptimizer(Optimizer):
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("a ShardedOptimizer cannot be copied or pickled: take its state_dict() on all ranks")
+
+
+def _check_wire_dtype(dtype: Any) -> None:
+    if dtype is not None and dtype not in HALVES:
+        raise ValueError(f"wire_dtype must be torch.bfloat16, torch.float16 or None, got {dtype!r}")

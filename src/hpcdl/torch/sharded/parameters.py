@@ -44,6 +44,7 @@ class Parameters:
         elementwise: bool,
         share: bool,
         gradients: bool,
+        wire_dtype: torch.dtype | None = None,
     ) -> None:
         from hpcdl.ranks.channel import channel  # starts MPI
 
@@ -51,7 +52,7 @@ class Parameters:
         self.blocks: list[Block] = []
         self.channel, self.comm = channel(comm), comm
         self._model, self._algorithm, self._elementwise, self._gradients = model, algorithm, elementwise, gradients
-        nodes = self.channel.nodes
+        self.wire_dtype, nodes = wire_dtype, self.channel.nodes
         is_regular = len({len(node) for node in nodes}) == 1 and len(nodes[0]) > 1
         self._shares = share and is_regular and not self.channel.no_memory
 
@@ -125,7 +126,9 @@ class Parameters:
         if algorithm != "auto":
             senders = node.comm if node else rail
             hpcdl.reduce_scatter(like.new_zeros(senders.size), senders, algorithm=algorithm)
-        return Ranks(self.comm, lane, lanes, Rail(rail, algorithm), node)
+        return Ranks(
+            self.comm, lane, lanes, Rail(rail, algorithm, self.wire_dtype if len(own.nodes) > 1 else None), node
+        )
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Exchange by another algorithm (a collective call). If it is refused, nothing has changed."""
@@ -133,6 +136,11 @@ class Parameters:
         for block, own in zip(self.blocks, ranks, strict=True):
             block.ranks = own
         self._algorithm = algorithm
+
+    def set_wire_dtype(self, dtype: torch.dtype | None) -> None:
+        """Send gradients between nodes in another dtype (a collective call)."""
+        self.wire_dtype = dtype
+        self.set_algorithm(self._algorithm)
 
     def converted(self) -> str | None:
         """Return what is wrong if a parameter no longer fits its place."""

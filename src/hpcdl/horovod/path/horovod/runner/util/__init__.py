@@ -1,0 +1,1 @@
+"""What programs import from the utilities of Horovod's launcher."""
