@@ -364,7 +364,7 @@ def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
 
     If any has failed, the first error is raised once all have ended.
     """
-    return _running.waitall(works)  # type: ignore[no-any-return]
+    return _running.waitall(works)
 
 
 def empty(shape: int | Sequence[int], dtype: str | type = "float32", comm: Comm = None) -> NDArray[Any]:

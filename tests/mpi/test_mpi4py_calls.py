@@ -256,6 +256,23 @@ def test_out_may_have_any_shape_with_the_right_number_of_elements(comm):
     assert ranks is None if comm.rank else ranks.tolist() == [[0, 1, 2]]
 
 
+def test_displacements_at_regular_distances_are_views(comm):
+    x, ours, theirs = numbers(comm.rank, (3, 3)), np.full((3, 3), 9.0), np.full((3, 3), 9.0)
+    layout, ones = ([2, 2, 2], [0, 3, 6]), [1, 1, 1]
+    comm.Gatherv(x[0, :2], [theirs, layout])
+    hpcdl.gatherv(x[0, :2], comm, out=ours[:, :2])
+    assert same(ours, theirs)
+    comm.Scatterv([x, layout], theirs[1, :2])
+    hpcdl.scatterv(x[:, :2], ones, comm, out=ours[1, :2])
+    assert same(ours, theirs)
+    comm.Allgatherv(x[1, :2], [theirs, layout])
+    hpcdl.allgatherv(x[1, :2], comm, out=ours[:, :2])
+    assert same(ours, theirs)
+    comm.Alltoallv([x, layout], [theirs, layout])
+    hpcdl.alltoallv(x[:, :2], ones, comm, out=ours[:, :2])
+    assert same(ours, theirs)
+
+
 def test_elements_are_matched_by_index_whatever_their_order_in_memory(comm):
     x = np.arange(6.0).reshape(2, 3)
     assert (hpcdl.allreduce(np.asfortranarray(x) if comm.rank else x.copy(), comm) == 3 * x).all()
@@ -324,7 +341,7 @@ def test_records_must_agree_in_their_layout_and_hold_no_objects(comm):
 def test_a_broadcast_of_some_fields_leaves_the_others(comm):
     particles = np.zeros(4, PARTICLE)
     particles["x"] = particles["group"] = particles["weight"] = comm.rank + 1
-    hpcdl.broadcast(particles[["x", "weight"]], comm)
+    hpcdl.broadcast(particles[["x", "weight", "name"]], comm)
     assert (particles["x"] == 1).all() and (particles["weight"] == 1).all()
     assert (particles["group"] == comm.rank + 1).all()
 

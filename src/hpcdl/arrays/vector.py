@@ -30,15 +30,15 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
     """The family of x, and x itself or what stands for it (a view of the same memory)."""
     if isinstance(x, np.ndarray):
         return NUMPY, x
-    if isinstance(x, np.generic):  # the buffer of a date or a string shows only bytes
-        scalar = np.array(x)
-        scalar.flags.writeable = False
-        return NUMPY, scalar
     torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
     if torch is not None and isinstance(x, torch.Tensor):
         return TORCH, TORCH.writable(x)
     if cupy is not None and isinstance(x, cupy.ndarray):
         return CUPY, x
+    if isinstance(x, np.generic):  # the buffer of a date or a string shows only bytes
+        scalar = np.array(x)
+        scalar.flags.writeable = False
+        return NUMPY, scalar
     kind = f"{type(x).__module__}.{type(x).__qualname__}".removeprefix("builtins.")
     if hasattr(x, "__cuda_array_interface__"):
         return CUPY, CUPY.adopt(x, kind)
