@@ -29,7 +29,7 @@ from torch import nn, optim  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, check_consistent, load_checkpoint, save_checkpoint  # noqa: E402
 from hpcdl.torch.optim.light import light  # noqa: E402
-from hpcdl.torch.sharded import block  # noqa: E402
+from hpcdl.torch.sharded import access, block  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 NAMES = [name for name, _ in Network().named_parameters()]
@@ -247,6 +247,27 @@ def test_gathered_state_is_freed_and_then_costs_nothing(comm, monkeypatch):
     for name in ("store", "after_step"):
         monkeypatch.setattr(twins.optimizer._ranks.access, name, None)
     twins.train(1)
+
+
+def test_a_checkpoint_from_before_is_let_go_and_a_forgotten_reference_is_named(comm, monkeypatch):
+    saved = copy.deepcopy(Twins(comm, ADAMW).train(1).reference.state_dict())
+
+    def resumed(parameters):
+        kept_by_the_program.append(copy.deepcopy(saved))
+        (optimizer := ADAMW(parameters)).load_state_dict(kept_by_the_program[-1])
+        return optimizer
+
+    kept_by_the_program = []
+    twins = Twins(comm, resumed).train(1)
+    assert not twins.optimizer.state.whole
+    monkeypatch.setattr(access, "WARN_BYTES", 0)
+    monkeypatch.setattr(access, "WARN_STEPS", 2)
+    kept = twins.optimizer.state[twins.ours.head.bias]
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        twins.train(3).check()
+    assert ["head.bias is gathered after every step" in str(each.message) for each in caught] == [True][comm.rank :]
+    close(kept, twins.reference.state[twins.plain.head.bias])
 
 
 def test_keys_need_no_other_rank_and_unequal_changes_are_refused(comm):

@@ -71,6 +71,16 @@ def parts_of(named: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
     return {name: part for name, each in named if (part := part_of(each))}
 
 
+def require_plain(named: Iterable[tuple[str, Tensor]]) -> None:
+    """Raise TypeError if a parameter whose gradient is to be reduced by a wrapper is a DTensor."""
+    for name, each in named:
+        if is_dtensor(each):
+            raise TypeError(
+                f"{name} is a DTensor, whose gradient this wrapper cannot reduce: give fully_shard a mesh with a "
+                "dimension of replicas, or call hpcdl.torch.grouped_allreduce on the gradients after backward"
+            )
+
+
 def require_same_parts(wire: MPI.Intracomm, named: Iterable[tuple[str, Tensor]]) -> None:
     """Raise MismatchError on all ranks unless they hold the same shards (a collective call)."""
     everybody = wire.allgather(parts_of(named))

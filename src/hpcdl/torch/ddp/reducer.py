@@ -27,6 +27,7 @@ from hpcdl.torch.ddp.overlap import BucketThread
 from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
 from hpcdl.torch.ddp.sparse import SparseGradients
 from hpcdl.torch.ddp.thread import Thread as Thread
+from hpcdl.torch.local_shards import require_plain
 from hpcdl.torch.objects import Named, compare_kinds, kinds_of
 from hpcdl.torch.private import at_the_end_of_backward
 
@@ -118,6 +119,7 @@ class Reducer:
 
     def _fill(self, named: Named, kept: list[Bucket]) -> None:
         """Make buckets for these parameters, after the kept ones (a collective call)."""
+        require_plain(named)
         self.buckets = fill(named, self._caps[0], self.comm, self._caps[1], kept)
         self.overlap |= self._overlaps_on_gpu and not all(bucket.device.is_host for bucket in self.buckets)
         if self.overlap and not self._thread:

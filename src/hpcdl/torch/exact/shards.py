@@ -29,6 +29,8 @@ def sharded_like(like: DTensor, rows: Tensor) -> DTensor:
 class ShardSums(HostSums):
     """A sharded parameter's gradient waits for `exchange`. Buffers and the other parameters are summed as usual."""
 
+    takes_shards = True
+
     def __init__(self, model: nn.Module, comm: MPI.Intracomm) -> None:
         from mpi4py import MPI
 

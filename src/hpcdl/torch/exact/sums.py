@@ -21,6 +21,7 @@ from hpcdl import kernel
 from hpcdl.data import part
 from hpcdl.torch.exact.model_state import is_averaged, summable
 from hpcdl.torch.exact.own_buffers import buffer_of
+from hpcdl.torch.local_shards import require_plain
 from hpcdl.torch.memory import empty, of_all_ranks
 
 if TYPE_CHECKING:
@@ -43,8 +44,12 @@ class WholeSums(ABC):
     gradients are rounded as they come, to the grid that suited the step before.
     """
 
+    takes_shards = False
+
     def __init__(self, model: nn.Module, held: float) -> None:
         self.named = [(name, each) for name, each in model.named_parameters() if each.requires_grad]
+        if not self.takes_shards:
+            require_plain(self.named)
         if odd := [name for name, each in self.named if each.is_complex()]:
             raise TypeError(
                 f"{odd[0]} is complex, and exact sums require real numbers: store it with torch.view_as_real"

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from hpcdl.errors import MismatchError, in_step
+from hpcdl.logs import warn
 from hpcdl.ranks.verdict import together
 from hpcdl.torch.sharded.agreement import checksum_of_state
 from hpcdl.torch.sharded.block import Entry
@@ -17,6 +18,8 @@ from hpcdl.torch.sharded.view import StateView, is_referenced, overwritten
 
 EMPTY = 0
 """The checksum of what a lookup leaves in a defaultdict."""
+WARN_BYTES, WARN_STEPS = 1 << 20, 10
+"""Gathering the state of a parameter of this size in this many steps is taken for a forgotten variable."""
 
 
 class Snapshot(NamedTuple):
@@ -34,7 +37,7 @@ class StateAccess:
         self._parameters, self._shards, self._state, self._gather = parameters, shards, state, gather
         self._optimizer, self._wire = shards.optimizer, parameters.channel.wire
         self._entries = {} if shards.is_replicated else parameters.entries
-        self.view = StateView(self._entries, gather)
+        self.view, self._gathers = StateView(self._entries, gather), 0
 
     @contextmanager
     def pieces(self, view: StateView | None = None) -> Iterator[None]:
@@ -81,6 +84,11 @@ class StateAccess:
                 del view.unsharded[entry.parameter]
                 view[entry.parameter] = view.local.pop(entry.parameter)
 
+    def begin(self) -> None:
+        """Cut the state that the optimiser came with (a collective call), whoever still holds it, as a checkpoint."""
+        self.store()
+        self.forget()
+
     def store(self, *, referenced: bool = True) -> None:
         """Cut whole states into pieces, and free those that no rank refers to (a collective call).
 
@@ -125,6 +133,7 @@ class StateAccess:
         """Find which parameters have state, and update the whole ones that are referred to (a collective call)."""
         view = self.view
         self.survey()
+        self._warn_of_references()
         for entry in [each for each in self._entries.values() if each in view.whole]:
             if entry not in view.present:
                 del view.whole[entry]
@@ -136,6 +145,15 @@ class StateAccess:
             if isinstance(old, dict):
                 old.update(dict.fromkeys(replaced))
             view.whole[entry] = overwritten(old, new)
+
+    def _warn_of_references(self) -> None:
+        if large := [each.name for each in self.view.whole if each.parameter.nbytes >= WARN_BYTES]:
+            self._gathers += 1
+            if self._gathers == WARN_STEPS and not self._wire.rank:
+                warn(
+                    f"the optimiser's state of {large[0]} is gathered after every step, since the program keeps a "
+                    "reference to it: delete that variable, or keep a clone()"
+                )
 
     def survey(self) -> None:
         """Find which keys the state has on any rank (a collective call)."""
@@ -150,7 +168,7 @@ class StateAccess:
         view.unsharded = {key: None for key in local if key not in sharded and not view.entry(key)}
 
     def forget(self) -> None:
-        """Drop the whole states, as a state is about to be loaded."""
+        """Drop the whole states, so that references to them no longer follow the pieces."""
         self.view.whole.clear()
         self.view.has_removals = False
 

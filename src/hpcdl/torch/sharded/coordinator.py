@@ -68,7 +68,8 @@ class Coordinator:
         self.access = StateAccess(parameters, shards, self.state, weakref.WeakMethod(self._gather_for_reader))
         self.steps, self._heap, self._trial = 0, Heap(), trial
         self._comm, self._wire, self._closed_because = parameters.comm, parameters.channel.wire, ""
-        with self.call("ShardedOptimizer()", stores_state=True):
+        with self.call("ShardedOptimizer()"):
+            self.access.begin()
             _open.add(self)
 
     @contextmanager
