@@ -118,6 +118,7 @@ def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_fol
         options.program.insert(1, f"--local-rank={members.index(world.rank)}")
     if options.kind == "stdin":  # which launchers connect to rank 0 only
         options.source = world.bcast(sys.stdin.buffer.read() if world.rank == 0 else None)
+        world.Barrier()  # as in master(): the program may never call MPI
     with ending:
         script.run(options)
 

@@ -87,7 +87,9 @@ def master(world: MPI.Intracomm) -> tuple[str, str]:
     address = address or reachable(world)
     if world.rank == 0:
         confine(address, one_node=one_node)
-    return address, world.bcast(port)
+    port = world.bcast(port)
+    world.Barrier()  # over libfabric's TCP, a broadcast's root may return with data unsent, and torch will not call MPI
+    return address, port
 
 
 def reachable(world: MPI.Intracomm) -> str:

@@ -35,6 +35,7 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
         descriptor, port = listening_descriptor(host)
         store = meet(host, port, comm.size, True, wait_for_workers=False, master_listen_fd=descriptor)
     port = comm.bcast(store and store.port)
+    comm.Barrier()  # as in master(): the broadcast must have left rank 0 before it waits in torch
     store = store or meet(host, port, comm.size, False)
     distributed.init_process_group(backend, store=store, rank=comm.rank, world_size=comm.size, **options)
     try:

@@ -1,0 +1,42 @@
+"""The master address and the watchdog's port of a job on several hosts."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster.hosts import ADDRESSES, Hosts, missing
+from hpcdl.testing.launch import environment, is_open_mpi
+
+BIN = Path(sys.executable).parent
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.skipif(bool(missing()), reason=missing()),
+    pytest.mark.skipif(not (BIN / "mpiexec").exists(), reason="no mpiexec of MPICH or Open MPI beside this python"),
+]
+
+PROGRAM = """
+import os, sys, time
+from pathlib import Path
+from mpi4py import MPI
+from hpcdl.run import master
+from hpcdl.watching.watch import watch
+address, _ = master(MPI.COMM_WORLD)
+Path(sys.argv[1], str(MPI.COMM_WORLD.rank)).touch()
+until = time.monotonic() + 10
+while len(os.listdir(sys.argv[1])) < 2:  # without MPI, as in torch's rendezvous
+    assert time.monotonic() < until, "the other rank is still in master()"
+    time.sleep(0.01)
+os.write(1, f"{address} {[each.getsockname()[0] for each in watch().server._sockets]}\\n".encode())
+"""
+
+
+def test_all_ranks_get_the_master_address_without_further_mpi_calls_and_listen_on_the_interface(tmp_path):
+    variables = {"HPCDL_INTERFACE": "eth0", "MPIR_CVAR_CH4_NETMOD": "ofi"}  # libfabric sends only inside MPI calls
+    with Hosts(2) as hosts:
+        program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
+        line = hosts.mpiexec("openmpi" if is_open_mpi() else "mpich", BIN, 1, program, variables)
+        done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=100)
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == [f"{ADDRESSES}1 ['{ADDRESSES}{host}']" for host in (1, 2)]
