@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from mpi4py import MPI
+from pretended import on_nodes
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -49,18 +50,19 @@ def train(model: Any, steps: range, rank: int) -> None:
 def test_either_wrapper_learns_the_same(
     comm: MPI.Intracomm, begin: Callable[[], Any], monkeypatch: pytest.MonkeyPatch, name: str, exchange: str
 ) -> None:
-    """To the bit, but where it counts how parameters share a bucket."""
+    """To the bit: on nodes of one rank a share is a whole bucket, so it does not count how parameters share one."""
     monkeypatch.setattr(settings, "NODES", "1+1")
     begin()
     torchs, ours = network(), network()
     model = Torchs(torchs, bucket_cap_mb=CAP)
     Compression(model, make(name), exchange=exchange)
     train(model, range(4), comm.rank)
-    model = Ours(ours, comm, bucket_cap_mb=CAP)
-    train(model, range(1), comm.rank)  # torch's first step is not compressed
-    Compression(model, make(name), exchange=exchange)
-    train(model, range(1, 4), comm.rank)
-    assert torch.equal(flat(torchs), flat(ours)) or exchange == "by_node"
+    with on_nodes(comm, "1+1") as apart:
+        model = Ours(ours, apart, bucket_cap_mb=CAP)
+        train(model, range(1), comm.rank)  # torch's first step is not compressed
+        Compression(model, make(name), exchange=exchange)
+        train(model, range(1, 4), comm.rank)
+    assert torch.equal(flat(torchs), flat(ours))
     assert same(comm, flat(torchs))
     assert not torch.equal(flat(torchs), flat(network()))
 

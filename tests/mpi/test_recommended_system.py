@@ -15,7 +15,7 @@ from oracle import assert_same_model, epoch_of, generate  # noqa: E402
 from shard_tasks import Stop  # noqa: E402
 from training import same  # noqa: E402
 
-from hpcdl.compress import DGC, Compression, TopK  # noqa: E402
+from hpcdl.compress import DGC, Compression, SignSGD, TopK  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel  # noqa: E402
 from hpcdl.torch.optim.light import light  # noqa: E402
 from hpcdl.torch.optim.scaler import GradScaler  # noqa: E402
@@ -219,6 +219,16 @@ def test_signs_with_feedback_are_clipped(comm):
     model = trained(comm, mode, recipe | {"max_steps": 1}, SINGLE, clip_norm=0.01)
     moved = [ours - first for ours, first in zip(model.parameters(), SINGLE.model().parameters(), strict=True)]
     assert torch.cat([each.reshape(-1) for each in moved]).norm().item() == pytest.approx(0.01, rel=1e-3)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("method", "rate"),
+    [(SignSGDConfig(feedback=True), 0.05), (SignSGD(feedback=True), 0.05), (SignSGDConfig(), 5e-5), (SignSGD(), 5e-5)],
+)
+def test_only_a_majority_vote_lowers_the_default_learning_rate(comm, method, rate):
+    settings = config(SyncConfig(compress=method), {"optimizer": "sgd"}, SINGLE)
+    assert Run(SINGLE.task(), settings, comm).learner.lr == pytest.approx(rate)
 
 
 def test_exact_sums_travel_by_the_named_schedule_to_the_same_bits(comm):

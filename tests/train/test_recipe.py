@@ -49,7 +49,10 @@ def test_the_compiler_is_not_imported() -> None:
     [
         ({"gamma": 0.5}, "--gamma requires --schedule step, got constant"),
         ({"schedule": "cosine", "grow_batch": 512}, "--grow-batch requires --schedule step, got cosine"),
-        ({"schedule": "step", "min_lr": 0.1}, "--min-lr requires --schedule cyclic or onecycle, got step"),
+        (
+            {"schedule": "step", "min_lr": 0.1},
+            "--min-lr requires --schedule cyclic, onecycle, linear, cosine or polynomial, got step",
+        ),
         ({"epochs": 3, "warmup_epochs": 3.5}, "--warmup-epochs must be at most --epochs (3), got 3.5"),
         ({"schedule": "step", "milestones": (2, 5)}, "--milestones must be less than --epochs (5), got 2,5"),
         ({"schedule": "step", "epochs": 1}, "--schedule step requires at least 2 epochs, got 1"),

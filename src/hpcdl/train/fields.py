@@ -39,6 +39,7 @@ class Rule(NamedTuple):
         return self._replace(most=most)
 
 
+SYNONYMS = {"adamw": "adam"}
 LARGEST_INT = 2**63 - 1
 POSITIVE_INT = Rule("a positive integer", lambda value: value >= 1, "N")
 NATURAL = Rule("an integer of at least 0", lambda value: value >= 0, "N")
@@ -86,6 +87,13 @@ class Option(NamedTuple):
     help: str
     group: str
 
+    def spelt(self, value: Any) -> Any:
+        """Return a choice as the option spells it, whatever its case; any other value as it is."""
+        if not (isinstance(value, str) and self.rule.metavar.startswith("{")):
+            return value
+        word = SYNONYMS.get(value.lower(), value.lower())
+        return word if self.rule.allows(word) else value
+
     def check(self, value: Any) -> None:
         """Raise ConfigError unless the value has the option's type and obeys its rule."""
         if value is None and NoneType in self.types:
@@ -116,6 +124,8 @@ def check_fields(config: Any, prefix: str = "") -> None:
     """Raise ConfigError for the first option of a configuration that has a wrong type or value."""
     kind: type = type(config)
     for each in options_of(kind):
+        if (spelt := each.spelt(value := getattr(config, each.name))) is not value:
+            object.__setattr__(config, each.name, spelt)  # it is frozen
         each._replace(name=prefix + each.name).check(getattr(config, each.name))
 
 

@@ -15,6 +15,23 @@ from hpcdl.train.task_options import PASSED, SCHEDULER_ARGUMENTS
 OPTIONAL = ("scheduler", "predict", "metrics", "save")
 """The names that a task file written for an earlier release may use for something else."""
 MODEL_NAMES = ("model", "net", "network", "module", "state", "state_dict", "checkpoint")
+LOOKALIKES = {
+    **dict.fromkeys(("loss_fn", "compute_loss", "criterion", "training_step"), "loss"),
+    **dict.fromkeys(("configure_optimizers", "create_optimizer", "get_optimizer"), "optimizer"),
+    **dict.fromkeys(("lr_scheduler", "create_scheduler"), "scheduler"),
+    "compute_metrics": "metrics",
+    "validation_step": "measure",
+}
+"""What other frameworks call a task's functions."""
+
+
+def unused_lookalikes(found: Mapping[str, Any], functions: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return each function of a file that nothing calls and that is meant for a missing one, with the name of that."""
+    names = [
+        (name, meant) for name, meant in LOOKALIKES.items() if callable(found.get(name)) and meant not in functions
+    ]
+    used = _used_globals([*functions.values()]) if names else set()
+    return [(name, meant) for name, meant in names if name not in used]
 
 
 def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:

@@ -37,12 +37,13 @@ OPTIMIZERS = ("sgd", "adam", "rmsprop", "adagrad", "lars")
 SCHEDULES = ("constant", "step", "linear", "cosine", "polynomial", "cyclic", "onecycle")
 CYCLES = ("cyclic", "onecycle")
 """The learning rate goes up and down, and the momentum the other way."""
+DECAYS = ("linear", "cosine", "polynomial")
 OF = {
     "milestones": ("step",),
     "gamma": ("step",),
     "grow_batch": ("step",),
     "cycle_epochs": ("cyclic",),
-    "min_lr": CYCLES,
+    "min_lr": (*CYCLES, *DECAYS),
     "low_momentum": CYCLES,
 }
 """The options that only some schedules take."""
@@ -108,7 +109,7 @@ class Recipe:
         None, POSITIVE.up_to(LARGEST_INT), f"with cyclic: epochs in a cycle (default: {CYCLE_EPOCHS:g})"
     )
     min_lr: float | None = option(
-        None, POSITIVE, "with cyclic, onecycle: the lowest learning rate (default: --lr / 10)"
+        None, POSITIVE, "the lowest learning rate of a cycle (default: --lr / 10), or the last of a decay (default: 0)"
     )
     low_momentum: float | None = option(
         None, BELOW_ONE, f"with cyclic, onecycle: the momentum at the highest learning rate (default: {LOW_MOMENTUM})"
@@ -225,6 +226,8 @@ class Recipe:
             "min_lr": self.min_lr or LOWEST * lr,
             "low_momentum": min(LOW_MOMENTUM if self.low_momentum is None else self.low_momentum, momentum),
         }
+        if self.schedule in DECAYS:
+            return fixed | {"min_lr": self.min_lr}
         return fixed | {name: value for name, value in optional.items() if self.schedule in OF[name]}
 
     def words(self, optimizer: Optimizer) -> str:

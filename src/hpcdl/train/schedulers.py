@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -93,9 +94,16 @@ def _of_recipe(
         raise ConfigError(f"--schedule {recipe.schedule} requires --max-steps, as {UNKNOWN_LENGTH}")
     if recipe.schedule == "step":
         return lr_scheduler.MultiStepLR(optimizer, default_milestones(total), gamma=recipe.gamma or LOWEST)
-    if recipe.schedule == "linear":  # the decay starts when the warm-up ends
-        length = max(1, total - warmup)
-        return lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, max(0.0, (total - step) / length)))
+    length = max(1, total - warmup)  # a linear decay starts when the warm-up ends
+    shapes: dict[str, Callable[[int], float]] = {
+        "linear": lambda step: min(1.0, max(0.0, (total - step) / length)),
+        "cosine": lambda step: (1 + math.cos(math.pi * min(1.0, step / total))) / 2,
+        "polynomial": lambda step: max(0.0, 1 - step / total) ** POWER,
+    }
+    if recipe.min_lr and (shape := shapes.get(recipe.schedule)):  # each group ends at the same fraction of its rate
+        return lr_scheduler.LambdaLR(optimizer, lambda step: lowest + (1 - lowest) * shape(step))
+    if recipe.schedule == "linear":
+        return lr_scheduler.LambdaLR(optimizer, shapes["linear"])
     if recipe.schedule == "cosine":
         return lr_scheduler.CosineAnnealingLR(optimizer, total)
     if recipe.schedule == "polynomial":

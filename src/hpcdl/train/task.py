@@ -25,7 +25,7 @@ from hpcdl.train.data.order import Indices
 from hpcdl.train.data.samples import Samples as Samples
 from hpcdl.train.fields import ConfigError
 from hpcdl.train.fingerprint import source_of
-from hpcdl.train.helpers import OPTIONAL, is_helper
+from hpcdl.train.helpers import OPTIONAL, is_helper, unused_lookalikes
 from hpcdl.train.loss import Loss, predictions
 from hpcdl.train.loss import accuracy as accuracy
 from hpcdl.train.loss import cross_entropy as cross_entropy
@@ -151,6 +151,10 @@ def load_functions(path: str | Path) -> dict[str, Any]:
     if missing := [name for name in FUNCTIONS[:2] if not callable(found.get(name))]:
         raise DataError(f"{path} has no function {' and no '.join(missing)}: a task has model and data")
     functions = {name: found[name] for name in FUNCTIONS if callable(found.get(name))}
+    if isinstance(built := functions["model"], nn.Module):
+        functions["model"] = lambda: built
+    for name, meant in unused_lookalikes(found, functions):
+        logger.info("%s() in %s is not called: hpcdl looks for %s()", name, path, meant)
     for name in OPTIONAL:
         if name in functions and is_helper(name, functions):
             logger.info(
@@ -244,9 +248,17 @@ def _splits(returned: Any) -> tuple[Any, Any]:
         return returned["train"], next((returned[name] for name in TEST_SPLITS if name in returned), None)
     if isinstance(returned, list | tuple) and len(returned) in (1, 2):
         return returned[0], returned[1] if len(returned) == 2 else None
+    if (
+        isinstance(returned, tuple)
+        and len(returned) == 3
+        and not any(isinstance(each, Tensor | np.ndarray) for each in returned)
+    ):
+        logger.info("data() returns three sets: the second is evaluated, and the third is not used")
+        return returned[0], returned[1]
     is_dataset = hasattr(returned, "__getitem__") or hasattr(returned, "__iter__") or callable(returned)
     if not is_dataset or isinstance(returned, Sequence):
-        raise TypeError(f"data() must return the training set and the test set, got a {type(returned).__name__}")
+        size = f" of {len(returned)}" if isinstance(returned, list | tuple) else ""
+        raise TypeError(f"data() must return the training set and the test set, got a {type(returned).__name__}{size}")
     return returned, None
 
 

@@ -21,6 +21,24 @@ PASSED |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
 """How many arguments hpcdl passes by position to each function of a task, and to the class of --mode my.py:Class."""
 SCHEDULER_ARGUMENTS = ("total_steps", "steps_per_epoch")
 REQUIRED = Parameter.empty
+ELSEWHERE = {
+    "learning_rate": "lr",
+    "gradient_accumulation_steps": "micro_batch",
+    "per_device_train_batch_size": "micro_batch",
+    "per_device_eval_batch_size": "eval_batch_size",
+    "bf16": "precision bf16",
+    "fp16": "precision fp16",
+    "max_grad_norm": "clip_norm",
+    "gradient_clip_val": "clip_norm",
+    "warmup_ratio": "warmup_steps",
+    "num_train_epochs": "epochs",
+    "lr_scheduler_type": "schedule",
+    "save_steps": "checkpoint_every",
+    "eval_steps": "eval_every",
+    "logging_steps": "log_every",
+    "metric_for_best_model": "keep_best",
+}
+"""The options of Transformers and Lightning, and ours for the same purpose."""
 
 
 class TaskOption(NamedTuple):
@@ -107,6 +125,8 @@ def check_names(
     if unknown := [name for name in given if name not in options]:
         spelt = [flag(f"task.{name}" if name in others else name) for name in unknown]
         close = [] if unknown[0] in others else get_close_matches(unknown[0], [*options, *others], n=1, cutoff=0.75)
+        if (ours := ELSEWHERE.get(unknown[0])) and ours.split()[0] in others:
+            close = [ours]
         has = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
         raise ConfigError(
             f"unrecognised option {listed(spelt, 'and')}: neither hpcdl train nor {task} has it; "

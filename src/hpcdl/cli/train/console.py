@@ -139,6 +139,7 @@ def cells(figures: Mapping[str, Any]) -> dict[str, str]:
         if name not in LOGGED:
             known = isinstance(value, int) or math.isfinite(value)
             form = "" if isinstance(value, int) else FORMATS.get(name, ".4g")
+            form = ".3g" if name == "samples_per_s" and value < 100 else form
             found[name.replace("_per_", "/").replace("_", " ")] = format(value, form) if known else "-"
     return found
 

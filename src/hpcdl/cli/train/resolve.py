@@ -19,6 +19,7 @@ from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.flat import from_options
 from hpcdl.train.config.modes import FAULTS
 from hpcdl.train.fields import SECONDS, SWITCH, ConfigError, Option, TooLargeError, flag
+from hpcdl.train.recipe import DECAYS
 from hpcdl.train.task_options import REQUIRED, TaskOption, check_names
 from hpcdl.train.values import Words, convert, shown
 
@@ -154,6 +155,9 @@ def _without_what_only_the_task_takes(
     ours: dict[str, Any], theirs: dict[str, Any], shared: list[str], notes: list[str]
 ) -> tuple[TrainConfig, dict[str, Any]]:
     """Configure, and move to `theirs` each of the shared options that hpcdl refuses, such as --split 0.8."""
+    for name in [name for name in shared if _was_refused(name, ours)]:
+        theirs[name] = ours.pop(name)
+        notes.append(f"{flag(name)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + name)}")
     while True:
         try:
             return configure(ours | ({"device": "cpu"} if "device" in theirs and "device" in shared else {}))
@@ -163,6 +167,14 @@ def _without_what_only_the_task_takes(
                 raise
             theirs[name] = ours.pop(name)
             notes.append(f"{flag(name)} goes to the task alone (for hpcdl, {error})")
+
+
+def _was_refused(name: str, ours: Mapping[str, Any]) -> bool:
+    """Whether earlier releases refused this use of the option, so that it went to a task with such an argument."""
+    words = {key: " ".join(each) if isinstance(each, Words) else each for key, each in ours.items()}
+    if name == "min_lr":
+        return words.get("schedule") in DECAYS
+    return isinstance(word := words[name], str) and OPTIONS[name].spelt(word) != word
 
 
 def _share(option: TaskOption, value: Any, theirs: dict[str, Any], notes: list[str]) -> None:
@@ -192,7 +204,7 @@ def typed_value(option: Option, value: Any) -> Any:
             typed = value
         else:
             typed = convert(value, reduce(or_, option.types))
-        option.check(typed)
+        option.check(typed := option.spelt(typed))
     except TooLargeError:
         raise
     except (ValueError, argparse.ArgumentTypeError) as error:

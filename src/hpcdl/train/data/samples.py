@@ -220,6 +220,11 @@ def _as_dataset(given: Any) -> Any:
         return given
     if _is_columns(given):
         return _Columns(given)
+    if hasattr(given, "iloc") and hasattr(given, "columns"):  # whose items are columns
+        raise TypeError(
+            "a DataFrame does not say which columns are inputs: return arrays, such as "
+            "(frame[names].to_numpy('float32'), frame['label'].to_numpy())"
+        )
     if isinstance(given, Iterator):
         raise TypeError(
             f"a {type(given).__name__} can be read only once: return the function that makes it, or an IterableDataset"

@@ -19,6 +19,7 @@ from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, parameters_of
 from hpcdl.torch.private import local_tensor
 from hpcdl.torch.sharded import ShardedOptimizer
 from hpcdl.torch.sharded.wrapped import is_elementwise
+from hpcdl.train.optimizers import LISTS
 from hpcdl.train.strategies.pipeline_state import as_shard, start_of_rows
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ class ShardedStageOptimizer:
                 f"{type(optimizer).__name__} may need whole tensors, which --split divides: use one of torch's "
                 "element-wise optimisers, such as SGD or AdamW, or leave out --shard or --split"
             )
-        self.optimizer, self._whole = optimizer, [group["params"] for group in optimizer.param_groups]
+        self.optimizer, self._whole = optimizer, [_lists(group) for group in optimizer.param_groups]
         self._comm, parameters = comm, parameters_of(optimizer)
         self._numbers = [number for number, each in enumerate(parameters) if not each.is_meta]
         self._split = {n: each for n, each in enumerate(parameters) if isinstance(each, DTensor) and is_split(each)}
@@ -57,13 +58,16 @@ class ShardedStageOptimizer:
             elif each in self._locals and each in optimizer.state:  # Adagrad starts with some
                 optimizer.state[self._locals[each]] = mapped(optimizer.state.pop(each), own)
         for group in optimizer.param_groups:
+            if "param_names" in group:
+                named = zip(group["param_names"], group["params"], strict=True)
+                group["param_names"] = [name for name, each in named if not each.is_meta]
             group["params"] = [self._locals.get(each, each) for each in group["params"] if not each.is_meta]
         self.sharded = ShardedOptimizer(optimizer, stage, comm=comm, reduced=True, **options)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         """The groups, with the parameters of all stages."""
-        return [group | {"params": its} for group, its in zip(self.optimizer.param_groups, self._whole, strict=True)]
+        return [group | its for group, its in zip(self.optimizer.param_groups, self._whole, strict=True)]
 
     def clear_split_gradients(self) -> None:
         """Complete `zero_grad`, which reaches only the local tensors of split layers."""
@@ -118,11 +122,16 @@ class ShardedStageOptimizer:
         return self.sharded.overwriting_parameters()
 
 
+def _lists(group: dict[str, Any]) -> dict[str, Any]:
+    """Return a group's parameters, and their names if it has them."""
+    return {name: group[name] for name in LISTS if name in group}
+
+
 def _renumbered(saved: dict[str, Any], numbers: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
     """Return an optimiser's state dict for these groups. Parameters that are not in `numbers` are left out."""
     places, found = count(), dict(saved)
     found["param_groups"] = [
-        options | {"params": [next(places) for _ in group["params"]]}
+        options | _lists(group) | {"params": [next(places) for _ in group["params"]]}
         for options, group in zip(saved["param_groups"], groups, strict=True)
     ]
     for name in saved.keys() & BY_PARAMETER:

@@ -51,9 +51,7 @@ class ShardedOptimizerStrategy(ShardedStrategy):
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Shard the optimiser."""
-        options: dict[str, Any] = {"algorithm": self.algorithm}
-        if self.wire_dtype:
-            options["wire_dtype"] = torch_dtype(self.wire_dtype)
+        options: dict[str, Any] = {"algorithm": self.algorithm, "wire_dtype": torch_dtype(self.wire_dtype)}
         self._optimizer = _sharded(self, optimizer, broadcast_buffers=False, **options)
         self.what_is_sharded = _words(self._optimizer)
         return ShardedLearner(self.model, self._optimizer, self.task.mean_loss, **learner_options(self.config))
@@ -61,8 +59,7 @@ class ShardedOptimizerStrategy(ShardedStrategy):
     def set_algorithm(self, algorithm: str) -> None:
         """Tell the optimiser."""
         self._optimizer.set_algorithm(algorithm)
-        if self.config.precision != "fp32":
-            self._optimizer.set_wire_dtype(torch_dtype(self.wire_dtype))
+        self._optimizer.set_wire_dtype(torch_dtype(self.wire_dtype))
 
 
 class AllReducedStrategy(SyncStrategy):
@@ -96,4 +93,5 @@ def _sharded(strategy: Strategy, optimizer: torch.optim.Optimizer, **options: An
 
 
 def _words(optimizer: ShardedOptimizer) -> str:
-    return f"sharded optimiser{', one copy of the parameters per node' * optimizer.shares_parameters}"
+    kind = "optimiser whole on every rank" if optimizer.is_replicated else "sharded optimiser"
+    return f"{kind}{', one copy of the parameters per node' * optimizer.shares_parameters}"
