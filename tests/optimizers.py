@@ -53,7 +53,7 @@ class Averaged(Plain):
     def swap(self):
         for each, state in self.state.items():
             if torch.is_tensor(each) and state:
-                each.data, state["mean"] = state["mean"], each.detach().clone()
+                each.data, state["mean"] = state["mean"].clone(), each.detach().clone()
 
     def restart(self):
         self.state = defaultdict(dict)
