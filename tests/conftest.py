@@ -40,7 +40,7 @@ if not is_rank():  # a second of each, to import what none of them uses
 
 QUICK_RANKS = (2, 3)
 TRAINING = re.compile(
-    r"tests/(train|torch|compress)/|tests/mpi/test_(checkpoint|compress|diloco|exact|federated|fit|formats|horovod|inference"
+    r"tests/(train|torch|compress|finetune)/|tests/mpi/test_(checkpoint|compress|diloco|exact|federated|fit|formats|horovod|inference"
     r"|mode|own_task|pipeline|reci|reco|sgd|shard_|task|torch_(?!backend)|train|unchanged)"
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
@@ -50,6 +50,7 @@ LEFT_OUT = pytest.StashKey[int]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
     parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
+    parser.addoption("--ci", action="store_true", help="leave out the exhaustive tests, as CI does")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -58,15 +59,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.option.all or is_rank():
+    if is_rank():
         return
-    quick = {item for item in items if not is_thorough(item)}
-    quick -= later_cases([item for item in items if item in quick], config.args)
-    left = [item for item in items if (item in quick) == config.option.rest]
+    chosen = {item for item in items if not (config.option.ci and is_exhaustive(item))}
+    if not config.option.all:
+        quick = {item for item in items if not is_thorough(item)}
+        quick -= later_cases([item for item in items if item in quick], config.args)
+        chosen = chosen - quick if config.option.rest else quick
     if not config.option.rest:
-        config.stash[LEFT_OUT] = len(left)
-    config.hook.pytest_deselected(items=left)
-    items[:] = [item for item in items if (item in quick) != config.option.rest]
+        config.stash[LEFT_OUT] = len(items) - len(chosen)
+    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+    items[:] = [item for item in items if item in chosen]
 
 
 def later_cases(items: list[pytest.Item], arguments: list[str]) -> set[pytest.Item]:
@@ -87,12 +90,19 @@ def pytest_collection_finish() -> None:
 
 def is_thorough(item: pytest.Item) -> bool:
     hosts = "cluster" in item.path.parts and "HPCDL_TEST_CLUSTER" not in os.environ
-    marked = item.get_closest_marker("thorough") or item.get_closest_marker("exhaustive")
-    if hosts or marked or ranks_of(item) not in (0, *QUICK_RANKS):
+    if hosts or item.get_closest_marker("thorough") or is_exhaustive(item) or ranks_of(item) not in (0, *QUICK_RANKS):
         return True
-    # Training is slow, and three ranks show what two do. The collectives have paths of their own for two.
-    uses_torch = hasattr(getattr(item, "module", None), "torch")
-    return uses_torch and ranks_of(item) == 2 and 3 in counts(item.config, ranks_mark(item))
+    return hasattr(getattr(item, "module", None), "torch") and runs_on_similar_ranks(item)
+
+
+def is_exhaustive(item: pytest.Item) -> bool:
+    return bool(item.get_closest_marker("exhaustive") or (TRAINING.match(item.nodeid) and runs_on_similar_ranks(item)))
+
+
+def runs_on_similar_ranks(item: pytest.Item) -> bool:
+    """Training is slow, and takes the same branches on these numbers of ranks. The collectives do not."""
+    similar = {2: 3, 7: 5, 8: 4}.get(ranks_of(item))
+    return similar is not None and similar in counts(item.config, ranks_mark(item))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -2,6 +2,7 @@
 
 failed=()
 times=()
+ci=${ci:-}  # .ci/run sets it to --ci, which leaves out what repeats the branches of other tests
 
 limited() {
     echo "== $*"
@@ -56,34 +57,42 @@ beside() {
     rm -rf "$folder"
 }
 
+exhaustive() {  # a step of make test-all alone
+    [ "$ci" ] || once "$@"
+}
+
 on_slurm() {
     if [ "$(id -u)" = 0 ]; then
-        # test_survive.py starts the same Open MPI jobs under either MPI, so the second step alone runs it.
-        once make cluster-test ARGS=--ignore=tests/cluster/test_survive.py
+        # make test-rest has run the tests without SLURM, and test_survive.py starts Open MPI's jobs under either MPI.
+        once make cluster-test ARGS="$(echo --ignore=tests/cluster/test_{hosts,survive,watch}.py)"
         once make cluster-test MPI=openmpi
     else
         echo "SLURM is left out: only root can start it"
     fi
 }
 
-on_gpus() {
-    once make test-gpu
+on_gpus_and_with_libraries() {
+    once make test-gpu ARGS=--durations=10
     # Another transport and order of kernels, for the tests that they can change.
     once make test-gpu MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 \
         TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,pipeline,torchdevice}.py)"
-    once make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
-    once make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py
+    exhaustive make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
+    exhaustive make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py
     once make test-numpy
+    once make test-finetune ARGS="$ci"  # after the steps that are to pass without its libraries
 }
 
 all_but_make_test() {
-    once make test-rest ARGS=--durations=50
-    once make test MPI=openmpi TESTS=tests/mpi
-    beside "once make test-thorough MPI=openmpi TESTS=tests/programs" once make test-oldest
-    beside on_slurm on_gpus
+    once make test-rest ARGS="--durations=50 $ci"
+    # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
+    local above=(--ignore-glob=tests/mpi/test_{checkpoint,compress,exact,fit,formats,reci,reco,shard_,train}*)
+    local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
+    once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
+    [ "$ci" ] || programs=(tests/programs)
+    beside "once make test-thorough MPI=openmpi TESTS='${programs[*]}'" once make test-oldest
     once make survive-demo MPI=openmpi
     once make torch-suite
-    once make test-finetune  # after the steps that are to pass without its libraries
+    beside on_slurm on_gpus_and_with_libraries
 }
 
 report() {

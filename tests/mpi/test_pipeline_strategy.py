@@ -37,7 +37,7 @@ def loaded(model, folder):
 
 @pytest.mark.timeout(240)  # on 4 ranks and 2 cores a seed takes 2 s
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.thorough)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.thorough
 def test_awkward_tasks_train_as_in_a_plain_loop(comm, folder, seeds):
     for seed in seeds:
@@ -49,6 +49,15 @@ def test_awkward_tasks_train_as_in_a_plain_loop(comm, folder, seeds):
         assert_same_model(loaded(case.model(), folder), expected.model, case=(case, stages, split))
         assert [each.loss for each in result.history] == pytest.approx(expected.losses, rel=1e-9)
         assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.thorough
+def test_a_norm_below_the_limit_is_not_clipped(comm):
+    case = generate(1, batches="pair")
+    runs = [train(case.task(), comm, 2, 1, **case.options() | {"clip_norm": limit}) for limit in (None, 1e9)]
+    unclipped, limited = ([each.loss for each in run.history] for run in runs)
+    assert unclipped == limited
 
 
 @pytest.mark.ranks(4)  # so that the parts of a layer are not the default group

@@ -18,7 +18,15 @@ from hpcdl.survive.raft import Appended, Entry, Membership, Message, Outgoing, R
 CALM = Weather(lies=False, loss=0, doubled=0, longest_delay=1, trouble=0)
 
 
-@pytest.mark.parametrize("seeds", [range(200), pytest.param(range(200, 3000), marks=pytest.mark.thorough)], ids=str)
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(200),
+        pytest.param(range(200, 1000), marks=pytest.mark.thorough),
+        pytest.param(range(1000, 3000), marks=pytest.mark.exhaustive),
+    ],
+    ids=str,
+)
 def test_the_laws_hold_in_every_schedule(seeds: range) -> None:
     for seed in seeds:
         Simulation(seed).run()
