@@ -86,10 +86,13 @@ def _needed(run: Run) -> dict[str, str]:
 
 
 def _has_own_evaluation(run: Run) -> bool:
-    """Whether a user's strategy or trainer evaluates in its own way, which may have other metrics."""
+    """Whether a user's strategy or trainer evaluates in its own way, with other metrics or another model."""
     strategy = run.strategy
-    methods = [getattr(type(strategy), name) for name in ("evaluate", "evaluate_among")]
-    return "evaluate" in vars(strategy) or not all(each.__module__.startswith("hpcdl.") for each in methods)
+    methods = [getattr(strategy, name) for name in ("evaluate", "evaluate_among", "consensus")]
+    # A trainer's overrides are bound to the trainer.
+    return not all(
+        getattr(each, "__self__", None) is strategy and str(each.__module__).startswith("hpcdl.") for each in methods
+    )
 
 
 def _try(run: Run, batches: int) -> Outcome:

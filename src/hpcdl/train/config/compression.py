@@ -129,7 +129,7 @@ class PowerSGDConfig(CompressionConfig):
     """Send a low-rank approximation of each matrix, with error feedback."""
 
     name = "powersgd"
-    rank: int = option(4, POSITIVE_INT, "rank of the approximation")
+    rank: int = option(4, BLOCK, "rank of the approximation")
 
 
 @dataclass(frozen=True, kw_only=True)

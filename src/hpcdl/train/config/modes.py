@@ -288,7 +288,7 @@ class DiLoCoConfig(CompressedConfig):
     delay: int | None = option(
         None, NATURAL, "steps that overlap a fragment's exchange, at most --every (default: --every / --fragments)"
     )
-    outer_lr: float = option(diloco.OUTER_LR, POSITIVE, "learning rate of the outer step")
+    outer_lr: float = option(diloco.OUTER_LR, POSITIVE.up_to(3e38), "learning rate of the outer step")
     outer_momentum: float = option(diloco.OUTER_MOMENTUM, BELOW_ONE, "Nesterov momentum of the outer step")
     mixing: float | None = option(
         None,
@@ -319,7 +319,9 @@ class FederatedConfig(CompressedConfig):
         "how the data is partitioned. none: evenly; sizes[:A]: uneven sizes; labels[:A]: uneven labels, the more so "
         "the smaller A is; sorted[:N]: N shards of the data sorted by label for each client",
     )
-    drop_out: float = option(0.0, BELOW_ONE, "client dropout: the probability that a sampled client does not report")
+    drop_out: float = option(
+        0.0, BELOW_ONE.up_to(0.999), "client dropout: the probability that a sampled client does not report"
+    )
     algorithm: str | Callable[..., Any] | None = _algorithm()
 
 
