@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdl.cli.agreed import Refused, refuse_if
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -36,7 +37,7 @@ class Room(NamedTuple):
 
 def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | None = None) -> None:
     """Raise Refused unless this process, or each rank of `comm`, can allocate so many bytes (a collective call)."""
-    ranks = comm.allgather(platform.node()).count(platform.node()) if comm else 1
+    ranks = watched(comm).allgather(platform.node()).count(platform.node()) if comm else 1
     free, limit = min((room.nbytes / (ranks if room.shared else 1), room.limit) for room in rooms())
     problem = None
     if nbytes > free:

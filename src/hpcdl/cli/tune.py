@@ -37,6 +37,7 @@ from hpcdl.cli.bench.gpu import (
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, compete_on_device, device_arrays
 from hpcdl.cli.launch import progress
 from hpcdl.collectives import Cost, Link, find
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -115,7 +116,7 @@ def run(arguments: argparse.Namespace) -> int:
         advance("the links")
         fitted = fit_links(comm, own, dtype, arguments.max, budget / 10)
         for number, (nbytes, kind) in enumerate(steps):
-            left = comm.bcast(end - time.monotonic())
+            left = watched(comm).bcast(end - time.monotonic())
             if left <= 0 and number >= len(able):
                 say(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--time {budget:g}s)")
                 break
@@ -160,7 +161,7 @@ def gpu_to_tune(comm: MPI.Intracomm, arguments: argparse.Namespace) -> Gpu | Non
         return usable_gpu(comm, arguments, libraries(arguments.buffers))
     if arguments.buffers:
         return None
-    driver, cupy = has_driver(comm), all(comm.allgather(find_spec("cupy") is not None))
+    driver, cupy = has_driver(comm), all(watched(comm).allgather(find_spec("cupy") is not None))
     try:
         return usable_gpu(comm, arguments, libraries("device" if driver else "cupy")) if driver or cupy else None
     except Refused as reason:
@@ -172,7 +173,7 @@ def usable_gpu(comm: MPI.Intracomm, arguments: argparse.Namespace, allowed: tupl
     """Return this rank's GPU, or raise Refused on all ranks."""
     gpu = find_gpu(comm, allowed, arguments.dtype)
     # The user's own table may also be read on nodes with real GPUs.
-    if any(comm.allgather(is_emulated(gpu.model))) and not comm.bcast(arguments.output):
+    if any(watched(comm).allgather(is_emulated(gpu.model))) and not watched(comm).bcast(arguments.output):
         raise Refused("the times of an emulated GPU do not go into your own table: name another with --output")
     check_sizes(comm, arguments, PINNED_ARRAYS)
     check_device_memory(comm, gpu, arguments.max, device_arrays(Asked([])))
@@ -181,7 +182,9 @@ def usable_gpu(comm: MPI.Intracomm, arguments: argparse.Namespace, allowed: tupl
 
 def can_try_ipc(comm: MPI.Intracomm, gpu: Gpu, shape: Shape) -> bool:
     """Return whether CUDA IPC is a choice: for CuPy arrays, where ranks share a node and none forbids it."""
-    return gpu.library == "cupy" and max(shape.sizes) > 1 and all(comm.allgather(settings.CUDA_IPC is not False))
+    return (
+        gpu.library == "cupy" and max(shape.sizes) > 1 and all(watched(comm).allgather(settings.CUDA_IPC is not False))
+    )
 
 
 def judge_ipc(measured: Mapping[str, tuning.Measured], wrong: Mapping[str, str]) -> str:
@@ -232,14 +235,14 @@ def fit_links(comm: MPI.Intracomm, own: Channel, dtype: str, largest: int, secon
 
     steps = [nbytes for nbytes in LINK_BYTES if nbytes <= max(largest, LINK_LEAST)]
     asked = Asked(["shared"], dtype, form="plan", seconds=seconds / 4 / len(steps))
-    node = cast("MPI.Intracomm", comm.Split(own.nodes.index(own.node), comm.rank))
-    leaders = cast("MPI.Intracomm", comm.Split(0 if node.rank == 0 else MPI.UNDEFINED, comm.rank))
+    node = cast("MPI.Intracomm", watched(comm).Split(own.nodes.index(own.node), comm.rank))
+    leaders = cast("MPI.Intracomm", watched(comm).Split(0 if node.rank == 0 else MPI.UNDEFINED, comm.rank))
     mine: dict[str, Link] = {}
     if node.size > 1:
         mine["inside"] = tuning.fit(sampled(node, asked._replace(algorithms=messages(node.size)), steps))
         if serves("shared", "allreduce", channel(node).shape, "private"):
             mine["memory"] = tuning.fit(chain(*(sampled(node, asked._replace(buffers=kind), steps) for kind in HOST)))
-    found: list[tuple[int, dict[str, Link]]] = comm.gather((node.size, mine)) or [(node.size, mine)]
+    found: list[tuple[int, dict[str, Link]]] = watched(comm).gather((node.size, mine)) or [(node.size, mine)]
     fitted = max(found, key=lambda sized: sized[0])[1]
     if leaders != MPI.COMM_NULL:
         if leaders.size > 1:

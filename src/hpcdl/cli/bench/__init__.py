@@ -32,6 +32,7 @@ from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.plots import cannot_plot
 from hpcdl.errors import HpcdlError
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -153,7 +154,7 @@ def run(arguments: argparse.Namespace) -> int:
         compete = partial(compete_at, peer=peer, floor_cores=header["cores"] if arguments.floor else None)
         if gpu:
             # Ranks must agree, and one may have been given the very list that is the others' default.
-            about, nccl = begin_on_device(comm, gpu, asked, stack, needs_nccl=any(comm.allgather(bool(given))))
+            about, nccl = begin_on_device(comm, gpu, asked, stack, needs_nccl=any(watched(comm).allgather(bool(given))))
             header, compete = header | about, partial(compete_on_device, gpu=gpu, peer=nccl)
             if form == "csv":  # which has no header
                 for topic, text in about.items():
@@ -203,7 +204,7 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked) ->
         raise Refused("--overlap cannot be combined with --floor, --peer or --plot")
     if not asked.in_place and (arguments.overlap or arguments.peer):
         raise Refused("--overlap and --peer time calls in place: leave out --out-of-place")
-    if arguments.floor and (hosts := len(set(comm.allgather(platform.node())))) > 1:
+    if arguments.floor and (hosts := len(set(watched(comm).allgather(platform.node())))) > 1:
         raise Refused(f"--floor measures one node's memory, but these ranks are on {hosts} nodes")
     if arguments.factor < 2:
         raise Refused(f"--factor must be at least 2, got {arguments.factor}")
@@ -246,7 +247,7 @@ def surroundings(comm: MPI.Intracomm) -> Row:
     """When and where this is, and on what software."""
     from mpi4py import MPI
 
-    every = comm.allgather((platform.node(), own_cores()))
+    every = watched(comm).allgather((platform.node(), own_cores()))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     return {
         "date": time.strftime("%Y-%m-%d %H:%M"),
@@ -268,7 +269,7 @@ def own_cores() -> set[int]:
 
 def binding(comm: MPI.Intracomm) -> str | dict[str, str]:
     """Describe which cores each rank may run on."""
-    every = comm.allgather(ranges(own_cores()))
+    every = watched(comm).allgather(ranges(own_cores()))
     if len(set(every)) == 1:
         return f"every rank on {every[0]}"
     return {f"rank {rank} on": cores for rank, cores in enumerate(every)}

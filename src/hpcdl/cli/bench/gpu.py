@@ -17,6 +17,7 @@ from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.agreed import Refused, in_a_line, refuse_if
 from hpcdl.ranks.cuda import awareness
 from hpcdl.ranks.verdict import any_problem
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -58,7 +59,7 @@ def libraries(buffers: str) -> tuple[str, ...]:
 
 def has_driver(comm: MPI.Intracomm) -> bool:
     """Return whether all ranks see a GPU driver. This is quick, whereas torch takes seconds to import."""
-    return all(comm.allgather(any(map(os.path.exists, DRIVERS))))
+    return all(watched(comm).allgather(any(map(os.path.exists, DRIVERS))))
 
 
 def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
@@ -123,7 +124,7 @@ def _tried(one: Array) -> Device:
 
 def sharing(comm: MPI.Intracomm, gpu: Gpu) -> Counter[tuple[str, str]]:
     """Return how many ranks use each GPU, by host and identity (a collective call)."""
-    return Counter(comm.allgather((platform.node(), gpu.identity)))
+    return Counter(watched(comm).allgather((platform.node(), gpu.identity)))
 
 
 def check_device_memory(comm: MPI.Intracomm, gpu: Gpu, largest: int, arrays: float) -> None:
@@ -141,7 +142,7 @@ def check_device_memory(comm: MPI.Intracomm, gpu: Gpu, largest: int, arrays: flo
 
 def describe(comm: MPI.Intracomm, gpu: Gpu) -> str:
     """Say which GPUs the ranks have and through which library (a collective call)."""
-    models, count = sorted(set(comm.allgather(gpu.model))), len(sharing(comm, gpu))
+    models, count = sorted(set(watched(comm).allgather(gpu.model))), len(sharing(comm, gpu))
     text = f"{count} x {' or '.join(models)} for {comm.size} rank{'s' * (comm.size > 1)}, {gpu.library} {gpu.version}"
     return f"{text}; EMULATED: these times say nothing about a real GPU" if any(map(is_emulated, models)) else text
 
@@ -150,7 +151,7 @@ def message_path(comm: MPI.Intracomm, gpu: Gpu) -> str:
     """Say how device memory gets into MPI's messages, and why (a collective call)."""
     aware, reason = awareness(gpu.device.is_rocm)
     mine = f"{'device pointers' if aware else 'staged through pinned host memory'} ({reason})"
-    return "; on other ranks ".join(dict.fromkeys(comm.allgather(mine)))
+    return "; on other ranks ".join(dict.fromkeys(watched(comm).allgather(mine)))
 
 
 def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
@@ -159,4 +160,4 @@ def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
     from hpcdl.running import ipc
 
     hpcdl.allreduce(gpu.empty(1, dtype), comm)
-    return all(comm.allgather(ipc.offer(channel(comm), gpu.device) is not None and ipc.works(comm)))
+    return all(watched(comm).allgather(ipc.offer(channel(comm), gpu.device) is not None and ipc.works(comm)))

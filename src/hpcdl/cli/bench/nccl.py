@@ -12,6 +12,7 @@ from hpcdl.arrays.host import Array
 from hpcdl.cli.agreed import Refused, in_a_line, refuse_if
 from hpcdl.cli.bench.gpu import Gpu, sharing
 from hpcdl.cli.bench.peer import TORCH_OPS, process_group
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -68,7 +69,7 @@ def _by_cupy(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStac
     api = _agreed(comm, _cupys_module)
     missing = "CuPy cannot load NCCL; pip install nvidia-nccl-cu12 (or -cu13), or use --buffers torch"
     refuse_if(comm, None if api.available else missing)
-    unique_id = comm.bcast(_agreed(comm, lambda: api.get_unique_id() if comm.rank == 0 else None))
+    unique_id = watched(comm).bcast(_agreed(comm, lambda: api.get_unique_id() if comm.rank == 0 else None))
 
     def connect() -> Any:
         group = api.NcclCommunicator(comm.size, unique_id, comm.rank)

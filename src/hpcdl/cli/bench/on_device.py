@@ -15,6 +15,7 @@ from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
 from hpcdl.ranks.cuda import mpi_reads_devices
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -62,7 +63,7 @@ def begin_on_device(
 
 
 def _all_aware(comm: MPI.Intracomm, gpu: Gpu) -> bool:
-    return all(comm.allgather(mpi_reads_devices(gpu.device.is_rocm)))
+    return all(watched(comm).allgather(mpi_reads_devices(gpu.device.is_rocm)))
 
 
 class Mirrored:

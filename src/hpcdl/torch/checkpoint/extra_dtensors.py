@@ -115,7 +115,7 @@ def with_dtensors(states: dict[str, Any], table: dict[str, Any], model: nn.Modul
     """Return the states with a tensor for each reference, which `fill` then reads. All ranks call it."""
     own = _dtensors_of(model)
     layouts = dict.fromkeys(each["mesh"] for each in table.values() if each["mesh"] and not each["mesh_of"])
-    meshes = {layout: _new_mesh(*layout, ranks) for layout in layouts}
+    meshes = {layout: _new_mesh(ranks, *layout) for layout in layouts}
 
     def resolved(value: Any) -> Any:
         if type(value) is dict and REFERENCE in value:
@@ -136,7 +136,7 @@ def with_dtensors(states: dict[str, Any], table: dict[str, Any], model: nn.Modul
     return {name: resolved(state) for name, state in states.items()}
 
 
-def _new_mesh(device: str, shape: tuple[int, ...], names: tuple[str, ...] | None, ranks: int) -> Any:
+def _new_mesh(ranks: int, device: str, shape: tuple[int, ...], names: tuple[str, ...] | None) -> Any:
     """Return a mesh of all ranks like a saved one that was not the model's, or None if there can be none."""
     from torch.distributed.device_mesh import init_device_mesh
 

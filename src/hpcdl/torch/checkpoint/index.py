@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.distributed.checkpoint import FileSystemReader, filesystem, metadata
+from torch.distributed.checkpoint import filesystem, metadata
 
 from hpcdl.torch.checkpoint.files import CheckpointError
 
@@ -41,7 +41,7 @@ class _Unpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"it refers to {module}.{name}, and a checkpoint must not run code")
 
 
-class Reader(FileSystemReader):
+class Reader(filesystem.FileSystemReader):
     """Reads the tensors in a folder. Constructing it reads the index, and raises CheckpointError if that is not one."""
 
     def __init__(self, folder: Path) -> None:
