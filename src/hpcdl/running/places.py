@@ -98,7 +98,7 @@ def _as_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
         row = n if call.collective == "alltoall" else size * call.counts.longest
         return "alltoall", size * row, row
     if edges := call.edges:
-        return call.collective.removesuffix("v"), n, max(hi - lo for lo, hi in pairwise(edges))
+        return call.collective.removesuffix("v"), n, max([hi - lo for lo, hi in pairwise(edges)])
     return (
         (call.collective, size * n, n)
         if call.collective in ("gather", "scatter")

@@ -68,7 +68,7 @@ class Signature(NamedTuple):
         if type(self.counts) is not tuple:
             return None
         row = prod(self.shape[1:]) if self.collective == "allgatherv" else 1
-        return tuple(count * row for count in accumulate(self.counts, initial=0))
+        return tuple([count * row for count in accumulate(self.counts, initial=0)])
 
     def share(self, n: int, rank: int, size: int) -> Span:
         """Return a rank's elements of the vector, which has n."""
