@@ -37,5 +37,5 @@ def _guard_forkserver() -> None:
         names = [name for name in module_names if name not in ("__main__", "hpcdl")]
         server.set_forkserver_preload(["hpcdl", *names] if names or "hpcdl" in module_names else [])
 
-    forkserver.set_forkserver_preload = set_preload
+    vars(forkserver)["set_forkserver_preload"] = set_preload
     set_preload(server._preload_modules)
