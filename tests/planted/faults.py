@@ -263,16 +263,16 @@ FAULTS = [Fault(*row) for row in [
      "gathered(gradient)"),
     ("the mean of a metric is not weighed by samples",
      "torch/objects.py", "mpi/test_torch_objects",
-     "float(metrics[name]) * weight if weight",
-     "float(metrics[name]) if weight"),
+     "float(values[name]) * weight if weight",
+     "float(values[name]) if weight"),
     ("of several micro-batches the last one's loss is told",
      "train/strategies/sync.py", "mpi/test_train mpi/test_recipe",
      "losses.append(value)",
      "losses.clear()"),
     ("a resumed epoch's loss forgets what came before",
      "train/state.py", "mpi/test_fit mpi/test_recipe mpi/test_compress_train",
-     'own["sums"] if own else',
-     '{} if own else'),
+     "dict(own[key]) if own else",
+     "{} if own else"),
 
     # ---- torch.distributed
     ("a reduce_scatter spoils its input",
@@ -442,8 +442,8 @@ FAULTS = [Fault(*row) for row in [
      "numbers.unfold(0, block_size, block_size)"),
     ("every rank of a host takes the same GPU",
      "run/environment.py", "run/test_run",
-     "LOCAL_RANK=str(hpcdl.local_rank())",
-     'LOCAL_RANK="0"'),
+     '"LOCAL_RANK": hpcdl.local_rank(world)',
+     '"LOCAL_RANK": 0'),
 
     # ---- commands
     ("a target that is missed is no failure",
