@@ -107,9 +107,12 @@ class EarlyStopping(Callback):
     def on_setup(self, run: Run) -> None:
         """There must be a test set. A run that has stopped early stays stopped, unless it gets more patience."""
         require_test_set(run, self.best.option)
-        if run.is_main and not (run.config.keep_best or run.strategy.has_joined):
-            self.best.announce()
         self._stop_if_due(run)
+
+    def on_start(self, run: Run) -> None:
+        """Say in which direction the metric is taken, unless --keep-best has."""
+        if run.is_main and not run.config.keep_best:
+            self.best.announce()
 
     def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
         """Count, and stop if it is due."""

@@ -87,8 +87,6 @@ class KeepBest(Output):
         """There must be a test set, and on a resume the best model so far."""
         require_test_set(run, self.best.option)
         super().on_setup(run)
-        if run.is_main and not run.strategy.has_joined:
-            self.best.announce()
         if run.resumed_from and self.best.value is not None:
             is_there = _of_rank_0(run.strategy.start_comm, lambda: is_candidate(Path(self.directory), self._id))
             if not (is_there or self._is_held):
@@ -97,6 +95,11 @@ class KeepBest(Output):
                 )
                 self.best.value = None
             self._is_held |= is_there
+
+    def on_start(self, run: Run) -> None:
+        """Say in which direction the metric is taken."""
+        if run.is_main:
+            self.best.announce()
 
     def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
         """Write the model if it is the best."""

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise, takewhile
 
 from hpcdl.torch.optim.growth import BatchGrowth
 from hpcdl.train.data import Batches
+
+ENDLESS = 2**128
+"""More epochs than any option can ask for."""
 
 
 class Epochs:
@@ -16,8 +20,8 @@ class Epochs:
         sampler = batches.samples.sampler
         self.has_own_batches = bool(sampler and sampler.yields_batches)
         """Whether a batch sampler decides their sizes."""
-        self._last = max(growth.milestones, default=0)
-        """The epoch that all later ones are like."""
+        self._spans = [*pairwise([0, *growth.milestones, ENDLESS])]
+        """The first epoch of each batch size, and that of the next."""
         self.length = 0 if batches.steps_per_epoch is None else len(batches.samples)
         """The samples of the first epoch; 0 until a worker has reached the end of a stream."""
         self.length = self.samples_in(0)
@@ -37,20 +41,20 @@ class Epochs:
         return self._after(count, lambda epoch: self.batches.steps_in(epoch) or 0)
 
     def _after(self, count: int, count_in: Callable[[int], int]) -> tuple[int, int]:
-        for epoch in range(self._last):
-            if count < count_in(epoch):
-                return epoch, count
-            count -= count_in(epoch)
-        more, rest = divmod(count, count_in(self._last))
-        return self._last + more, rest
+        for first, stop in self._spans:
+            more, rest = divmod(count, each := count_in(first))
+            if first + more < stop:
+                break
+            count -= each * (stop - first)
+        return first + more, rest
 
     def shares(self, epochs: float, workers: int, *, without_empty: bool) -> float:
         """Return how many shares of batches the workers have in these epochs, which are of known length."""
         total = 0.0
-        for epoch in range(self._last + 1):
+        for epoch, stop in takewhile(lambda span: span[0] < epochs, self._spans):
             steps = self.batches.steps_in(epoch) or 0
             shares, short = steps * workers, self.samples_in(epoch) - (steps - 1) * self.growth.batch(epoch)
             if without_empty and short > 0:  # the last batch may have no sample for some
                 shares -= max(0, workers - max(1, short // self.batches.min_samples))
-            total += shares * max(0, epochs - epoch if epoch == self._last else min(1, epochs - epoch))
+            total += shares * (min(stop, epochs) - epoch)
         return total
