@@ -301,7 +301,7 @@ def test_a_bad_argument_says_what_would_be_right(comm: MPI.Intracomm) -> None:
         (
             "allreduce",
             {"op": "summe"},
-            "op must be one of sum, mean, min, max, prod, band, bor, bxor, land, lor, lxor, or MPI.SUM, .*; got 'summe'",
+            "op must be one of sum, mean, min, max, prod, band, bor, bxor, land, lor, lxor, or MPI.SUM.*; got 'summe'",
         ),
         ("allreduce", {"op": MPI.MAXLOC}, "op must be one of sum, .* or MPI.SUM.*; got MPI.MAXLOC"),
         ("allreduce", {"algorithm": "rnig"}, "no algorithm is called 'rnig'; did you mean ring"),
