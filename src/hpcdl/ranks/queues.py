@@ -17,7 +17,7 @@ Queues: TypeAlias = tuple[Queue, Queue]
 """INWARD and OUTWARD. Where all ranks are on one node, they are the same."""
 
 SPARE = 4
-"""So many are kept. Allocating and mapping them is most of what a new communicator costs."""
+"""How many are kept. Allocating and mapping them is most of what a new communicator costs."""
 
 
 def new_queues(
@@ -62,8 +62,10 @@ def offer() -> list[Spare]:
 
 def choose(offered: list[Spare], everybodys: Sequence[str], members: tuple[str, ...]) -> Queues | None:
     """Take the newest spare of these members that all ranks have offered, each as names with spaces between."""
-    for spare in reversed(offered):
-        if spare.members == members and all(spare.name in names.split() for names in set(everybodys)):
-            offered.remove(spare)
-            return spare.queues
+    usable = {spare.name: spare for spare in offered if spare.members == members}
+    # By rank 0's order: set-ups that overlap leave the spares in another order on each rank.
+    for name in reversed(everybodys[0].split()):
+        if name in usable and all(name in names.split() for names in set(everybodys)):
+            offered.remove(usable[name])
+            return usable[name].queues
     return None
