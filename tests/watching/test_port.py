@@ -27,8 +27,7 @@ def watches(monkeypatch):
 
 
 def listening(own):
-    sockets = own.server._sockets
-    return {each.getsockname()[0] for each in sockets if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)}
+    return {each.getsockname()[0] for each in own.server._sockets}
 
 
 def introduce(*watches):

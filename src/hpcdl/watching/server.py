@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
-from hpcdl.watching.listeners import bind_all, listen, port_of
+from hpcdl.watching.listeners import bind, bind_all, listen, port_of
 
 Answer: TypeAlias = dict[str, Any]
 
@@ -57,22 +57,28 @@ class Server:
     """Answers the questions of those who know its token. Without a free port it is silent, and `port` is 0."""
 
     def __init__(self, answer: Callable[[Answer], Answer], addresses: Sequence[str]) -> None:
-        """Reserve one port on all these addresses. Connections are refused until `listen` names an address."""
+        """Listen on these addresses, with one port."""
         self.token = secrets.token_hex(8)
         self._answer, self._pid = answer, os.getpid()
-        self._reserved = bind_all(addresses)
-        self._sockets = [*self._reserved.values()]
-        self.port = port_of(self._reserved)
+        bound = bind_all(addresses)
+        self.port, self._addresses = port_of(bound), {*addresses}
+        self._sockets: list[socket.socket] = []
+        self._start([*bound.values()])
 
-    def listen(self, addresses: Sequence[str]) -> None:
-        """Accept connections on these of the reserved addresses too."""
-        listeners = []
-        for address in addresses:
-            with suppress(KeyError, OSError):  # listening already, not bound, or closed
-                listener = self._reserved.pop(address)
-                listener.setblocking(False)
-                listen(listener, READ_S)
-                listeners.append(listener)
+    def add(self, addresses: Sequence[str]) -> None:
+        """Listen on these addresses too, where the port is free."""
+        bound = []
+        for address in {*addresses} - self._addresses if self._sockets else ():
+            self._addresses.add(address)
+            with suppress(OSError):
+                bound.append(bind(address, self.port))
+        self._start(bound)
+
+    def _start(self, listeners: Sequence[socket.socket]) -> None:
+        for listener in listeners:
+            listener.setblocking(False)
+            listen(listener, READ_S)
+        self._sockets += listeners
         if listeners:
             threading.Thread(target=self._serve, args=(listeners,), name="hpcdl watch", daemon=True).start()
 

@@ -74,8 +74,8 @@ class Watch:
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
         self._telling: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop, self._reporting = threading.Event(), threading.Lock()
-        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, self.addresses)
-        self.server.listen(self.addresses if several else self.addresses[:1])
+        listening = self.addresses if several else self.addresses[:1]
+        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening)
         os.register_at_fork(after_in_child=self._forget)
         # A daemon: a rank that ends must not wait for it.
         threading.Thread(target=self._look, name="hpcdl watch", daemon=True).start()
@@ -89,7 +89,7 @@ class Watch:
     def follow(self, channel: Counted) -> None:
         """Watch this communicator too."""
         if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
-            self.server.listen(self.addresses)  # not every launcher says so, nor knows of containers
+            self.server.add(self.addresses)  # not every launcher says so, nor knows of containers
         self.channels.add(channel)
         self.exits.follow(channel)
 
