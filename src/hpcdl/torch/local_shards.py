@@ -19,7 +19,7 @@ from hpcdl.torch.private import local_tensor
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-_parameters: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_parameters: Any = WeakIdKeyDictionary()
 
 
 def local(tensor: Tensor) -> Tensor:

@@ -57,14 +57,12 @@ class StateAccess:
     def _current(self) -> StateView:
         """Return the view of the optimiser's `state`, which the program may have replaced."""
         state: Any = self._optimizer.state
-        if state is self.view:
-            return self.view
         if isinstance(state, StateView) and state.gather is self._gather:
             view = state
         else:
             view = StateView(self._entries, self._gather)
             view.update(state)
-        view.has_removals = True
+        view.has_removals |= view is not self.view  # the ranks then compare their keys
         return view
 
     def local(self) -> dict[Any, Any]:

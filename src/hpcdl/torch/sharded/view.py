@@ -90,7 +90,7 @@ class StateView(MutableMapping[Any, Any]):
             self[key] = default
         return self[key]
 
-    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, key: Any, *default: Any) -> Any:
         if key not in self and default:
             return default[0]
         value = self.get(key)
