@@ -246,6 +246,16 @@ def test_what_needs_a_learning_rate_is_refused_without_one(comm, mode, recipe, w
         fit(task(optimizer=Relative), config(mode, recipe), comm)
 
 
+@pytest.mark.thorough
+@pytest.mark.usefixtures("world")
+def test_a_sharded_stage_keeps_the_names_of_its_parameters(comm, folder):
+    trained = task(optimizer=lambda named_parameters: torch.optim.SGD(named_parameters, 0.1, 0.5))
+    saving = config(modes.PipelineConfig(shard="optimizer"), checkpoint=folder, resume=True)
+    fit(trained, saving, comm, callbacks=[Stop(2)])
+    run = Run(trained, saving, comm)
+    assert run.learner.optimizer.param_groups[0]["param_names"] == [name for name, _ in run.module.named_parameters()]
+
+
 # ---- compression methods as objects ----------------------------------------------------------------------------------
 
 

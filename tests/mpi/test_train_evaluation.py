@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 from torch.nn.utils.rnn import pad_sequence  # noqa: E402
 from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
 
-from hpcdl.train import Callback, Recipe, Task, TrainConfig, fit  # noqa: E402
+from hpcdl.train import Callback, Recipe, Strategy, Task, TrainConfig, fit  # noqa: E402
 from hpcdl.train import config as modes  # noqa: E402
 from hpcdl.train.loop import Run  # noqa: E402
 
@@ -182,6 +182,17 @@ def test_the_trial_changes_no_bit_of_the_run(comm, monkeypatch, make):
     tried = trained()
     monkeypatch.setattr("hpcdl.train.loop.check_evaluation", lambda run: None)
     assert tried == trained()
+
+
+def test_the_trial_leaves_lazy_layers_to_the_first_step(comm):
+    class Alone(Strategy):
+        def make_optimizer(self, module):
+            return torch.optim.SGD(module.parameters())
+
+    lazy = task(make=lambda: nn.Sequential(nn.LazyLinear(2), nn.LazyBatchNorm1d()))
+    run = Run(lazy, config(mode=modes.CustomConfig(Alone), target_accuracy=0.5), comm)
+    run.check()
+    assert all(each.has_uninitialized_params() for each in run.model)
 
 
 def test_sequences_that_are_padded_by_batch_give_the_metric_of_the_whole_set(comm):

@@ -187,7 +187,8 @@ class _Ragged:
         for each in self.arrays:
             spans = zip(each.shape[1:], widths, strict=True)
             places = [slice(width - size, width) if padding.at_start else slice(size) for size, width in spans]
-            whole[(slice(start, start + len(each)), *places)] = each.to_dense() if isinstance(each, Tensor) else each
+            index = (slice(start, start + len(each)), *places)
+            whole[index] = each.to_dense() if isinstance(each, Tensor) else each
             start += len(each)
         return whole
 

@@ -155,9 +155,9 @@ def _without_what_only_the_task_takes(
     ours: dict[str, Any], theirs: dict[str, Any], shared: list[str], notes: list[str]
 ) -> tuple[TrainConfig, dict[str, Any]]:
     """Configure, and move to `theirs` each of the shared options that hpcdl refuses, such as --split 0.8."""
-    for name in [name for name in shared if _was_refused(name, ours)]:
-        theirs[name] = ours.pop(name)
-        notes.append(f"{flag(name)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + name)}")
+    for key in [each for each in shared if _was_refused(each, ours)]:
+        theirs[key] = ours.pop(key)
+        notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + key)}")
     while True:
         try:
             return configure(ours | ({"device": "cpu"} if "device" in theirs and "device" in shared else {}))

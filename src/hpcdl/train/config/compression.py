@@ -169,6 +169,7 @@ def with_run_options(method: Method, shared: Mapping[str, Any]) -> Method:
 
 def changed_switches(method: Method) -> Iterator[tuple[str, Any]]:
     """Yield the switches of a method's object that differ from their defaults, by the names of their flags."""
-    for each in options_of(COMPRESSIONS.get(method.name, CompressionConfig)):
+    kind: type = COMPRESSIONS.get(method.name, CompressionConfig)
+    for each in options_of(kind):
         if each.rule is SWITCH and (value := getattr(method, each.name, each.default)) != each.default:
             yield PREFIX + each.name, value

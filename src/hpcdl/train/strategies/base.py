@@ -382,7 +382,7 @@ class Strategy:
 
 def _copied(model: nn.Module) -> nn.Module:
     """Return a deep copy of a lazy model. torch cannot copy a buffer that is not initialised."""
-    lazy = [each for each in model.buffers() if nn.parameter.is_lazy(each)]
+    lazy: list[Any] = [each for each in model.buffers() if nn.parameter.is_lazy(each)]
     return deepcopy(model, {id(each): type(each)(False, each.device, each.dtype) for each in lazy})
 
 
