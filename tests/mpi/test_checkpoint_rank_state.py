@@ -139,7 +139,8 @@ def test_a_rank_that_writes_alone_has_the_states_of_all(comm):
     """As under --survive."""
     run = SimpleNamespace(comm=MPI.COMM_SELF, strategy=SimpleNamespace(group=CommGroup(comm)))
     states = {"Visits 1": {"state": [comm.rank]}, "Average 1": {"state": 1}}
-    common, by_rank, _ = comm.bcast(callback_states.divided(states, run))
+    digests = comm.allgather(callback_states.digests(states))
+    common, by_rank, _ = comm.bcast(callback_states.divided(states, digests, run))
     saved = {"ranks": 1, "callbacks": common, "callbacks_by_rank": by_rank}
     assert callback_states.restored(run, saved, None, None) == states
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.torch.checkpoint import CheckpointError
@@ -36,24 +36,31 @@ def named(callbacks: list[Callback]) -> Iterator[tuple[str, Callback]]:
         yield f"{name} {counts[name]}", each
 
 
-def divided(states: dict[str, Any], run: Run) -> Divided:
-    """Compare the states among the ranks (a collective call). CheckpointError, on all, if one cannot be saved."""
-    group, tables = run.strategy.group, {name: DTensorTable() for name in states}
+def digests(states: dict[str, Any]) -> dict[str, bytes] | str:
+    """Return what the ranks compare of their states, or why one of them cannot be saved."""
     try:
-        plains = {name: plain(state, f"the state of {name}", tables[name].reference) for name, state in states.items()}
-        digests, problem = {name: digest(state) for name, state in plains.items()}, None
+        return {name: digest(_plain(name, state)[0]) for name, state in states.items()}
     except CheckpointError as error:
-        plains, digests, problem = {}, {}, str(error)
-    every = group.gather((problem, digests))
-    if problem := next((found for found, _ in every if found), None):
+        return str(error)
+
+
+def _plain(name: str, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+    """Return a state as it would be saved, and whether it has a DTensor."""
+    table = DTensorTable()
+    return plain(state, f"the state of {name}", table.reference), bool(table.tensors)
+
+
+def divided(states: dict[str, Any], every: Sequence[Any], run: Run) -> Divided:
+    """Divide the states by all ranks' `digests` (a collective call). CheckpointError, on all, if one has a problem."""
+    if problem := next((each for each in every if isinstance(each, str)), None):
         raise CheckpointError(problem)
-    result = Divided({}, {}, {})
-    for name in sorted({name for _, theirs in every for name in theirs}):
-        first, *rest = (theirs.get(name) for _, theirs in every)
+    group, result = run.strategy.group, Divided({}, {}, {})
+    for name in sorted({name for theirs in every for name in theirs}):
+        first, *rest = (theirs.get(name) for theirs in every)
         if set(rest) <= {first}:
             result.common[name] = states[name]
             continue
-        state, has_dtensors = plains.get(name, {}), name in tables and bool(tables[name].tensors)
+        state, has_dtensors = _plain(name, states.get(name, {}))
         result.by_rank[name] = {
             "ranks": len(every),
             "others": _state_of_others(state, has_dtensors, group) if len(set(rest)) == 1 else None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -76,10 +76,13 @@ def save(run: Run, folder: Path) -> Path:
     """Write a checkpoint (a collective call)."""
     strategy, state = run.strategy, run.strategy.state()
     shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
-    shared |= {"sums": strategy.summed(run.meter.sums), "groups": _hyperparameters(run)}
-    shared |= {"logged_sums": strategy.summed(run.meter.taken), "initial_groups": run.initial_groups}
-    shared["released"] = run.task.is_released
-    callbacks = callback_states.divided(shared.pop("callbacks"), run)
+    states = shared.pop("callbacks")
+    # In one exchange: --fault counts the messages of a run.
+    every = strategy.group.gather((run.meter.sums, run.meter.taken, callback_states.digests(states)))
+    sums, logged_sums, digests = zip(*every, strict=True)
+    shared |= {"sums": _total(sums), "logged_sums": _total(logged_sums), "released": run.task.is_released}
+    shared |= {"groups": _hyperparameters(run), "initial_groups": run.initial_groups}
+    callbacks = callback_states.divided(states, digests, run)
     own = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
     if callbacks.by_rank:
         shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
@@ -94,6 +97,13 @@ def save(run: Run, folder: Path) -> Path:
             return save_checkpoint(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
 
     return strategy.write(write, f"the checkpoint of step {run.progress.step}") or folder
+
+
+def _total(sums: Iterable[dict[str, float]]) -> dict[str, float]:
+    total = Meter()
+    for each in sums:
+        total.add(each)
+    return total.sums
 
 
 def _hyperparameters(run: Run) -> list[dict[str, Any]]:
