@@ -253,7 +253,9 @@ def test_a_sharded_stage_keeps_the_names_of_its_parameters(comm, folder):
     saving = config(modes.PipelineConfig(shard="optimizer"), checkpoint=folder, resume=True)
     fit(trained, saving, comm, callbacks=[Stop(2)])
     run = Run(trained, saving, comm)
-    assert run.learner.optimizer.param_groups[0]["param_names"] == [name for name, _ in run.module.named_parameters()]
+    assert run.learner.optimizer.param_groups[0]["param_names"] == [
+        name for name, _ in run.strategy.module.named_parameters()
+    ]
 
 
 # ---- compression methods as objects ----------------------------------------------------------------------------------

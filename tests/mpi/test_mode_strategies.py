@@ -225,7 +225,10 @@ def test_limits_and_intervals_in_steps_hold(comm, folder, mode):
 def test_early_stopping_keeps_the_best_model(comm, folder, mode):
     from safetensors.torch import load_file
 
-    scores, recorder = iter([3.0, 1.0, 2.0, 2.0, 0.0]), Recorder()
+    scores, recorder = (
+        iter([-1.0, 3.0, 1.0, 2.0, 2.0, 0.0]),
+        Recorder(),
+    )  # the trial takes the first, which must not count
     task = noisy(metrics=lambda predictions, labels: {"error": next(scores)})
     options = {"keep_best": "min:error", "early_stopping": 2, "output": folder, "eval_batch_size": 3}
     result = run_noisy(mode, comm, task, [recorder], recipe=Recipe(epochs=9), **options)
