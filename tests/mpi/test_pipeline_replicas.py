@@ -22,11 +22,6 @@ pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore"), pytest
 TINY_MB = 300 / 2**20
 
 
-def stored(optimizer):
-    """The states that this rank holds in memory."""
-    return getattr(optimizer, "local_state", optimizer.state).values()
-
-
 def trained(task, comm, folder, mode, callbacks=(), **options):
     """Return the model that --output has."""
     config = TrainConfig(mode=mode, output=folder / "output", **{"recipe": Recipe(epochs=2), **options})
@@ -135,7 +130,7 @@ def test_a_run_resumes_on_other_stages_with_and_without_sharding(comm, folder):
 def test_sharding_halves_the_state_and_changes_no_bit_also_after_a_resume(comm, folder, optimizer, precision, compress):
     class Count(Callback):
         def on_end(self, run, result):
-            states = stored(run.learner.optimizer)
+            states = run.learner.optimizer.state.values()
             mine = sum(each.numel() for state in states for each in state.values() if each.ndim and not each.is_meta)
             held.append(comm.allreduce(mine))
 
@@ -199,7 +194,7 @@ def test_sharding_split_layers_halves_the_state_and_a_resume_changes_no_bit(comm
 
     class Count(Callback):
         def on_end(self, run, result):
-            held.append(comm.allreduce(sum(own(each["sum"]).numel() for each in stored(run.learner.optimizer))))
+            held.append(comm.allreduce(sum(own(each["sum"]).numel() for each in run.learner.optimizer.state.values())))
 
     task = uneven(lambda parameters: torch.optim.Adagrad([each for each in parameters if each.requires_grad]), dtype)
     mode, held, is_wide = PipelineConfig(stages=1, split=2, shard="optimizer"), [], dtype == torch.float32

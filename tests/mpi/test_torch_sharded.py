@@ -178,7 +178,7 @@ def test_a_model_may_be_compiled_on_one_rank_between_backward_passes(comm):
 def test_the_state_is_divided_and_a_node_has_one_copy(comm):
     twins = Twins(comm, ADAMW).train(1)
     trainable = sum(each.numel() for each in twins.ours.parameters() if each.requires_grad)
-    held = comm.allgather(sum(each["exp_avg"].numel() for each in twins.optimizer.local_state.values()))
+    held = comm.allgather(sum(each["exp_avg"].numel() for each in twins.optimizer.state.values()))
     assert sum(held) == trainable
     assert max(held) <= trainable / comm.size + 64 * 7
     assert len({each.untyped_storage().data_ptr() for each in twins.ours.parameters()}) == 9  # for safetensors

@@ -234,6 +234,33 @@ def test_removing_a_parameters_state_restarts_it(comm, make):
     close(twins.optimizer.state_dict()["state"], twins.reference.state_dict()["state"])
 
 
+@pytest.mark.parametrize("make", [ADAMW, WHOLE], ids=["cut", "dealt"])
+def test_values_are_this_ranks_pieces_and_changing_them_gives_the_unsharded_result(comm, make):
+    def tensors(optimizer):
+        items = [item for state in optimizer.state.values() for item in state.items()]
+        return [each for key, each in items if key != "step" and torch.is_tensor(each)]
+
+    def count(optimizer):
+        return sum(each.numel() for each in tensors(optimizer))
+
+    twins = Twins(comm, make).train(2)
+    alone = count(twins.optimizer) if comm.rank == 0 else None  # no collective call
+    held = comm.allgather(count(twins.optimizer))
+    assert sum(held) == count(twins.reference) and alone in (None, held[0])
+    assert count(twins.optimizer.optimizer) == sum(held)  # what the optimiser's own methods see
+    twins.train(1)
+    for model, optimizer in twins.both:
+        optimizer.state.pop(model.head.bias)
+        optimizer.state[model.convolution.weight]  # gathered beside pieces
+        for each in tensors(optimizer):
+            each.mul_(0.5)
+    twins.train(2).check()
+    for _, optimizer in twins.both:
+        for state in optimizer.state.values():
+            state.clear()
+    twins.train(2).check()
+
+
 def test_gathered_state_is_freed_and_then_costs_nothing(comm, monkeypatch):
     twins = Twins(comm, ADAMW).train(1)
     state, stored = twins.optimizer.state, lambda: sum(each["exp_avg"].numel() for each in local.values())

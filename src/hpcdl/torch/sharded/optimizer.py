@@ -26,6 +26,7 @@ from hpcdl.torch.sharded.gradients import Stage
 from hpcdl.torch.sharded.independence import Trial
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.update import HALVES, Shards
+from hpcdl.torch.sharded.view import StateView, WrapperView
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -154,12 +155,14 @@ class ShardedOptimizer(Optimizer):
 
     @property
     def state(self) -> Any:
-        """The state by parameter, as without sharding. Looking one up gathers its state (a collective call)."""
-        return self.optimizer.state
+        """The state by parameter. Looking one up gathers it (a collective call); `values()` are this rank's pieces."""
+        state: Any = self.optimizer.state
+        return WrapperView(state, self._ranks.shards.pieces) if isinstance(state, StateView) else state
 
     @state.setter
     def state(self, state: Any) -> None:
-        self.optimizer.state = state
+        shown = isinstance(state, WrapperView)
+        self.optimizer.state = state.view if shown else state
 
     @property
     def defaults(self) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +15,7 @@ from hpcdl.torch.private import shares_storage
 
 if TYPE_CHECKING:
     from hpcdl.torch.sharded.block import Entry
+    from hpcdl.torch.sharded.update import Piece
 
 
 class StateView(MutableMapping[Any, Any]):
@@ -117,6 +118,23 @@ class StateView(MutableMapping[Any, Any]):
 
     def __repr__(self) -> str:
         return f"<sharded optimiser state of {[*self.unsharded, *(each.name for each in self.present)]}>"
+
+
+class WrapperView(StateView):
+    """The same state as `ShardedOptimizer.state` shows it: `values()` are this rank's pieces, as in release 0.2.0."""
+
+    __slots__ = ("_pieces", "view")
+
+    def __init__(self, view: StateView, pieces: Mapping[Entry, Sequence[Piece]]) -> None:
+        self.__dict__, self.view, self._pieces = view.__dict__, view, pieces
+
+    def values(self) -> list[Any]:  # type: ignore[override]
+        """Return the states that this rank holds, without communication. Changes to them apply."""
+        states = [self.local[key] for key in self.unsharded]
+        for entry in self.present:
+            stored = [self.local[each.tensor] for each in self._pieces.get(entry, ()) if each.tensor in self.local]
+            states += [self.whole[entry]] if entry in self.whole else stored
+        return states
 
 
 def is_referenced(container: Any, key: Any) -> bool:
