@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdl.ranks.cores import allowed_cores, cpu_quota
+from hpcdl.ranks.waits import watched
 from hpcdl.switches import truth
 
 if TYPE_CHECKING:
@@ -133,7 +134,7 @@ def crowding(comm: MPI.Comm) -> str | None:
     """A hint if the ranks of some node outnumber its cores, else None; the same on all ranks."""
     from mpi4py import MPI
 
-    nodes = [(ranks, cores) for ranks, cores, _ in comm.allgather(_node(comm))]
+    nodes = [(ranks, cores) for ranks, cores, _ in watched(comm).allgather(_node(comm))]
     ranks, cores = max(nodes, key=lambda node: node[0] / node[1])
     return crowded(ranks, cores, MPI.get_vendor()[0])
 
@@ -157,7 +158,7 @@ def _node(comm: MPI.Comm) -> tuple[int, int, int]:
     from mpi4py import MPI
 
     mine, quota = allowed_cores(), cpu_quota()
-    node = comm.Split_type(MPI.COMM_TYPE_SHARED)
+    node = watched(comm).Split_type(MPI.COMM_TYPE_SHARED)
     every = node.allgather((mine, quota))
     node.Free()
     cores = len(set[int]().union(*(cores for cores, _ in every)))
