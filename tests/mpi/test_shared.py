@@ -7,6 +7,7 @@ import gc
 import os
 import time
 import warnings
+import weakref
 from collections.abc import Callable
 from functools import partial
 from itertools import permutations, product
@@ -453,3 +454,24 @@ def test_small_plans_take_no_descriptor_and_little_memory(comm: MPI.Intracomm) -
     plans = [make(np.ones(4), comm) for make in (hpcdl.plan_broadcast, hpcdl.plan_reduce_scatter) * 10]
     assert [plan()[0] for plan in plans] == [1, 2] * 10
     assert opened() <= files and mapped_bytes() - before <= len(plans) * comm.size * 2 * os.sysconf("SC_PAGESIZE")
+
+
+@pytest.mark.ranks(2)
+def test_a_sum_is_not_disturbed_by_a_thread_that_allocates_shared_memory(comm, monkeypatch):
+    class Another:
+        pass
+
+    class Growing(weakref.WeakSet):
+        def __iter__(self):
+            for each in super().__iter__():
+                if not added:
+                    added.append(Another())
+                    self.add(added[0])
+                if each not in added:
+                    yield each
+
+    added = []
+    monkeypatch.setattr("hpcdl.ranks.channel.lent", Growing())
+    x = hpcdl.empty(100_000, "f4", comm)
+    x[:] = 1
+    assert (hpcdl.allreduce(x, comm) == 2).all() and added

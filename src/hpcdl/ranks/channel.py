@@ -40,7 +40,7 @@ from hpcdl.ranks.progress import Sequel, engine, in_flight, wait, without_blocki
 from hpcdl.ranks.queues import Queues
 from hpcdl.ranks.waits import counts_of, identify, waiting, watched
 from hpcdl.watching import watch
-from hpcdl.watching.record import ENDED, About, begin, now
+from hpcdl.watching.record import ENDED, About, begin, copied, now
 
 PLAIN = PLAIN_TAG
 APART_TAGS = {"native": PLAIN + 5, "grouped": PLAIN + 6}
@@ -197,7 +197,7 @@ class Channel(watch.Counted):
     def find(self, address: int, nbytes: int) -> Place | None:
         """Where so many bytes lie in memory that this node's ranks share, and that is of this communicator's
         processes."""
-        for memory in list(lent):
+        for memory in copied(lent):
             if 0 <= address - memory.address < len(memory) and memory.members == self.members:
                 offset = address - memory.address - memory.places[self.rank]
                 # A view made by hand can reach another rank's part.
@@ -234,7 +234,7 @@ class Channel(watch.Counted):
             return
         self.interrupted = True
         held.append((arrays, self.pinned))
-        for plan in list(self.plans):
+        for plan in copied(self.plans):
             plan.interrupt()
 
     def other(self, name: str, make: Callable[[], MPI.Intracomm] | None = None) -> MPI.Intracomm:
@@ -288,7 +288,7 @@ class Channel(watch.Counted):
 
     def release(self) -> None:
         """Free what can be freed without the other ranks."""
-        for plan in list(self.plans):
+        for plan in copied(self.plans):
             plan.close()
         self.forget_plans()
         if not MPI.Is_finalized():
@@ -380,7 +380,7 @@ def _first_use() -> None:
 
 def _finalizing() -> None:
     engine.stop()
-    for known in list(_channels):
+    for known in copied(_channels):
         known.forget_plans()
         known.only_check.Free()
 
@@ -390,7 +390,7 @@ def _at_exit() -> None:
         return  # a forked child's end is not the rank's
     engine.stop()
     watch.leave()
-    for known in list(_channels):
+    for known in copied(_channels):
         known.release()
 
 

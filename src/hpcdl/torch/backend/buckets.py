@@ -21,6 +21,7 @@ from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.memory import ANNOUNCED_BYTES, announced_by, exchange, first_problem, lent, mapped, opened, unsupported
 from hpcdl.running.plan import Steps
 from hpcdl.torch.private import moved
+from hpcdl.watching.record import copied
 
 MOVED_BYTES = 1 << 20
 """Shorter buckets stay: a file of each rank's would not pay."""
@@ -83,7 +84,7 @@ def bring(
     of them could not.
     """
     reserved, problem = -1, unsupported()
-    if sum(len(memory.ranks) for memory in list(lent) if isinstance(memory, Files)) + len(ranks) > MOST_MAPPINGS:
+    if sum(len(memory.ranks) for memory in copied(lent) if isinstance(memory, Files)) + len(ranks) > MOST_MAPPINGS:
         problem = f"rank {wire.rank}: buckets may take {MOST_MAPPINGS:,} mappings"
     try:
         if not problem:
