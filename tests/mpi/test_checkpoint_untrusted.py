@@ -84,6 +84,15 @@ def test_no_file_of_a_sharded_model_runs_code(comm, folder, world):
     assert load_checkpoint(path, model=sharded(), comm=comm)
 
 
+def test_an_index_with_enums_pickled_by_name_loads(comm, folder, world, monkeypatch):
+    from torch.distributed.checkpoint.metadata import _MEM_FORMAT_ENCODING
+
+    monkeypatch.setattr(_MEM_FORMAT_ENCODING, "__reduce_ex__", lambda self, _: (getattr, (type(self), self.name)))
+    path = save_checkpoint(folder / "saved", model=sharded(), comm=comm)
+    assert b"getattr" in (path / "sharded/.metadata").read_bytes()
+    assert load_checkpoint(path, model=sharded(), comm=comm)
+
+
 def test_a_manifest_lists_only_regular_files_of_its_checkpoint(comm, folder):
     torch.manual_seed(0)
     model = nn.Linear(2, 2)

@@ -17,7 +17,12 @@ from hpcdl.torch.checkpoint.files import CheckpointError
 
 INDEX = ".metadata"
 _RECORDS = ("torch.distributed.checkpoint.metadata", "torch.distributed.checkpoint.filesystem")
-_UNUSED = {("torch.serialization", "_get_layout"), ("pathlib", "PosixPath"), ("pathlib._local", "PosixPath")}
+_UNUSED = {
+    ("torch.serialization", "_get_layout"),
+    ("pathlib", "PosixPath"),
+    ("pathlib._local", "PosixPath"),
+    ("builtins", "getattr"),  # early releases of Python 3.11 pickle an enum's member by its name
+}
 
 
 class _Record:
