@@ -91,9 +91,9 @@ FAULTS = [Fault(*row) for row in [
      "for rank in sorted(at))",
      "for rank in at)"),
     ("a spare queue is taken though another rank lacks it",
-     "ranks/queues.py", "mpi/test_progress",
-     " and all(spare.name in",
-     " and any(spare.name in"),
+     "ranks/queues.py", "ranks/test_spare_queues",
+     " and all(name in",
+     " and any(name in"),
     ("MPI's own xor of bool is an or",
      "running/native.py", "mpi/test_collectives mpi/test_matrix",
      '"bxor": MPI.LXOR',
@@ -175,7 +175,7 @@ FAULTS = [Fault(*row) for row in [
      "if x.is_inference():\n            torch.autograd"),
     ("a freed communicator's plans stay open",
      "ranks/channel.py", "mpi/test_lifetime mpi/test_shared",
-     "        for plan in list(self.plans):\n            plan.close()\n",
+     "        for plan in copied(self.plans):\n            plan.close()\n",
      ""),
 
     # ---- which algorithm

@@ -154,7 +154,7 @@ class TrainConfig:
     checkpoint: str | Path | None = option(
         None,
         DIRECTORY,
-        "write a checkpoint to DIR after every epoch; with --resume it may also name one checkpoint in such a folder",
+        "write a checkpoint to DIR after every epoch; --resume also takes one checkpoint's path",
         group=OUTPUT,
     )
     checkpoint_every: int | None = option(None, POSITIVE_INT, "also write one every N steps", group=OUTPUT)
