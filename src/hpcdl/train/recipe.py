@@ -51,7 +51,7 @@ LOWEST, LOW_MOMENTUM = 0.1, 0.85
 """A cycle's lowest learning rate as a fraction of the highest, and its lowest momentum (arXiv 1708.07120)."""
 CYCLE_EPOCHS = 4.0
 FACTOR = Rule("a number between 0 and 1", lambda value: 0 < value < 1, "FACTOR")
-RATE, DECAY = POSITIVE.up_to(1e30), NON_NEGATIVE.up_to(1e30)
+RATE, DECAY = POSITIVE.up_to(1e34), NON_NEGATIVE.up_to(1e34)
 """torch converts these to float32, after batch scaling and bias correction have multiplied them."""
 ASCENDING = Rule(
     "ascending positive integers, such as 30,60,80",
