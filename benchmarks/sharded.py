@@ -168,9 +168,17 @@ def step_times(
 
 
 def pss_bytes(processes: Sequence[int]) -> int:
-    """Return the sum of these processes' proportional set sizes."""
-    rows = (Path(f"/proc/{each}/smaps_rollup").read_text().partition("\nPss:")[2] for each in processes)
-    return 1024 * sum(int(row.split()[0]) for row in rows)
+    """Return the sum of these processes' proportional set sizes, as if no other process mapped their files.
+
+    Else each job that starts or ends on the machine changes their share of torch's libraries, by tens of MiB.
+    """
+
+    def total(process: int, file: str, *names: str) -> int:
+        text = Path(f"/proc/{process}/{file}").read_text()
+        return 1024 * sum(int(text.partition(f"\n{name}:")[2].split()[0]) for name in names)
+
+    in_files = max(total(each, "status", "RssFile") for each in processes)  # the ranks map the same files
+    return in_files + sum(total(each, "smaps_rollup", "Pss_Anon", "Pss_Shmem") for each in processes)
 
 
 def peak_bytes(comm: MPI.Intracomm, work: Callable[[], object]) -> int:

@@ -12,15 +12,13 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 sys.path.append(str(ROOT / "benchmarks"))
 
-from sharded import bytes_per_parameter  # noqa: E402
+from sharded import memory_of  # noqa: E402
 
 
 @pytest.mark.thorough
-@pytest.mark.ranks(2)
-@pytest.mark.timeout(120)
-def test_memory_while_training_saving_and_resuming(comm, folder):
-    expected = 4 * comm.size + 12
-    found = bytes_per_parameter(comm, folder)
+def test_memory_while_training_saving_and_resuming():
+    expected = 4 * 2 + 12
+    found = memory_of(2, "transformer")  # new ranks, whose baseline has nothing of earlier tests
     assert 12 <= found.pop("loading") <= 1.15 * expected  # there are no gradients yet
     assert found == pytest.approx(
         dict.fromkeys(["training", "between steps", "saving", "next step"], expected), rel=0.15

@@ -75,7 +75,12 @@ def peak(work, measure):
 
 
 def node():
-    return sum(field("Pss", f"{{each}}/smaps_rollup") for each in processes) if comm.rank == 0 else 0
+    if comm.rank:
+        return 0
+    # Files count once and whole: the ranks' share of torch's libraries changes with other jobs on the machine.
+    in_files = max(field("RssFile", f"{{each}}/status") for each in processes)
+    names = "Pss_Anon", "Pss_Shmem"
+    return in_files + sum(field(name, f"{{each}}/smaps_rollup") for each in processes for name in names)
 
 
 train(SHARD, 128, 2)  # imports and communication buffers come before the measurement
