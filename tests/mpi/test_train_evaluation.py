@@ -2,6 +2,7 @@
 
 import logging
 import math
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -239,6 +240,63 @@ def test_a_failed_run_replaces_nothing_and_its_model_is_kept_aside(comm, folder,
     assert saved(comm, folder).equal(good) and not saved(comm, folder / CANDIDATE).equal(good)
     better = values_of(fit(task(), config(1, seed=2, output=folder), comm).model)
     assert saved(comm, folder).equal(better) and [each.name for each in folder.glob("[!.]*")] == ["model.safetensors"]
+
+
+def files_of(comm, folder):
+    comm.Barrier()
+    files = {str(each.relative_to(folder)): each.is_file() and each.read_bytes() for each in folder.rglob("*")}
+    comm.Barrier()
+    return files
+
+
+@pytest.mark.parametrize(
+    ("how", "options"),
+    [
+        ("result", {}),
+        ("rank 1", {"keep_best": "loss"}),
+        ("run", {}),
+        ("raise", {"keep_best": "loss"}),
+        ("result", {"mode": modes.ParameterServerConfig()}),
+    ],
+)
+def test_a_callback_reads_the_new_output_at_the_end_and_its_failure_brings_the_earlier_back(comm, folder, how, options):
+    out, seen = folder / "out", []
+
+    def save(directory):
+        (directory / "notes").mkdir()
+        for name in ("notes/new.txt", "tokens.txt"):
+            (directory / name).write_text("of the second run")
+
+    class Gate(Callback):
+        def on_end(self, run, result):
+            if run.is_main:
+                seen.extend([load_file(out / "model.safetensors"), sorted(each.name for each in out.iterdir())])
+            if how == "raise":
+                raise KeyError("rejected")
+            if how != "rank 1" or comm.rank == 1:
+                (run if how == "run" else result).fail("rejected")
+
+    fit(task(save=lambda directory: (directory / "old.txt").write_text("old")), config(1, output=out), comm)
+    for name in ("notes", "tokens.txt") * (comm.rank == 0):
+        (out / name).write_text("the user's")
+    before = files_of(comm, folder)
+    with pytest.raises(KeyError) if how == "raise" else nullcontext():
+        result = fit(task(save=save), config(seed=1, output=out, **options), comm, callbacks=[Gate()])
+        assert (result.status, result.problem) == (1, "rejected") and CANDIDATE in result.lines[-1]
+    assert {name: each for name, each in files_of(comm, folder).items() if CANDIDATE not in name} == before
+    if comm.rank == 0:
+        torch.testing.assert_close(seen[0], load_file(out / CANDIDATE / "model.safetensors"), rtol=0, atol=0)
+        assert seen[1] == [
+            ".hpcdl-output.json",
+            "model.safetensors",
+            "notes",
+            "notes.bak",
+            "tokens.txt",
+            "tokens.txt.bak",
+        ]
+    fit(task(), config(1, seed=2, output=out), comm)  # the record is the earlier run's again
+    names = {"", "/.hpcdl-output.json", "/model.safetensors", "/notes", "/tokens.txt"}
+    assert files_of(comm, folder).keys() == {f"out{name}" for name in names}
 
 
 def scripted(name, values):

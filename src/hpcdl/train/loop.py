@@ -17,7 +17,7 @@ from torch import nn
 from hpcdl.logs import logger
 from hpcdl.ranks.verdict import together
 from hpcdl.train import state
-from hpcdl.train.callbacks import Callback, built_in
+from hpcdl.train.callbacks import Callback, Output, built_in
 from hpcdl.train.data.shards import unite_shards
 from hpcdl.train.description import describe_run
 from hpcdl.train.group import CommGroup
@@ -293,9 +293,18 @@ class Run:
                     if not math.isfinite(figures.loss):
                         break
                 result = self._result(perf_counter() - began)
-                self.notify("on_end", result)
+                self._end(result)
                 return self.strategy.finish(result)
         return self.strategy.finish(Result(self.model, self.history, 1, self._problem))
+
+    def _end(self, result: Result) -> None:
+        callbacks, problem = self.callbacks if self.strategy.runs_callbacks else [], self._problem
+        for callback in callbacks:
+            callback.on_end(self, result)
+            result.fail(None if problem else self._problem)  # it may have called `fail` of the run
+        for callback in callbacks:
+            if isinstance(callback, Output):
+                callback.conclude(self, result)
 
     def train(self) -> Iterator[Figures]:
         """Train until a limit of `progress` or a stop, and yield the figures of each epoch."""

@@ -17,7 +17,7 @@ from hpcdl.logs import logger
 from hpcdl.ranks.verdict import together
 from hpcdl.torch import DistributedDataParallel
 from hpcdl.train.safetensors import check_storable, write_safetensors
-from hpcdl.train.staging import promote, publish, staging
+from hpcdl.train.staging import Replacement, publish, staging
 
 WEIGHTS = "model.safetensors"
 PREFERRED = ("adapter_config.json", WEIGHTS)
@@ -99,9 +99,10 @@ def save_output(
                 deque(state.tensors, maxlen=0)
 
 
-def promote_candidate(directory: Path, model: nn.Module) -> None:
+def promote_candidate(replacement: Replacement, model: nn.Module) -> None:
     """Replace the folder's model by the one that is held in its subfolder. Only the writing rank calls it."""
-    _warn_of_other_weights(directory, unwrapped(model), promote(directory))
+    replacement.apply()
+    _warn_of_other_weights(replacement.directory, unwrapped(model), replacement.written)
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

@@ -16,6 +16,7 @@ STAGING, RECORD = ".hpcdl-partial", ".hpcdl-output.json"
 """The subfolder in which files are written, and the list of those that were put in place, with size and time."""
 CANDIDATE, MARK = "hpcdl-candidate", ".hpcdl-run"
 """The subfolder with a model that replaces the folder's own once its run has succeeded, and the file that names it."""
+EARLIER = ".hpcdl-earlier"
 LOGS = ("log.jsonl", "events.out.tfevents")
 OPTIONAL = ("README.md",)
 """Generated model cards, which give way to the user's own."""
@@ -52,16 +53,68 @@ def is_candidate(directory: Path, name: str) -> bool:
     return False
 
 
-def promote(directory: Path) -> list[str]:
-    """Publish the candidate's files, and return their names. The candidate stays whole until they are in place."""
-    candidate = directory / CANDIDATE
-    with staging(directory) as staged:
-        ignore = shutil.ignore_patterns(RECORD, MARK, STAGING)
-        shutil.copytree(candidate, staged, ignore=ignore, copy_function=_link, dirs_exist_ok=True)
-        written = publish(staged)
-    (candidate / MARK).unlink()
-    shutil.rmtree(candidate, ignore_errors=True)
-    return written
+class Replacement:
+    """Puts a folder's candidate in place of its model, in a way that can be undone."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory.resolve()
+        self.written: list[str] = []
+        self._backups: dict[Path, Path] = {}
+        self._earlier: list[str] = []
+        self._aside = earlier_of(self.directory)
+
+    def apply(self) -> None:
+        """Publish the candidate's files. It stays whole until they are in place, and the earlier model until `keep`."""
+        candidate = self.directory / CANDIDATE
+        self.keep()  # of a job that was killed
+        self._earlier = [*_unchanged(self.directory), *[RECORD] * (self.directory / RECORD).is_file()]
+        _link_all(self.directory, self._earlier, self._aside)
+        with staging(self.directory) as staged:
+            ignore = shutil.ignore_patterns(RECORD, MARK, STAGING)
+            shutil.copytree(candidate, staged, ignore=ignore, copy_function=_link, dirs_exist_ok=True)
+            publish(staged, self.written, self._backups)
+        (candidate / MARK).unlink()
+        shutil.rmtree(candidate, ignore_errors=True)
+
+    def keep(self) -> None:
+        """Let go of the earlier model."""
+        shutil.rmtree(self._aside, ignore_errors=True)
+
+    def undo(self, name: str) -> None:
+        """Make the new files the candidate of this name again, and give the folder back what it had."""
+        directory = self.directory
+        written = [each for each in self.written if (directory / each).is_file()]
+        if not is_candidate(directory, name):
+            with staging(directory / CANDIDATE) as staged:
+                _link_all(directory, written, staged)
+                publish(staged)
+            mark_candidate(directory, name)
+        for each in self._earlier:
+            (directory / each).parent.mkdir(parents=True, exist_ok=True)
+            (self._aside / each).replace(directory / each)
+        for each in {*written, RECORD} - {*self._earlier}:
+            (directory / each).unlink(missing_ok=True)
+            for parent in Path(each).parents[:-1]:
+                with suppress(OSError):  # it has other files
+                    (directory / parent).rmdir()
+        for path, backup in self._backups.items():
+            if not os.path.lexists(path):
+                backup.rename(path)
+        self.keep()
+
+
+def earlier_of(directory: Path) -> Path:
+    """Return where a replaced model waits: outside its folder if possible, which callbacks may pack or upload."""
+    directory = directory.resolve()
+    if os.path.ismount(directory) or not os.access(directory.parent, os.W_OK):
+        return directory / EARLIER
+    return directory.with_name(f".{directory.name[:200]}{EARLIER}")
+
+
+def _link_all(source: Path, names: list[str], target: Path) -> None:
+    for name in names:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        _link(str(source / name), str(target / name))
 
 
 def _link(source: str, target: str) -> None:
@@ -71,13 +124,13 @@ def _link(source: str, target: str) -> None:
         shutil.copy2(source, target)
 
 
-def publish(staged: Path) -> list[str]:
+def publish(staged: Path, written: list[str] | None = None, backups: dict[Path, Path] | None = None) -> list[str]:
     """Move the staged files into the folder above, and return their names.
 
     They replace the files of the last call, unless somebody has changed those. Any other file that is in the way is
-    renamed to NAME.bak.
+    renamed to NAME.bak. `written` and `backups` record these moves as they are made.
     """
-    directory = staged.parent
+    directory, written, backups = staged.parent, [] if written is None else written, {} if backups is None else backups
     files = [each for each in staged.rglob("*") if each.is_file()]
     # The weights come last: once they are there, so is all that belongs to them.
     files.sort(key=lambda each: (each.suffix == ".safetensors", each))
@@ -97,14 +150,15 @@ def publish(staged: Path) -> list[str]:
     for name in new:
         for parent in reversed(Path(name).parents):
             if not (directory / parent).is_dir():
-                _set_aside(directory / parent)
+                _set_aside(directory / parent, backups)
                 (directory / parent).mkdir()
         if name not in ours:
-            _set_aside(directory / name)
+            _set_aside(directory / name, backups)
         (staged / name).replace(directory / name)
+        written.append(name)
     for name in ours.keys() - new.keys():  # an earlier run's adapter, say, would be loaded instead of this model
         (directory / name).unlink()
-    return [*new]
+    return written
 
 
 def _stamp(file: Path) -> list[int]:
@@ -123,8 +177,8 @@ def _unchanged(directory: Path) -> dict[str, list[int]]:
     return found
 
 
-def _set_aside(path: Path) -> None:
+def _set_aside(path: Path, backups: dict[Path, Path]) -> None:
     if os.path.lexists(path):
         names = (path.with_name(f"{path.name}.bak{number or ''}") for number in count())
-        backup = path.rename(next(each for each in names if not os.path.lexists(each)))
+        backup = backups[path] = path.rename(next(each for each in names if not os.path.lexists(each)))
         logger.warning("%s was in the way of the output, and has been renamed to %s", path, backup.name)

@@ -13,7 +13,7 @@ from hpcdl.ranks.waits import watched
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.callbacks.evaluation import Best, require_test_set
 from hpcdl.train.output import OutputError, check_output, promote_candidate
-from hpcdl.train.staging import CANDIDATE, has_model, is_candidate, mark_candidate
+from hpcdl.train.staging import CANDIDATE, Replacement, earlier_of, has_model, is_candidate, mark_candidate
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -26,7 +26,8 @@ T = TypeVar("T")
 class Output(Callback):
     """Write the model to a folder at the end, unless the run was interrupted or has diverged.
 
-    Only a run that succeeds replaces an earlier model. Until then, its own is held in a subfolder.
+    Only a run that succeeds replaces an earlier model. Until then, its own is held in a subfolder. Later callbacks
+    find the new model in place in `on_end`; if one of them fails the run, the earlier model is put back.
     """
 
     def __init__(self, directory: str | Path) -> None:
@@ -35,12 +36,21 @@ class Output(Callback):
         """Whether the folder has an earlier model."""
         self._id = ""
         """Tells this run's held model from that of another run."""
+        self._has_replaced = self._has_succeeded = False
+        self._replacement: Replacement | None = None
+        """On the rank that has made it, until the run's outcome is known."""
 
     def on_setup(self, run: Run) -> None:
         """Refuse a folder that cannot be written, before any work is done."""
         check_output(self.directory, run.strategy.start_comm, run.model)
         if not run.strategy.has_joined:
             self._is_held = _of_rank_0(run.strategy.start_comm, lambda: has_model(Path(self.directory)))
+            if run.is_main and (earlier := earlier_of(Path(self.directory))).is_dir():
+                logger.warning(
+                    "a run was killed at its end, after it had replaced the model in %s: the model before that is in "
+                    "%s until this run succeeds",
+                    *(self.directory, earlier),
+                )
 
     def on_end(self, run: Run, result: Result) -> None:
         """Write the model."""
@@ -67,11 +77,47 @@ class Output(Callback):
             if not (self._is_held and _on_writer(run, lambda: is_candidate(directory, self._id))):
                 return str(self.directory)
             if result.status == 0:
-                _on_writer(run, lambda: promote_candidate(directory, run.model))
+                _on_writer(run, lambda: self._replace(run))
+                self._has_replaced = True
                 return str(self.directory)
         except OutputError as error:
             result.fail(str(error))
         return f"{directory / CANDIDATE}, and the earlier one is still in {self.directory}"
+
+    def _replace(self, run: Run) -> None:
+        self._replacement = Replacement(Path(self.directory))
+        promote_candidate(self._replacement, run.model)
+
+    def conclude(self, run: Run, result: Result) -> None:
+        """Agree on whether any rank's `on_end` has failed the run since the model was replaced (a collective call)."""
+        if self._has_replaced:
+            self._has_replaced = False
+            problem = result.problem or (f"a callback has set the status {result.status}" if result.status else None)
+            problem = next(filter(None, run.strategy.group.gather(problem)), None)
+            self._has_succeeded = not problem
+            if problem:
+                result.fail(None if result.status else problem)
+                result.lines.append(self._undone)
+
+    @property
+    def _undone(self) -> str:
+        candidate = Path(self.directory) / CANDIDATE
+        return f"the run has failed: its model is now in {candidate}, and the earlier one is back in {self.directory}"
+
+    def close(self, error: BaseException | None) -> None:
+        """Put the earlier model back unless the run has succeeded."""
+        replacement, has_succeeded = self._replacement, self._has_succeeded
+        self._replacement, self._has_succeeded = None, False
+        if replacement and has_succeeded and error is None:
+            replacement.keep()
+        elif replacement:
+            try:
+                replacement.undo(self._id)
+            except OSError as failure:
+                earlier = earlier_of(replacement.directory)
+                logger.error("cannot put the earlier model back from %s into %s: %s", earlier, self.directory, failure)
+            else:
+                logger.warning("%s", self._undone)
 
 
 class KeepBest(Output):
