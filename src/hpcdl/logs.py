@@ -64,9 +64,9 @@ class _Lines(logging.Formatter):
         return "\n".join(f"{self._speaker}{line}" for line in text.splitlines())
 
 
-def warn(text: str) -> None:
+def warn(text: str, kind: type[RuntimeWarning] = RuntimeWarning) -> None:
     """Warn on this rank alone. Where warnings are errors it is logged: an error of one rank is a hang of the others."""
     try:
-        warnings.warn(text, RuntimeWarning, stacklevel=3)
+        warnings.warn(text, kind, stacklevel=3)
     except RuntimeWarning:
         logger.warning(text)

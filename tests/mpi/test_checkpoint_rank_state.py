@@ -1,6 +1,7 @@
 """State that differs by rank, or is sharded over the ranks, comes back whole or is refused by name."""
 
 import json
+import warnings
 from types import SimpleNamespace
 
 import pytest
@@ -128,11 +129,33 @@ class OnMain(Holder, Callback):
         self.state["recorded"] += [run.progress.step] * run.is_main
 
 
-def test_each_rank_gets_its_callbacks_state_back_and_other_ranks_are_refused(comm, folder):
-    train(comm, folder, 1, Visits())
-    assert train(comm, folder, 2, Visits()) == [comm.rank] * 2
-    with pytest.raises(CheckpointError, match="each of 3 ranks has saved its own state of the callback Visits"):
-        train(MPI.COMM_SELF, folder, 3, Visits())
+def test_each_rank_gets_its_callbacks_state_back_and_other_ranks_get_rank_0s_with_a_warning(comm, folder):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        if (two := comm.Split(comm.rank < 2)).size == 2:
+            train(two, folder, 1, Visits())
+            assert train(two, folder, 2, Visits()) == [comm.rank] * 2
+        assert not [each for each in caught if "Visits" in str(each.message)]
+        assert train(comm, folder, 3, Visits()) == [0, 0, comm.rank]
+    said = [str(each.message) for each in caught if "Visits" in str(each.message)]
+    assert len(said) == (comm.rank == 0)
+    assert all("each of 2 ranks" in each and "all 3 ranks continue from rank 0's" in each for each in said)
+
+
+class CountingAverage(Average):
+    def state_dict(self):
+        return super().state_dict() | {"rank": MPI.COMM_WORLD.rank + 1}
+
+
+@pytest.mark.filterwarnings("ignore:.*continue from rank 0's")
+def test_the_dtensors_in_rank_0s_state_come_back_whole_on_other_ranks(comm, folder):
+    expected = train(MPI.COMM_SELF, None, 2, Average())
+    try:
+        train(comm, folder, 1, CountingAverage(), SyncConfig(shard="model"))
+    finally:
+        torch.distributed.is_initialized() and torch.distributed.destroy_process_group()
+    if (two := comm.Split(comm.rank < 2)).size == 2:
+        torch.testing.assert_close(train(two, folder, 2, CountingAverage()), expected)
 
 
 def test_a_rank_that_writes_alone_has_the_states_of_all(comm):

@@ -6,14 +6,21 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from hpcdl.logs import warn
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.torch.checkpoint.extra_dtensors import DTensorTable
+from hpcdl.torch.checkpoint.loading import broadcast_state
 from hpcdl.torch.checkpoint.states import contents, digest, plain
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import Callback
     from hpcdl.train.group import Group
     from hpcdl.train.loop import Run
+
+
+class RankStateWarning(RuntimeWarning):
+    """Other ranks than those that saved a callback's state have resumed from rank 0's."""
 
 
 class Divided(NamedTuple):
@@ -78,15 +85,28 @@ def _state_of_others(state: dict[str, Any], has_dtensors: bool, group: Group) ->
     return next((each for each in group.gather(state if group.rank == 1 else None) if each is not None), None)
 
 
-def check_ranks(run: Run, saved: dict[str, Any], where: object) -> None:
-    """Raise CheckpointError if a callback of the run has a state by rank that these ranks cannot take."""
+def for_these_ranks(run: Run, saved: dict[str, Any], root: Any, where: object) -> dict[str, Any]:
+    """Return the trainer's state with rank 0's in place of the states by rank that these ranks cannot take.
+
+    A collective call, in which the main rank warns of each. `root` is what rank 0 has saved of its own.
+    """
+    by_rank, states = dict(saved.get("callbacks_by_rank", {})), {}
     for name, _ in named(run.callbacks):
-        entry = saved.get("callbacks_by_rank", {}).get(name)
+        entry = by_rank.get(name)
         if entry and entry["others"] is None and not _has_same_ranks(run, saved, entry):
-            raise CheckpointError(
-                f"{where}: each of {entry['ranks']} ranks has saved its own state of the callback "
-                f"{name.rpartition(' ')[0]}: resume on as many ranks, or without that callback"
-            )
+            del by_rank[name]
+            states[name] = entry["states"][0] if entry["states"] else root and root["callbacks"][name]
+            if run.comm.rank == 0:
+                warn(
+                    f"{where}: each of {entry['ranks']} ranks has saved its own state of the callback "
+                    f"{name.rpartition(' ')[0]}, and all {run.strategy.group.size} ranks continue from rank 0's. "
+                    f"Resume on {entry['ranks']} ranks to give each its own",
+                    RankStateWarning,
+                )
+    if not states:
+        return saved
+    states = broadcast_state(watched(run.comm), states)
+    return saved | {"callbacks": saved["callbacks"] | states, "callbacks_by_rank": by_rank}
 
 
 def _has_same_ranks(run: Run, saved: dict[str, Any], entry: dict[str, Any]) -> bool:

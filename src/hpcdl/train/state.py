@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.logs import logger
+from hpcdl.logs import logger, warn
 from hpcdl.ranks.verdict import alike, any_problem, together
 from hpcdl.ranks.waits import watched
 from hpcdl.torch.checkpoint import (
@@ -143,7 +143,10 @@ def open_folder(run: Run, folder: Path, *, resumes: bool) -> None:
     name = checkpoint and checkpoint.path.name
     alike(comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
     for warning in passed_over:
-        logger.info("%s", warning.message)
+        if warning.category is callback_states.RankStateWarning:
+            warn(str(warning.message))
+        else:
+            logger.info("%s", warning.message)
     if checkpoint is None:
         logger.info("no checkpoint in %s yet: starting from the beginning", folder)
     else:
@@ -296,5 +299,5 @@ def accepted(content: Content, run: Run) -> Content:
         else:
             raise CheckpointError(f"{path} holds no trainer's state: load it with hpcdl.torch.load_checkpoint")
         require_same(whose, state["run"], run.settings, CheckpointError)
-        callback_states.check_ranks(run, state, path)
+    state = callback_states.for_these_ranks(run, state, content.root.get("extra"), path)
     return content._replace(parts=parts | {"sampler": state})

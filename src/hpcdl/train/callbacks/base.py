@@ -47,8 +47,8 @@ class Callback:
     def state_dict(self) -> dict[str, Any]:
         """Return what a checkpoint is to keep: tensors, DTensors, numbers, strings and their containers.
 
-        If it differs between ranks, each gets its own back. Then only as many ranks can resume, unless the main rank
-        alone has recorded anything.
+        If it differs between ranks, each gets its own back. On another number of ranks all get rank 0's, with a
+        warning, unless the main rank alone has recorded anything.
         """
         return {}
 
