@@ -24,12 +24,12 @@ from optimizers import (  # noqa: E402
     Sharpness,
     with_gradients,
 )
-from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, close, words  # noqa: E402
+from sharding import ADAMW, FUSED, SGD, WHOLE, WORDS, Network, Twins, close, words  # noqa: E402
 from torch import nn, optim  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, check_consistent, load_checkpoint, save_checkpoint  # noqa: E402
 from hpcdl.torch.optim.light import light  # noqa: E402
-from hpcdl.torch.sharded import access, block  # noqa: E402
+from hpcdl.torch.sharded import access, block, probe  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 NAMES = [name for name, _ in Network().named_parameters()]
@@ -372,6 +372,94 @@ def test_an_optimiser_that_needs_all_tensors_gets_them_with_a_warning(comm, make
     close(twins.optimizer.clip_grad_norm_(0.1), nn.utils.clip_grad_norm_(twins.plain.parameters(), 0.1))
     twins.step()
     twins.check()
+
+
+class Sometimes(Plain):
+    """It divides by a statistic of the tensors that `counts(step, tensor)` names, and only for those."""
+
+    def __init__(self, parameters, counts, statistic):
+        super().__init__(parameters)
+        self.counts, self.statistic = counts, statistic
+
+    @torch.no_grad()
+    def step(self):
+        pairs = with_gradients(self)
+        for _, each in pairs:
+            self.state[each]["step"] = self.state[each].get("step", 0) + 1
+        chosen = {each: each.grad for _, each in pairs if self.counts(self.state[each]["step"], each)}
+        for group, each in pairs:
+            each.sub_(each.grad / (self.statistic(chosen, each) if each in chosen else 1), alpha=group["lr"])
+
+
+def global_norm(gradients, _):
+    return 1 + sum(float(each.norm()) for each in gradients.values())
+
+
+def two_large_layers(seed):
+    torch.manual_seed(seed)
+    network = nn.Sequential(nn.Embedding(WORDS, 40), nn.Linear(40, 64), nn.Tanh(), nn.Linear(64, 41)).double()
+    network.forward = lambda batch, _: nn.Sequential.forward(network, batch).square().mean()
+    return network
+
+
+@pytest.mark.parametrize(
+    ("counts", "statistic", "first"),
+    [
+        (lambda step, tensor: step > 8, global_norm, 9),
+        (lambda step, tensor: step == 7, lambda gradients, _: len(gradients), 7),
+        (lambda step, tensor: step % 10 == 0 and min(tensor.shape) > 32 and tensor.ndim > 1, global_norm, 10),
+        (lambda step, tensor: step > 6 and tensor.numel() > 100, lambda _, own: 1 + own.grad.norm(), None),
+    ],
+    ids=["late", "count once", "large and periodic", "independent"],
+)
+@pytest.mark.filterwarnings("error")
+def test_a_dependence_that_shows_late_or_in_large_tensors_is_refused_before_its_step(comm, counts, statistic, first):
+    twins = Twins(comm, partial(Sometimes, counts=counts, statistic=statistic), two_large_layers)
+    twins.train(first - 1 if first else 10).check()
+    assert not twins.optimizer.is_replicated
+    if first:
+        with pytest.raises(RuntimeError, match=f"Sometimes cannot be sharded: in step {first} .*independent=False"):
+            twins.train(1)
+        twins.check()
+
+
+@pytest.mark.parametrize(
+    ("counts", "statistic"),
+    [
+        (lambda step, tensor: tensor.numel() > 2000, global_norm),
+        (lambda *_: True, lambda gradients, _: 1 if all(each.isfinite().all() for each in gradients.values()) else 2),
+    ],
+    ids=["large", "overflow"],
+)
+def test_a_dependence_of_large_tensors_or_on_an_overflow_is_found_at_the_start(comm, counts, statistic):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        twins = Twins(comm, partial(Sometimes, counts=counts, statistic=statistic), two_large_layers)
+    assert twins.optimizer.is_replicated and len(caught) == (comm.rank == 0)
+    twins.train().check()
+
+
+@pytest.mark.filterwarnings("error")
+def test_checking_a_step_prints_nothing_and_crops_large_tensors_with_their_state(comm, capsys, monkeypatch):
+    class Talking(optim.Adafactor):
+        def step(self):
+            print("step")
+            super().step()
+
+    monkeypatch.setattr(probe, "USUAL", 64)
+    twins = Twins(comm, Talking, two_large_layers).train()
+    twins.check()
+    assert capsys.readouterr().out == "step\n" * 6 and not twins.optimizer.is_replicated
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_class_may_declare_whether_it_is_independent(comm):
+    class Declared(GloballyClipped):
+        hpcdl_independent = False
+
+    Twins(comm, partial(Declared, lr=0.1)).train().check()
+    Declared.hpcdl_independent = True
+    assert not Twins(comm, partial(Declared, lr=0.1)).train(1).optimizer.is_replicated
 
 
 @pytest.mark.filterwarnings("error")

@@ -89,13 +89,15 @@ class Coordinator:
             yield met
 
     @contextmanager
-    def begin_step(self) -> Iterator[Meeting]:
-        """As `call`, once the ranks have the same parameters, state and buffers."""
+    def begin_step(self, options: dict[str, Any] | None = None) -> Iterator[Meeting]:
+        """As `call`, once the ranks have the same parameters, state and buffers. `options` are those of the step."""
         with self.call("step()", checks_writes=True, stores_state=True) as met:
             if met.written:
                 self.parameters.accept_writes(met.written)
             if self.buffers:
                 self.buffers.broadcast(alike=met.are_buffers_alike)
+            if self._trial:
+                self._trial.before_step(self.shards, [*met.used], options or {}, self.steps + 1)
             yield met
 
     @contextmanager

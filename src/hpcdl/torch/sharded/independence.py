@@ -1,20 +1,19 @@
 """Finds out whether an optimiser treats each tensor on its own, by stepping copies of it on small tensors.
 
 One copy gets all parameters, and two others get half of them each, as two ranks would. A global norm, a rate by
-position or a buffer outside of `state` makes their results differ.
+position or a buffer outside of `state` makes their results differ. `probe.py` asks again before each step.
 """
 
 from __future__ import annotations
 
-import copy
-import warnings
-from collections import OrderedDict, defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn, optim
+from torch import Tensor, optim
 from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
@@ -23,51 +22,72 @@ from hpcdl.errors import in_step
 from hpcdl.logs import warn
 from hpcdl.ranks.verdict import any_problem
 from hpcdl.torch.ddp.sparse import needs_sparse
-from hpcdl.torch.exact.replay import keeping_random_states
 from hpcdl.torch.objects import tensor_problem
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optimizer_state import parameters_of
-from hpcdl.torch.private import as_plain_tensors, hooks_of
+from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import wrapped
+from hpcdl.torch.sharded.copies import Outcome, copied, cropped, difference, isolated, shared_data, stand_in
+from hpcdl.torch.sharded.probe import LARGEST, LOUD, USUAL, Probe, size_for
 from hpcdl.torch.sharded.update import HALVES
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+    from hpcdl.torch.sharded.block import Entry
+    from hpcdl.torch.sharded.update import Shards
 
 KNOWN = (*wrapped.ELEMENTWISE, LARS, optim.Adafactor, optim.SparseAdam, optim.Muon)
 LENGTH = 8
 """Of each dimension of a trial tensor, at most."""
 SCALES = (1.0, 30.0, 0.01, 1.0, 100.0, 1.0)
 """Of the gradients in each trial step. The large ones set off clipping."""
-MIN_LR = 0.01
-"""A warm-up starts at 0, where every optimiser gives the same result."""
-REMEDY = "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own"
-
-
-class Outcome(NamedTuple):
-    """What a copy of the optimiser has after the trial steps."""
-
-    values: dict[Tensor, Tensor]
-    states: dict[Tensor, Any]
-    shared: dict[str, Any]
-    """What belongs to no parameter, by a description. Every rank must come to the same."""
+DECLARATION = "hpcdl_independent"
+REMEDY = (
+    "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own; "
+    f"or set the optimiser's attribute {DECLARATION}"
+)
 
 
 class Trial:
-    """Tries an optimiser of an unknown class: when it is wrapped, and again once it has more than one tensor."""
+    """Tries an optimiser of an unknown class: when it is wrapped, once it has several tensors, and before each step."""
 
     def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
         self._optimizer, self._wire, self._master_weights = optimizer, wire, master_weights
-        self._is_decided = wrapped.class_of(optimizer) in KNOWN
+        self._declared = getattr(optimizer, DECLARATION, None)
+        self._is_known = self._is_decided = wrapped.class_of(optimizer) in KNOWN or self._declared is not None
+        self._has_warned = False
 
     def is_independent(self) -> bool:
         """Return whether the ranks can each step some of its tensors (a collective call). If not, rank 0 warns."""
+        if self._declared is not None:
+            return bool(self._declared)
         if (problem := self._problem(keeps_state=True)) and not self._wire.rank:
             warn(
                 f"{type(self._optimizer).__name__} is not sharded, and every rank keeps all its state, since "
                 f"{problem}. {REMEDY}"
             )
         return not problem
+
+    def before_step(self, shards: Shards, used: Sequence[Entry], options: Mapping[str, Any], step: int) -> None:
+        """Raise RuntimeError on all ranks if this step needs other ranks' tensors (a collective call)."""
+        if self._is_known or self._wire.size == 1:
+            return
+        own = {entry.parameter: piece.tensor for entry in used for piece in shards.pieces[entry]}
+        others = [entry.parameter for entry in used if entry.parameter not in own]
+        probe, name = Probe(self._optimizer, own, others, options, step), type(self._optimizer).__name__
+        problem = None
+        try:
+            problem = _probed(probe, size_for(step))
+        except Exception as error:
+            if not self._has_warned:
+                self._has_warned = True
+                warn(
+                    f"whether step {step} of {name} treats each tensor on its own could not be checked: a copy raised "
+                    f"{type(error).__name__}: {error}. {REMEDY}"
+                )
+        if problem := any_problem(self._wire, problem):
+            raise in_step(RuntimeError(f"{name} cannot be sharded: in step {step} {problem}. {REMEDY}"))
 
     def repeat(self) -> None:
         """Raise RuntimeError on all ranks if new tensors show that it needs all at once (a collective call)."""
@@ -105,20 +125,31 @@ def _dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_we
     for number, half in enumerate((trained[::2], trained[1::2]) if len(trained) > 1 else (trained,)):
         part = _trial(optimizer, parameters, half, masters=master_weights, loss=2.0 + number)
         frozen = {*parameters} - {*trained}
-        is_same = all(_same(whole.values[each], part.values[each]) for each in (*half, *frozen))
-        if not (is_same and all(_same(whole.states[each], part.states[each]) for each in half)):
-            return "the update of one tensor depends on the others, on its position, on the loss or on random numbers"
-        for name in whole.shared | part.shared:
-            if not _same(whole.shared.get(name), part.shared.get(name)):
-                return f"its {name} depends on all tensors"
+        if problem := difference(whole, part, [*half, *frozen]):
+            return problem
+    by_size = sorted(trained, key=Tensor.numel, reverse=True)
+    probe = Probe(optimizer, {each: each for each in by_size[::2]}, by_size[1::2], {}, 0)
+    for most, factor in (LARGEST, LOUD), (USUAL, math.inf):  # some skip the whole step after an overflow
+        with suppress(Exception), torch.no_grad(), as_plain_tensors():  # others refuse that gradient
+            if problem := probe.dependence(most, factor):
+                return problem
     return None
+
+
+def _probed(probe: Probe, most: int) -> str | None:
+    for lends in (True, False):
+        with suppress(Exception):  # a state that is cropped or lent need not fit its tensor
+            return probe.dependence(most, lends=lends)
+    return probe.dependence(most, crops=False, lends=False)
 
 
 def _trial(
     optimizer: Optimizer, parameters: Sequence[Tensor], own: Sequence[Tensor], *, masters: bool, loss: float
 ) -> Outcome:
     """Step a copy of the optimiser on its `own` parameters. With `masters` 16-bit ones are other objects to it."""
-    trial, generator, calls = _copy(optimizer, parameters), torch.Generator(), list[None]()
+    generator, calls = torch.Generator(), list[None]()
+    with _Cropping(parameters):
+        trial = copied(optimizer, optimizer.state)
 
     def noise(like: Tensor) -> Tensor:
         return torch.randn(like.shape, generator=generator, device=generator.device).to(like)
@@ -127,11 +158,10 @@ def _trial(
         calls.append(None)
         return torch.tensor(loss)
 
-    with _cropped_parameters(parameters), keeping_random_states(), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with isolated({each: cropped(each, LENGTH) for each in parameters}):
         for each in parameters:
             each.data = noise(each) / 8 if each.requires_grad else each.data
-        tensors = {each: _stand_in(each, trial) if masters and each.dtype in HALVES else each for each in own}
+        tensors = {each: stand_in(each, trial, each) if masters and each.dtype in HALVES else each for each in own}
         with wrapped.only(trial, tensors):
             for scale in SCALES:
                 for each in (each for each in parameters if each.requires_grad):
@@ -140,42 +170,8 @@ def _trial(
                         tensors[each].grad = gradient.to_sparse(1) if needs_sparse(trial, each) else gradient
                 wrapped.step(trial, *[closure] * wrapped.takes_closure(trial))
         values = {each: tensors.get(each, each).data for each in parameters}
-    shared = {f"attribute {key}": each for key, each in vars(trial).items() if key not in ("state", "param_groups")}
-    shared |= {f"state[{key!r}]": each for key, each in trial.state.items() if not isinstance(key, Tensor)}
-    for number, group in enumerate(trial.param_groups):
-        shared |= {f"{key} of group {number}": each for key, each in group.items()}
     states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
-    return Outcome(values, states, shared | {"closure": len(calls)})
-
-
-def _stand_in(parameter: Tensor, trial: Optimizer) -> Tensor:
-    """Return another object for the parameter, as its master weights are."""
-    tensor = parameter.detach().requires_grad_(parameter.requires_grad)
-    vars(tensor).update(vars(parameter))
-    if parameter in trial.state:
-        trial.state[tensor] = trial.state.pop(parameter)
-    return tensor
-
-
-def _cropped(tensor: Tensor) -> Tensor:
-    return tensor.detach()[(slice(LENGTH),) * tensor.ndim].clone()
-
-
-@contextmanager
-def _cropped_parameters(parameters: Sequence[Tensor]) -> Iterator[None]:
-    """Inside, the parameters are small copies without gradients. They stay the objects that the optimiser knows."""
-
-    def show(parameter: Tensor, data: Tensor, gradient: Tensor | None) -> None:
-        with as_plain_tensors():
-            parameter.grad = None
-            parameter.data = data
-            parameter.grad = gradient
-
-    with ExitStack() as undo:
-        for each in parameters:
-            undo.callback(show, each, each.data, each.grad)
-            show(each, _cropped(each), None)
-        yield
+    return Outcome(values, states, shared_data(trial) | {"closure": len(calls)})
 
 
 class _Cropping(TorchFunctionMode):
@@ -186,38 +182,5 @@ class _Cropping(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is Tensor.__deepcopy__ and all(each <= LENGTH or each in self._lengths for each in args[0].shape):
-            return _cropped(args[0])
+            return cropped(args[0], LENGTH)
         return func(*args, **(kwargs or {}))
-
-
-def _copy(optimizer: Optimizer, parameters: Sequence[Tensor]) -> Optimizer:
-    """Return a deep copy for the cropped parameters, without hooks."""
-    trial, hooks = object.__new__(type(optimizer)), hooks_of(optimizer)
-    attributes = {key: each for key, each in vars(optimizer).items() if key not in (*hooks, *wrapped.FORWARDED)}
-    kept = [*parameters, *(each for each in attributes.values() if isinstance(each, nn.Module))]
-    memo: dict[int, Any] = {id(each): each for each in kept} | {id(optimizer): trial}
-    with _Cropping(parameters):
-        vars(trial).update(copy.deepcopy(attributes, memo), **{name: OrderedDict() for name in hooks})
-    for group in trial.param_groups:
-        if isinstance(group.get("lr"), float | int | Tensor) and group["lr"] < MIN_LR:
-            group["lr"] = group["lr"] * 0 + MIN_LR
-    return trial
-
-
-def _same(one: Any, other: Any, inside: tuple[int, ...] = ()) -> bool:
-    """Compare tensors up to rounding, and containers and other objects by their contents."""
-    if one is other or id(one) in inside:
-        return True
-    inside += (id(one),)
-    if type(one) is not type(other):
-        return False
-    if isinstance(one, Tensor):
-        is_alike = (one.shape, one.dtype) == (other.shape, other.dtype)
-        return is_alike and torch.allclose(one.to_dense(), other.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True)
-    if isinstance(one, dict):
-        return len(one) == len(other) and all(key in other and _same(one[key], other[key], inside) for key in one)
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(_same(a, b, inside) for a, b in zip(one, other, strict=True))
-    if isinstance(one, int | float | str | set):
-        return one == other or repr(one) == repr(other)  # a NaN too
-    return _same(getattr(one, "__dict__", None), getattr(other, "__dict__", None), inside)

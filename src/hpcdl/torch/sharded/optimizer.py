@@ -59,7 +59,8 @@ class ShardedOptimizer(Optimizer):
       left alone, and a step has the bits of the unsharded one. By default true if `model` is such a wrapper.
     - `wire_dtype`: torch.bfloat16 or torch.float16, in which gradients travel between nodes. Parameters keep theirs.
     - `independent`: whether the optimiser treats each tensor on its own. If not, every rank runs its whole step and
-      keeps all its state. By default an unknown class is tried on small tensors, with a warning if it does not.
+      keeps all its state. By default an unknown class is tried on copies, with a warning if it does not; if that
+      shows only before a later step, all ranks raise RuntimeError.
 
     TypeError, ValueError on all ranks: a bad argument. MismatchError on all ranks: their calls, learning rates or
     writes differ. After Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, and Xu et al. 2020, arXiv 2004.13336.
@@ -208,7 +209,7 @@ class ShardedOptimizer(Optimizer):
         return result
 
     def _step_shards(self, options: dict[str, Any]) -> None:
-        with self._ranks.begin_step() as met:
+        with self._ranks.begin_step(options) as met:
             is_one_node, states = all(block.sums_in_memory for block in met.blocks), len(self.state)
             sums = self._ranks.is_at(Stage.LOCAL) and self._ranks.shards.elementwise and is_one_node
             if not sums:

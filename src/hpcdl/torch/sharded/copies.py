@@ -1,0 +1,135 @@
+"""Copies of the user's optimiser that can be stepped without changing it, and the comparison of their results."""
+
+from __future__ import annotations
+
+import copy
+import sys
+import threading
+import warnings
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from typing import Any, NamedTuple, TextIO
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hpcdl.torch.exact.replay import keeping_random_states
+from hpcdl.torch.optimizer_state import parameters_of
+from hpcdl.torch.private import as_plain_tensors, hooks_of
+from hpcdl.torch.sharded import wrapped
+
+MIN_LR = 0.01
+"""A warm-up starts at 0, where every optimiser gives the same result."""
+
+
+class Outcome(NamedTuple):
+    """What a copy of the optimiser has after its steps."""
+
+    values: dict[Tensor, Tensor]
+    states: dict[Tensor, Any]
+    shared: dict[str, Any]
+    """What belongs to no parameter, by a description. Every rank must come to the same."""
+
+
+def copied(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
+    """Return a deep copy with this state, for the same parameters and without hooks."""
+    trial, hooks = object.__new__(type(optimizer)), hooks_of(optimizer)
+    attributes = {key: each for key, each in vars(optimizer).items() if key not in (*hooks, *wrapped.FORWARDED)}
+    modules = [each for each in attributes.values() if isinstance(each, nn.Module)]
+    memo: dict[int, Any] = {id(each): each for each in (*parameters_of(optimizer), *state, *modules)}
+    memo[id(optimizer)] = trial
+    vars(trial).update(copy.deepcopy(attributes | {"state": state}, memo), **{name: OrderedDict() for name in hooks})
+    for group in trial.param_groups:
+        if isinstance(group.get("lr"), float | int | Tensor) and group["lr"] < MIN_LR:
+            group["lr"] = group["lr"] * 0 + MIN_LR
+    return trial
+
+
+def stand_in(parameter: Tensor, trial: Optimizer, data: Tensor) -> Tensor:
+    """Return another object for the parameter, as its master weights are."""
+    tensor = data.detach().requires_grad_(parameter.requires_grad)
+    vars(tensor).update(vars(parameter))
+    if parameter in trial.state:
+        trial.state[tensor] = trial.state.pop(parameter)
+    return tensor
+
+
+def cropped(tensor: Tensor, length: int) -> Tensor:
+    """Return a copy with at most `length` elements in each dimension."""
+    return tensor.detach()[(slice(length),) * tensor.ndim].clone()
+
+
+@contextmanager
+def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[None]:
+    """Inside, the parameters have these values and no gradients. Prints, warnings and random draws leave no trace."""
+
+    def show(parameter: Tensor, data: Tensor, gradient: Tensor | None) -> None:
+        with as_plain_tensors():
+            parameter.grad = None
+            parameter.data = data
+            parameter.grad = gradient
+
+    with ExitStack() as undo, keeping_random_states(), warnings.catch_warnings(), redirect_stdout(_Muted(sys.stdout)):
+        warnings.simplefilter("ignore")
+        for each, data in values.items():
+            undo.callback(show, each, each.data, each.grad)
+            show(each, data, None)
+        yield
+
+
+class _Muted:
+    """A stream that drops what the thread that made it writes."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream, self._thread = stream, threading.get_ident()
+
+    def write(self, text: str) -> int:
+        return len(text) if threading.get_ident() == self._thread else self._stream.write(text)
+
+    def flush(self) -> None:
+        self._stream.flush()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def shared_data(trial: Optimizer) -> dict[str, Any]:
+    """Return what belongs to no parameter, by a description."""
+    shared = {f"attribute {key}": each for key, each in vars(trial).items() if key not in ("state", "param_groups")}
+    shared |= {f"state[{key!r}]": each for key, each in trial.state.items() if not isinstance(key, Tensor)}
+    for number, group in enumerate(trial.param_groups):
+        shared |= {f"{key} of group {number}": each for key, each in group.items() if key != "params"}
+    return shared
+
+
+def difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:
+    """Say how two outcomes differ in these parameters or in what all share, if they do."""
+    for each in parameters:
+        has_states = each in one.states and each in other.states
+        if not _same(one.values[each], other.values[each]) or (
+            has_states and not _same(one.states[each], other.states[each])
+        ):
+            return "the update of one tensor depends on the others, on its position, on the loss or on random numbers"
+    names = (name for name in one.shared | other.shared if not _same(one.shared.get(name), other.shared.get(name)))
+    return next((f"its {name} depends on all tensors" for name in names), None)
+
+
+def _same(one: Any, other: Any, inside: tuple[int, ...] = ()) -> bool:
+    """Compare tensors up to rounding, and containers and other objects by their contents."""
+    if one is other or id(one) in inside:
+        return True
+    inside += (id(one),)
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, Tensor):
+        is_alike = (one.shape, one.dtype) == (other.shape, other.dtype)
+        return is_alike and torch.allclose(one.to_dense(), other.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True)
+    if isinstance(one, dict):
+        return len(one) == len(other) and all(key in other and _same(one[key], other[key], inside) for key in one)
+    if isinstance(one, list | tuple):
+        return len(one) == len(other) and all(_same(a, b, inside) for a, b in zip(one, other, strict=True))
+    if isinstance(one, int | float | str | set):
+        return one == other or repr(one) == repr(other)  # a NaN too
+    return _same(getattr(one, "__dict__", None), getattr(other, "__dict__", None), inside)
