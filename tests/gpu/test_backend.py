@@ -137,7 +137,7 @@ def test_whoever_waits_for_a_future_sees_what_its_callback_computed(world, comm,
             comm.Barrier()
         future = start(x).get_future().then(halved)
         if not comm.rank:
-            comm.Barrier()  # so that here the backend's thread calls it
+            comm.Barrier()  # so that here the progress thread calls it
         assert future.wait().tolist() == [1.5] * 3
 
 
@@ -178,7 +178,7 @@ def test_a_message_in_pieces_keeps_its_pinned_memory_until_it_is_copied(world, c
 def idle_thread(monkeypatch):
     """Keep the backend's thread from driving anything, so that all that happens is the caller's doing."""
     with monkeypatch.context() as patch:
-        patch.setattr("hpcdl.torch.backend.progress.Progress.turn", lambda self: False)
+        patch.setattr("hpcdl.ranks.progress.Engine._has_work", lambda self: False)
         time.sleep(0.002)
         yield
 

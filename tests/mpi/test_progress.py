@@ -206,7 +206,7 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
     time.sleep(0.3 * comm.rank)
     hpcdl.iallreduce(np.ones(3), comm).wait()
     assert progress.engine._thread.ident not in drivers
-    while not progress.engine._wanted._cond._waiters:
+    while not progress.engine._asleep:
         time.sleep(0.01)
     time.sleep(0.1)
     before = switches()

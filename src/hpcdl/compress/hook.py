@@ -126,6 +126,7 @@ class Compression:
         self._recut = False
         """Was a state loaded whose buckets may have been cut at other places?"""
         if ours:
+            ours.keep_state_by_bucket()
             ours.hook = self.reduce
         else:
             foreign.serve(ddp, self._add_up, self.reduce)

@@ -80,9 +80,6 @@ class Channel(watch.Counted):
     ipc_switch: bool | None = None
     """Whether a measurement has turned IPC on or off."""
 
-    pause: Callable[[], object] | None = None
-    """Called between two tests of what a collective waits for, so that a background thread can sleep there."""
-
     def __init__(self, comm: MPI.Intracomm, *, blocking: bool) -> None:
         """Start the set-up, without waiting for any rank. With `blocking`, the caller will wait for it next."""
         super().__init__()
@@ -172,7 +169,7 @@ class Channel(watch.Counted):
 
     def waiting(self, port: Port, started: Started) -> Queued:
         """Return a call at this channel's port, or at a plan's, as a request."""
-        return Queued(port, started, self.poke, spins=self.pause is None)
+        return Queued(port, started, self.poke)
 
     def polled(self, request: MPI.Request) -> Message:
         """Return a request of MPI's in the form whose waiting yields the core and hears of the watch's verdict."""
@@ -224,8 +221,6 @@ class Channel(watch.Counted):
         """To be called while this rank waits. Raises what the watch has been told."""
         if self.verdict is not None:
             raise self.verdict
-        if self.pause is not None:
-            self.pause()
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:
         """This rank leaves a collective on these arrays by an error: if the others do not have it, too, they are out of

@@ -69,14 +69,13 @@ class Queued:
     """A call at a port, as a request.
 
     `poke` lets MPI work on its messages, for which another rank may be waiting, and raises what the watch has found.
-    Unless it `spins`, that is called between any two tests of a message.
     """
 
     moved = False
     """Whether the last test made progress."""
 
-    def __init__(self, port: Port, started: Started, poke: Callable[[], object], *, spins: bool = True) -> None:
-        self._port, self._started, self._poke, self._spins = port, started, poke, spins
+    def __init__(self, port: Port, started: Started, poke: Callable[[], object]) -> None:
+        self._port, self._started, self._poke = port, started, poke
 
     def Test(self) -> bool:
         """Return whether it has ended."""
@@ -88,20 +87,18 @@ class Queued:
 
     def Wait(self) -> None:
         """Wait until it has ended."""
-        port, started, idle_ns, naps, spins = self._port, self._started, 0, 0, True
+        port, started, idle_ns, naps = self._port, self._started, 0, 0
         while True:
-            if port.advance(started, KERNEL_WAIT_NS if spins and not naps else 0):
+            if port.advance(started, 0 if naps else KERNEL_WAIT_NS):
                 idle_ns = naps = 0
             if started.state != PENDING:
                 return
             self._poke()
             listening = getattr(started, "listening", False)
-            spins, idle_ns = self._spins or not listening, idle_ns + KERNEL_WAIT_NS
+            idle_ns += KERNEL_WAIT_NS
             if naps:
                 naps -= 1
                 time.sleep(NAP_S)
-            elif not spins:
-                os.sched_yield()
             elif not listening and idle_ns > PATIENCE_S * 1e9 and port.is_crowded():
                 naps = NAPS
 

@@ -1,7 +1,7 @@
 """The progress engine: a call that has been started completes, whatever its rank does next.
 
 Whoever waits in hpcdl drives all calls in flight. What nobody drives, one thread does, if MPI allows a second thread.
-It sleeps while there are no calls, and makes no MPI call while none is neglected.
+It sleeps while there are no calls, and makes no MPI call while none is neglected. It also runs `ranks/jobs.py`'s jobs.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future
+from contextlib import suppress
 from itertools import count
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -29,6 +31,8 @@ BURST = 16
 """MPI moves data only while it is called, and one test may move only 8 KiB. So the thread tests so often in a row."""
 FIRST_NAP_S, LAST_NAP_S = 5e-5, 1e-3
 """The time between two bursts grows while nothing moves."""
+PATIENT_S = 2e-3
+"""For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
 WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands at each turn would take time in the square of their number."""
 STANDING_AFTER_S, STANDING_NAP_S = 1.0, 5e-3
@@ -64,11 +68,21 @@ def drive_all(but: object = None) -> bool:
     return moved
 
 
+def poll() -> bool:
+    """Drive what is in flight for a moment, and return whether anything moved."""
+    return any(drive_all() for _ in range(-(-BURST // max(1, len(in_flight)))))
+
+
 def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     """Wait for one thing.
 
     What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
     """
+    if (is_urgent := background.is_urgent) is not None:
+        pace = Pace()
+        while not any(awaited.Test() for _ in range(BURST)):
+            pace(drive_all(me) or getattr(awaited, "moved", False), urgent=is_urgent())
+        return True
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
@@ -79,6 +93,34 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     return True
 
 
+class _Background(threading.local):
+    is_urgent: Callable[[], bool] | None = None
+    """Set while this thread runs a job. Its waits leave the core to the computation, unless this returns True."""
+
+
+background = _Background()
+
+
+class Pace:
+    """How a thread spends the time between two looks at MPI while the rank's main thread may want the core."""
+
+    def __init__(self, nap: Callable[[float], object] = time.sleep) -> None:
+        self._nap, self._nap_s, self._moved_at = nap, FIRST_NAP_S, time.monotonic()
+
+    def __call__(self, moved: bool, *, urgent: bool) -> None:
+        if moved:
+            self._nap_s, self._moved_at = FIRST_NAP_S, time.monotonic()
+            return
+        quiet_s = time.monotonic() - self._moved_at
+        if not urgent:
+            self._nap(self._nap_s if quiet_s < STANDING_AFTER_S else STANDING_NAP_S)
+            self._nap_s = min(1.25 * self._nap_s, LAST_NAP_S)
+        elif quiet_s < PATIENT_S:
+            os.sched_yield()
+        else:
+            self._nap(FIRST_NAP_S if quiet_s < STANDING_AFTER_S else LAST_NAP_S)
+
+
 class Engine:
     """The thread. Whoever puts something in flight calls `wake` if `idle` is set."""
 
@@ -87,14 +129,17 @@ class Engine:
         self.attended = False
         """Set by whoever else drives all calls, so that the thread stands back."""
         self._asleep, self._stopped = False, False
-        self._wanted, self._lock = threading.Event(), threading.Lock()
+        self._lock, self._bell = threading.Lock(), threading.Lock()
+        self._bell.acquire()  # the thread sleeps on it, which costs half of what an Event does
         self._thread: threading.Thread | None = None
+        self._urgent: set[object] = set()
+        self._jobs: deque[Callable[[], object]] = deque()
 
     def wake(self) -> None:
         """Have the thread look out for neglected calls."""
         self.idle = False
         if self._asleep:
-            self._wanted.set()
+            self._ring()
         elif self._thread is None and has_threads():
             with self._lock:
                 if self._thread is None and not self._stopped:
@@ -102,42 +147,97 @@ class Engine:
                     self._thread = threading.Thread(target=self._run, name="hpcdl engine", daemon=True)
                     self._thread.start()
 
+    def alert(self) -> None:
+        """Have the thread look now."""
+        self.wake()
+        self._ring()
+
+    def hurry(self, thing: object) -> None:
+        """Drive something without naps until it is no longer in flight: the rank is blocked on it, but cannot drive."""
+        if thing not in self._urgent:
+            self._urgent.add(thing)
+            self.alert()
+
+    def run(self, job: Callable[[], object]) -> None:
+        """Have the thread call a function that may block, and raises nothing. Needs `has_threads`.
+
+        A blocked job must hold up nothing else, as the ranks may need things in different orders. So if there is other
+        work meanwhile, a second thread takes over.
+        """
+        self._jobs.append(job)
+        self.alert()
+
+    def is_current(self) -> bool:
+        """Return whether this is the engine's thread, outside a job."""
+        return self._thread is threading.current_thread()
+
     def stop(self) -> None:
         """End the thread, which must not be inside MPI when that is finalised."""
         with self._lock:
-            self._stopped = True
-        self._wanted.set()
-        if self._thread is not None:
-            self._thread.join(5.0)
+            self._stopped, thread = True, self._thread
+        self._ring()
+        if thread is not None:
+            thread.join(5.0)
+
+    def _ring(self) -> None:
+        with suppress(RuntimeError):  # it has been rung already
+            self._bell.release()
+
+    def _nap(self, seconds: float) -> None:
+        self._bell.acquire(timeout=seconds)
 
     def _run(self) -> None:
         look_s = FIRST_LOOK_S
-        while not self._stopped:
+        while self._jobs or not self._stopped:
+            if self._jobs:
+                if not self._run_job():
+                    return
+                continue
             self.idle, self.attended = not in_flight, False
-            time.sleep(look_s)
+            if not self._is_urgent():
+                self._nap(look_s)
             look_s = min(2 * look_s, LAST_LOOK_S)
             if self._has_work():
                 self._drive()
                 look_s = FIRST_LOOK_S
             elif self.idle:
                 self._asleep = True
-                if self.idle and not in_flight and not self._stopped:  # else `wake` may not have seen it asleep
-                    self._wanted.wait()
+                # `wake` may not have seen it asleep.
+                if self.idle and not (in_flight or self._jobs or self._stopped):
+                    self._bell.acquire()
                 self._asleep, look_s = False, FIRST_LOOK_S
-                self._wanted.clear()
+
+    def _run_job(self) -> bool:
+        """Run the next job, and return whether this is still the engine's thread."""
+        job = self._jobs.popleft()
+        self._thread, self.idle = None, True
+        if in_flight or self._jobs:
+            self.wake()
+        job()
+        del job
+        with self._lock:
+            self._thread = self._thread or threading.current_thread()
+            return self.is_current()
+
+    def _is_urgent(self) -> bool:
+        if self._urgent:
+            self._urgent.difference_update([each for each in self._urgent.copy() if each not in in_flight])
+        return bool(self._urgent)
 
     def _has_work(self) -> bool:
+        if self._stopped or self._jobs:
+            return False
         before_ns = now() - NEGLECTED_NS
-        return not (self.attended or self._stopped) and any(each.is_neglected(before_ns) for each in list(in_flight))
+        return self._is_urgent() or (
+            not self.attended and any(each.is_neglected(before_ns) for each in list(in_flight))
+        )
 
     def _drive(self) -> None:
-        nap_s, moved_at = FIRST_NAP_S, time.monotonic()
+        pace, was_urgent = Pace(self._nap), False
         while self._has_work():
-            if any(drive_all() for _ in range(-(-BURST // max(1, len(in_flight))))):
-                nap_s, moved_at = FIRST_NAP_S, time.monotonic()
-            else:
-                time.sleep(nap_s if time.monotonic() < moved_at + STANDING_AFTER_S else STANDING_NAP_S)
-                nap_s = min(1.25 * nap_s, LAST_NAP_S)
+            moved, is_urgent = poll(), self._is_urgent()
+            pace(moved or is_urgent > was_urgent, urgent=is_urgent)
+            was_urgent = is_urgent
 
 
 engine = Engine()

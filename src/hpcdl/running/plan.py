@@ -13,8 +13,8 @@ from mpi4py import MPI
 from hpcdl.errors import in_step
 from hpcdl.ranks.channel import held, refuse
 from hpcdl.ranks.meeting import Awaited
-from hpcdl.ranks.progress import drive_all, engine, in_flight, wait
-from hpcdl.watching.record import BEGAN, ENDED, WAITS, About, Operation, begin, now
+from hpcdl.ranks.progress import background, drive_all, engine, in_flight, wait
+from hpcdl.watching.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
 
 __all__ = ["NAMELESS", "Ground", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
 
@@ -75,6 +75,11 @@ class Plan:
         self._stream = stream
         self.state: Literal["idle", "in flight", "interrupted", "closed"] = "idle"
         ground.plans.add(self)
+
+    @property
+    def ground(self) -> Ground:
+        """Where it runs."""
+        return self._ground
 
     def steps(self, stream: Any = None, script: Callable[[], Steps] | None = None) -> Steps:
         """Run once. Yields what it cannot go on without; whoever drives it waits or tests as he likes.
@@ -186,6 +191,7 @@ class Work:
         """
         self._steps, self._operation = steps, operation
         operation[WAITS] = 0
+        operation[NEEDED:] = operation[NEEDED:] or [0]
         self._lock = threading.Lock()
         first = iter([pass_first])
         self._advance(lambda awaited: next(first, False) and wait(awaited, self))
@@ -193,6 +199,11 @@ class Work:
             in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
             if engine.idle:
                 engine.wake()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has completed or failed. Asking advances nothing."""
+        return self._done
 
     def drive(self) -> bool:
         """Advance this work without blocking, and return whether anything moved."""
@@ -242,6 +253,8 @@ class Work:
     def wait(self) -> None:
         """Block until it is complete. If it failed, every call raises the error."""
         self._operation[WAITS] = now()
+        if background.is_urgent is None:
+            need(self._operation)
         while not self._done:
             self._advance(lambda awaited: wait(awaited, self))
             if not self._done:

@@ -22,7 +22,7 @@ from hpcdl.sgd.replica_sum import ReplicaSum
 from hpcdl.sgd.replica_sum import own as own
 from hpcdl.sgd.stage_link import Link, Message, Packed, pack
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
-from hpcdl.torch.ddp.reducer import MIB
+from hpcdl.torch.ddp.buckets import MIB
 from hpcdl.torch.meshes import group_mesh
 
 if TYPE_CHECKING:

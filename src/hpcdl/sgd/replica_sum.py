@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -20,7 +19,7 @@ from hpcdl.compress.updates import UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.ddp.buckets import Bucket, Slot, group
 from hpcdl.torch.ddp.culprit import is_finite
-from hpcdl.torch.ddp.overlap import BucketThread
+from hpcdl.torch.ddp.overlap import InOrder
 
 _NONE, _SPARSE, _DENSE = range(3)
 
@@ -50,10 +49,8 @@ class ReplicaSum:
         self._stage, self._replicas, self._tied, self._compression = stage, replicas, set(tied), compression
         self._bucket_bytes, self._overlap = bucket_bytes, overlap
         self._wire: Wire | None = None
-        self._thread = BucketThread() if overlap and compression else None
-        """Compresses beside backward. The process group has a thread of its own for plain sums."""
-        if self._thread:
-            weakref.finalize(self, self._thread.stop)
+        self._thread = InOrder() if overlap and compression else None
+        """Compresses beside backward. Plain sums are asynchronous calls of the process group."""
 
     @torch.no_grad()
     def begin(self, loss_scale: float) -> None:

@@ -32,7 +32,7 @@ class Synchronous(Trainer):
         /,
         *,
         algorithm: str | None = None,
-        bucket_cap_mb: float = 25.0,
+        bucket_cap_mb: float | None = None,
         overlap: str | bool = "auto",
         wire_dtype: str | None = None,
         compress: Method | None = None,

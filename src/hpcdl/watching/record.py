@@ -41,8 +41,9 @@ Operation: TypeAlias = list[Any]
 
 ABOUT, NUMBER the communicator's number of it, RUN of a plan (else 0), CODE and INSTRUCTION where it was called, THREAD,
 and in nanoseconds BEGAN, CAME when all ranks were known to have come, WAITS since somebody waits for it, and ENDED.
+One that runs while the rank computes also has NEEDED: when the rank stopped to wait for it, or 0.
 """
-ABOUT, NUMBER, RUN, CODE, INSTRUCTION, THREAD, BEGAN, CAME, WAITS, ENDED = range(10)
+ABOUT, NUMBER, RUN, CODE, INSTRUCTION, THREAD, BEGAN, CAME, WAITS, ENDED, NEEDED = range(11)
 
 now = perf_counter_ns
 """The clock: nanoseconds, the same for all processes of a machine."""
@@ -92,6 +93,12 @@ def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
     operation = [about, number, run, frame.f_code, frame.f_lasti, get_ident(), time, 0, time, 0]
     keep(operation)
     return operation
+
+
+def need(operation: Operation) -> None:
+    """Note that the rank stops to wait for an operation that has run while it computed."""
+    if operation[NEEDED:] == [0]:
+        operation[NEEDED] = now()
 
 
 def place(code: CodeType, instruction: int) -> str:

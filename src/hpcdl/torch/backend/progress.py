@@ -1,13 +1,12 @@
 """Operations of process groups under way, and who drives them.
 
 A group's collectives run in one lane, one after the other in the order of their calls; each message has a lane of its
-own. Who waits for a task drives its lane; what nobody waits for the library's thread drives, which tests and sleeps.
+own. Who waits for a task drives its lane; what nobody waits for the library's progress engine drives.
 So two groups in flight never wait for each other, whatever the order in which a rank waits for them.
 """
 
 from __future__ import annotations
 
-import atexit
 import math
 import os
 import threading
@@ -23,21 +22,11 @@ from torch.distributed import DistBackendError
 from hpcdl.arrays.device import Device
 from hpcdl.errors import MismatchError
 from hpcdl.ranks.meeting import NAP_S, PATIENCE_S, Awaited, Queued
+from hpcdl.ranks.progress import drive_all, engine, in_flight
 from hpcdl.running.plan import Steps, Work
 from hpcdl.torch.backend.steps import any_gpu_in_use, on_devices
 from hpcdl.torch.private import without_dispatch_modes
-from hpcdl.watching.record import ABOUT, BEGAN, ENDED, WAITS, Operation, now
-
-PATIENT_S, IDLE_S = 2e-3, 2e-4
-"""How long the thread gives its core away between two looks before it sleeps, and how long it sleeps then. DDP waits
-for futures, which nobody drives but the thread: what it oversleeps is added to each meeting of an operation."""
-
-BUSY_S = 5e-4
-"""How long it sleeps while others drive all there is to drive."""
-
-STANDING_AFTER_S, STANDING_S = 1.0, 5e-3
-"""A message that nobody has waited for after so long may stay for hours. The thread looks at it only so often, as each
-look takes the interpreter's lock from the training."""
+from hpcdl.watching.record import ABOUT, BEGAN, ENDED, NEEDED, WAITS, Operation, need, now
 
 
 @dataclass
@@ -67,6 +56,7 @@ class Task:
             steps, self.devices = on_devices(steps, *tensors)
         self._steps: Steps | None = steps
         self._work: Work | None = None
+        operation[NEEDED:] = [0]
         self.operation, self.timeout_s, self.missing = operation, timeout_s, missing
         self.deadline = math.inf
         self.done = False
@@ -86,10 +76,6 @@ class Task:
     def left(self) -> None:
         """Whoever waited has reached their own limit."""
 
-    def is_standing(self) -> bool:
-        """Return whether it is unlikely to be needed soon."""
-        return False
-
     def close(self) -> None:
         """It is given up half-way."""
 
@@ -103,7 +89,7 @@ class Task:
 
     def ended(self, lane: Lane) -> bool:
         """Go on as far as it goes without waiting; has it ended?"""
-        if self.devices and get_ident() == progress.ident:
+        if self.devices and engine.is_current():
             self.devices[0].use()  # MPI's calls and the future's callbacks would else open GPU 0
         work = self._work or self.begin()
 
@@ -136,6 +122,11 @@ class Task:
                 return
         callback()
 
+    @property
+    def has_callbacks(self) -> bool:
+        """Whether its end runs code of the user's."""
+        return bool(self._then)
+
     def waits_for(self) -> str:
         """What it is, and what stands in the way, in lines."""
         return "\n".join([self.operation[ABOUT].call, *self.missing(self.operation)])
@@ -144,11 +135,8 @@ class Task:
 class MessageTask(Task):
     """A send or a receive. As with gloo its time counts from wait(): it may be posted long before the peer's."""
 
-    _posted_at = math.inf
-
     def started(self) -> None:
         """It is posted."""
-        self._posted_at = time.monotonic()
 
     def awaited(self, limit_s: float | None) -> None:
         """Start the group's timeout, unless the wait has a limit of its own."""
@@ -160,10 +148,6 @@ class MessageTask(Task):
         """Nobody waits any more, unless somebody does without a limit."""
         if self.deadline == math.inf:
             self.operation[WAITS] = 0
-
-    def is_standing(self) -> bool:
-        """Return whether it was posted long ago, and nobody waits for it."""
-        return not self.operation[WAITS] and time.monotonic() > self._posted_at + STANDING_AFTER_S
 
     def close(self) -> None:
         """End its steps, which cancels a receive."""
@@ -242,6 +226,7 @@ class Lane:
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
         """Drive until it is over; False if it is not by then."""
         pause = Pause()
+        need(task.operation)
         until = None if limit_s is None else time.monotonic() + limit_s
         self.waiting += 1
         try:
@@ -253,20 +238,46 @@ class Lane:
                 if until is not None and time.monotonic() > until:
                     return False
                 pause(self.moves != before)
-                if get_ident() == progress.ident:  # in a callback: nobody else looks after the other lanes
-                    progress.turn()
+                if engine.is_current():  # in a callback: nobody else looks after the rest
+                    drive_all(self)
         finally:
             self.waiting -= 1
+            self._leave_if_empty()
         return True
 
     def start(self) -> None:
         """See to it that what is in the lane is done, whether somebody waits for it or not."""
         if self._owner != get_ident():  # a callback's own has been done, and the rest comes behind it
-            progress.look_after(self)
+            in_flight[self] = None
+            engine.alert()
 
-    def is_standing(self) -> bool:
-        """Return whether there is nothing in it that is needed soon."""
-        return all(task.is_standing() for task in self.tasks.copy())
+    def hurry(self) -> None:
+        """The rank may be blocked on a future of this lane from now on, which drives nothing."""
+        for task in self.tasks.copy():
+            need(task.operation)
+        if self.tasks:
+            engine.hurry(self)
+
+    def drive(self) -> bool:
+        """Advance for the progress engine, and return whether anything moved."""
+        before, tasks = self.moves, self.tasks.copy()
+        if not engine.is_current() and any(task.has_callbacks for task in tasks):
+            # A callback must not run inside an unrelated call, whose caller may hold what it needs.
+            if engine.attended:
+                engine.hurry(self)
+        elif self._owner != get_ident() and not self.waiting:
+            self.advance()
+        self._leave_if_empty()
+        return self.moves != before
+
+    def _leave_if_empty(self) -> None:
+        if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # one was put there just now
+            in_flight[self] = None
+            engine.alert()
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether nobody waits for it. Its tasks do not begin until somebody drives it."""
+        return not self.waiting
 
     def abort(self, why: str) -> None:
         """Give up all that is in the lane."""
@@ -295,63 +306,3 @@ class Pause:
             os.sched_yield()
         else:
             time.sleep(NAP_S)
-
-
-class Progress:
-    """The thread that drives what nobody waits for."""
-
-    def __init__(self) -> None:
-        self.ident = 0
-        self._lanes: list[Lane] = []
-        self._lock = threading.Lock()
-        self._wanted = threading.Event()
-        self._stopped = False
-        self._thread: threading.Thread | None = None
-
-    def look_after(self, lane: Lane) -> None:
-        """Drive this lane until it is empty."""
-        with self._lock:
-            if lane not in self._lanes:
-                self._lanes.append(lane)
-            if self._thread is None and not self._stopped:
-                # A daemon: a rank that ends on an error must not wait for it.
-                self._thread = threading.Thread(target=self._run, name="hpcdl backend", daemon=True)
-                self._thread.start()
-                atexit.register(self._stop, os.getpid())
-        self._wanted.set()
-
-    def turn(self) -> bool:
-        """Look at every lane once; has anything moved?"""
-        with self._lock:
-            self._lanes = [lane for lane in self._lanes if lane.tasks]
-            lanes = list(self._lanes)
-            if all(lane.is_standing() for lane in lanes):
-                self._wanted.clear()
-        before = [lane.moves for lane in lanes]
-        for lane in lanes:
-            lane.advance()
-        return before != [lane.moves for lane in lanes]
-
-    def _run(self) -> None:
-        self.ident = get_ident()
-        moved_at = 0.0
-        while not self._stopped:
-            self._wanted.wait(STANDING_S if self._lanes else None)
-            if all(lane.waiting for lane in self._lanes):
-                time.sleep(BUSY_S)
-            elif time.monotonic() < moved_at + PATIENT_S:
-                os.sched_yield()
-            else:
-                time.sleep(IDLE_S)
-            if not self._stopped and self.turn():
-                moved_at = time.monotonic()
-
-    def _stop(self, process: int) -> None:
-        """Before MPI is finalised, in which the thread must not be."""
-        self._stopped = True
-        self._wanted.set()
-        if self._thread is not None and os.getpid() == process:
-            self._thread.join(1.0)
-
-
-progress = Progress()

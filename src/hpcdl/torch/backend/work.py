@@ -15,7 +15,7 @@ from torch.distributed import DistBackendError, Work
 from torch.futures import Future
 
 from hpcdl.torch.backend.progress import Lane, Task
-from hpcdl.torch.private import never_compiled
+from hpcdl.torch.private import at_the_end_of_backward, in_backward, never_compiled
 
 NO_LIMIT = timedelta(0)
 
@@ -74,7 +74,7 @@ class GroupWork(Work):
     def get_future(self) -> Future[Any]:
         """A future of the tensors with the result; it raises what went wrong, in C++ too."""
         if self._future is None:
-            self._future = _future_of([self._task], self._value)
+            self._future = _future_of([self], self._value)
         return self._future
 
     def _value(self) -> list[Any]:
@@ -125,11 +125,12 @@ class Together(Work):
     def get_future(self) -> Future[Any]:
         """A future of the tensors with the results."""
         works = self._works
-        return _future_of([work._task for work in works], lambda: [each for work in works for each in work._value()])
+        return _future_of(works, lambda: [each for work in works for each in work._value()])
 
 
-def _future_of(tasks: Sequence[Task], value: Callable[[], list[Any]]) -> Future[Any]:
-    """Return a future of what `value` returns or raises, once all tasks are over."""
+def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]]) -> Future[Any]:
+    """Return a future of what `value` returns or raises, once all works are over."""
+    tasks = [work._task for work in works]
     # With devices torch runs callbacks on streams of their own, and orders whoever waits for their results after them.
     devices = {device.name for task in tasks for device in task.devices}
     over: Future[None] = Future(devices=[*devices])
@@ -141,6 +142,9 @@ def _future_of(tasks: Sequence[Task], value: Callable[[], list[Any]]) -> Future[
         if not task.done:
             task.awaited(None)
         task.when_done(lambda: over.set_result(None) if next(ended) == len(tasks) else None)
+    for lane in {work._lane for work in works}:
+        # DDP waits for its futures only when backward has ended; until then the core is backward's.
+        at_the_end_of_backward(lane.hurry) if in_backward() else lane.hurry()
     if not tasks:
         over.set_result(None)
     return future

@@ -24,7 +24,7 @@ SAMPLE = 1024
 FRESH = 128
 """A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
 
-FLAGS = 9
+FLAGS = 11
 
 
 class Verdict(NamedTuple):
@@ -33,6 +33,10 @@ class Verdict(NamedTuple):
     raised: bool
     changed_on_some: bool
     overflowed: bool
+    started: bool
+    """Whether any rank has started a bucket."""
+    late: bool
+    """Whether any rank has a gradient that came after its bucket had started."""
     same_buffers: bool
     usage: list[int]
     sparse: list[tuple[Tensor, int]]
@@ -48,7 +52,16 @@ class Agreement:
         self._numbers = self._said.numpy()
 
     def exchange(
-        self, *, raised: bool | None, changed: bool, overflowed: bool, compares: bool, buffers: int, usage: list[int]
+        self,
+        *,
+        raised: bool | None,
+        changed: bool,
+        overflowed: bool,
+        started: bool,
+        late: bool,
+        compares: bool,
+        buffers: int,
+        usage: list[int],
     ) -> Verdict:
         """Return the verdict (a collective call). `raised` is None on a rank that had no backward pass.
 
@@ -60,11 +73,12 @@ class Agreement:
             piece = parameter.detach().as_strided((min(SAMPLE, parameter.numel()),), (1,))
             sample = crc32(lent(as_bytes(piece).cpu()).data)
         self._count += 1
-        flags = raised is True, raised is False, changed, not changed, overflowed
+        flags = raised is True, raised is False, changed, not changed, overflowed, started, late
         self._numbers[:] = [*flags, sample, -sample, buffers, -buffers, *usage]
         hpcdl.allreduce(self._said, self._comm, op="max")
         said = self._numbers.tolist()
-        some_raised, some_did_not, some_changed, some_kept, overflowed, largest, smallest, most, least = said[:FLAGS]
+        some_raised, some_did_not, some_changed, some_kept, overflowed, started, late = said[: len(flags)]
+        largest, smallest, most, least = said[len(flags) : FLAGS]
         if some_raised and some_did_not:
             raise in_step(
                 MismatchError(
@@ -82,4 +96,6 @@ class Agreement:
             )
         usage = said[FLAGS:]
         sparse = [(self._named[number][1], code % FRESH - 1) for number, code in enumerate(usage) if code % FRESH > 1]
-        return Verdict(some_raised, some_changed and some_kept, overflowed, most == -least, usage, sparse)
+        return Verdict(
+            some_raised, some_changed and some_kept, overflowed, started, late, most == -least, usage, sparse
+        )

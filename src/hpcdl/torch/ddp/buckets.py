@@ -19,6 +19,36 @@ if TYPE_CHECKING:
 # Every gradient begins where vector instructions and cache lines do.
 ALIGNED_BYTES = 64
 
+MIB = 1 << 20
+FIXED_MB = 25.0
+FIXED_BYTES = int(FIXED_MB * MIB)
+"""The size of buckets that do not overlap a wire, and whose hook may keep state by bucket."""
+
+LEAST_BYTES, PARTS = 1 * MIB, 24
+"""Between nodes, a bucket takes at most this part of the gradients, unless it would be smaller than that."""
+
+
+class Caps(NamedTuple):
+    """The most bytes of a bucket."""
+
+    each: int
+    first: int | None = None
+    """Another cap for the first."""
+    last: int | None = None
+    """If set, the caps fall towards this one for the last bucket: each is at most half of what remains."""
+
+
+def default_caps(nbytes: int, nodes: int) -> Caps:
+    """Return the caps for so many bytes of gradients.
+
+    Between nodes the wire should start early, and whatever is sent last cannot overlap backward. Each of a ring's
+    messages has 1 / nodes of a bucket, so the least size grows with the nodes.
+    """
+    if nodes == 1:
+        return Caps(FIXED_BYTES)
+    least = min(FIXED_BYTES, max(LEAST_BYTES, nodes * LEAST_BYTES // 8))
+    return Caps(min(FIXED_BYTES, max(least, nbytes // PARTS)), last=least // 4)
+
 
 class Slot(NamedTuple):
     """One parameter's place in a bucket."""
@@ -79,31 +109,35 @@ class Bucket:
 
 def fill(
     named: Sequence[tuple[str, Tensor]],
-    cap_bytes: int,
+    caps: Caps,
     comm: MPI.Comm,
-    first_bytes: int | None = None,
     kept: Sequence[Bucket] = (),
 ) -> list[Bucket]:
     """Return the `kept` buckets, followed by new ones for the gradients of these parameters (a collective call)."""
-    groups = group([parameter for _, parameter in named], cap_bytes, None if kept else first_bytes)
+    groups = group([parameter for _, parameter in named], caps.each, None if kept else caps.first, caps.last)
     parts = [(each.flat, each.slots) for each in kept]
     parts += [_allocate([named[number] for number in numbers], comm) for numbers in groups]
     return [Bucket(index, index == len(parts) - 1, *part) for index, part in enumerate(parts)]
 
 
-def group(parameters: Sequence[Tensor], cap_bytes: int, first_bytes: int | None = None) -> list[list[int]]:
+def group(
+    parameters: Sequence[Tensor], cap_bytes: int, first_bytes: int | None = None, last_bytes: int | None = None
+) -> list[list[int]]:
     """Which parameters share a bucket, by their numbers; the buckets in the order in which they are reduced.
 
     Gradients arrive roughly in the reverse order of registration, so buckets are filled in that order, one type and
-    device each. A parameter longer than the cap has a bucket of its own. `first_bytes` is another cap for the first.
+    device each. A parameter longer than the cap has a bucket of its own. The sizes are those of `Caps`.
     """
     filled: list[list[int]] = []
     open_: dict[object, tuple[list[int], int]] = {}
+    remaining = sum(_padded(each) * each.element_size() for each in parameters)
     for number in reversed(range(len(parameters))):
         parameter = parameters[number]
         nbytes, kind = _padded(parameter) * parameter.element_size(), (parameter.dtype, parameter.device)
         members, length = open_.get(kind, ([], 0))
-        if members and length + nbytes > (cap_bytes if filled or first_bytes is None else first_bytes):
+        cap = cap_bytes if last_bytes is None else min(cap_bytes, max(last_bytes, (length + remaining) // 2))
+        remaining -= nbytes
+        if members and length + nbytes > (cap if filled or first_bytes is None else first_bytes):
             filled.append(members)
             members, length = [], 0
         open_[kind] = [*members, number], length + nbytes

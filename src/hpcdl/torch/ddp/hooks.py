@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import torch
@@ -22,12 +22,16 @@ if TYPE_CHECKING:
 Hook: TypeAlias = Callable[[Bucket], object]
 """Replaces a bucket's gradients, in place, by their sum or mean over the ranks; called in the order of the buckets."""
 
-NAP_S = 5e-5
-"""How long a thread beside backward sleeps between two looks. It never spins: the core is the backward pass's."""
+Stages: TypeAlias = "Callable[[Bucket], Iterator[Plan]]"
+"""Yields the plans that reduce a bucket; each must have run before the next is asked for."""
 
 
 class AllReduce:
     """The default hook. It stays the same object when the buckets change, so another hook may wrap it."""
+
+    stages: Stages
+    any_order = False
+    """Whether the ranks may start the buckets in different orders, and several at a time."""
 
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
@@ -36,20 +40,21 @@ class AllReduce:
         self.algorithm, self.asked_dtype = algorithm, wire_dtype
         self._comm, self._average = comm, average
 
-    def bind(self, buckets: Sequence[Bucket], *, beside: bool) -> None:
-        """Plan the all-reduce of these buckets (a collective call). It runs `beside` backward, or at its end."""
-        options: dict[str, Any] = {"algorithm": self.algorithm, "average": self._average, "beside": beside}
+    def bind(self, buckets: Sequence[Bucket]) -> None:
+        """Plan the all-reduce of these buckets (a collective call)."""
+        options: dict[str, Any] = {"algorithm": self.algorithm, "average": self._average}
         if self.wire_dtype:
-            self._hook = short(buckets, self._comm, self.wire_dtype, **options)
+            self.stages, plans = short(buckets, self._comm, self.wire_dtype, **options)
         else:
-            self._hook = plain(buckets, self._comm, **options)
+            self.stages, plans = plain(buckets, self._comm, **options)
+        # MPI matches its own collectives by their order, and so does a device's communication stream.
+        is_ours = all(plan.about and plan.about.algorithm != "native" for plan in plans)
+        self.any_order = is_ours and all(bucket.device.is_host for bucket in buckets)
 
     def __call__(self, bucket: Bucket) -> None:
-        if bucket.device.is_host:
-            self._hook(bucket)
-        else:
-            with stream_ordered():
-                self._hook(bucket)
+        with nullcontext() if bucket.device.is_host else stream_ordered():
+            for plan in self.stages(bucket):
+                plan()
 
 
 class GradBucket:
@@ -112,12 +117,12 @@ def allreduce_hook(comm: MPI.Comm | None, bucket: GradBucket) -> Tensor:
 
 
 def plain(
-    buckets: Sequence[Bucket], comm: MPI.Intracomm, *, average: bool, algorithm: str | Callable[..., Any], beside: bool
-) -> Hook:
-    """The all-reduce of each bucket, bound once; it runs `beside` backward, or at its end."""
+    buckets: Sequence[Bucket], comm: MPI.Intracomm, *, average: bool, algorithm: str | Callable[..., Any]
+) -> tuple[Stages, list[Plan]]:
+    """The all-reduce of each bucket, bound once, and all its plans."""
     op = "mean" if average else "sum"
     plans = [_bound(bucket, hpcdl.plan_allreduce(bucket.flat, comm, op=op, algorithm=algorithm)) for bucket in buckets]
-    return lambda bucket: _run(plans[bucket.index], beside)
+    return lambda bucket: iter([plans[bucket.index]]), plans
 
 
 def short(
@@ -126,9 +131,8 @@ def short(
     dtype: torch.dtype,
     *,
     average: bool,
-    beside: bool,
     algorithm: str | Callable[..., Any] = "auto",
-) -> Hook:
+) -> tuple[Stages, list[Plan]]:
     """The all-reduce that sends 32 or 64 bits as 16 bits between nodes, and adds them in float32.
 
     A node's ranks add up their gradients as they are. Each then rounds its share of that sum once, sends it to its
@@ -164,17 +168,17 @@ def short(
 
     bound = [bind(bucket) for bucket in buckets]
 
-    def reduce(bucket: Bucket) -> None:
+    def stages(bucket: Bucket) -> Iterator[Plan]:
         mine, narrow, add_up, exchange, hand_out = bound[bucket.index]
-        _run(add_up, beside)
+        yield add_up
         narrow.copy_(mine.div_(divisor))
-        _run(exchange, beside)
+        yield exchange
         mine.copy_(narrow)
-        _run(hand_out, beside)
+        yield hand_out
         if not average:
             bucket.flat.mul_(comm.size)
 
-    return reduce
+    return stages, [plan for each in bound for plan in each[2:]]
 
 
 def _bound(bucket: Bucket, plan: Plan) -> Plan:
@@ -182,15 +186,6 @@ def _bound(bucket: Bucket, plan: Plan) -> Plan:
     assert plan.about is not None
     plan.about.bucket = bucket.index
     return plan
-
-
-def _run(plan: Plan, beside: bool) -> None:
-    if not beside:
-        plan()
-        return
-    work = plan.start(aside=True)
-    while not work.go_on(lambda awaited: awaited.Test()):
-        time.sleep(NAP_S)
 
 
 def lanes(comm: Any) -> tuple[MPI.Intracomm, ...]:

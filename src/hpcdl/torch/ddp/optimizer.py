@@ -32,12 +32,13 @@ def DistributedOptimizer(  # the name that people know
     named_parameters: Iterable[tuple[str, Tensor]] | None = (),
     *,
     comm: MPI.Comm | None = None,
-    bucket_cap_mb: float = 25,
+    bucket_cap_mb: float | None = None,
     algorithm: str | Callable[..., Any] = "auto",
     compare_parameters: bool = True,
     sparse_as_dense: bool = False,
     op: str = "mean",
     backward_passes_per_step: int | None = None,
+    overlap: bool = True,
 ) -> Any:
     """Make every `step()` of the optimiser first average its gradients over the ranks, and return the same object.
 
@@ -57,8 +58,9 @@ def DistributedOptimizer(  # the name that people know
     - `op`: "mean" or "sum". Reducing a sum again, without `optimizer.zero_grad()` in between, is a RuntimeError.
     - `backward_passes_per_step`: more backward passes than this before a step are a RuntimeError. By default any number
       may add up. Gradients are not divided by their number.
-    - `bucket_cap_mb`, `algorithm`, `compare_parameters`: as in DistributedDataParallel, which can overlap the reduction
-      with backward.
+    - `bucket_cap_mb`, `algorithm`, `compare_parameters`: as in DistributedDataParallel.
+    - `overlap`: between nodes, send copies of the gradients in host memory during backward. The step takes their sum
+      if no rank has changed its gradients since, so the result is the same. False saves the copies' memory.
     - `sparse_as_dense`: sparse gradients always travel as dense ones, and the optimiser gets a layout that it accepts.
       If it accepts both, True makes them sparse again for its step, and False leaves them dense.
 
@@ -73,14 +75,16 @@ def DistributedOptimizer(  # the name that people know
             raise ValueError(f"op must be 'mean' or 'sum', got {op!r}")
         if passes is not None and (type(passes) is not int or passes < 1):
             raise ValueError(f"backward_passes_per_step must be a positive integer, got {passes!r}")
-        if not bucket_cap_mb >= 0:
+        if bucket_cap_mb is not None and not bucket_cap_mb >= 0:
             raise ValueError(f"bucket_cap_mb must be 0 or more, got {bucket_cap_mb}")
     alike(wire, "op", op)
+    alike(wire, "overlap", bool(overlap))
     options: dict[str, Any] = {"bucket_cap_mb": bucket_cap_mb, "algorithm": algorithm}
     options |= {
         "compare_parameters": compare_parameters,
         "average": op == "mean",
         "passes": passes,
+        "sends_ahead": bool(overlap),
         "sums_once": op == "sum",
     }
     return reducing(optimizer, named_parameters, comm, keep_sparse=sparse_as_dense, reduces_loss=True, **options)

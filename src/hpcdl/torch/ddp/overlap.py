@@ -1,21 +1,32 @@
-"""Buckets on their way while backward goes on: on a thread and, on a GPU, on the communication stream."""
+"""Buckets on their way while backward goes on: when each may start, and who advances it."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays.device import Stream
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.torch.ddp.buckets import Bucket
-from hpcdl.torch.ddp.hooks import Hook
-from hpcdl.torch.ddp.thread import Thread
+from hpcdl.torch.ddp.hooks import AllReduce, Hook
+
+if TYPE_CHECKING:
+    from hpcdl.running.chain import Chain
 
 
-class BucketThread(Thread):
-    """Reduces each bucket after the kernels that fill it, and before those that the waiting caller launches."""
+class InOrder:
+    """Calls a hook on bucket after bucket, as jobs of the progress engine.
 
-    def __init__(self) -> None:
-        super().__init__()
+    On a GPU each runs after the kernels that fill the bucket, and before those that the waiting caller launches.
+    """
+
+    def __init__(self, *, eager: bool = False) -> None:
+        from hpcdl.ranks.jobs import Jobs  # starts MPI
+
+        self._jobs = Jobs(eager=eager)
+        self._futures: list[Future[Any]] = []
         self._writers: dict[Bucket, set[Stream]] = {}
         self._handoffs: list[Handoff] = []
 
@@ -31,15 +42,94 @@ class BucketThread(Thread):
 
     def reduce(self, hook: Hook, bucket: Bucket) -> None:
         """Start the hook on a bucket."""
-        if bucket.device.is_host:
-            self.put(partial(hook, bucket))
-            return
-        self.collect(bucket)
-        self._handoffs.append(handoff := Handoff(bucket.flat))
-        self.put(partial(handoff.run, hook, bucket))
+        job = partial(hook, bucket)
+        if not bucket.device.is_host:
+            self.collect(bucket)
+            self._handoffs.append(handoff := Handoff(bucket.flat))
+            job = partial(handoff.run, job)
+        self._futures.append(self._jobs.submit(job))
 
     def wait(self) -> None:
         """Wait until all hooks have returned, and make the current streams wait for their kernels."""
-        super().wait()
+        self._jobs.drain()
+        for future in self._futures:  # an error stays, as the ranks are out of step after it
+            future.result()
+        self._futures.clear()
         while self._handoffs:
             self._handoffs.pop().join()
+
+
+class Overlap:
+    """Starts each bucket as soon as it has its gradients.
+
+    Between nodes the default all-reduce is a non-blocking call for each bucket, in any order, so a parameter that is
+    unused or out of order holds up only its own. Other hooks, and buckets on a GPU or within a node, go in order.
+    """
+
+    def __init__(self, buckets: Sequence[Bucket], *, between_nodes: bool, eager: bool) -> None:
+        self.in_order = InOrder(eager=eager)
+        self._buckets, self._between_nodes = buckets, between_nodes
+        self._places = [bucket for bucket in buckets for _ in bucket.slots]
+        self.expected = [0] * len(self._places)
+        """How many gradients each parameter gets before its bucket starts: several under reentrant checkpoints."""
+        self._calls: list[Chain] = []
+        self.reset()
+
+    def reset(self) -> None:
+        """Count from zero."""
+        self.counts = [0] * len(self._places)
+        self.started: set[int] = set()
+        self._missing = [len(bucket.slots) for bucket in self._buckets]
+        self._full: list[Bucket] = []
+
+    def has_started(self, number: int) -> bool:
+        """Return whether the bucket of this parameter is on its way."""
+        return self._places[number].index in self.started
+
+    def count(self, number: int) -> None:
+        """Note that a parameter's gradient is in its bucket."""
+        bucket = self._places[number]
+        self.in_order.note_stream(bucket)
+        self.counts[number] += 1
+        if self.counts[number] == self.expected[number]:
+            self._missing[bucket.index] -= 1
+            if not self._missing[bucket.index]:
+                self._full.append(bucket)
+
+    def ready(self, hook: Hook) -> Iterator[Bucket]:
+        """Yield the buckets that may start now. The caller starts each."""
+        from hpcdl.ranks.progress import has_threads
+
+        if self.is_non_blocking(hook):
+            while self._full:
+                yield self._full.pop(0)
+        elif self._full and has_threads():
+            while len(self.started) < len(self._buckets) and not self._missing[len(self.started)]:
+                yield self._buckets[len(self.started)]
+
+    def is_non_blocking(self, hook: Hook) -> bool:
+        """Return whether the hook runs as non-blocking calls."""
+        return self._between_nodes and isinstance(hook, AllReduce) and hook.any_order
+
+    def start(self, hook: Any, bucket: Bucket) -> None:
+        """Start the reduction of a bucket."""
+        from hpcdl.running.chain import Chain
+
+        self.started.add(bucket.index)
+        if self.is_non_blocking(hook):
+            self._calls.append(Chain(hook.stages(bucket)))
+        else:
+            self.in_order.reduce(hook, bucket)
+
+    def poll(self) -> None:
+        """Advance the calls in flight from a hook. The progress thread does so between hooks."""
+        from hpcdl.ranks.progress import poll
+
+        if self._calls:
+            poll()
+
+    def wait(self) -> None:
+        """Wait until all that have started are reduced."""
+        while self._calls:
+            self._calls.pop(0).wait()
+        self.in_order.wait()

@@ -19,7 +19,7 @@ from hpcdl.ranks.launch import cores_per_rank
 from hpcdl.torch.ddp import arguments
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
-from hpcdl.torch.ddp.hooks import CommHook, GradBucket
+from hpcdl.torch.ddp.hooks import CommHook, GradBucket, has_a_wire
 from hpcdl.torch.ddp.join import Join, OptimizerStates
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.state import use_plain_keys, with_inner_versions
@@ -42,19 +42,20 @@ class DistributedDataParallel(nn.Module):
     which is as fast.
 
     At the start the parameters and buffers of rank 0 are copied to all ranks. Gradients are stored in buckets (on one
-    node, in shared memory), which are all-reduced in a fixed order; when `backward` returns, all is done, and the
+    node, in shared memory), which are all-reduced; when `backward` returns, all is done, and the
     buffers (running statistics) are rank 0's again. So clipping acts on the averaged gradients, every optimiser works,
     and all ranks stay bitwise identical. The constructor and every synchronising `backward` are collective calls;
     `forward` is not, except the first one in training after a layer has changed.
 
     - `comm`: an mpi4py intracommunicator, COMM_WORLD by default.
-    - `bucket_cap_mb`: how many MiB of gradients are reduced at once. `first_bucket_mb`: another cap for the first
-      bucket; a small one is ready sooner.
+    - `bucket_cap_mb`: how many MiB of gradients are reduced at once. By default 25 on one node and with a hook that may
+      keep state by bucket; between nodes about 1/24 of the gradients, from 1 to 25, and less for the last buckets.
+      `first_bucket_mb`: another cap for the first bucket; a small one is ready sooner.
     - `algorithm`: one of `hpcdl.algorithms()`, or a function of your own.
     - `average`: the mean over the ranks, else the sum, which needs `zero_grad()` before every step's gradients.
-    - `overlap`: reduce each bucket on a thread as soon as its gradients are there. "auto" does so only where that pays:
-      where a rank has a core to spare, or on a GPU. Otherwise all buckets are reduced at the end of backward. It
-      requires an MPI with MPI.THREAD_MULTIPLE.
+    - `overlap`: start each bucket's reduction as soon as its gradients are there, from the second step on. "auto" does
+      so between nodes, on a GPU, and where a rank has a core to spare. Otherwise all buckets are reduced at the end of
+      backward. True requires an MPI with MPI.THREAD_MULTIPLE.
     - `wire_dtype`: torch.bfloat16 or torch.float16: the communication dtype of 32-bit gradients between nodes; they are
       added in float32. It has no effect inside a node. With a schedule as `algorithm`, all its messages have 16 bits,
       so partial sums are rounded on the way.
@@ -92,7 +93,7 @@ class DistributedDataParallel(nn.Module):
         module: nn.Module,
         comm: MPI.Intracomm | None = None,
         *,
-        bucket_cap_mb: float = 25,
+        bucket_cap_mb: float | None = None,
         algorithm: str | Callable[..., Any] = "auto",
         average: bool = True,
         overlap: bool | str = "auto",
@@ -260,7 +261,7 @@ def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: Named) -> None:
 
 
 def overlap_options(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str, Any]:
-    """Return the reducer's options that say when a thread reduces beside backward."""
+    """Return the reducer's options that say when buckets are reduced during backward."""
     from mpi4py import MPI
 
     threads = MPI.Query_thread() == MPI.THREAD_MULTIPLE
@@ -270,8 +271,9 @@ def overlap_options(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str,
             "which mpi4py asks for by default: leave mpi4py.rc.thread_level and mpi4py.rc.threads alone, use an MPI "
             "that has it, or pass overlap=False"
         )
-    if wanted == "auto":
-        # Without a core for it the thread was measured to cost more than it hides.
-        has_spare_core = cores_per_rank(MPI.COMM_WORLD if comm is None else comm) > 1
-        return {"overlap": threads and has_spare_core, "overlap_on_gpu": threads}
-    return {"overlap": threads and bool(wanted) and wanted != "off"}
+    comm = MPI.COMM_WORLD if comm is None else comm
+    options = {"overlap": bool(wanted) and wanted != "off", "spare_core": cores_per_rank(comm) > 1}
+    if wanted != "auto":
+        return options | {"overlap": options["overlap"] and threads}
+    # Within a node a reduction is computation too: without a core for it, overlap costs more than it hides.
+    return options | {"overlap": has_a_wire(comm) or (threads and options["spare_core"]), "overlap_on_gpu": threads}

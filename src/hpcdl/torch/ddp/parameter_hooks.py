@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch import Tensor
+from torch.utils.hooks import unserializable_hook
 
 _all: weakref.WeakSet[ParameterHooks] = weakref.WeakSet()
 
@@ -17,6 +18,7 @@ class ParameterHooks:
     def __init__(self, function: Callable[[Tensor], None]) -> None:
         self._function = function
         self._hooked: dict[int, tuple[weakref.ref[Tensor], Any]] = {}
+        self._before: dict[int, Callable[[], Tensor | None]] = {}
         self._sharing: weakref.WeakSet[ParameterHooks] = weakref.WeakSet()
         """Those of other reducers of the same gradients, as under nested wrappers."""
         self._trainable: set[int] = set()
@@ -32,6 +34,14 @@ class ParameterHooks:
             if other is not self and not self._trainable.isdisjoint(other._trainable):
                 self._sharing.add(other)
                 other._sharing.add(self)
+
+    def add_before(self, parameters: Iterable[Tensor], function: Callable[[Tensor], None]) -> None:
+        """Also call this function before a gradient is accumulated, or returned by torch.autograd.grad."""
+        for parameter in parameters:
+            if parameter.requires_grad and self._before.get(id(parameter), lambda: None)() is not parameter:
+                self._before[id(parameter)] = me = weakref.ref(parameter)
+                hook = unserializable_hook(lambda _, me=me: function(me()))  # type: ignore[no-untyped-call]
+                parameter.register_hook(hook)  # type: ignore[no-untyped-call]
 
     def add_frozen(self, parameters: Iterable[Tensor]) -> None:
         """Hook these frozen parameters. torch keeps such a hook, but accepts it only while a gradient is required."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor
 
 import hpcdl
+from hpcdl.torch.ddp.ahead import Ahead
+from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.objects import Named
 
@@ -28,13 +30,26 @@ class StepReducer(Reducer):
         *,
         passes: int | None = None,
         sums_once: bool = False,
+        sends_ahead: bool = True,
         **options: Any,
     ) -> None:
         self.passes, self.sums_once, self._stays_sparse = passes, sums_once, stays_sparse
         self._arrivals = Counter[int]()
         self._summed: set[int] = set()
         """The ids of the parameters whose gradient contains a sum over the ranks."""
+        self._sends_ahead = sends_ahead
+        self._ahead: Ahead | None = None
         super().__init__(named, comm, **options)
+
+    def _fill(self, named: Named, kept: list[Bucket]) -> None:
+        if self._ahead:
+            self._ahead.finish(keep=False)
+        super()._fill(named, kept)
+        sends_ahead = self._sends_ahead and self._between_nodes and self.allreduce.any_order
+        self._ahead = Ahead(self.buckets, self.allreduce, self.comm, self.meeting) if sends_ahead else None
+
+    def _sum(self, buckets: Sequence[Bucket]) -> None:
+        super()._sum(self._ahead.finish() if self._ahead and self.hook is self.allreduce else buckets)
 
     def arrived(self, number: int) -> None:
         """A parameter's gradient has been added up. Backward is no collective call here."""
@@ -54,6 +69,8 @@ class StepReducer(Reducer):
                     f"{slot.name} has got gradients from more than backward_passes_per_step={self.passes} backward "
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
+        if self._ahead and self.hook is self.allreduce:
+            self._ahead.arrived(number)
 
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""

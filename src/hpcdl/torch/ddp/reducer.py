@@ -2,8 +2,8 @@
 
 A hook on every parameter moves its gradient into a bucket, where it stays. From that moment until the reduction is over
 bucket memory is the library's; at all other times it is this rank's alone, so clipping and optimisers that write into
-gradients are safe. All ranks reduce the buckets in one order, which is fixed when they are made, whatever order the
-gradients come in.
+gradients are safe. A bucket's members are fixed when it is made, so the bits do not depend on the order in which the
+gradients come.
 """
 
 from __future__ import annotations
@@ -17,16 +17,17 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+import hpcdl
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.ranks.verdict import alike
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.agreement import FRESH, Agreement, Verdict
-from hpcdl.torch.ddp.buckets import Bucket, Slot, fill
-from hpcdl.torch.ddp.hooks import AllReduce, CommHook, Hook
-from hpcdl.torch.ddp.overlap import BucketThread
+from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, Slot, default_caps, fill
+from hpcdl.torch.ddp.hooks import AllReduce, CommHook, Hook, has_a_wire
+from hpcdl.torch.ddp.late import add_late
+from hpcdl.torch.ddp.overlap import Overlap
 from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
 from hpcdl.torch.ddp.sparse import SparseGradients
-from hpcdl.torch.ddp.thread import Thread as Thread
 from hpcdl.torch.local_shards import require_plain
 from hpcdl.torch.objects import Named, compare_kinds, kinds_of
 from hpcdl.torch.private import at_the_end_of_backward
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
     from hpcdl.torch.ddp.buffers import Buffers
     from hpcdl.torch.ddp.changes import Changes
     from hpcdl.torch.optim.scaler import GradScaler
-
-MIB = 1 << 20
 
 
 def nothing(*_: object) -> None:
@@ -53,12 +52,13 @@ class Reducer:
         named: Iterable[tuple[str, Tensor]],
         comm: MPI.Comm | None,
         *,
-        bucket_cap_mb: float = 25,
+        bucket_cap_mb: float | None = None,
         first_bucket_mb: float | None = None,
         algorithm: str | Callable[..., Any] = "auto",
         average: bool = True,
         overlap: bool = False,
         overlap_on_gpu: bool = False,
+        spare_core: bool = False,
         wire_dtype: torch.dtype | None = None,
         compare_parameters: bool = True,
     ) -> None:
@@ -66,7 +66,7 @@ class Reducer:
         self.average, self.overlap, self.compares = average, overlap, compare_parameters
         self.allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
         self.hook: Hook = self.allreduce
-        """Adds up one bucket over the ranks; behind backward, or under `overlap` on a thread beside it."""
+        """Adds up one bucket over the ranks; after backward, or under `overlap` on the progress thread during it."""
         self.synchronises = True
         """Does a backward pass end with a reduction?"""
         self.waited_s = 0.0
@@ -86,10 +86,11 @@ class Reducer:
         self.then: Callable[[], object] = nothing
         """Called after each reduction."""
 
-        self._caps = int(bucket_cap_mb * MIB), None if first_bucket_mb is None else int(first_bucket_mb * MIB)
+        self.bucket_cap_mb, self._first_bucket_mb = bucket_cap_mb, first_bucket_mb
         # What a hook holds on to lives as long as the parameter, and Python cannot see that it is a circle.
         self._hooks = ParameterHooks(partial(_arrived, weakref.ref(self)))
-        self._thread: BucketThread | None = None
+        self._overlap: Overlap | None = None
+        self._between_nodes, self._spare_core = has_a_wire(self.comm), spare_core
         self._overlaps_on_gpu, self._watches_frozen = overlap_on_gpu, False
         self._fill([each for each in named if each[1].requires_grad], [])
 
@@ -113,25 +114,48 @@ class Reducer:
         """Reduce by this hook, on the thread of backward: it may use any communicator."""
         if self.hook is not self.allreduce or self.allreduce.wire_dtype:
             raise RuntimeError("there is a communication hook (or wire_dtype) already: make a new wrapper for another")
-        self.hook, self.overlap, self._overlaps_on_gpu, self._thread = hook, False, False, None
+        self.keep_state_by_bucket()
+        self.hook, self.overlap, self._overlaps_on_gpu, self._overlap = hook, False, False, None
+
+    def keep_state_by_bucket(self) -> None:
+        """Unless a size was given, make the buckets independent of the nodes (a collective call)."""
+        if self.bucket_cap_mb is None:
+            self.resize(FIXED_MB)
+
+    def resize(self, bucket_cap_mb: float | None) -> None:
+        """Make the buckets anew for another cap, between steps (a collective call). Gradients are kept."""
+        before, self.bucket_cap_mb = self._caps(self._named), bucket_cap_mb
+        if self._caps(self._named) != before:
+            self.refresh()
+            self._fill(self.named_parameters(), [])
+            if self.changes:
+                self.changes.cover(list(self._named))
 
     # ---- which parameters ----------------------------------------------------------------------------------------
 
     def _fill(self, named: Named, kept: list[Bucket]) -> None:
         """Make buckets for these parameters, after the kept ones (a collective call)."""
         require_plain(named)
-        self.buckets = fill(named, self._caps[0], self.comm, self._caps[1], kept)
+        self.buckets = fill(named, self._caps(named), self.comm, kept)
         self.overlap |= self._overlaps_on_gpu and not all(bucket.device.is_host for bucket in self.buckets)
-        if self.overlap and not self._thread:
-            self._thread = BucketThread()
-            weakref.finalize(self, self._thread.stop)
-        self.allreduce.bind(self.buckets, beside=self.overlap)
+        if self.overlap:
+            eager = self._spare_core or not all(bucket.device.is_host for bucket in self.buckets)
+            self._overlap = Overlap(self.buckets, between_nodes=self._between_nodes, eager=eager)
+        self.allreduce.bind(self.buckets)
         self._slots = [slot for bucket in self.buckets for slot in bucket.slots]
-        self._places = [bucket.index for bucket in self.buckets for _ in bucket.slots]
-        self._expected = [0] * len(self._slots)
-        """The most gradients that each parameter has got in one pass: several under reentrant checkpoints."""
         self._watch([(slot.name, slot.parameter) for slot in self._slots], bucketed=True)
+        self._looks_ahead = self.overlap and self._between_nodes and all(each.is_cpu for each in self.parameters())
+        if self._looks_ahead:
+            self._hooks.add_before(self.parameters(), partial(_arriving, weakref.ref(self)))
         self._reset()
+
+    def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
+        from hpcdl.ranks.channel import channel
+
+        caps = default_caps(sum(each.nbytes for _, each in named), len(channel(self.comm).nodes))
+        if self.bucket_cap_mb is not None:
+            caps = Caps(int(self.bucket_cap_mb * MIB))
+        return caps._replace(first=None if self._first_bucket_mb is None else int(self._first_bucket_mb * MIB))
 
     def _watch(self, named: Sequence[tuple[str, Tensor]], *, bucketed: bool = False) -> None:
         """Be told of these parameters' gradients."""
@@ -194,9 +218,11 @@ class Reducer:
     def _reset(self) -> None:
         """No backward pass is under way."""
         self._end: Callable[[], object] = nothing
-        self._unfinished, self._launched = False, 0
-        self._counts = [0] * len(self._slots)
-        self._missing = [len(bucket.slots) for bucket in self.buckets]  # how many gradients a bucket waits for
+        self._unfinished = False
+        self._late: set[int] = set()
+        """The parameters whose latest gradients were kept out of their bucket, which had started."""
+        if self._overlap:
+            self._overlap.reset()
 
     def begin(self, *_: object) -> None:
         """A backward pass is under way: see to its end. Called several times in each."""
@@ -207,14 +233,25 @@ class Reducer:
             at_the_end_of_backward(end)
             self._end, self._unfinished = weakref.ref(end), self.synchronises
 
+    def arriving(self, number: int) -> None:
+        """A parameter's gradient is about to be added up, which must not write to a bucket that is on its way."""
+        if self._end() is None:
+            self.settle()
+        elif self._overlap and self._overlap.has_started(number) and self.hook is self.allreduce:
+            if number not in self._late:
+                self._slots[number].parameter.grad = None
+            self._late.add(number)
+
     def arrived(self, number: int) -> None:
         """A parameter's gradient has been added up."""
         parameter = self._slots[number].parameter
         self.begin()
         if (number := self._numbers.get(id(parameter), -1)) < 0:  # begin() may have made new buckets
             return
-        slot, place = self._slots[number], self._places[number]
-        if place < self._launched:
+        slot, overlap = self._slots[number], self._overlap
+        if number in self._late:
+            return
+        if overlap and overlap.has_started(number):
             raise RuntimeError(
                 f"{slot.name} got another gradient in the same backward pass, more than in any pass before, when its "
                 "bucket was already being reduced: pass use_reentrant=False to checkpoints, or overlap=False here"
@@ -222,31 +259,30 @@ class Reducer:
         # A sparse gradient keeps its rows for as long as it only adds up.
         if self._unfinished or not (parameter.grad is not None and parameter.grad.is_sparse):
             self._take(slot)
-        if self._thread and self._unfinished:
-            self._thread.note_stream(self.buckets[place])
-            self._counts[number] += 1
-            self._missing[place] -= self._counts[number] == self._expected[number]
-            while self._launched < len(self.buckets) and not self._missing[self._launched]:
-                if self._hooks.others_may_write(parameter):
-                    break
+        if overlap and self._unfinished:
+            overlap.count(number)
+            for bucket in () if self._hooks.others_may_write(parameter) else overlap.ready(self.hook):
                 if self.scaler:
-                    self._thread.collect(self.buckets[self._launched])
-                    self.scaler.look(self, self.buckets[self._launched : self._launched + 1])
-                self._launch()
+                    overlap.in_order.collect(bucket)
+                    self.scaler.look(self, [bucket])
+                overlap.start(self.hook, bucket)
+            overlap.poll()
 
     def _take(self, slot: Slot) -> None:
         if (gradient := slot.parameter.grad) is not None and gradient.is_sparse:
             self.sparse.note(slot.parameter, gradient)
         slot.take()
 
-    def _launch(self) -> None:
-        """Reduce the next bucket."""
-        bucket = self.buckets[self._launched]
-        self._launched += 1
-        if self._thread:
-            self._thread.reduce(self.hook, bucket)
-        else:
-            self.hook(bucket)
+    def _rest(self) -> list[Bucket]:
+        """Return the buckets that have not started."""
+        return [each for each in self.buckets if not (self._overlap and each.index in self._overlap.started)]
+
+    def _sum(self, buckets: Sequence[Bucket]) -> None:
+        """Reduce these buckets, and wait for those that have started."""
+        for bucket in buckets:
+            self._overlap.start(self.hook, bucket) if self._overlap else self.hook(bucket)
+        if self._overlap:
+            self._overlap.wait()
 
     def _ended(self, synchronises: bool) -> None:
         """Backward is over, but has not returned yet."""
@@ -278,26 +314,27 @@ class Reducer:
 
     @torch.no_grad()
     def _reduce_buckets(self, *, has_data: bool) -> None:
-        rest = self.buckets[self._launched :]
+        rest = self._rest()
         for bucket in rest:
             for slot in bucket.slots:
                 self._take(slot)
         has_own_hook = self.hook is not self.allreduce
-        guards_hook = has_own_hook and not self._thread
+        guards_hook = has_own_hook and not self._overlap
         overflowed = self.scaler is not None and self.scaler.look_at_rest(self, rest, [], waits=guards_hook)
         verdict = self._agree(raised=False if has_data else None, overflowed=overflowed)
         if verdict.raised:
-            self.drain()
+            self.drain(verdict.started)
             return
         if verdict.overflowed and guards_hook:
             for slot in self._slots:  # nothing that is not finite may get into the hook's state
                 slot.view.fill_(torch.nan)
         else:
-            while self._launched < len(self.buckets):
-                self._launch()
-        if self._thread:
-            self._expected = [*map(max, self._expected, self._counts)]
-            self._thread.wait()
+            self._sum(rest)
+        if self._overlap:
+            self._overlap.expected = [*map(max, self._overlap.expected, self._overlap.counts)]
+        if verdict.late:
+            reduce = partial(hpcdl.allreduce, comm=self.meeting, op="mean" if self.average else "sum")
+            add_late(self._slots, self._late, self.meeting, reduce)
         for slot, is_used in zip(self._slots, verdict.usage, strict=True):
             if is_used and slot.parameter.grad is None:
                 slot.show()
@@ -319,15 +356,15 @@ class Reducer:
     def settle(self) -> None:
         """If the last backward pass raised, on all ranks, what it sent off comes to its end; then all can go on."""
         if self._unfinished:
-            self._agree(raised=True)
-            self.drain()
+            self.drain(self._agree(raised=True).started)
 
-    def drain(self) -> None:
-        """Give up this reduction on all ranks. Some may have started buckets, which the others must match."""
-        if self._thread:
-            while self._launched < len(self.buckets):
-                self._launch()
-            self._thread.wait()
+    def drain(self, started: bool = True) -> None:
+        """Give up this reduction on all ranks. If any has `started` buckets, the others must match them."""
+        if self._overlap and started:
+            self._sum(self._rest())
+            # The program may have zeroed its gradients in place while the sums were still arriving.
+            for bucket in self.buckets if self._looks_ahead else ():
+                bucket.flat.zero_()
         self._reset()
 
     def drop_gradients(self) -> None:
@@ -341,7 +378,8 @@ class Reducer:
         reduces = not (raised or changed)
         # Exact sums have no buckets, and hold the gradients themselves.
         usage = [
-            (1 + FRESH * (number in self._fresh)) * (each.grad is not None or not self._bucketed)
+            (1 + FRESH * (number in self._fresh))
+            * (each.grad is not None or not self._bucketed or number in self._late)
             for number, (_, each) in enumerate(self._named)
         ]
         for parameter, dimensions in self.sparse.noted():
@@ -351,12 +389,14 @@ class Reducer:
             raised=raised,
             changed=bool(changed),
             overflowed=overflowed,
+            started=bool(self._overlap and self._overlap.started),
+            late=bool(self._late),
             compares=self.compares and reduces,
             buffers=self.buffers.checksum() if self.buffers and reduces else 0,
             usage=usage,
         )
         if verdict.changed_on_some:
-            self.drain()
+            self.drain(verdict.started)
             everybody = self.meeting.allgather(changed and changed[0][0])
             rank, name = next(each for each in enumerate(everybody) if each[1])
             raise in_step(
@@ -369,6 +409,12 @@ class Reducer:
             self._usage, self._fresh = verdict.usage, set()
             self.on_usage(self)
         return verdict
+
+
+def _arriving(me: weakref.ref[Reducer], parameter: Tensor) -> None:
+    """The earlier hook of a parameter."""
+    if (reducer := me()) is not None and (number := reducer._numbers.get(id(parameter))) is not None:
+        reducer.arriving(number)
 
 
 def _arrived(me: weakref.ref[Reducer], parameter: Tensor) -> None:

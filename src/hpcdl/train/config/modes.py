@@ -65,7 +65,7 @@ def _bucket_cap_mb() -> Any:
 
 def _overlap() -> Any:
     return option(
-        "auto", OVERLAP, "overlap the reduction with backward, on a thread; auto: if the rank has a spare core"
+        "auto", OVERLAP, "overlap the reduction with backward; auto: between nodes, on a GPU or with a spare core"
     )
 
 
@@ -121,7 +121,11 @@ class SyncConfig(CompressedConfig):
 
     name, strategy = "sync", f"{STRATEGIES}.sync:SyncStrategy"
     algorithm: str | Callable[..., Any] | None = _algorithm()
-    bucket_cap_mb: float = _bucket_cap_mb()
+    bucket_cap_mb: float | None = option(
+        None,
+        POSITIVE.up_to(2**40),
+        "gradients are reduced in buckets of up to this many MiB; by default 25, and between nodes by the model's size",
+    )
     overlap: str | bool = _overlap()
     exchange: str = option("flat", one_of("flat", "by_node"), "compress among all ranks, or only between nodes")
     shard: str | None = _shard()
@@ -136,7 +140,7 @@ class SyncConfig(CompressedConfig):
             return super().strategy_class()
         if self.shard == "model":
             return resolve_name(f"{STRATEGIES}.sharded.model:ShardedModelStrategy")
-        has_buckets = self.bucket_cap_mb != SyncConfig.bucket_cap_mb or self.overlap in ("on", True)
+        has_buckets = self.bucket_cap_mb not in (None, 25) or self.overlap in ("on", True)
         kind = "AllReduced" if has_buckets or self.compress else "ShardedOptimizer"
         return resolve_name(f"{STRATEGIES}.sharded.optimizer:{kind}Strategy")
 

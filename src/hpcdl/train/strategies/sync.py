@@ -13,7 +13,8 @@ from torch import nn
 
 import hpcdl
 from hpcdl.arrays.device import Device
-from hpcdl.torch.ddp.hooks import AllReduce
+from hpcdl.torch.ddp.buckets import FIXED_MB
+from hpcdl.torch.ddp.hooks import AllReduce, has_a_wire
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.optim.scaler import GradScaler
@@ -101,8 +102,11 @@ class SyncStrategy(Strategy):
         narrow = self.wire_dtype and f"in {self.wire_dtype}{'' if self.compressed else ' between nodes'}"
         how = " ".join(str(each) for each in (self.compressed, narrow) if each)
         self.reduction = f"{name} {how}" if how and name != "auto" else how or str(name)
-        overlap = "on" if self.module.reducer.overlap else "off"
-        self.summary = f"all-reduce {self.reduction}, buckets of {self.mode.bucket_cap_mb:g} MiB, overlap {overlap}"
+        reducer = self.module.reducer
+        buckets = f"buckets of {reducer.bucket_cap_mb or FIXED_MB:g} MiB"
+        if reducer.bucket_cap_mb is None and has_a_wire(self.comm):
+            buckets = f"{len(reducer.buckets)} bucket{'s' * (len(reducer.buckets) != 1)}"
+        self.summary = f"all-reduce {self.reduction}, {buckets}, overlap {'on' if reducer.overlap else 'off'}"
 
     # ---- the step ------------------------------------------------------------------------------------------------
 
@@ -184,19 +188,25 @@ class SyncStrategy(Strategy):
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """Add the compression, and the size of buckets if its residuals are kept by bucket."""
-        cap = self.mode.bucket_cap_mb if self.compressed and self.mode.exchange == "by_node" else None
+        cap = (self.mode.bucket_cap_mb or FIXED_MB) if self.compressed and self.mode.exchange == "by_node" else None
         return common | {"compression": self.compressed and self.compressed.settings(), "bucket_cap_mb": cap}
 
     def state(self) -> State:
         """The all-reduce, and the residuals of compression."""
         signs = {} if self._sign_rate is None else {"sign_rate": self._sign_rate}
-        return State(algorithm_state(self.algorithm) | signs, self.compressed.state_dict() if self.compressed else {})
+        buckets = {"bucket_cap_mb": self.module.reducer.bucket_cap_mb}
+        return State(
+            algorithm_state(self.algorithm) | signs | buckets, self.compressed.state_dict() if self.compressed else {}
+        )
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Keep the run's all-reduce, on whose order of additions the bits depend, unless another was asked for."""
+        """Keep the run's all-reduce and buckets, on which the bits depend, unless others were asked for."""
         if self.compressed and per_rank and "compression" in per_rank:  # --shard model has no such state
             self.compressed.load_state_dict(per_rank)
         reducer = self.module.reducer
+        if reducer.bucket_cap_mb is None and (cap := replicated.get("bucket_cap_mb", FIXED_MB)) is not None:
+            reducer.resize(cap)
+            self._describe()
         # The releases ran no schedule with compression or with 16 bits.
         is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
         algorithm = replicated.get("algorithm", RELEASED if is_plain else "auto")
@@ -211,5 +221,5 @@ class SyncStrategy(Strategy):
             self.compressed.compression.use(algorithm)
         elif reducer.hook is reducer.allreduce:
             made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
-            made.bind(reducer.buckets, beside=reducer.overlap)
+            made.bind(reducer.buckets)
             self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
