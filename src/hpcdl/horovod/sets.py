@@ -1,4 +1,4 @@
-"""Process sets, and the order of their collectives: a thread runs each as soon as all ranks have submitted its name."""
+"""Process sets, and the order of their collectives: each runs as soon as all ranks have submitted its name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import hpcdl
 from hpcdl.arrays.device import HOST, Device, Event
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.errors import MismatchError, in_step, shown
-from hpcdl.torch.ddp.reducer import Thread
 
 
 class Handle(Future[Any]):
@@ -79,13 +78,15 @@ class ProcessSet:
 
     def open(self, comm: Any) -> None:
         """Talk over this communicator, which is COMM_NULL on other ranks."""
-        self.comm, self._thread, self.optimizers = comm, Thread(), []
+        from hpcdl.ranks.jobs import Jobs  # starts MPI
+
+        self.comm, self._jobs, self.optimizers = comm, Jobs(nap_s=0, never_inline=True), []
 
     def close(self) -> None:
         """Finish what is under way."""
         for handle in [*self._pending]:
             handle()
-        self._thread.stop()
+        self._jobs.drain()
         self.comm = self.process_set_id = None
 
     def submit(
@@ -98,7 +99,7 @@ class ProcessSet:
         if name and any(each.name == handle.name for each in [*self._pending]):
             raise ValueError(f"{handle.name} is already in progress: synchronize it first, or use another name")
         self._pending.append(handle)
-        self._thread.put(self._work)
+        self._jobs.submit(self._work)
         return handle
 
     def _work(self) -> None:

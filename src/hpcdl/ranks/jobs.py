@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import Any, TypeVar
 
-from hpcdl.ranks.progress import background, engine, has_threads
+from hpcdl.ranks.progress import LAST_NAP_S, background, engine, has_threads
 from hpcdl.watching.record import BEGAN, NEEDED, THREAD, copied, now, operations
 
 T = TypeVar("T")
@@ -17,28 +17,32 @@ T = TypeVar("T")
 class Jobs:
     """A queue of functions that the progress engine calls one after the other.
 
-    Their collectives need a communicator that nothing else uses meanwhile. They sleep between their looks at MPI
-    unless somebody waits for the queue, or it is `eager`: for a rank with a core to spare.
+    Their collectives need a communicator that nothing else uses meanwhile. They sleep for up to `nap_s` between their
+    looks at MPI, to leave the core to the computation, unless somebody waits for the queue.
     """
 
-    def __init__(self, *, eager: bool = False) -> None:
+    def __init__(self, nap_s: float = LAST_NAP_S, *, never_inline: bool = False) -> None:
+        """With `never_inline` jobs get a thread at any level of MPI: the caller then makes no MPI call meanwhile."""
+        self._never_inline = never_inline
         self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._lock, self._is_running = threading.Lock(), False
         self._last: Future[Any] | None = None
-        self._eager, self._awaited_at = eager, 0
+        self._nap_s, self._awaited_at = nap_s, 0
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
         """Start a job after the earlier ones, and return its future. If MPI allows no second thread, run it now."""
         future: Future[T] = Future()
         self._last = future
-        if not has_threads():
+        if not (has_threads() or self._never_inline):
             future.set_result(job())
             return future
         with self._lock:
             self._queue.append((job, future))
             starts, self._is_running = not self._is_running, True
-        if starts:
+        if starts and has_threads():
             engine.run(self._work)
+        elif starts:
+            threading.Thread(target=self._work, name="hpcdl jobs", daemon=True).start()
         return future
 
     def wait(self, future: Future[Any]) -> None:
@@ -55,10 +59,10 @@ class Jobs:
             self.wait(self._last)
 
     def _work(self) -> None:
-        background.is_urgent = lambda: self._eager or bool(self._awaited_at)
+        background.nap_s = lambda: 0 if self._awaited_at else self._nap_s
         while self._run_next():
             pass
-        background.is_urgent = None
+        background.nap_s = None
 
     def _run_next(self) -> bool:
         with self._lock:

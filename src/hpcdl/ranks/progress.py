@@ -78,11 +78,12 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
 
     What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
     """
-    if (is_urgent := background.is_urgent) is not None:
+    if background.nap_s is not None:
         pace = Pace()
-        while not any(awaited.Test() for _ in range(BURST)):
-            pace(drive_all(me) or getattr(awaited, "moved", False), urgent=is_urgent())
-        return True
+        while nap_s := background.nap_s():
+            if any(awaited.Test() for _ in range(BURST)):
+                return True
+            pace(drive_all(me) or getattr(awaited, "moved", False), nap_s)
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
@@ -94,8 +95,8 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
 
 
 class _Background(threading.local):
-    is_urgent: Callable[[], bool] | None = None
-    """Set while this thread runs a job. Its waits leave the core to the computation, unless this returns True."""
+    nap_s: Callable[[], float] | None = None
+    """Set while this thread runs a job: returns its longest nap between looks at MPI, or 0 to wait as any caller."""
 
 
 background = _Background()
@@ -107,14 +108,15 @@ class Pace:
     def __init__(self, nap: Callable[[float], object] = time.sleep) -> None:
         self._nap, self._nap_s, self._moved_at = nap, FIRST_NAP_S, time.monotonic()
 
-    def __call__(self, moved: bool, *, urgent: bool) -> None:
+    def __call__(self, moved: bool, longest_s: float) -> None:
+        """Go on at once after a move, else nap: longer each time, up to `longest_s`. With 0, yield at first."""
         if moved:
             self._nap_s, self._moved_at = FIRST_NAP_S, time.monotonic()
             return
         quiet_s = time.monotonic() - self._moved_at
-        if not urgent:
+        if longest_s:
             self._nap(self._nap_s if quiet_s < STANDING_AFTER_S else STANDING_NAP_S)
-            self._nap_s = min(1.25 * self._nap_s, LAST_NAP_S)
+            self._nap_s = min(1.25 * self._nap_s, longest_s)
         elif quiet_s < PATIENT_S:
             os.sched_yield()
         else:
@@ -236,7 +238,7 @@ class Engine:
         pace, was_urgent = Pace(self._nap), False
         while self._has_work():
             moved, is_urgent = poll(), self._is_urgent()
-            pace(moved or is_urgent > was_urgent, urgent=is_urgent)
+            pace(moved or is_urgent > was_urgent, 0 if is_urgent else LAST_NAP_S)
             was_urgent = is_urgent
 
 

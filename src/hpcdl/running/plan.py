@@ -253,7 +253,7 @@ class Work:
     def wait(self) -> None:
         """Block until it is complete. If it failed, every call raises the error."""
         self._operation[WAITS] = now()
-        if background.is_urgent is None:
+        if background.nap_s is None:
             need(self._operation)
         while not self._done:
             self._advance(lambda awaited: wait(awaited, self))

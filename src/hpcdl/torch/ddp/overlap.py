@@ -23,9 +23,11 @@ class InOrder:
     """
 
     def __init__(self, *, eager: bool = False) -> None:
+        """`eager` is for a rank whose computation leaves a core free, on which MPI is polled more often."""
         from hpcdl.ranks.jobs import Jobs  # starts MPI
+        from hpcdl.ranks.progress import FIRST_NAP_S, LAST_NAP_S
 
-        self._jobs = Jobs(eager=eager)
+        self._jobs = Jobs(FIRST_NAP_S if eager else LAST_NAP_S)
         self._futures: list[Future[Any]] = []
         self._writers: dict[Bucket, set[Stream]] = {}
         self._handoffs: list[Handoff] = []
