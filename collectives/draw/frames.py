@@ -9,6 +9,7 @@ from itertools import pairwise
 from math import gcd, lcm
 from typing import NamedTuple, TypeAlias
 
+from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.play import proved
 from hpcdl.collectives.schedule import Function, Reduce, Round, ScheduleError, Send, Span, cut, power_of_two
 from hpcdl.collectives.whole import Schedule, schedule
@@ -52,6 +53,13 @@ class Drawing:
     def needed(self) -> int:
         """How many ranks are counted in a block that is complete."""
         return 1 if self.schedule.collective in ("allgather", "broadcast") else self.schedule.size
+
+    def is_complete(self, rank: int, held: Held | None) -> bool:
+        """Return whether a rank holds all that it needs of a block."""
+        if held is None or self.schedule.collective not in SCANS:
+            return held is not None and len(held.ranks) == self.needed
+        terms = rank + (self.schedule.collective == "scan")
+        return not terms or held.ranks == {*range(terms)}
 
     def named(self, span: Span) -> str:
         """The blocks of a span: C, or C-E."""

@@ -158,7 +158,7 @@ def _strip(layout: _Layout, number: int) -> list[str]:
         left, before = layout.left(rank), drawing.held[max(0, number - 1)][rank]
         parts.append(_box("box", left, top, layout.width, layout.strip))
         for block, held in enumerate(row):
-            parts += _cell(layout, left, top + block * layout.height, held, held != before[block])
+            parts += _cell(layout, left, top + block * layout.height, rank, held, held != before[block])
         cuts = "".join(f"M{left:.1f} {top + cut * layout.height:.1f}h{layout.width:.1f}" for cut in range(1, blocks))
         parts.append(f'<path class="cut" d="{cuts}"/>' if cuts else "")
         parts.append(_box("edge", left, top, layout.width, layout.strip))
@@ -169,11 +169,12 @@ def _strip(layout: _Layout, number: int) -> list[str]:
     return list(filter(None, parts))
 
 
-def _cell(layout: _Layout, left: float, top: float, held: Held | None, changed: bool) -> list[str]:
+def _cell(layout: _Layout, left: float, top: float, rank: int, held: Held | None, changed: bool) -> list[str]:
     if held is None:
         return []
     counted, needed = len(held.ranks), layout.drawing.needed
-    bar, fill = layout.width * counted / needed, colour(counted, needed)
+    bar, fill = layout.width * counted / needed, colour(min(counted, needed - 1), needed)
+    fill = COMPLETE if layout.drawing.is_complete(rank, held) else fill
     parts = [f'<rect x="{left:.1f}" y="{top:.1f}" width="{bar:.1f}" height="{layout.height:g}" fill="{fill}"/>']
     if len(layout.drawing.blocks) <= MOST_NAMED:
         middle, base = left + layout.width / 2, top + layout.height / 2 + 4
@@ -182,9 +183,7 @@ def _cell(layout: _Layout, left: float, top: float, held: Held | None, changed: 
 
 
 def colour(counted: int, needed: int) -> str:
-    """Of a block that counts so many ranks: from yellow to orange, and blue when it has all that it needs."""
-    if counted == needed:
-        return COMPLETE
+    """Of a block that counts so many ranks: from yellow to orange, while it lacks some that it needs."""
     share = (counted - 1) / max(1, needed - 2)
     pairs = [(int(FEW[at : at + 2], 16), int(MANY[at : at + 2], 16)) for at in (1, 3, 5)]
     return "#" + "".join(f"{round(few + share * (many - few)):02x}" for few, many in pairs)

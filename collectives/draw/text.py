@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Sequence
 
+from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.whole import counts
 
 from .frames import Drawing, Held, block_name
@@ -50,7 +51,7 @@ def _round(drawing: Drawing, number: int, tables: bool, width: int) -> str:
         lines = [_wrapped(f"round {number}  " + "  ".join(words), width, "   ").replace("\0", " ")]
     held = drawing.held[number]
     if not tables:
-        done = [sum(one is not None and len(one.ranks) == drawing.needed for one in row) for row in held.values()]
+        done = [sum(drawing.is_complete(rank, one) for one in row) for rank, row in held.items()]
         few, many = min(done), max(done)
         complete = str(few) if few == many else f"{few} to {many}"
         return "\n".join([*lines, f"   complete on each rank: {complete} of {len(drawing.blocks)} blocks"])
@@ -66,7 +67,7 @@ def _cell(drawing: Drawing, held: Held | None, before: Held | None) -> str:
     if held is None:
         return "-"
     names = "".join(map(str, sorted(held.ranks))) if _digits(drawing) else str(len(held.ranks))
-    everybody = len(held.ranks) == drawing.needed > 1
+    everybody = len(held.ranks) == drawing.needed > 1 and drawing.schedule.collective not in SCANS
     return ("all" if everybody else names) + "*" * (held != before)
 
 

@@ -2,6 +2,7 @@
 
 import os
 import pty
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -196,3 +197,27 @@ def test_log_lines_tell_rank_and_host_and_only_rank_0_says_how_it_goes() -> None
         ahead = f"[rank {rank} on {host()}] "
         assert [line for line in lines if line.startswith(ahead)] == [f"{ahead}{line}" for line in said]
     assert [line for line in lines if not line.startswith("[rank ")] == ["hpcdl: note: alone"] * 2
+
+
+@pytest.mark.parametrize("collective", ["scan", "exscan"])
+def test_verify_and_draw_offer_the_scans(collective: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for algorithm in ("doubling", "chain"):
+        assert main(["verify", algorithm, "5", "--collective", collective]) == 0
+        assert "counted once on each later rank" in capsys.readouterr().out
+    picture = tmp_path / "scan.svg"
+    for algorithm in ("doubling", "chain"):
+        assert main(["draw", algorithm, "4", "--collective", collective]) == 0
+        last = [line for line in capsys.readouterr().out.splitlines() if line.startswith("  A ")][-1]
+        sums = ["0", "01", "012", "0123"] if collective == "scan" else ["0", "0", "01", "012"]
+        assert last.replace("*", "").split()[1:] == sums
+        assert main(["draw", algorithm, "4", "--collective", collective, "--svg", str(picture)]) == 0
+        assert f"{collective} by {algorithm} on 4 ranks" in picture.read_text()
+    assert main(["draw", "chain", "20", "--collective", collective]) == 0
+    assert len({*re.findall("complete on each rank: (.*) of (.*) blocks", capsys.readouterr().out)[-1]}) == 1
+    for words in (
+        ["verify", "ring", "4"],
+        ["verify", "radix", "4"],
+        ["draw", "chain", "4", "--html", str(tmp_path / "scan.html")],
+    ):
+        assert main([*words, "--collective", collective]) == 2
+        assert collective in capsys.readouterr().err

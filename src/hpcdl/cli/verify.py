@@ -7,6 +7,7 @@ from hpcdl.cli.agreed import Refused, complain
 from hpcdl.cli.draw import add_schedule, options_of
 from hpcdl.cli.memory import check_memory
 from hpcdl.collectives import Schedule, ScheduleError, find, radix_schedule, schedule, verify
+from hpcdl.collectives.catalogue import SCANS
 
 # At each limit a proof takes several minutes. Of memory it takes over 100 bytes an element and 200 a message.
 MOST_RANKS, MOST_ELEMENTS, MOST_MESSAGES = 2**16, 50_000_000, 40_000_000
@@ -42,7 +43,10 @@ def run(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         raise Refused(str(error)) from error
     name = algorithm if isinstance(algorithm, str) else find(algorithm).name
-    print(f"{name} on {ranks} ranks is right: no deadlock, every rank counted once, the same bits on all ranks")
+    holds = "every rank counted once, the same bits on all ranks"
+    if arguments.collective in SCANS:
+        holds = f"every rank counted once on each later rank{' and on itself' * (arguments.collective == 'scan')}"
+    print(f"{name} on {ranks} ranks is right: no deadlock, {holds}")
     return 0
 
 
@@ -53,7 +57,11 @@ def check_size(asked: Schedule) -> None:
         some = asked.group[:: max(1, size // 4)]
         messages = size * sum(len(steps) for rank in some for steps in asked.rounds(rank)) // (2 * len(some))
     else:
-        messages = size * asked.algorithm.cost(size, 1).messages // (1 if asked.collective == "allreduce" else 2)
+        messages = (
+            size
+            * asked.algorithm.cost(size, 1).messages
+            // (1 if asked.algorithm.whole or asked.collective == "allreduce" else 2)
+        )
     if messages > MOST_MESSAGES:
         raise Refused(f"verify takes at most {MOST_MESSAGES:,} messages, but {what} sends about {messages:,}")
     check_memory(f"the proof of {what}", 100 * size * asked.n + 200 * messages, "use fewer ranks or a smaller --n")

@@ -12,6 +12,7 @@ from typing import Any
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import OWN, count, named, parse_nodes, whole
 from hpcdl.collectives import COLLECTIVES, Schedule, radix_schedule, schedule
+from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.draw import MOST_RANKS, drawn, evenly, page_data, svg, text
 
 NO_SCHEDULE = {
@@ -39,7 +40,7 @@ def add_schedule(parser: argparse.ArgumentParser) -> None:
     option("ranks", type=count, metavar="RANKS", help="how many")
     option("--n", type=whole, metavar="N", help="the vector's elements (a few for each rank)")
     option("--nodes", type=parse_nodes, metavar="NxN|N+N", help="8x2: 8 nodes of 2 ranks; 3+1: one of 3, one of 1")
-    option("--collective", choices=COLLECTIVES, default="allreduce", help="(%(default)s)")
+    option("--collective", choices=COLLECTIVES + SCANS, default="allreduce", help="(%(default)s)")
     option("--root", type=whole, default=0, metavar="RANK", help="of reduce and broadcast (%(default)s)")
 
 
@@ -51,6 +52,11 @@ def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
         raise ValueError("--root requires --collective reduce or broadcast")
     if arguments.nodes and len(arguments.nodes) > arguments.ranks:
         raise ValueError(f"--nodes names {len(arguments.nodes)} nodes, more than the {arguments.ranks} ranks")
+    if arguments.algorithm == "radix" and arguments.collective in SCANS:
+        raise ValueError(
+            f"radix runs {arguments.collective} as an allgather, after which each rank adds its own terms: "
+            "pass --collective allgather, or take doubling or chain"
+        )
     return {"nodes": arguments.nodes, "collective": arguments.collective, "root": arguments.root}
 
 
@@ -76,9 +82,10 @@ def asked_for(arguments: argparse.Namespace) -> Schedule:
     size, given = arguments.ranks, options_of(arguments)
     if size > MOST_RANKS:
         raise ValueError(f"{size} ranks side by side would be unreadable: draw at most {MOST_RANKS}")
+    for name in (arguments.algorithm, arguments.collective):
+        if arguments.html and name in ("radix", *SCANS):
+            raise ValueError(f"the page does not have {name}: draw it as text, or with --svg")
     if arguments.algorithm == "radix":
-        if arguments.html:
-            raise ValueError("the page does not have radix: draw it as text, or with --svg")
         return radix_schedule(size, size if arguments.n is None else arguments.n, **given)
     if arguments.n is None:
         return evenly(arguments.algorithm, size, **given)
