@@ -49,7 +49,7 @@ class Probe(NamedTuple):
     def dependence(self, most: int, factor: float = LOUD, *, crops: bool = True, lends: bool = True) -> str | None:
         """Say how the step depends on the others, on tensors of at most `most` elements. Raise what the step raises.
 
-        The others' gradients change by `factor`. Without `crops` larger tensors are left out. With `lends` the others get
+        The others' gradients change by `factor`. Without `crops` larger tensors are left out. With `lends` they get
         a state like that of the own tensors.
         """
         own, others = ([each for each in side if crops or each.numel() <= most] for side in (self.own, self.others))
