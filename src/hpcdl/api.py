@@ -9,7 +9,7 @@ Common to all of them:
 - `comm` is an mpi4py intracommunicator, MPI.COMM_WORLD if not given.
 - They work in place, unless an `out` array is given: then x is left as it is. `out` may have any shape with the right
   number of elements. `gather`, `scatter`, `alltoall` and the calls whose names end in v return a new array instead of
-  working in place; `allgatherv` and `alltoallv` only have the blocking form.
+  working in place.
 - `algorithm` is one of `hpcdl.algorithms()`. For the calls that return a new array it is "auto", "shared", "radix" or
   "direct", and for the scans "auto", "shared", "radix", "doubling" or "chain".
 - All ranks call the same collectives in the same order. Those that disagree get the same `MismatchError`; where an
@@ -259,89 +259,245 @@ def plan_alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: 
 
 
 def gatherv(
-    x: Array, comm: Comm = None, *, counts: Counts = None, root: int = 0, algorithm: str = "auto", out: Array = None
+    x: Array,
+    comm: Comm = None,
+    *,
+    counts: Counts = None,
+    displs: Counts = None,
+    root: int = 0,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Array:
     """Concatenate arrays whose first dimensions differ from rank to rank, on the root; the other ranks return None.
 
     The root returns `out` or a new array. `counts` are the rows of every rank; any rank may pass them, and none has to.
-    A scalar counts as one row.
+    A scalar counts as one row. With `displs`, `counts` and `out` on the root, rank r's rows go to `out[displs[r]:]`,
+    and the rest of `out` is left as it is.
     """
-    from hpcdl.running import rooted, uneven
+    from hpcdl.running import exchanged, rooted, uneven
 
-    return uneven.run(comm, rooted.steps, "gatherv", x, counts, algorithm, out, root)
+    return uneven.run(comm, exchanged.steps, rooted.Rooted, "gatherv", x, counts, displs, algorithm, out, root)
 
 
 def igatherv(
-    x: Array, comm: Comm = None, *, counts: Counts = None, root: int = 0, algorithm: str = "auto", out: Array = None
+    x: Array,
+    comm: Comm = None,
+    *,
+    counts: Counts = None,
+    displs: Counts = None,
+    root: int = 0,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Work:
     """Start a non-blocking `gatherv`, and return its `Work`."""
-    from hpcdl.running import rooted
+    from hpcdl.running import exchanged, rooted
 
-    return rooted.start(comm, "gatherv", x, counts, algorithm, out, root)
+    return exchanged.start(comm, rooted.Rooted, "gatherv", x, counts, displs, algorithm, out, root)
 
 
 def plan_gatherv(
-    x: Array, comm: Comm = None, *, counts: Counts = None, root: int = 0, algorithm: str = "auto", out: Array = None
+    x: Array,
+    comm: Comm = None,
+    *,
+    counts: Counts = None,
+    displs: Counts = None,
+    root: int = 0,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Plan:
     """Return a persistent `gatherv` of these arrays, as a `Plan`."""
-    from hpcdl.running import rooted
+    from hpcdl.running import exchanged, rooted
 
-    return rooted.plan(comm, "gatherv", x, counts, algorithm, out, root)
+    return exchanged.plan(comm, rooted.Rooted, "gatherv", x, counts, displs, algorithm, out, root)
 
 
 def scatterv(
-    x: Array, counts: Counts = None, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None
+    x: Array,
+    counts: Counts = None,
+    comm: Comm = None,
+    *,
+    displs: Counts = None,
+    root: int = 0,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Array:
     """Send the first `counts[0]` rows of the root's x to rank 0, the next `counts[1]` to rank 1, and so on.
 
     Returns this rank's rows, in `out` or a new array. Only the root needs `counts`, and only its x is read. The other
-    ranks pass None and an `out`, or an x with the root's type and any number of rows of the same shape.
+    ranks pass None and an `out`, or an x with the root's type and any number of rows of the same shape. With `displs`
+    on the root, rank r's rows begin at `x[displs[r]]`.
     """
-    from hpcdl.running import rooted, uneven
+    from hpcdl.running import exchanged, rooted, uneven
 
-    return uneven.run(comm, rooted.steps, "scatterv", x, counts, algorithm, out, root)
+    return uneven.run(comm, exchanged.steps, rooted.Rooted, "scatterv", x, counts, displs, algorithm, out, root)
 
 
 def iscatterv(
-    x: Array, counts: Counts = None, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None
+    x: Array,
+    counts: Counts = None,
+    comm: Comm = None,
+    *,
+    displs: Counts = None,
+    root: int = 0,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Work:
     """Start a non-blocking `scatterv`, and return its `Work`."""
-    from hpcdl.running import rooted
+    from hpcdl.running import exchanged, rooted
 
-    return rooted.start(comm, "scatterv", x, counts, algorithm, out, root)
+    return exchanged.start(comm, rooted.Rooted, "scatterv", x, counts, displs, algorithm, out, root)
 
 
 def plan_scatterv(
-    x: Array, counts: Counts = None, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None
+    x: Array,
+    counts: Counts = None,
+    comm: Comm = None,
+    *,
+    displs: Counts = None,
+    root: int = 0,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Plan:
     """Return a persistent `scatterv` of these arrays, as a `Plan`."""
-    from hpcdl.running import rooted
+    from hpcdl.running import exchanged, rooted
 
-    return rooted.plan(comm, "scatterv", x, counts, algorithm, out, root)
+    return exchanged.plan(comm, rooted.Rooted, "scatterv", x, counts, displs, algorithm, out, root)
 
 
 def allgatherv(
-    x: Array, comm: Comm = None, *, counts: Sequence[int] | None = None, algorithm: str = "auto", out: Array = None
+    x: Array,
+    comm: Comm = None,
+    *,
+    counts: Counts = None,
+    displs: Counts = None,
+    algorithm: str = "auto",
+    out: Array = None,
 ) -> Array:
     """Concatenate arrays whose first dimensions differ from rank to rank, in `out` or a new array, on all ranks.
 
     `counts` are the rows of every rank. If no rank passes them they are exchanged first. A scalar counts as one row.
+    With `displs`, `counts` and `out`, rank r's rows go to `out[displs[r]:]`, and x may be a part of `out`.
     """
-    from hpcdl.running import uneven
+    from hpcdl.running import exchanged, uneven
 
-    return uneven.run(comm, uneven.allgatherv, x, counts, algorithm, out)
+    return uneven.run(comm, exchanged.steps, uneven.Allgatherv, x, counts, displs, algorithm, out)
+
+
+def iallgatherv(
+    x: Array,
+    comm: Comm = None,
+    *,
+    counts: Counts = None,
+    displs: Counts = None,
+    algorithm: str = "auto",
+    out: Array = None,
+) -> Work:
+    """Start a non-blocking `allgatherv`, and return its `Work`."""
+    from hpcdl.running import exchanged, uneven
+
+    return exchanged.start(comm, uneven.Allgatherv, x, counts, displs, algorithm, out)
+
+
+def plan_allgatherv(
+    x: Array,
+    comm: Comm = None,
+    *,
+    counts: Counts = None,
+    displs: Counts = None,
+    algorithm: str = "auto",
+    out: Array = None,
+) -> Plan:
+    """Return a persistent `allgatherv` of these arrays, as a `Plan`."""
+    from hpcdl.running import exchanged, uneven
+
+    return exchanged.plan(comm, uneven.Allgatherv, x, counts, displs, algorithm, out)
 
 
 def alltoallv(
-    x: Array, counts: Sequence[int], comm: Comm = None, *, algorithm: str = "auto", out: Array = None
+    x: Array,
+    counts: Sequence[int],
+    comm: Comm = None,
+    *,
+    displs: Counts = None,
+    algorithm: str = "auto",
+    out: Array = None,
+    out_counts: Counts = None,
+    out_displs: Counts = None,
 ) -> tuple[Array, list[int]]:
     """Send the first `counts[0]` rows of x to rank 0, the next `counts[1]` to rank 1, and so on.
 
-    Returns the rows received, in `out` or a new array, and how many came from each rank.
+    Returns the rows received, in `out` or a new array, and how many came from each rank. Those must be `out_counts`, if
+    it is given. With `displs` the rows for rank r begin at `x[displs[r]]`; with `out_displs`, `out_counts` and `out`,
+    those from rank r go to `out[out_displs[r]:]`.
     """
-    from hpcdl.running import uneven
+    from hpcdl.running import exchanged, uneven
 
-    return uneven.run(comm, uneven.alltoallv, x, counts, algorithm, out)
+    sides = uneven.Side(x, counts, displs), uneven.Side(out, out_counts, out_displs)
+    return uneven.run(comm, exchanged.steps, uneven.Alltoallv, *sides, algorithm)
+
+
+def ialltoallv(
+    x: Array,
+    counts: Sequence[int],
+    comm: Comm = None,
+    *,
+    displs: Counts = None,
+    algorithm: str = "auto",
+    out: Array = None,
+    out_counts: Counts = None,
+    out_displs: Counts = None,
+) -> Work:
+    """Start a non-blocking `alltoallv`, and return its `Work`."""
+    from hpcdl.running import exchanged, uneven
+
+    sides = uneven.Side(x, counts, displs), uneven.Side(out, out_counts, out_displs)
+    return exchanged.start(comm, uneven.Alltoallv, *sides, algorithm)
+
+
+def plan_alltoallv(
+    x: Array,
+    counts: Sequence[int],
+    comm: Comm = None,
+    *,
+    displs: Counts = None,
+    algorithm: str = "auto",
+    out: Array = None,
+    out_counts: Counts = None,
+    out_displs: Counts = None,
+) -> Plan:
+    """Return a persistent `alltoallv` of these arrays, as a `Plan`."""
+    from hpcdl.running import exchanged, uneven
+
+    sides = uneven.Side(x, counts, displs), uneven.Side(out, out_counts, out_displs)
+    return exchanged.plan(comm, uneven.Alltoallv, *sides, algorithm)
+
+
+def alltoallw(
+    x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto"
+) -> Sequence[Array]:
+    """Send the array `x[r]` to rank r, receive that rank's into `out[r]`, and return `out`.
+
+    Each may have its own shape, layout and type, such as a view of a larger array, or be None for nothing. The two ends
+    of a piece must have the same type and number of elements. All of x is read before `out` is written.
+    """
+    from hpcdl.running import exchanged, uneven
+
+    received: Sequence[Array] = uneven.run(comm, exchanged.steps, uneven.Alltoallw, x, out, algorithm)
+    return received
+
+
+def ialltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Work:
+    """Start a non-blocking `alltoallw`, and return its `Work`."""
+    from hpcdl.running import exchanged, uneven
+
+    return exchanged.start(comm, uneven.Alltoallw, x, out, algorithm)
+
+
+def plan_alltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Plan:
+    """Return a persistent `alltoallw` of these arrays, as a `Plan`."""
+    from hpcdl.running import exchanged, uneven
+
+    return exchanged.plan(comm, uneven.Alltoallw, x, out, algorithm)
 
 
 def barrier(comm: Comm = None) -> None:

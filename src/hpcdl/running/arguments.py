@@ -23,6 +23,7 @@ from hpcdl.ranks.memory import lent_ranges
 from hpcdl.running.compiled import Compiled, compiled_for, of_kind
 from hpcdl.running.ipc import PEER, Peers, offer
 from hpcdl.running.native import op_name
+from hpcdl.running.parts import Parts, as_given
 from hpcdl.running.relay import Relayed
 from hpcdl.running.signature import rows_of_each
 from hpcdl.running.turn import Turn
@@ -192,14 +193,16 @@ class Arrays:
 
     def __init__(self, own: Channel, collective: str, x: Array, out: Array, root: int) -> None:
         x, out, gets = _roles(own, collective, x, out, root)
-        self._result = None if not gets else x if out is None else out
+        self._result = None if not gets else x if out is None else out.given if type(out) is Parts else out
         reduced, broadcasts = collective in _REDUCING, collective == "broadcast" and own.rank == root
-        self.x = self.target = Given(x, writable=out is None and gets and not broadcasts, reduced=reduced)
+        self.x = self.target = as_given(
+            x, is_read=True, writable=out is None and gets and not broadcasts, reduced=reduced
+        )
         if broadcasts and out is None and (self.x.look.read_only or self.x.look.overlaps_itself()):
             out = new_like(x, self.x.look.shape)  # most algorithms also pass the data through the root's array
         self._share: slice | None = None
         if out is not None:
-            self.target = Given(out, reduced=reduced)
+            self.target = as_given(out, is_read=False, reduced=reduced)
             self._check_out(collective)
         if self.x.device is not None:
             device = device_of(self.x.flat)

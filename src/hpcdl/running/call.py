@@ -255,7 +255,8 @@ def plan_bound(own: Channel, binding: Callable[[], Bound]) -> Plan:
 
 def _slot_bytes(own: Channel, compiled: Compiled) -> tuple[int, int]:
     """Return how long the slots of a plan's two queues must be."""
-    nbytes = whole_lines(compiled.about.nbytes)
+    # In an alltoallv each rank has another length, and all must ask for the same slots.
+    nbytes = own.slot_bytes if compiled.signature.collective == "alltoallv" else whole_lines(compiled.about.nbytes)
     if compiled.rides:
         collective = compiled.signature.collective
         from_each = collective in ("gather", "scatter", "scan", "exscan")

@@ -1,0 +1,122 @@
+"""Several arrays that stand for the x or the out of one call: pieces at displacements, or a list of arrays.
+
+They travel packed into one array, as does any array that is not contiguous.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from math import prod
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from hpcdl.arrays.host import Array
+from hpcdl.arrays.vector import Given, element_of, family, is_on_device, new_like
+from hpcdl.errors import UnsupportedArrayError
+
+ALIGNMENT = 16
+"""Of each array among the packed bytes: torch cannot view bytes at any offset as another type."""
+
+
+class Parts(NamedTuple):
+    """The caller's arrays, each with its place in the packed one."""
+
+    given: Any
+    """What the caller has passed, and gets back."""
+    packed: Array
+    pairs: Sequence[tuple[Array, Array]]
+
+
+class GivenParts(Given):
+    """`Parts` as one vector. As the x of a call they are read at once."""
+
+    def __init__(self, parts: Parts, *, is_read: bool) -> None:
+        super().__init__(parts.packed, reduced=False)
+        self._pairs = parts.pairs
+        self.packed, self._is_copied = True, self.packed  # records with gaps are copied once more
+        if is_read:
+            self.pack()
+
+    def pack(self) -> None:
+        """Fetch the parts' elements."""
+        for part, place in self._pairs:
+            family(place)[0].put(place, part)
+        if self._is_copied:
+            super().pack()
+
+    def unpack(self) -> None:
+        """Give the parts their elements."""
+        if self._is_copied:
+            super().unpack()
+        for part, place in self._pairs:
+            owner = family(part)[0]
+            owner.put(part, place)
+            owner.mark_changed(part)
+
+
+def as_given(x: Array, *, is_read: bool, writable: bool = True, reduced: bool = True) -> Given:
+    """Return an array or `Parts` as a vector."""
+    return GivenParts(x, is_read=is_read) if type(x) is Parts else Given(x, writable=writable, reduced=reduced)
+
+
+def displaced(name: str, x: Array, row: Sequence[int], counts: Sequence[int], displs: Sequence[int]) -> Parts:
+    """Return the pieces of "x" or "out" that have so many rows and begin at these. Raise if there are none such."""
+    array, size = _checked(x, writable=name == "out"), prod(row)
+    if tuple(array.shape[1:]) != tuple(row) or not array.shape:
+        if not (array.is_contiguous() if hasattr(array, "is_contiguous") else array.flags.c_contiguous):
+            raise ValueError(
+                f"with displacements {name} must have rows of the shape {tuple(row)} or be contiguous, got the shape "
+                f"{tuple(array.shape)}"
+            )
+        rows = prod(array.shape) // size if size else max(displs) + max(counts)
+        array = array.reshape(-1)[: rows * size].reshape(rows, *row)
+    pieces = sorted((displs[rank], displs[rank] + count, rank) for rank, count in enumerate(counts) if count)
+    for _, end, rank in pieces:
+        if end > len(array):
+            raise ValueError(f"rank {rank}'s piece ends at row {end}, but {name} has {len(array)} rows")
+    for (_, end, one), (start, _, other) in pairwise(pieces if name == "out" else ()):
+        if start < end:
+            raise ValueError(f"the pieces of ranks {one} and {other} overlap in out, at row {start}")
+    packed, edges = new_like(array, (sum(counts), *row)), [*accumulate(counts, initial=0)]
+    return Parts(x, packed, [(array[start:end], packed[edges[rank] : edges[rank + 1]]) for start, end, rank in pieces])
+
+
+class Listed:
+    """An array or None for each rank, of any shapes and types, to be packed as bytes."""
+
+    def __init__(self, name: str, arrays: Any, ranks: int) -> None:
+        if not isinstance(arrays, list | tuple) or len(arrays) != ranks:
+            got = f"{len(arrays)}" if isinstance(arrays, list | tuple) else f"a {type(arrays).__name__}"
+            raise ValueError(f"{name} must be a list of {ranks} arrays, one or None for each rank, got {got}")
+        self._given = arrays
+        self.arrays = [None if each is None else _checked(each, writable=name == "out") for each in arrays]
+        self.nbytes = [0 if each is None else prod(each.shape) * each.dtype.itemsize for each in self.arrays]
+        self.types = [str(element_of(each)) if n else "" for each, n in zip(self.arrays, self.nbytes, strict=True)]
+        self.lengths = tuple(-(-each // ALIGNMENT) * ALIGNMENT for each in self.nbytes)
+        """Of their places among the packed bytes."""
+
+    @property
+    def checksums(self) -> list[int]:
+        """Of the types."""
+        return [crc32(each.encode()) for each in self.types]
+
+    def parts(self, like: Array) -> Parts:
+        """Return them with a new array of bytes, of the library and device of `like`."""
+        owner = family(like)[0]
+        packed, pairs = owner.empty(like, sum(self.lengths), "uint8"), []
+        for array, start, nbytes in zip(self.arrays, accumulate(self.lengths, initial=0), self.nbytes, strict=False):
+            if nbytes:
+                if family(array)[0] is not owner or is_on_device(array) != is_on_device(like):
+                    raise UnsupportedArrayError("the arrays of x and out must be of one library, and on one device")
+                pairs.append((array, packed[start : start + nbytes].view(array.dtype).reshape(array.shape)))
+        return Parts(self._given, packed, pairs)
+
+
+def _checked(x: Array, *, writable: bool) -> Array:
+    owner, array = family(x)
+    element_of(array)  # which refuses objects
+    look = owner.look(array)
+    if writable and (look.read_only or look.overlaps_itself()):
+        raise UnsupportedArrayError("a read-only array, or one whose elements share memory, cannot hold the result")
+    return array.detach() if hasattr(array, "detach") else array
