@@ -211,3 +211,12 @@ def test_what_the_library_writes_is_what_is_read(tmp_path: Path, told: Told) -> 
     assert found["slowest"]["name"].startswith("rank 1 on ")
     assert found["slowest"]["others_waited_us"] > 5 * 20_000  # of 10 times, to which the others may be late too
     assert found["operations"] >= 20 + 5 + 1
+
+
+def test_exposed_communication_is_told_from_hidden(told, summary):
+    bucket = {"started": True, "bytes": 1 << 20}
+    parts = [event(0, 0, 40, exposed_us=0, **bucket), event(0, 30, 60, number=2, exposed_us=20, **bucket)]
+    parts += [event(0, 65, 10, number=3), event(0, 0, 200, number=4, started=True, exposed_us=0, bytes=8)]
+    (rank,) = summary(*parts)["ranks"]
+    assert (rank["exposed_us"], rank["hidden_us"], rank["outside_us"]) == (25, 65, 175)
+    assert "25 us exposed (12.5% of the time), 65 us hidden" in told(*parts).replace(".0 us", " us")

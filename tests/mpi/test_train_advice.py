@@ -44,14 +44,16 @@ def lines(comm, waited_s, **options):
     ids=str,
 )
 def test_a_run_that_communicates_much_is_told_what_helps(comm, monkeypatch, options):
+    monkeypatch.setattr(communication.Meter, "read", lambda *_: (0.9, 0.0))  # which times sharded steps
     monkeypatch.setattr(communication, "measure_link", lambda comm: Link(0.1, 1e-3, 0))
-    head, best, *_ = lines(comm, 0.9, **options)
+    head, best, *_ = (line for line in lines(comm, 0.9, **options) if not line.startswith("exposed"))
     assert head.startswith("communication took") and best.startswith("  --") and best.endswith("times as fast")
 
 
 def test_others_are_told_of_a_slow_rank_or_nothing(comm):
-    assert "rank 1 is the slowest" in lines(comm, [0.9, 0.01][comm.rank])[0]
-    assert len(lines(comm, 0.3)) == 1
+    assert "rank 1 is the slowest" in lines(comm, [0.9, 0.01][comm.rank])[1]
+    exposed, _ = lines(comm, 0.3)
+    assert exposed.startswith("exposed communication 300 ms a step (30% of it), hidden by computation ")
 
 
 def test_all_ranks_get_the_same_link(comm):

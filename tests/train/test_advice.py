@@ -115,3 +115,15 @@ def test_where_waiting_cannot_be_told_apart_the_link_decides():
     waiting = replace(run(mode="backup-workers"), times=Times(5.0, 4.0, None))
     assert advice(waiting)[0].startswith("communication took about 80%")
     assert advice(replace(waiting, link=Link(1e-5, 8 / 100e9, 0))) == []
+
+
+def test_only_exposed_communication_is_counted(monkeypatch):
+    """A step computes for 3 s and waits for 2, and backward hides another 2."""
+    monkeypatch.setattr("hpcdl.train.advice.MOST_OPTIONS", 99)
+    observed = replace(run(), times=Times(5.0, 2.0, 2.0, hidden_s=2.0))
+    assert advice(observed)[0].startswith("communication took 40% of the time")
+    gains = expected_gains(observed)
+    assert gains["--wire-dtype bfloat16"] == pytest.approx(5 / 3, rel=0.02)  # backward hides all that remains
+    assert gains["--batch-size 512"] == pytest.approx(5 / 3)
+    assert gains["--mode local"] == pytest.approx(5 / (3 + 4 / 8), rel=0.01)  # every 8 steps, and nothing hidden
+    assert advice(replace(observed, times=Times(5.0, 0.1, 0.1, hidden_s=4.0))) == []

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import Any, TypeAlias
 
 from hpcdl.choosing.units import columns, show_bytes, show_seconds
 from hpcdl.cli.trace_file import Event, Trace, load
+from hpcdl.watching.exposure import Call, exposure, length
 
 # Of hundreds of ranks or kinds of call the table shows the first.
 MOST_LINES = 20
@@ -57,8 +57,12 @@ def summarise(trace: Trace) -> Row:
         (beside if each.beside else blocking)[each.rank].append(each)
     rows = []
     for rank in sorted(names):
-        inside = length((each.start, each.end) for each in blocking[rank])
-        waiting = length((each.start, each.start + each.waited) for each in blocking[rank])
+        # A call that was started counts as blocking from when the rank stopped for it.
+        stops = [(each, each.start) for each in blocking[rank]] + [
+            (each, each.end - each.exposed) for each in beside[rank]
+        ]
+        inside, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
+        waiting = length((stop, each.start + each.waited) for each, stop in stops if stop < each.start + each.waited)
         rows.append(
             {
                 "rank": rank,
@@ -66,6 +70,8 @@ def summarise(trace: Trace) -> Row:
                 "waiting_us": waiting,
                 "moving_us": inside - waiting,
                 "outside_us": end - begin - inside,
+                "exposed_us": inside,
+                "hidden_us": hidden,
                 "beside_us": length((each.start, each.end) for each in beside[rank]),
                 "came_last": late.times[rank],
                 "others_waited_us": late.blame(rank),
@@ -79,15 +85,6 @@ def summarise(trace: Trace) -> Row:
         "slowest": late.slowest(rows),
         "left_out": left_out,
     }
-
-
-def length(spans: Iterable[Span]) -> float:
-    """How long they are together, where they overlap counted once."""
-    total, reached = 0.0, -math.inf
-    for start, end in sorted(spans):
-        total += max(0.0, end - max(start, reached))
-        reached = max(reached, end)
-    return total
 
 
 def meetings(events: Sequence[Event]) -> list[list[Event]]:
@@ -184,7 +181,7 @@ def table(file: str, report: Row) -> str:
         times = [us(row["total_us"]), us(row["waiting_us"])]
         cells.append((row["collective"], row["algorithm"] or "-", row["size"], row["calls"], *times))
     lines += [*columns(cells, left=3), *more(found, "kinds of call")]
-    lines += ["calls and times are those of all ranks together", "", slowest(report)]
+    lines += ["calls and times are those of all ranks together", "", communication(report), slowest(report)]
     for rank, count in report["left_out"].items():
         lines.append(f"{count} operations of rank {rank} are not in the file, which had reached its largest size")
     return "\n".join(lines)
@@ -198,6 +195,15 @@ def us(time_us: float) -> str:
 def more(rows: Sequence[Row], what: str) -> list[str]:
     """How many are not shown."""
     return [f"... and {len(rows) - MOST_LINES} {what} more: see --json"] if len(rows) > MOST_LINES else []
+
+
+def communication(report: Mapping[str, Any]) -> str:
+    """Return a sentence on exposed and hidden communication, as means over the ranks."""
+    exposed, hidden = (fmean(row[name] for row in report["ranks"]) for name in ("exposed_us", "hidden_us"))
+    share = exposed / (report["span_us"] or 1.0)
+    return (
+        f"communication of a rank: {us(exposed)} exposed ({share:.1%} of the time), {us(hidden)} hidden by computation"
+    )
 
 
 def slowest(report: Mapping[str, Any]) -> str:

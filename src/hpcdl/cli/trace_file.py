@@ -32,6 +32,8 @@ class Event:
     """What the other ranks' parts in it have in common, with the communicator."""
     at: str
     nbytes: int
+    exposed: float = 0.0
+    """At its end, for how long the rank had stopped for an operation that ran `beside` it."""
 
 
 class Trace(NamedTuple):
@@ -112,4 +114,5 @@ def _event(found: dict[str, Any], threads: dict[int, int]) -> Event:
         operation=(name, int(about["number"]), int(about.get("run", 0))),
         at=str(about["at"]),
         nbytes=about["bytes"],
+        exposed=max(0, min(length, about.get("exposed_us", 0))),
     )

@@ -31,7 +31,7 @@ from hpcdl.running.ipc import PEER
 from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish
 from hpcdl.running.script import MORE, OUT, X, whole_lines
 from hpcdl.running.shortcut import shortcut, shortcut_check
-from hpcdl.watching.record import ABOUT, CAME, ENDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.watching.record import ABOUT, CAME, ENDED, NEEDED, NUMBER, WAITS, About, Operation, begin, now
 
 _NUMPY_OR_NONE = ndarray, type(None)
 _TO_OR_FROM_ROOT = frozenset(("reduce", "gather", "scatter"))
@@ -175,6 +175,7 @@ class _QueuedWork(Work):
     def __init__(self, own: Channel, begun: tuple[Any, ...], result: Any, held: object) -> None:
         self._own, self._operation = own, begun[2]
         self._operation[WAITS] = 0
+        self._operation.append(0)  # NEEDED
         self._call = [(begun, result, held)]  # one thread gets to pop it, which is cheaper than a lock
         in_flight[self] = own
         if engine.idle:
@@ -184,6 +185,7 @@ class _QueuedWork(Work):
         return (bool(self._call) or self._has_steps) and super().is_neglected(before_ns)  # else `wait` is at it
 
     def wait(self) -> None:
+        self._operation[NEEDED] = self._operation[NEEDED] or now()
         if not self._try(KERNEL_WAIT_NS):
             super().wait()
 

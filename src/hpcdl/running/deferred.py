@@ -38,6 +38,10 @@ class _Deferred(Work):
         finally:
             del in_flight[self]
 
+    @property
+    def has_ended(self) -> bool:
+        return self._error is not None or (self._work is not None and self._work.has_ended)
+
     def drive(self) -> bool:
         if self._work is not None:
             return self._work.drive()

@@ -25,10 +25,11 @@ CPU_S = {"wire_dtype": 1e-9, "powersgd": 15e-9, "topk": 10e-9, "dgc": 7e-9, "chu
 
 
 class Step(NamedTuple):
-    """One rank's time in a step, and how much of it the rank waited for messages."""
+    """One rank's time in a step, how much of it the rank waited for messages, and how long they overlapped."""
 
     seconds: float
     waited_s: float
+    hidden_s: float = 0.0
 
 
 class Times(NamedTuple):
@@ -40,6 +41,8 @@ class Times(NamedTuple):
     """The part of the waiting that is not for slower ranks; None if only the cost model can tell."""
     slowest: int | None = None
     """The rank that clearly computes longest, if one does."""
+    hidden_s: float = 0.0
+    """For how long messages were in flight while the ranks computed."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +75,15 @@ def times_of(ranks: Sequence[Sequence[Step]]) -> Times:
         sum(step.waited_s for own in ranks for step in own) / count,
         sum(min(step.waited_s for step in every) for every in steps) / len(steps),
         slowest if others and busy[slowest] > 1.25 * max(others) else None,
+        sum(step.hidden_s for own in ranks for step in own) / count,
+    )
+
+
+def overlap_line(times: Times) -> str:
+    """Return the line of a run's summary that tells exposed communication from hidden."""
+    return (
+        f"exposed communication {show_seconds(times.waited_s)} a step ({times.waited_s / times.step_s:.0%} of it), "
+        f"hidden by computation {show_seconds(times.hidden_s)}"
     )
 
 
@@ -104,20 +116,23 @@ def advice(run: Observed) -> list[str]:
 def expected_gains(run: Observed) -> dict[str, float]:
     """Return the speed-up of each change of options that is accepted and helps, the largest first.
 
-    The model's time for the run's own options is scaled to the measured one, and so are all others.
+    The model's time for the run's own options is scaled to the measured one, and so are all others. What backward
+    hides gains nothing by becoming shorter, and is exposed by options that exchange after backward.
     """
     options = _own(run)
     exchange_s, gains = _exchange_s(run), {}
     compute_s = max(run.times.step_s - exchange_s, 1e-9)
     if not _is_modelled(run) or not (own := _cost(run, options)).network_s:
         return {}
-    scale = (exchange_s + own.hidden_steps * compute_s) / own.network_s
+    in_backward_s = run.times.hidden_s if options.get("mode", "sync") == "sync" else 0.0
+    scale = (exchange_s + own.hidden_steps * compute_s + in_backward_s) / own.network_s
     for change in _changes(run, options):
         try:
             cost = _cost(run, options | change)
         except ConfigError:
             continue
-        exposed_s = max(0.0, scale * cost.network_s - cost.hidden_steps * compute_s)
+        hidden_s = cost.hidden_steps * compute_s + (0.0 if change.keys() & {"mode", "compress"} else in_backward_s)
+        exposed_s = max(0.0, scale * cost.network_s - hidden_s)
         gain = run.times.step_s / (compute_s + exposed_s + cost.cpu_s)
         if gain >= LEAST_GAIN:
             gains[" ".join(f"{flag(name)} {value}" for name, value in change.items())] = gain

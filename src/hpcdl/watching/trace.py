@@ -26,10 +26,10 @@ from hpcdl.watching.record import (
     CODE,
     ENDED,
     INSTRUCTION,
+    NEEDED,
     NUMBER,
     RUN,
     THREAD,
-    WAITS,
     Operation,
     boot,
     now,
@@ -95,7 +95,9 @@ class Tracer:
         more = f',"waited_us":{(operation[CAME] - began) / 1e3:.3f}' if operation[CAME] else ""
         more += f',"run":{operation[RUN]}' if operation[RUN] else ""
         more += f',"bucket":{about.bucket}' if about.bucket is not None else ""
-        more += "" if operation[WAITS] == began else ',"started":true'  # it was a Work
+        if len(operation) > NEEDED:  # it was not a blocking call
+            exposed = max(0, ended - max(began, operation[NEEDED] or ended))
+            more += f',"started":true,"exposed_us":{exposed / 1e3:.3f}'
         more += "" if operation[ENDED] else ',"unfinished":true'
         return (
             f'{{"ph":"X","name":{name},"cat":"collective","ts":{(began + self._offset - self.start) / 1e3:.3f},'

@@ -11,9 +11,10 @@ from copy import copy
 from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
+from torch import Tensor
 
 import hpcdl
-from hpcdl.torch.checksums import checksum
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.hooks import AllReduce
 from hpcdl.torch.ddp.overlap import Overlap
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 STARTED, CHANGED = 1, 2
 MOST_MISSES = 3
 """A bucket that has changed so many times in a row is no longer sent ahead."""
+COLUMNS = 509
+"""A prime, so that no row or column of a weight matrix falls into one of them."""
 
 
 class Ahead:
@@ -36,7 +39,7 @@ class Ahead:
         self._allreduce = copy(allreduce)
         self._allreduce.bind(self._copies)
         self._overlap = Overlap(buckets, between_nodes=True, eager=False)
-        self._checksums: dict[int, int] = {}
+        self._checksums: dict[int, Tensor] = {}
         self._misses = [0] * len(buckets)
 
     def arrived(self, number: int) -> None:
@@ -44,7 +47,7 @@ class Ahead:
         self._overlap.count(number)
         for bucket in self._overlap.ready(self._allreduce):
             if self._misses[bucket.index] < MOST_MISSES:
-                self._checksums[bucket.index] = int(checksum(self._start(bucket).flat))
+                self._checksums[bucket.index] = _checksums(self._start(bucket).flat)
         self._overlap.poll()
 
     def _start(self, bucket: Bucket) -> Bucket:
@@ -56,7 +59,8 @@ class Ahead:
         """Give the buckets the results that still hold, and return the other buckets (a collective call)."""
         states = np.zeros(len(self._buckets), np.uint8)
         for index, before in self._checksums.items():
-            states[index] = STARTED if keep and int(checksum(self._buckets[index].flat)) == before else CHANGED
+            is_same = keep and torch.equal(_checksums(self._buckets[index].flat), before)
+            states[index] = STARTED if is_same else CHANGED
             self._overlap.poll()
         hpcdl.allreduce(states, self._meeting, op="max")
         for bucket, state in zip(self._buckets, states, strict=True):
@@ -72,3 +76,13 @@ class Ahead:
         self._overlap.reset()
         self._checksums.clear()
         return [bucket for bucket, state in zip(self._buckets, states, strict=True) if state != STARTED]
+
+
+def _checksums(flat: Tensor) -> Tensor:
+    """Return the sums of a bucket's 64-bit words by columns, at the speed of memory.
+
+    torch's version counter would miss a write through `.data`, and a hash of each element costs ten times as much.
+    """
+    words = flat.view(torch.int64) if len(flat) else torch.zeros(0, dtype=torch.int64, device=flat.device)
+    whole = len(words) - len(words) % COLUMNS
+    return torch.cat([words[:whole].view(-1, COLUMNS).sum(0), words[whole:]])

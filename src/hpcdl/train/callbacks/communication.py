@@ -1,4 +1,4 @@
-"""Observes how long a run communicates, and adds advice to its last lines if that is long."""
+"""Observes how long a run communicates, and adds that to its last lines, with advice if it is long."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ import numpy as np
 from hpcdl.choosing.model import BUILT_IN
 from hpcdl.collectives import Link
 from hpcdl.ranks.waits import waiting
-from hpcdl.train.advice import FACTOR, MUCH, Observed, Step, Times, advice, times_of
+from hpcdl.train.advice import FACTOR, MUCH, Observed, Step, Times, advice, overlap_line, times_of
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.config import PipelineConfig, SyncConfig
 from hpcdl.train.config.modes import ServedConfig
+from hpcdl.watching.exposure import Meter
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -38,6 +39,8 @@ class Communication(Callback):
         self._steps: deque[tuple[int, Step]] = deque(maxlen=KEPT_STEPS)
         """The times of the last results, each with the number of steps after it."""
         self._link: Link | None = None
+        self._counted = 0
+        """The steps that `_times` is the mean of."""
 
     def on_setup(self, run: Run) -> None:
         """Note the nodes. Where not all ranks will be there at the end, measure the link now."""
@@ -46,6 +49,7 @@ class Communication(Callback):
         comm = run.strategy.start_comm
         self._nodes = channel(comm).shape
         self._least_s = LEAST_S if len(self._nodes.sizes) > 1 else LEAST_ON_ONE_NODE_S
+        self._meter = Meter() if len(self._nodes.sizes) > 1 and not isinstance(run.config.mode, ServedConfig) else None
         if isinstance(run.config.mode, ServedConfig) or run.strategy.fails_alone:
             self._link = measure_link(comm)
 
@@ -55,12 +59,22 @@ class Communication(Callback):
         seconds, waited_s = sums.get("worked_s", sums.get("seconds", 0.0)), sums.get("waited_s", 0.0)
         if not self._steps:  # times count from an entry on, and a server's first result stands for many updates
             self._steps.append((run.progress.previous_step, Step(0.0, 0.0)))
-        self._steps.append((run.progress.step, Step(seconds, max(0.0, waited_s - sums.get("compressing_s", 0.0)))))
+        waited_s, hidden_s = max(0.0, waited_s - sums.get("compressing_s", 0.0)), 0.0
+        if self._meter:
+            exposed_s, hidden_s = self._meter.read(seconds)
+            waited_s = exposed_s if _is_unmeasured(run) else waited_s
+        self._steps.append((run.progress.step, Step(seconds, waited_s, hidden_s)))
 
     def on_end(self, run: Run, result: Result) -> None:
-        """Put the advice ahead of the last lines (a collective call)."""
-        if run.is_interrupted or not (times := self._times(run)) or times.waited_s <= MUCH * times.step_s:
+        """Put the times and the advice ahead of the last lines (a collective call)."""
+        if run.is_interrupted or not (times := self._times(run)):
             return
+        if times.waited_s * self._counted >= self._least_s and times.waited_s > MUCH * times.step_s:
+            result.lines[:0] = self._advice(run, times)
+        if self._meter and times.step_s:
+            result.lines[:0] = [overlap_line(times)]
+
+    def _advice(self, run: Run, times: Times) -> list[str]:
         shapes = [tuple(each.shape) for each in run.model.parameters() if each.requires_grad]
         if isinstance(run.config.mode, PipelineConfig):  # a rank has only its stage
             shapes = [(run.strategy.parameters, 1)]
@@ -74,7 +88,7 @@ class Communication(Callback):
             larger_batch=batch if samples is None or FACTOR * batch <= samples else None,
             ratio=ratio if math.isfinite(ratio) and ratio else 1.0,
         )
-        result.lines[:0] = advice(replace(observed, link=self._link or measure_link(run.comm)))
+        return advice(replace(observed, link=self._link or measure_link(run.comm)))
 
     def _times(self, run: Run) -> Times | None:
         """Return the same on all ranks of the group; None if there are no steps to go by."""
@@ -88,24 +102,24 @@ class Communication(Callback):
         times = times_of([[Step(*own[step]) for step in steps] for own in ranks])
         if isinstance(mode, PipelineConfig):  # its ranks wait for the pipeline to fill
             times = times._replace(exchange_s=None)
-        elif _is_unmeasured(run) and len(self._nodes.sizes) > 1:
-            times = Times(times.step_s, 0.95 * times.step_s - (times.waited_s - (times.exchange_s or 0.0)), None)
-        return times if times.waited_s * len(steps) >= self._least_s else None
+        self._counted = len(steps)
+        return times
 
     def _of_workers(self, run: Run, mode: ServedConfig) -> Times | None:
         later = [step for _, step in self._steps][1:]
         seconds, waited_s = sum(each.seconds for each in later), sum(each.waited_s for each in later)
         updates = self._steps[-1][0] - self._steps[0][0] if later else 0
-        if not (seconds and updates and run.is_main) or waited_s < self._least_s:
+        if not (seconds and updates and run.is_main):
             return None
         # Backup workers and a bound on the staleness make workers wait for each other.
         is_free = hasattr(mode, "staleness_bound") and mode.staleness_bound is None
         count = updates * getattr(mode, "push_every", self._nodes.size - 1)  # of the workers' steps
+        self._counted = count
         return Times(seconds / count, waited_s / count, waited_s / count if is_free else None)
 
 
 def _is_unmeasured(run: Run) -> bool:
-    """Whether the exchange is inside the optimiser's step or the passes, where its time is not told apart."""
+    """Whether the exchange is inside the optimiser's step or the passes, and so timed by the flight recorder."""
     mode = run.config.mode
     return isinstance(mode, SyncConfig) and bool(mode.shard) and not hasattr(run.strategy.module, "reducer")
 
