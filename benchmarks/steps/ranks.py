@@ -1,0 +1,200 @@
+"""Times the steps of several ways to train one model, in turns, and writes them as JSON. run.py starts it on hosts.
+
+Each rank is bound to one core, which computes, as in a job that fills its nodes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import timeit
+from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from models import MODELS, pad
+from mpi4py import MPI
+from torch import nn
+
+import hpcdl.torch
+from hpcdl.train import Callback, Recipe, Task, TrainConfig, fit
+
+comm = MPI.COMM_WORLD
+WARM_UP = 2
+"""Our first step counts gradients, and torch's DDP makes its buckets anew in the second."""
+
+
+def fully_shard(model: nn.Module, group: Any) -> nn.Module:
+    """Shard each block of a Sequential."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+
+    for each in (*model.children(), model):
+        fully_shard(each, mesh=DeviceMesh.from_group(group, "cpu"))
+    return model
+
+
+def wrappers(ours: Any) -> dict[str, Callable[[nn.Module], nn.Module]]:
+    """Return by name what wraps a model. `ours` is a process group of hpcdl's backend."""
+    of_torch = nn.parallel.DistributedDataParallel
+    return {
+        "gloo": of_torch,
+        **{f"gloo {cap}": partial(of_torch, bucket_cap_mb=cap) for cap in (1, 2, 4, 8)},
+        "ddp": hpcdl.torch.DistributedDataParallel,
+        "backend": partial(of_torch, process_group=ours),
+        "fully_shard gloo": partial(fully_shard, group=dist.group.WORLD),
+        "fully_shard backend": partial(fully_shard, group=ours),
+    }
+
+
+def distributed(name: str, optimizer: Any, model: nn.Module) -> Any:
+    """Return the optimiser of that way."""
+    if name == "horovod":
+        import hpcdl.horovod as hvd
+
+        hvd.init()
+        return hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    return hpcdl.torch.ShardedOptimizer(optimizer, model, overlap=True) if name == "sharded" else optimizer
+
+
+def flat(model: nn.Module) -> torch.Tensor:
+    """Return all parameters as one vector."""
+    state = model.state_dict()
+    values = [state[name] for name, _ in model.named_parameters()]
+    return torch.cat([(each.full_tensor() if hasattr(each, "full_tensor") else each).reshape(-1) for each in values])
+
+
+def shortest(call: Callable[[], object]) -> float:
+    """Return the least seconds of two calls, on any rank."""
+    return float(comm.allreduce(min(timeit.repeat(call, comm.Barrier, repeat=2, number=1)), op=MPI.MIN))
+
+
+class Rounds:
+    """Times one step of each way after each step of the trainer, which is one of them."""
+
+    def __init__(self, steps: dict[str, Callable[[], object]], settle: Callable[[], object]) -> None:
+        self.steps, self.settle, self.began = steps, settle, perf_counter()
+        self.times: dict[str, list[float]] = {name: [] for name in ("train", *steps)}
+
+    def after_trainer(self) -> None:
+        """Note the time of the trainer's step, and time the other ways."""
+        self._note("train")
+        self.round()
+
+    def round(self) -> None:
+        """Time each way once."""
+        for name, step in self.steps.items():
+            if name == "sharded":  # its step ends in the next forward pass, so it is timed between two others
+                step()
+            else:
+                comm.Barrier()
+            self.began = perf_counter()
+            step()
+            seconds = perf_counter() - self.began
+            self.settle()
+            self._note(name, seconds)
+        comm.Barrier()
+        self.began = perf_counter()
+
+    def _note(self, name: str, seconds: float = 0.0) -> None:
+        self.times[name].append(comm.allreduce(seconds or perf_counter() - self.began, op=MPI.MAX))
+
+
+def main() -> None:
+    """Measure."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("model", choices=MODELS)
+    parser.add_argument("ways", type=lambda text: text.split(","))
+    parser.add_argument("output", type=Path)
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--padded", action="store_true", help="sleep in backward twice as long as the all-reduce takes")
+    options = parser.parse_args()
+    cores = sorted(os.sched_getaffinity(0))
+    for thread in os.listdir("/proc/self/task"):
+        os.sched_setaffinity(int(thread), {cores[comm.rank % len(cores)]})
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", rank=comm.rank, world_size=comm.size)
+    wrap, kind = wrappers(dist.new_group(backend="hpcdl")), MODELS[options.model]
+    torch.manual_seed(0)
+    first, (count, size) = kind.make(), kind.padded if options.padded else kind.real
+    start = flat(first)
+    gradients = np.ones(len(start), "f4")
+
+    def allreduce() -> None:
+        hpcdl.allreduce(gradients, comm, op="max")
+
+    allreduce_s = shortest(allreduce)
+    if not options.padded:
+        model, batch = deepcopy(first), torch.stack([kind.sample(size) for _ in range(count)])
+        count = max(1, round(count * 2 * allreduce_s / shortest(lambda: kind.loss(model, batch).backward())))
+        model.to("meta")
+    everybody = torch.stack([kind.sample(size) for _ in range(count * comm.size)])
+    batch = everybody.chunk(comm.size)[comm.rank]
+
+    def make() -> nn.Module:
+        model = deepcopy(first)
+        if options.padded:
+            pad(model, 2 * allreduce_s)
+        return model
+
+    def stepper(name: str) -> Callable[[], None]:
+        wrapped = wrap.get(name, lambda model: model)(models[name])
+        optimizer = distributed(name, kind.optimizer(models[name].parameters()), models[name])
+
+        def step() -> None:
+            optimizer.zero_grad()
+            kind.loss(wrapped, batch).backward()
+            optimizer.step()
+
+        return step
+
+    def settle() -> None:
+        """Complete the sharded step, outside the timing."""
+        if "sharded" in models:
+            models["sharded"].state_dict()
+
+    models = {name: make() for name in options.ways if name != "train"}
+    steps = {name: stepper(name) for name in models}
+    differences = {}
+    for name, step in steps.items():
+        for _ in range(WARM_UP):
+            step()
+        if name == "gloo":
+            wanted = flat(models[name])
+        elif name != "alone":
+            differences[name] = float((flat(models[name]) - wanted).norm() / (wanted - start).norm())
+
+    class Compare(Callback):
+        def on_step(self, run: Any, _: object) -> None:
+            if run.progress.step == WARM_UP:
+                differences["train"] = float((flat(run.model) - wanted).norm() / (wanted - start).norm())
+            if run.progress.step >= WARM_UP:
+                rounds.after_trainer()
+
+    rounds = Rounds(steps | {"allreduce": allreduce}, settle)
+    if "train" in options.ways:
+        total = WARM_UP + options.rounds
+        data = torch.utils.data.DataLoader(everybody.repeat(total + 1, *[1] * (everybody.ndim - 1)), len(everybody))
+        task = Task(options.model, make, train=data, loss=kind.loss, optimizer=kind.optimizer)
+        fit(task, TrainConfig(recipe=Recipe(max_steps=total), threads=1), callbacks=[Compare()])
+        del rounds.times["train"][0]
+    else:
+        for _ in range(options.rounds):
+            rounds.round()
+    if comm.rank == 0:
+        times = {name: each for name, each in rounds.times.items() if each}
+        options.output.write_text(
+            json.dumps({"parameters": len(start), "batch": count, "seconds": times, "differences": differences})
+        )
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

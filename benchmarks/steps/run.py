@@ -1,0 +1,147 @@
+"""Time training steps between hosts beside torch's DDP over gloo, and write benchmarks/results/steps.md. Needs root."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+HERE = Path(__file__).resolve().parent
+sys.path.append(str(HERE.parent))
+
+from reporting import commit, table  # noqa: E402
+from results import MPIS  # noqa: E402
+from standard import FOLDERS, ROOT, Hosts, machine, missing  # noqa: E402
+
+GLOO = {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": "29611", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
+TOLERANCE = 1e-2
+"""Of the distance from gloo's parameters, relative to how far those have moved. AdamW magnifies the rounding of tiny
+gradients; leaving out one rank's gradients gives more than 0.5."""
+
+
+class Job(NamedTuple):
+    """One launch."""
+
+    model: str
+    layout: str
+    """Hosts x ranks per host. All but 2x1 have more ranks than the two cores, so their computation is padded."""
+    mpi: str
+    ways: str
+    rounds: int
+
+    @property
+    def key(self) -> str:
+        """The name of its entry in the results."""
+        return f"{self.model} {self.layout} {self.mpi}"
+
+
+def jobs() -> Iterator[Job]:
+    """Yield the complete set. The larger models have fewer ways, as each holds a copy."""
+    ours = "ddp,train,sharded,backend,horovod"
+    for mpi in "mpich", "openmpi":
+        whole = f"alone,gloo,gloo 1,gloo 2,gloo 4,{ours},fully_shard gloo,fully_shard backend"
+        yield Job("transformer", "2x1", mpi, whole, 9)
+        yield Job("resnet18", "2x1", mpi, f"alone,gloo,gloo 2,gloo 8,{ours}", 5)
+        yield Job("distilgpt2", "2x1", mpi, "alone,gloo,gloo 8,ddp,train,sharded,backend", 3)
+        for layout in "4x1", "2x2":
+            yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours}", 3)
+            yield Job("resnet18", layout, mpi, "alone,gloo,gloo 2,ddp,train,sharded,backend", 3)
+            yield Job("distilgpt2", layout, mpi, "alone,gloo,ddp", 3)
+
+
+def measure(job: Job) -> dict[str, Any]:
+    """Run a job. Raise RuntimeError if it fails, or if a way has trained other parameters than gloo."""
+    count, each = map(int, job.layout.split("x"))
+    folder = ROOT / FOLDERS[job.mpi] / "bin"
+    with tempfile.TemporaryDirectory() as scratch, Hosts(count) as hosts:
+        output = Path(scratch, "result.json")
+        words = [str(folder / "python"), "-m", "mpi4py", str(HERE / "ranks.py"), job.model, job.ways, str(output)]
+        words += ["--rounds", str(job.rounds), *["--padded"] * (job.layout != "2x1")]
+        unbound = ["--bind-to", "none"] if job.mpi == "openmpi" else []
+        done = subprocess.run(hosts.mpiexec(job.mpi, folder, each, words, GLOO, unbound), timeout=1800)
+        if done.returncode:
+            raise RuntimeError(f"{job.key}: status {done.returncode}")
+        found: dict[str, Any] = json.loads(output.read_text())
+    if wrong := {name: each for name, each in found["differences"].items() if not each < TOLERANCE}:
+        raise RuntimeError(f"{job.key}: the parameters differ from gloo's: {wrong}")
+    return found | {"commit": commit(), "machine": machine()}
+
+
+def figures(seconds: dict[str, list[float]]) -> dict[str, float]:
+    """Return the ratios of a job's median times."""
+    times = {name: median(each) for name, each in seconds.items()}
+    times["best gloo"] = min(each for name, each in times.items() if name.startswith("gloo"))
+    pairs = [(way, peer) for way in ("ddp", "train") for peer in ("gloo", "best gloo")]
+    pairs += [("sharded", "ddp"), ("backend", "gloo"), ("horovod", "gloo"), ("fully_shard backend", "fully_shard gloo")]
+    found = {f"{way} / {peer}": times[way] / times[peer] for way, peer in pairs if {way, peer} <= times.keys()}
+    for way in {"ddp", "train", "sharded"} & times.keys():
+        found[f"hidden {way}"] = 1 - (times[way] - times["alone"]) / times["allreduce"]
+    return found | {f"{name} ms": 1e3 * times[name] for name in ("alone", "allreduce", "gloo")}
+
+
+def page(entries: dict[str, Any]) -> str:
+    """Fill the template."""
+    known = [(job, figures(entries[job.key]["seconds"])) for job in jobs() if job.key in entries]
+    known.sort(key=lambda each: (each[0].layout != "2x1", each[0].layout, entries[each[0].key]["parameters"]))
+
+    def rows(columns: dict[str, str], form: str) -> str:
+        cells = [
+            [job.model, job.layout, MPIS[job.mpi], *(format(found[c], form) if c in found else "" for c in columns)]
+            for job, found in known
+            if found.keys() & columns
+        ]
+        return table(["model", "hosts x ranks", "MPI", *columns.values()], cells)
+
+    ours = {"ddp": "DDP", "train": "trainer"}
+    against = {f"{way} / {peer}": f"{name} / {peer}" for peer in ("gloo", "best gloo") for way, name in ours.items()}
+    against |= {
+        "sharded / ddp": "sharded / DDP",
+        "backend / gloo": "backend / gloo",
+        "horovod / gloo": "Horovod / gloo",
+    }
+    against |= {"fully_shard backend / fully_shard gloo": "fully_shard: backend / gloo"}
+    return (
+        (HERE / "template.md")
+        .read_text()
+        .format(
+            ratios=rows(against, ".2f"),
+            hidden=rows({f"hidden {way}": name for way, name in (ours | {"sharded": "sharded"}).items()}, ".0%"),
+            times=rows({"alone ms": "no communication", "allreduce ms": "all-reduce", "gloo ms": "gloo"}, ",.0f"),
+            machine=", ".join(sorted({each["machine"] for each in entries.values()})),
+            commits=", ".join(sorted({each["commit"] for each in entries.values()})),
+            tolerance=TOLERANCE,
+        )
+    )
+
+
+def main() -> int:
+    """Measure the chosen jobs, and write the page."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("words", nargs="*", help="measure only the jobs that have all of these, as in: resnet18 2x1")
+    parser.add_argument("--ways", help="other ways than the job's, with commas; must begin with alone,gloo")
+    parser.add_argument("--rounds", type=int, help="another number of rounds")
+    parser.add_argument("--folder", type=Path, default=HERE.parent / "results", help="where the results are kept")
+    parser.add_argument("--report", action="store_true", help="only write the page, from the results that are there")
+    options = parser.parse_args()
+    chosen = [] if options.report else [job for job in jobs() if {*options.words} <= {*job.key.split()}]
+    if problem := "" if options.report else missing() if chosen else f"no job has all of {options.words}":
+        parser.error(problem)
+    file = options.folder / "steps.json"
+    entries = json.loads(file.read_text()) if file.exists() else {}
+    for job in chosen:
+        entries[job.key] = measure(job._replace(ways=options.ways or job.ways, rounds=options.rounds or job.rounds))
+        found = figures(entries[job.key]["seconds"])
+        print(f"{job.key}: {', '.join(f'{name} {value:.2f}' for name, value in found.items())}", flush=True)
+        file.write_text(json.dumps(entries, indent=1) + "\n")
+    file.with_suffix(".md").write_text(page(entries), encoding="utf-8")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
