@@ -33,6 +33,7 @@ from .schedule import (
 from .timing.clock import CALM, Clock, TooManyMessages, Trouble, clock
 from .timing.cost import Cost, Link, seconds
 from .timing.predict import parts, predicted
+from .timing.topology import Topology, topology
 from .timing.wire import Wire
 from .whole import COLLECTIVES, Program, Schedule, counts, program, schedule
 
@@ -56,6 +57,7 @@ __all__ = [
     "Span",
     "Step",
     "TooManyMessages",
+    "Topology",
     "Trouble",
     "Wire",
     "clock",
@@ -75,5 +77,6 @@ __all__ = [
     "radix_schedule",
     "schedule",
     "seconds",
+    "topology",
     "verify",
 ]

@@ -7,18 +7,38 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import lru_cache, partial
 
-from .algorithms.binary_blocks import binary_blocks, binary_blocks_cost
+from .algorithms.binary_blocks import binary_blocks, binary_blocks_cost, binary_blocks_stages
+from .algorithms.bine import bine, bine_owners, bine_stages
+from .algorithms.bisection import (
+    bisection,
+    bisection_cost,
+    bisection_owners,
+    bisection_stages,
+    rings,
+    rings_cost,
+    rings_owners,
+    rings_stages,
+)
 from .algorithms.by_node import by_master, by_master_cost, by_node, by_node_cost, lane_owners
-from .algorithms.circulant import circulant, circulant_cost
+from .algorithms.circulant import circulant, circulant_cost, circulant_stages
 from .algorithms.direct import direct, direct_cost
-from .algorithms.doubling import doubling, doubling_cost
-from .algorithms.halving import folded, folded_cost, folded_owners, halving, halving_cost, halving_owners
+from .algorithms.doubling import doubling, doubling_cost, doubling_stages
+from .algorithms.halving import (
+    folded,
+    folded_cost,
+    folded_owners,
+    folded_stages,
+    halving,
+    halving_cost,
+    halving_owners,
+    halving_stages,
+)
 from .algorithms.prefix import chain, chain_cost, prefix_doubling, prefix_doubling_cost
-from .algorithms.ring import ring, ring_cost
-from .algorithms.tree import tree, tree_cost, tree_owners
+from .algorithms.ring import ring, ring_cost, ring_stages
+from .algorithms.tree import tree, tree_cost, tree_owners, tree_stages
 from .own import busiest, checked
 from .schedule import Function, Gather, Nodes, Owners, Rounds, ScheduleError, Span, block_owners, drain
-from .timing.cost import Cost, CostOf
+from .timing.cost import Cost, CostOf, StagesOf
 
 
 @dataclass(frozen=True)
@@ -39,19 +59,26 @@ class Algorithm:
     """A user's function, which nobody has proved yet: `proved` does."""
     owners: Owners | None = None
     """Who ends with what. Without it, that is found by playing every place's rounds."""
+    stages: StagesOf | None = None
+    """How far its messages travel. Without it, a built-in one counts as all ranks sending to all others."""
 
 
 FLAT = {
     algorithm.name: algorithm
     for algorithm in (
-        Algorithm("ring", ring, ring_cost, in_order=True, owners=block_owners),
-        Algorithm("halving", halving, halving_cost, any_size=False, owners=halving_owners),
-        Algorithm("folded", folded, folded_cost, owners=folded_owners),
-        Algorithm("binary_blocks", binary_blocks, binary_blocks_cost, owners=halving_owners),
-        Algorithm("circulant", circulant, circulant_cost, in_order=True, owners=block_owners),
-        Algorithm("doubling", doubling, doubling_cost, whole=True),
+        Algorithm("ring", ring, ring_cost, in_order=True, owners=block_owners, stages=ring_stages),
+        Algorithm("halving", halving, halving_cost, any_size=False, owners=halving_owners, stages=halving_stages),
+        Algorithm("folded", folded, folded_cost, owners=folded_owners, stages=folded_stages),
+        Algorithm(
+            "binary_blocks", binary_blocks, binary_blocks_cost, owners=halving_owners, stages=binary_blocks_stages
+        ),
+        Algorithm("circulant", circulant, circulant_cost, in_order=True, owners=block_owners, stages=circulant_stages),
+        Algorithm("bisection", bisection, bisection_cost, owners=bisection_owners, stages=bisection_stages),
+        Algorithm("rings", rings, rings_cost, owners=rings_owners, stages=rings_stages),
+        Algorithm("bine", bine, folded_cost, owners=bine_owners, stages=bine_stages),
+        Algorithm("doubling", doubling, doubling_cost, whole=True, stages=doubling_stages),
         Algorithm("direct", direct, direct_cost, in_order=True, raw=True, owners=block_owners),
-        Algorithm("tree", tree, tree_cost, owners=tree_owners),
+        Algorithm("tree", tree, tree_cost, owners=tree_owners, stages=tree_stages),
     )
 }
 

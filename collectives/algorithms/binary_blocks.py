@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from ..schedule import Reduce, Rounds, Send, Span, power_of_two
-from ..timing.cost import Cost
-from .halving import halved, halving, halving_cost
+from ..timing.cost import Cost, Stage
+from .halving import halved, halving, halving_cost, halving_stages
 
 
 def blocks_of(size: int) -> list[range]:
@@ -60,3 +60,10 @@ def binary_blocks_cost(size: int, n: float) -> Cost:
         sent = max(sent, own.sent) + 2 * n / small
         added = n
     return Cost(messages, sent, added)
+
+
+def binary_blocks_stages(size: int) -> list[Stage]:
+    """An all-reduce's: the halving of the largest block, and the dealing between each two blocks."""
+    lengths = [len(block) for block in blocks_of(size)]
+    dealing = [Stage(2, 2 * large // small, 2 / small, large, small) for large, small in pairwise(lengths)]
+    return [*halving_stages(lengths[0]), *dealing]

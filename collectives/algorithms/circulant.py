@@ -6,7 +6,7 @@ Source: Träff, "Optimal, non-pipelined reduce-scatter and allreduce algorithms"
 from collections.abc import Sequence
 
 from ..schedule import Reduce, Rounds, Send, Span, bits, block
-from ..timing.cost import Cost
+from ..timing.cost import Cost, Stage
 
 
 def circulant(group: Sequence[int], me: int, span: Span) -> Rounds:
@@ -39,3 +39,13 @@ def circulant_cost(size: int, n: float) -> Cost:
     share = n * (size - 1) / size
     rounds, in_two = len(bits(size)), len(bits(-(-size // 3)))
     return Cost(messages=2 * (rounds + in_two), sent=2 * share, added=share)
+
+
+def circulant_stages(size: int) -> list[Stage]:
+    """An all-reduce's: the longest messages travel farthest."""
+    stages, held = [], size
+    while held > 1:
+        skip = (held + 1) // 2
+        stages.append(Stage(2, 4 if held - skip > 1 else 2, 2 * (held - skip) / size, skip, min(skip, size - skip)))
+        held = skip
+    return stages

@@ -6,8 +6,8 @@ Source: Thakur, Rabenseifner and Gropp, IJHPCA 19 (2005), section 4.5.
 from collections.abc import Sequence
 
 from ..schedule import Reduce, Rounds, Send, Span, bits, power_of_two
-from ..timing.cost import Cost
-from .halving import fold
+from ..timing.cost import Cost, Stage
+from .halving import fold, with_fold
 
 
 def doubling(group: Sequence[int], me: int, span: Span) -> Rounds:
@@ -30,3 +30,8 @@ def doubling_cost(size: int, n: float) -> Cost:
     core = power_of_two(size)
     rounds, surplus = len(bits(core)), 0 if core == size else 1
     return Cost(messages=rounds + 2 * surplus, sent=n * (rounds + 2 * surplus), added=n * (rounds + surplus))
+
+
+def doubling_stages(size: int) -> list[Stage]:
+    """An all-reduce's."""
+    return with_fold(size, [Stage(1, 1, 1, bit, bit, 2 * bit) for bit in bits(power_of_two(size))])

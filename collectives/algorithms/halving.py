@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 
 from ..schedule import Reduce, Round, Rounds, Send, Span, bits, cut, power_of_two
-from ..timing.cost import Cost
+from ..timing.cost import Cost, Stage
 
 
 def halving(group: Sequence[int], me: int, span: Span) -> Rounds:
@@ -78,8 +78,12 @@ def folded(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 def folded_owners(group: Sequence[int], span: Span, part: Span) -> list[tuple[int, Span]]:
     """The `Owners` after `folded`."""
-    surplus = len(group) - power_of_two(len(group))
-    return [(place + min(place + 1, surplus), piece) for place, piece in halving_owners(group, span, part)]
+    return [(unfolded(place, len(group)), piece) for place, piece in halving_owners(group, span, part)]
+
+
+def unfolded(place: int, size: int) -> int:
+    """Return the place in a group of `size` that has this place in the core after `fold`."""
+    return place + min(place + 1, size - power_of_two(size))
 
 
 def halving_cost(size: int, n: float) -> Cost:
@@ -94,3 +98,21 @@ def folded_cost(size: int, n: float) -> Cost:
     surplus = 0 if core == size else 1
     messages, sent, added = halving_cost(core, n)
     return Cost(messages + 2 * surplus, sent + 2 * surplus * n, added + surplus * n)
+
+
+def halving_stages(size: int) -> list[Stage]:
+    """An all-reduce's on 2**k ranks."""
+    return [Stage(2, 2, 1 / bit, bit, bit, 2 * bit) for bit in bits(size)]
+
+
+def with_fold(size: int, stages: list[Stage]) -> list[Stage]:
+    """Return the stages of the core after `fold`, whose ranks are further apart than their places in it."""
+    if (core := power_of_two(size)) == size:
+        return stages
+    spread = [stage._replace(distance=stage.distance * size // core, block=0) for stage in stages]
+    return [Stage(2, 2, 2, 1, 1, 2), *spread]
+
+
+def folded_stages(size: int) -> list[Stage]:
+    """An all-reduce's."""
+    return with_fold(size, halving_stages(power_of_two(size)))

@@ -7,7 +7,7 @@ J. Parallel Distrib. Comput. 69 (2009).
 from collections.abc import Sequence
 
 from ..schedule import Reduce, Rounds, Send, Span, cut
-from ..timing.cost import Cost
+from ..timing.cost import Cost, Stage
 
 
 def ring(group: Sequence[int], me: int, span: Span) -> Rounds:
@@ -27,3 +27,9 @@ def ring_cost(size: int, n: float) -> Cost:
     """An all-reduce's: the lower bound in data, rounds that grow with the number of ranks."""
     share = n * (size - 1) / size
     return Cost(messages=2 * (size - 1), sent=2 * share, added=share)
+
+
+def ring_stages(size: int) -> list[Stage]:
+    """An all-reduce's. The longest message is the one that closes the ring."""
+    rounds = 2 * (size - 1)
+    return [Stage(rounds, rounds, rounds / size, size - 1, 1)] if rounds else []

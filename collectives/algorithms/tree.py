@@ -6,7 +6,7 @@ Source: Thakur, Rabenseifner and Gropp, IJHPCA 19 (2005), sections 4.2 and 4.4.
 from collections.abc import Sequence
 
 from ..schedule import Reduce, Rounds, Send, Span, bits
-from ..timing.cost import Cost
+from ..timing.cost import Cost, Stage
 
 
 def tree(group: Sequence[int], me: int, span: Span) -> Rounds:
@@ -29,3 +29,8 @@ def tree_cost(size: int, n: float) -> Cost:
     """An all-reduce's: up the tree and down again, each time the whole vector lg p times in a row."""
     rounds = len(bits(size))
     return Cost(messages=2 * rounds, sent=2 * n * rounds, added=n * rounds)
+
+
+def tree_stages(size: int) -> list[Stage]:
+    """An all-reduce's."""
+    return [Stage(2, 2, 2, bit, 1, 2 * bit) for bit in bits(size)]

@@ -20,6 +20,33 @@ CostOf: TypeAlias = Callable[[int, float], Cost]
 """Of an all-reduce of n bytes on `size` ranks: cost(size, n)."""
 
 
+class Stage(NamedTuple):
+    """Rounds of an all-reduce in which ranks send equally far: what the network's load depends on."""
+
+    rounds: int
+    messages: int
+    sent: float
+    """By the busiest rank in all these rounds, for n = 1."""
+    distance: int
+    """From a sender to its receiver, in places of the group."""
+    flows: int
+    """How many messages pass between two neighbouring places at once, in one direction: 1 in a ring or a tree."""
+    block: int = 0
+    """If not 0, no message crosses a multiple of this many places."""
+    two_way: bool = False
+    """Whether a rank sends half to the place on its left, and half to the one on its right."""
+
+    def leaving(self, rack: int, size: int) -> int:
+        """Return how many messages leave the busiest rack at once, if `size` places fill racks of `rack`."""
+        if size <= rack or (self.block and rack % self.block == 0):
+            return 0
+        return min(self.flows, rack, size - rack)
+
+
+StagesOf: TypeAlias = Callable[[int], list[Stage]]
+"""Of an all-reduce on `size` ranks, both halves together: stages(size)."""
+
+
 class Link(NamedTuple):
     """The alpha-beta-gamma model: seconds per message, per byte sent and per byte added."""
 

@@ -15,14 +15,28 @@ from functools import lru_cache
 
 from ..algorithms.by_node import numbered
 from ..catalogue import FLAT, HIERARCHICAL, find, resolve
+from ..schedule import Function
 from .cost import Cost, Link
+from .racks import weighted
+from .topology import Topology
 
 NOTHING = Cost(0, 0, 0)
 
 
-def predicted(name: str, nbytes: float, sizes: tuple[int, ...], inside: Link, between: Link) -> float:
-    """Return the predicted seconds of an all-reduce of nbytes on nodes of these sizes: (4,), (2, 2), (3, 1)."""
-    near, far = parts(name, sizes)
+def predicted(
+    name: str | Function,
+    nbytes: float,
+    sizes: tuple[int, ...],
+    inside: Link,
+    between: Link,
+    topology: Topology | None = None,
+) -> float:
+    """Return the predicted seconds of an all-reduce of nbytes on nodes of these sizes: (4,), (2, 2), (3, 1).
+
+    With a topology, `between` joins two neighbouring nodes, longer routes and shared cables count, and `name` may be
+    your own function.
+    """
+    near, far = parts(name, sizes) if topology is None else _routed_parts(name, sizes, topology)
     a_byte = near.sent * inside.beta + far.sent * between.beta + (near.added + far.added) * inside.gamma
     return near.messages * inside.alpha + far.messages * between.alpha + nbytes * a_byte
 
@@ -43,6 +57,15 @@ def parts(name: str, sizes: tuple[int, ...]) -> tuple[Cost, Cost]:
     return _flat_parts(flat, size, count, largest, aligned=largest == min(sizes) and not largest & (largest - 1))
 
 
+@lru_cache(maxsize=4096)
+def _routed_parts(name: str | Function, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
+    near, far = weighted(name, sizes, topology)
+    if callable(name):
+        return near._replace(added=find(name).cost(sum(sizes), 1).added), far
+    inside, between = parts(name, sizes)
+    return inside if resolve(name)[0] else near._replace(added=inside.added), far._replace(added=between.added)
+
+
 def _flat_parts(flat: str, size: int, count: int, largest: int, aligned: bool) -> tuple[Cost, Cost]:
     """A flat algorithm's on several nodes; they are aligned if all have the same 2**k ranks."""
     cost = FLAT[flat].cost
@@ -54,7 +77,8 @@ def _flat_parts(flat: str, size: int, count: int, largest: int, aligned: bool) -
         return NOTHING, _crowded(cost(size, 1), largest * (size - largest) / (size - 1))
     # In a tree only multiples of the distance are at work, so no two messages pass a node's edge at once.
     crowd = 1 if flat == "tree" else largest
-    if aligned and flat != "circulant" and (flat in ("tree", "binary_blocks") or not count & (count - 1)):
+    in_pairs = flat in ("halving", "folded", "doubling") and not count & (count - 1)
+    if aligned and (in_pairs or flat in ("tree", "binary_blocks")):
         # Partners 1, 2, 4, ... apart: first those on the node, which leave each rank its part of the data if they
         # halve; then those in the same place of other nodes, all ranks at once.
         rest = 1 if flat in ("tree", "doubling") else 1 / largest

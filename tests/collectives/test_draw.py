@@ -95,10 +95,11 @@ def test_shares_are_equal_and_texts_in_a_picture_stay_inside_their_boxes(size: i
     for asked in schedules(size):
         drawing = drawn(asked)
         # Each cut is even: every span is the vector divided by a whole number, and the elements are the fewest.
-        # Circulant sends several blocks as one span.
+        # Circulant sends several blocks as one span, and uneven halves of a group cut each other's pieces.
         spans = {message.span.size for messages in drawing.rounds for message in messages}
-        assert "circulant" in asked.algorithm.name or all(asked.n % span == 0 for span in spans), asked
-        assert {block.size for block in drawing.blocks} == {1}, asked
+        uneven = asked.algorithm.name.endswith(("bisection", "rings"))
+        assert uneven or "circulant" in asked.algorithm.name or all(asked.n % span == 0 for span in spans), asked
+        assert uneven or {block.size for block in drawing.blocks} == {1}, asked
         root = ElementTree.fromstring(svg(drawing))
         held = [element.text or "" for element in root.iter(f"{SVG}text") if "held" in element.get("class", "")]
         # By the widest font there is likely to be: a monospaced letter is 0.602 of its height in DejaVu's.

@@ -39,7 +39,8 @@ from hpcdl.collectives.timing.cost import Link, seconds
 from hpcdl.collectives.timing.predict import parts, predicted
 from hpcdl.ranks.nodes import group_by
 
-FOLDING = "folded", "doubling"
+FOLDING = "folded", "doubling", "bine"
+IN_PAIRS = "halving", "folded", "doubling"
 
 
 def lengths(size: int) -> list[int]:
@@ -54,6 +55,7 @@ def test_every_rank_counts_once_in_an_allreduce(name: str) -> None:
     # One length of uneven pieces is enough, and 64 ranks where all do the same.
     large = {
         "circulant": (600, 601),
+        "bisection": (251, 600),
         "folded": (600, 601),
         "binary_blocks": (600, 601),
         "doubling": (600, 37),
@@ -136,6 +138,9 @@ def test_the_cost_is_what_the_busiest_rank_does(name: str) -> None:
         if name == "binary_blocks" and size & (size - 1):
             # The bound of the literature, whatever the blocks; the chain is longer, as the blocks wait for each other.
             assert 1.4 * n < sent <= 2 * n <= cost.sent and added == cost.added == n
+        elif name in ("bisection", "rings") and size > 8 - 4 * (name == "rings"):
+            # Where halves differ, the chain passes through the ranks of the smaller one, which send more.
+            assert sent <= cost.sent + 1 <= 1.2 * sent and added <= cost.added + 1 <= 1.2 * added
         elif name == "tree":
             # Along the chain from leaf to root and back; no rank is in all of it.
             assert (sent, added) == (cost.sent / 2, cost.added)
@@ -230,7 +235,7 @@ def test_no_link_between_nodes_carries_more_than_is_predicted() -> None:
                 assert carried == 2 * n * (len(sizes) - 1) / len(sizes), name  # no all-reduce can do with less
             surplus = (inner or name) in FOLDING and len(sizes) & (len(sizes) - 1)  # one vector comes, and one goes
             halves = "tree" not in name and "blocks" not in name and not surplus
-            if name in ("ring", "direct") or (name != "circulant" and halves and (inner or near_first)):
+            if name in ("ring", "direct") or (halves and (inner or (near_first and name in IN_PAIRS))):
                 assert carried == pytest.approx(far.sent * n), (name, sizes)
             else:
                 assert carried <= far.sent * n + 1e-6, (name, sizes)

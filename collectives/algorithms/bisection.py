@@ -1,0 +1,156 @@
+"""Bisection: halving for any number of ranks, which sends the most to the nearest.
+
+Each half of the group reduces the whole vector, so that each of its ranks holds one piece. The halves then interleave
+their pieces. Their sizes differ by one at most, so every rank's new piece lies within its old one, and it sends the two
+ends to two ranks of the other half. Ranks that are d apart exchange about n / 2d, as in `halving`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
+from math import isqrt
+
+from ..schedule import Gather, Reduce, Rounds, Send, Span, Step, block, overlap
+from ..timing.cost import Cost, Stage
+from .direct import direct
+
+DIRECT_RANKS = 7
+"""Groups of up to this size are not split: halves of a and a + 1 ranks lose n / (a (a + 1)), at most 5% from 4 on."""
+
+
+def ring_ranks(size: int) -> int:
+    """Return the most ranks of one ring of `rings`. Longer rings take more rounds, and leave less to send far."""
+    return max(3, 2 * isqrt(size))
+
+
+def bisection(group: Sequence[int], me: int, span: Span) -> Rounds:
+    """Groups of 4 to 7 neighbours reduce in one round; then pairs of groups merge until one is left."""
+    return _bisect(group, me, span, direct, DIRECT_RANKS)
+
+
+def rings(group: Sequence[int], me: int, span: Span) -> Rounds:
+    """The same with rings of about sqrt(p) neighbours: nearly all data travels to the next rank."""
+    return _bisect(group, me, span, two_way_ring, ring_ranks(len(group)))
+
+
+def two_way_ring(group: Sequence[int], me: int, span: Span) -> Rounds:
+    """Each block's terms travel to its owner the shorter way round, which takes half the rounds of `ring`.
+
+    Each direction needs half a cable, so two rings lose nothing if static routing gives them the same uplink.
+    """
+    size = len(group)
+    for rest in range(size // 2, 0, -1):
+        ways = (1, -1) if 2 * rest < size else (1,)
+        sends = [Send(group[(me + way) % size], block(span, size, (me + way * rest) % size)) for way in ways]
+        yield (
+            *sends,
+            *(Reduce(group[(me - way) % size], block(span, size, (me + way * (rest - 1)) % size)) for way in ways),
+        )
+    return block(span, size, me)
+
+
+def _bisect(group: Sequence[int], me: int, span: Span, leaf: Gather, most: int) -> Rounds:
+    size, half = len(group), (len(group) + 1) // 2
+    if size <= most:
+        for steps in leaf(group, me, Span(0, size)):  # in which element k stands for piece k
+            yield tuple(type(step)(step.peer, _piece(span, size, step.span.lo)) for step in steps)
+        return _piece(span, size, me)
+    ours, place, others = (group[:half], me, size - half) if me < half else (group[half:], me - half, half)
+    held = yield from _bisect(ours, place, span, leaf, most)
+    number = _number(me, size, most)
+    mine = _piece(span, size, number)
+    peers = {each: group[_place(each, size, most)] for each in (number - 1, number + 1) if 0 <= each < size}
+    sends = [Send(peer, overlap(held, _piece(span, size, each))) for each, peer in peers.items()]
+    receives = [Reduce(peer, overlap(mine, _piece(span, others, each // 2))) for each, peer in peers.items()]
+    merge: list[Step] = [*sends, *reversed(receives)]
+    yield tuple(step for step in merge if step.span.size)
+    return mine
+
+
+def _piece(span: Span, parts: int, number: int) -> Span:
+    """Unlike those of `cut`, these edges are proportional, which keeps a new piece within the old one."""
+    lo, n = span.lo, span.size
+    return Span(lo + n * number // parts, lo + n * (number + 1) // parts)
+
+
+def _number(place: int, size: int, most: int) -> int:
+    """Return the piece that a place ends with: an even one in the first half, an odd one in the second."""
+    if size <= most:
+        return place
+    half = (size + 1) // 2
+    return 2 * _number(place, half, most) if place < half else 2 * _number(place - half, size - half, most) + 1
+
+
+def _place(number: int, size: int, most: int) -> int:
+    """The inverse of `_number`."""
+    if size <= most:
+        return number
+    half = (size + 1) // 2
+    return half + _place(number // 2, size - half, most) if number % 2 else _place(number // 2, half, most)
+
+
+def _owners(size: int, span: Span, part: Span, most: int) -> Iterator[tuple[int, Span]]:
+    lo = part.lo
+    while lo < part.hi:
+        number = ((lo - span.lo + 1) * size - 1) // span.size
+        hi = min(part.hi, _piece(span, size, number).hi)
+        yield _place(number, size, most), Span(lo, hi)
+        lo = hi
+
+
+def bisection_owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple[int, Span]]:
+    """The `Owners` after `bisection`."""
+    return _owners(len(group), span, part, DIRECT_RANKS)
+
+
+def rings_owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple[int, Span]]:
+    """The `Owners` after `rings`."""
+    return _owners(len(group), span, part, ring_ranks(len(group)))
+
+
+@lru_cache(maxsize=1024)
+def _chain(size: int, most: int, leaf: Callable[[int], Stage], *, aligned: bool = True) -> tuple[Stage, ...]:
+    """Return the stages along the chain with the most data. Groups are aligned until one is split unevenly."""
+    block = size if aligned else 0
+    if size <= most:
+        return (leaf(size)._replace(block=block),) if size > 1 else ()
+    small, large = size // 2, (size + 1) // 2
+    halves = [_chain(half, most, leaf, aligned=aligned and small == large) for half in (large, small)]
+    merge = Stage(2, 2 if small == large else 4, 2 * (1 / small - 1 / size), large, large, block)
+    return (*max(halves, key=lambda stages: _cost(stages, 1).sent), merge)
+
+
+def _direct_stage(size: int) -> Stage:
+    """Half of the ranks send half of their pieces across the middle."""
+    return Stage(2, 2 * (size - 1), 2 * (size - 1) / size, size - 1, (size + 2) // 4)
+
+
+def _ring_stage(size: int) -> Stage:
+    """The longest messages are those that close the ring."""
+    return Stage(size // 2 * 2, 2 * (size - 1), 2 * (size - 1) / size, size - 1, 1, two_way=size > 2)
+
+
+def bisection_stages(size: int) -> list[Stage]:
+    """An all-reduce's."""
+    return [*_chain(size, DIRECT_RANKS, _direct_stage)]
+
+
+def rings_stages(size: int) -> list[Stage]:
+    """An all-reduce's."""
+    return [*_chain(size, ring_ranks(size), _ring_stage)]
+
+
+def _cost(stages: Sequence[Stage], n: float) -> Cost:
+    sent = n * sum(stage.sent for stage in stages)
+    return Cost(sum(stage.messages for stage in stages), sent, sent / 2)
+
+
+def bisection_cost(size: int, n: float) -> Cost:
+    """An all-reduce's, along its longest chain: within 8% of the lower bound in data."""
+    return _cost(bisection_stages(size), n)
+
+
+def rings_cost(size: int, n: float) -> Cost:
+    """An all-reduce's, along its longest chain."""
+    return _cost(rings_stages(size), n)

@@ -1,0 +1,77 @@
+"""What an all-reduce takes where the topology is known, so that traffic that leaves a rack counts.
+
+Each stage of the algorithm pays the latency of its longest route in every round, and its bytes count as often as
+messages share its busiest cable. Ranks are packed on nodes, and nodes in racks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import accumulate
+
+from ..catalogue import FLAT, Algorithm, find, resolve
+from ..draw.frames import Message, in_rounds
+from ..schedule import Function
+from ..whole import Schedule
+from .cost import Cost, Stage
+from .topology import Topology
+
+OVERHEAD = 0.25
+"""The share of alpha that each further message of a round adds (LogP's overhead); the rest of it overlaps.
+An assumption: SimGrid charges 0, and the model without a topology 1."""
+
+
+def stages_of(algorithm: Algorithm, size: int) -> list[Stage]:
+    """Return the stages of an all-reduce by a flat algorithm."""
+    if algorithm.stages is not None:
+        return algorithm.stages(size)
+    if algorithm.own:
+        return counted_stages(algorithm, size)
+    messages, sent, _ = algorithm.cost(size, 1)
+    return [Stage(2, messages, sent, size // 2, size // 2)] if messages else []
+
+
+def counted_stages(algorithm: Algorithm, size: int) -> list[Stage]:
+    """Return a stage for each round of an all-reduce, counted from the messages of all ranks."""
+    whole = Schedule("allreduce", algorithm, range(size), size << 10)
+    return [_stage(messages, size, whole.n) for messages in in_rounds(whole) if messages]
+
+
+def _stage(messages: Sequence[Message], size: int, n: int) -> Stage:
+    elements, counts = Counter[tuple[str, int]](), Counter[tuple[str, int]]()
+    changes = [0] * size, [0] * size  # of the elements that pass between a rank and the next, in either direction
+    for message in messages:
+        source, target, length = message.source, message.target, message.span.size
+        for port in (("out", source), ("in", target)):
+            elements[port] += length
+            counts[port] += 1
+        changes[target > source][min(source, target)] += length
+        changes[target > source][max(source, target)] -= length
+    passing, busiest = [*map(max, *map(accumulate, changes))], max(elements.values())
+    block = next(block for block in range(1, size + 1) if not any(passing[block - 1 :: block]))
+    distance = max(abs(message.target - message.source) for message in messages)
+    return Stage(1, max(counts.values()), busiest / n, distance, max(1, round(max(passing) / busiest)), block)
+
+
+@lru_cache(maxsize=4096)
+def weighted(algorithm: str | Function, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
+    """Return the costs of an all-reduce's stages for n = 1, inside nodes and between them, without the additions.
+
+    Of by_node and by_master these are only the stages between nodes, in which a node acts as one rank.
+    """
+    outer, flat = ("", None) if callable(algorithm) else resolve(algorithm)
+    count, each, size = len(sizes), 1 if outer else max(sizes), len(sizes) if outer else sum(sizes)
+    even, near, far = each * count == size, [0.0, 0.0], [0.0, 0.0]
+    for stage in stages_of(FLAT[flat] if flat else find(algorithm), size):
+        further = OVERHEAD * (stage.messages - stage.rounds)
+        if count == 1 or (even and not stage.leaving(each, size)):
+            near = [near[0] + stage.rounds + further, near[1] + stage.sent]
+            continue
+        block = stage.block // each if even and stage.block % each == 0 else 0
+        by_nodes = stage._replace(distance=-(-stage.distance // each), flows=-(-stage.flows // each), block=block)
+        latency, sharing = topology.route(by_nodes, count)
+        senders = min(stage.flows, each, size - each)  # on one node's link
+        far = [far[0] + stage.rounds * latency + further, far[1] + stage.sent * senders * sharing]
+    return Cost(near[0], near[1], 0), Cost(far[0], far[1], 0)  # type: ignore[arg-type]

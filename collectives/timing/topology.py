@@ -1,0 +1,168 @@
+"""How the nodes are cabled: one switch, a fat tree, a dragonfly or a torus.
+
+Nodes are numbered rack by rack. For the messages of a `Stage`, a topology says how long their route is and how many of
+them share its busiest cable. All cables have the same bandwidth and latency.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, fields
+from math import isqrt, prod
+from typing import ClassVar, NamedTuple
+
+from .cost import Stage
+
+SYNTAX = (
+    "switch, fat-tree:nodes=24,uplinks=6, dragonfly:nodes=4,routers=12,chassis=2,uplinks=4 or torus:8x8x4 "
+    "(what follows the colon is optional)"
+)
+MAX_PARAMETER = 1 << 20
+
+
+class Route(NamedTuple):
+    """The factors by which a stage's latency and transfer time exceed those between two neighbouring nodes."""
+
+    latency: float
+    sharing: float
+
+
+@dataclass(frozen=True)
+class Topology:
+    """One switch that connects all nodes at full bandwidth, and the base class of the other topologies."""
+
+    kind: ClassVar[str] = "switch"
+    cables: ClassVar[int] = 2
+    """The cables between two neighbouring nodes."""
+
+    def route(self, stage: Stage, count: int) -> Route:
+        """Return the worst route of a stage among the first `count` nodes."""
+        return Route(1, 1)
+
+    def check(self, count: int) -> None:
+        """Raise ValueError if there is no room for `count` nodes."""
+
+    def __str__(self) -> str:
+        values = ",".join(f"{field.name}={getattr(self, field.name)}" for field in fields(self))
+        return f"{self.kind}:{values}" if values else self.kind
+
+
+@dataclass(frozen=True)
+class FatTree(Topology):
+    """Racks of `nodes` nodes, each with a switch that has `uplinks` cables to the spine switches."""
+
+    kind: ClassVar[str] = "fat-tree"
+    nodes: int = 24
+    uplinks: int = 6
+
+    def route(self, stage: Stage, count: int) -> Route:
+        """A message that leaves its rack crosses four cables, and shares the uplinks."""
+        # A group that straddles racks sends through both ends of a rack, and static routes load uplinks unevenly:
+        # between 1 and 2 times the flows share them.
+        leaving = stage._replace(flows=stage.flows * 3 // 2).leaving(self.nodes, count)
+        return Route(2 if leaving else 1, max(1, leaving / self.uplinks))
+
+
+@dataclass(frozen=True)
+class Dragonfly(Topology):
+    """Groups of `chassis` x `routers` routers with `nodes` nodes each, and `uplinks` cables between any two groups.
+
+    One cable joins any two routers of a chassis, and two join the routers at the same position in two chassis.
+    """
+
+    kind: ClassVar[str] = "dragonfly"
+    chassis_cables: ClassVar[int] = 2
+    nodes: int = 4
+    routers: int = 12
+    chassis: int = 2
+    uplinks: int = 4
+
+    @property
+    def group(self) -> int:
+        """The nodes of a group."""
+        return self.nodes * self.routers * self.chassis
+
+    def route(self, stage: Stage, count: int) -> Route:
+        """Routing is minimal: all messages between two groups meet at one router of each."""
+        router, chassis, group = (
+            stage.leaving(nodes, count) for nodes in (self.nodes, self.nodes * self.routers, self.group)
+        )
+        cables = 2 + bool(router) + (bool(chassis) and self.chassis > 1) + 2 * bool(group)
+        to_gateway = min(group, self.nodes * self.routers) / self.chassis_cables if self.chassis > 1 else 0
+        return Route(cables / self.cables, max(1, router, group / self.uplinks, to_gateway))
+
+
+@dataclass(frozen=True)
+class Torus(Topology):
+    """A grid that wraps around, numbered along its first side first. Without `sides` it is the job's size, in 3-D."""
+
+    kind: ClassVar[str] = "torus"
+    cables: ClassVar[int] = 1
+    sides: tuple[int, ...] = ()
+
+    def sides_for(self, count: int) -> tuple[int, ...]:
+        """Return the given sides, or those of the smallest torus for `count` nodes whose last side exceeds 1."""
+        if self.sides:
+            return self.sides
+        depth = max(side for side in range(1, round(count ** (1 / 3)) + 1) if count % side == 0)
+        if depth == 1:
+            return self.sides_for(count + 1)
+        area = count // depth
+        height = max(side for side in range(1, isqrt(area) + 1) if area % side == 0)
+        return area // height, height, depth
+
+    def route(self, stage: Stage, count: int) -> Route:
+        """Routing is by dimension: where all nodes send k steps along a side, k messages share each cable."""
+        steps, rest, stride, sides = [], stage.distance, 1, self.sides_for(count)
+        for side in sides:
+            rest, step = divmod(rest, side)
+            # Some messages cross the end of a row, and so go one step further along the next side.
+            carries = stage.distance % stride and stage.leaving(stride, count)
+            steps.append(max(min(each, side - each) for each in (step, step + bool(carries))))
+            stride *= side
+        sharing: float = max(1, min(stage.flows, max(steps)))
+        if stage.two_way and stage.block and stage.block % sides[0] == 0:
+            sharing = 0.5  # a ring of whole rows has a cable for each direction
+        elif not stage.two_way and stage.flows == 1 and stage.distance == count - 1 and count % sides[0]:
+            sharing = 1.5  # a ring that ends within a row closes over a cable that it uses, in one half of two
+        return Route(max(1, sum(steps)), sharing)
+
+    def check(self, count: int) -> None:
+        """Raise ValueError if the given sides have no room for `count` nodes."""
+        if self.sides and prod(self.sides) < count:
+            raise ValueError(f"{self} has {prod(self.sides)} nodes, fewer than the {count} that are to run on it")
+
+    def __str__(self) -> str:
+        return f"torus:{'x'.join(map(str, self.sides))}" if self.sides else "torus"
+
+
+SWITCH = Topology()
+KINDS = {each.kind: each for each in (Topology, FatTree, Dragonfly, Torus)}
+
+
+def topology(text: str) -> Topology:
+    """Return the topology that a text such as "fat-tree:nodes=32,uplinks=8" describes. Raises ValueError.
+
+    >>> print(topology("fat-tree:uplinks=12"), topology("torus:8x8"))
+    fat-tree:nodes=24,uplinks=12 torus:8x8
+    """
+    name, colon, rest = text.strip().partition(":")
+    if (kind := KINDS.get(name.replace("_", "-"))) is None:
+        raise ValueError(f"a topology must be {SYNTAX}, got {text!r}")
+    if not colon:
+        return kind()
+    if kind is Torus:
+        return Torus(tuple(_number("a side of a torus such as torus:8x8x4", side) for side in rest.split("x")))
+    known, values = [field.name for field in fields(kind)], {}
+    for key, _, value in (each.partition("=") for each in rest.split(",")):
+        if key not in known or key in values:
+            takes = f"each of {', '.join(known)} at most once, as in {kind()}" if known else "no parameters"
+            raise ValueError(f"{kind.kind} takes {takes}, got {text!r}")
+        values[key] = _number(f"{key} of {kind.kind}", value)
+    return kind(**values)
+
+
+def _number(what: str, text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,7}", text) or not 1 <= int(text) <= MAX_PARAMETER:
+        raise ValueError(f"{what} must be an integer from 1 to {MAX_PARAMETER}, got {text!r}")
+    return int(text)
