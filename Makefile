@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted test-gpu test-finetune scale cluster-test check format bench bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted test-gpu test-finetune scale cluster-test check format bench bench-standard bench-racks frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -186,6 +186,9 @@ reference: $(READY) ## write the tables of docs/reference from the docstrings
 
 pictures: $(READY) ## redraw docs/pictures
 	$(PYTHON) docs/pictures.py
+
+bench-racks: $(READY) ## simulate auto on 64 to 2,048 nodes in SimGrid, 20 minutes, and write benchmarks/results/racks.md
+	$(PYTHON) benchmarks/racks/run.py $(ARGS)
 
 calibrate: $(READY) ## measure links and all-reduces here and on four hosts (root), predict them, and write benchmarks/results/prediction.md
 	$(PYTHON) benchmarks/calibrate.py $(ARGS)

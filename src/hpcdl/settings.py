@@ -43,6 +43,7 @@ NODES = os.environ.get("HPCDL_NODES", "")
 SHARED = switch(os.environ, "HPCDL_SHARED") is not False
 STALL_S = _seconds("HPCDL_STALL_SECONDS", "60")
 STALL_ABORT = bool(switch(os.environ, "HPCDL_STALL_ABORT"))
+TOPOLOGY = (_file("HPCDL_TOPOLOGY") or "").strip()
 TRACE = _file("HPCDL_TRACE") or ""
 TUNING = None if truth(os.environ.get("HPCDL_TUNING", "")) else _file("HPCDL_TUNING")
 
@@ -62,6 +63,7 @@ VARIABLES = {
     "HPCDL_STALL_SECONDS": "60: after waiting this long in a collective, report once which ranks are missing",
     "HPCDL_STALL_ABORT": "1: end the job after that report",
     "HPCDL_STOPPED": "FILE: hpcdl run creates it when all ranks exit with status 75; run.sbatch sets it",
+    "HPCDL_TOPOLOGY": "fat-tree, torus:8x8, ...: the network, for auto; slurm: read it, and order ranks by switch",
     "HPCDL_TRACE": "FILE: write what every rank did when, for Perfetto, chrome://tracing or hpcdl trace summary",
     "HPCDL_TUNING": "FILE: the tuning table; 0: none; else the user's own, if there is one",
 }

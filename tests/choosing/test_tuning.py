@@ -202,7 +202,7 @@ def sizes(*rows: tuple[int, str]) -> dict[str, Any]:
 
 WRONG: list[tuple[str, dict[str, Any], str]] = [  # which part is changed, and how
     ("table", {"format": "other"}, 'lacks "format": "hpcdl-tuning-1"'),
-    ("table", {"format": "hpcdl-tuning-9"}, "hpcdl-tuning-9 is newer than hpcdl-tuning-2"),
+    ("table", {"format": "hpcdl-tuning-9"}, "hpcdl-tuning-9 is newer than hpcdl-tuning-3"),
     ("table", {"format": "hpcdl-tuning-2"}, "KeyError: 'cuda_ipc'"),
     ("table", {"format": "hpcdl-tuning-2", "cuda_ipc": [{"nodes": [2], "verdict": "yes", "gpu": ""}]}, "got 'yes'"),
     (

@@ -13,14 +13,32 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from hpcdl.arrays.host import TYPES
-from hpcdl.choosing.model import BUILT_IN, CLOSE, KINDS, Shape, candidates, predict, rides, serves
+from hpcdl.choosing.model import (
+    BUILT_IN,
+    CLOSE,
+    FOR_RACKS,
+    KINDS,
+    Links,
+    Shape,
+    candidates,
+    predict,
+    rides,
+    serves,
+    topology_of,
+)
 from hpcdl.choosing.table import Rule, Table
 from hpcdl.choosing.units import columns, show_bytes, show_seconds, whole_number
 from hpcdl.collectives import COLLECTIVES
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS
+from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
 
 LONGEST_RING = 512
 """Unless a table says so, `auto` takes no ring of more ranks or nodes: compiling one takes 60 us for each."""
+
+LIKELY = (SWITCH, FatTree(), Dragonfly(), Torus())
+"""The networks that `auto` prepares for if the topology is unknown."""
+PREMIUM = 1.1
+"""For that it accepts up to this factor over the least time on one switch."""
 
 
 def checked_bytes(nbytes: int, collective: str, dtype: str, kind: str) -> int:
@@ -68,11 +86,16 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
     links = table.links if table else BUILT_IN
     # Not direct: the model knows nothing of the crowd when all ranks talk to all at once.
     able = [name for name in candidates(collective, shape, kind) if not name.endswith(("direct", "radix"))]
+    if topology_of(shape, links) is None:
+        able = [name for name in able if not name.endswith(FOR_RACKS)]
     if collective == "broadcast":  # where a tree sends no more bytes, as between two nodes, it takes half the rounds
         able.sort(key=lambda name: not name.endswith("tree"))
 
     def quickest(names: list[str]) -> str:
         times = {name: predict(name, collective, nbytes, shape, kind, links) for name in names}
+        if _is_guessing(shape, links):
+            affordable = [name for name in names if times[name] <= PREMIUM * min(times.values())]
+            times = _regrets(affordable, collective, nbytes, shape, kind, links)
         return next(name for name, time in times.items() if time <= CLOSE * min(times.values()))
 
     if not _long_ring(name := quickest(able), shape):
@@ -80,6 +103,23 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
     # A ring wins by far only where one node is much smaller than the others. Then by_master comes close to it.
     able += [name.replace("by_node", "by_master") for name in able if name.startswith("by_node")]
     return quickest([name for name in able if not _long_ring(name, shape)])
+
+
+def _is_guessing(shape: Shape, links: Links) -> bool:
+    """Return whether the nodes may span several racks of a network that nobody has described."""
+    return links.topology is None and topology_of(shape, links) is not None
+
+
+def _regrets(names: list[str], collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> dict[str, float]:
+    """Return each algorithm's largest ratio to the fastest of them, over the likely networks."""
+    worst = dict.fromkeys(names, 1.0)
+    for topology in LIKELY:
+        times = {
+            name: predict(name, collective, nbytes, shape, kind, links._replace(topology=topology)) for name in names
+        }
+        if least := min(times.values()):
+            worst = {name: max(worst[name], times[name] / least) for name in names}
+    return worst
 
 
 def _long_ring(name: str, shape: Shape) -> bool:
@@ -140,18 +180,25 @@ def explained(
     if tuned and "native" in tuned.measured:
         rows.append(Candidate("native", None, tuned.time("native", nbytes)))
     question = f"{collective} of {show_bytes(nbytes)} of {dtype} in {kind} arrays, {shape}"
-    why = _reason(chosen, nbytes, table, tuned)
+    why = _reason(chosen, nbytes, table, tuned, is_guessing=_is_guessing(shape, links))
+    if links.topology and len(shape.sizes) > 1:
+        why = f"{why}. The topology is {links.topology}"
     if kind == "device" and table and shape.sizes in table.ipc:
         why = f"{why}. {table.ipc[shape.sizes]}"
     return Explanation(question, chosen, why, rows)
 
 
-def _reason(chosen: str, nbytes: int, table: Table | None, tuned: Rule | None) -> str:
+def _reason(chosen: str, nbytes: int, table: Table | None, tuned: Rule | None, *, is_guessing: bool) -> str:
     how = "it is short, so its data rides on the consistency check" if chosen == "radix" else ""
+    if is_guessing and not how:
+        how = (
+            f"the topology is unknown, so the times are for one switch. Of the algorithms within {PREMIUM - 1:.0%} of "
+            "the fastest there, it loses least on a fat tree, a dragonfly or a torus"
+        )
     if table is None:
         return f"There is no tuning table; {how or 'by the built-in costs it takes the least time'}"
     if not table.made:
-        return how.capitalize() or "On these links it takes the least time"
+        return how[:1].upper() + how[1:] or "On these links it takes the least time"
     ruled = tuned.algorithm(nbytes) if tuned else None
     if tuned is None or ruled is None:
         return f"{table} has no rule for this; {how or 'by the costs of its links it takes the least time'}"

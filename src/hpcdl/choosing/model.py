@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.choosing.short import is_short
-from hpcdl.collectives import Cost, Link, Nodes, find, names, predicted, seconds
+from hpcdl.collectives import Cost, Link, Nodes, Topology, find, names, predicted, seconds
 from hpcdl.collectives.algorithms.by_node import numbered
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.radix import exchanges, radix_cost
+from hpcdl.collectives.timing.topology import SWITCH
 
 KINDS = ("private", "shared", "device")
 """Where the arrays lie: in each rank's own memory, in memory of `hpcdl.empty`, on GPUs. "mixed" where ranks differ."""
@@ -57,6 +58,8 @@ class Links(NamedTuple):
     inside: Link
     between: Link
     memory: Link
+    topology: Topology | None = None
+    """How the nodes are cabled, if that is known. `between` then joins two neighbouring nodes."""
 
 
 # Medians on a 2-core machine, MPICH 5: a round between 2 ranks of one node takes 6 us from Python; memory moves at
@@ -74,12 +77,22 @@ WHOLE_BYTES = 16 << 10
 CHUNK_BYTES = 128 << 10
 """Private arrays pass through shared memory in chunks of this length, which stay in a core's second-level cache."""
 
+RACK_NODES = 16
+"""Without a topology, up to this many nodes are taken to share one switch."""
+
+FOR_RACKS = ("bine", "bisection", "rings")
+"""The algorithms that pay only where it matters how far data travels. They are candidates from 8 nodes on."""
+
+EVEN_PIECES = ("bisection", "rings", "halving")
+"""The algorithms that leave each rank a piece of one block's length, though not its own block."""
+
 # Where the costs say the same within so much, the first is taken: in a ring each rank has one source and one target,
 # and it was measured to be quicker than halving's exchanges of the same bytes, on one node as between nodes.
 CLOSE = 1.03
 PREFERENCE = (
     "shared",
     "ring",
+    *FOR_RACKS,
     "halving",
     "circulant",
     "binary_blocks",
@@ -100,6 +113,8 @@ def candidates(collective: str, shape: Shape, kind: str) -> tuple[str, ...]:
     able += ["radix"] if kind in HOST and len(shape.meeting) > 1 else []
     for name in names(shape.size, collective, shape.nodes):
         family = name.partition(":")[0]
+        if name.endswith(FOR_RACKS) and len(shape.sizes) < 8:
+            continue
         # With one node, or one rank on each, by_node is another name for what it runs.
         if family != "by_master" and (family != "by_node" or 1 < len(shape.sizes) < shape.size):
             able.append(find(name, shape.size, collective, shape.nodes).name)
@@ -119,6 +134,13 @@ def serves(name: str, collective: str, shape: Shape, kind: str) -> bool:
     return True
 
 
+def topology_of(shape: Shape, links: Links) -> Topology | None:
+    """Return the topology that predictions assume: the given one, else one switch; None if it cannot matter."""
+    if links.topology is not None and len(shape.sizes) > 1:
+        return links.topology
+    return SWITCH if len(shape.sizes) > RACK_NODES else None
+
+
 def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> float:
     """Seconds, by the model."""
     if collective in SCANS and name in ("shared", "radix"):
@@ -130,14 +152,18 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
         return seconds(shared_cost(shape.size, nbytes, kind), links.memory) / (1 if collective == "allreduce" else 2)
     if name == "radix":
         return _radix_seconds(collective, nbytes, shape, kind, links)
-    allreduce = predicted(name, nbytes, shape.sizes, inside(name, shape, kind, links), links.between)
+    topology = topology_of(shape, links)
+    allreduce = predicted(name, nbytes, shape.sizes, inside(name, shape, kind, links), links.between, topology)
     if collective == "allreduce":
         return allreduce
     # One half of it; and another round where the pieces still have to be dealt to the ranks that want them.
     in_order = find(name, shape.size, collective, shape.nodes).in_order
     dealt = name != "tree" if collective in ("reduce", "broadcast") else not in_order
     link = links.inside if len(shape.sizes) == 1 else links.between
-    deal = link.alpha * (shape.size - 1) ** 0.5 + link.beta * nbytes / shape.size
+    # Even pieces are dealt to two ranks at most.
+    is_even = topology and collective in ("reduce_scatter", "allgather") and name.endswith(EVEN_PIECES)
+    is_even = is_even and (":" not in name or min(shape.sizes) == max(shape.sizes))
+    deal = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * nbytes / shape.size
     return allreduce / 2 + (deal if dealt else 0)
 
 

@@ -12,6 +12,10 @@
 Format 2 adds what was found of CUDA IPC. A table without that is written as format 1, which all releases read.
 
      "cuda_ipc": [{"nodes": [2, 2], "verdict": "faster", "gpu": "NVIDIA A100-SXM4-40GB"}, ...]
+
+Format 3 adds how the nodes are cabled, and is written only for a table that has that.
+
+     "topology": "fat-tree:nodes=24,uplinks=6"
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ import stat
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
@@ -36,14 +40,14 @@ import numpy as np
 from hpcdl import settings
 from hpcdl.arrays.host import TYPES
 from hpcdl.choosing.model import BUILT_IN, KINDS, Links, Shape, serves
-from hpcdl.collectives import COLLECTIVES, Cost, Link
+from hpcdl.collectives import COLLECTIVES, Cost, Link, Topology, topology
 from hpcdl.logs import warn
 from hpcdl.textfiles import read_text
 
 if TYPE_CHECKING:
     pass
 
-FORMAT, WITH_IPC = "hpcdl-tuning-1", "hpcdl-tuning-2"
+FORMAT, WITH_IPC, WITH_TOPOLOGY = "hpcdl-tuning-1", "hpcdl-tuning-2", "hpcdl-tuning-3"
 
 VERDICTS = {
     "faster": "is faster than messages, so CuPy arrays use it",
@@ -117,11 +121,12 @@ class Table:
     source: str = "?"
     ipc: Mapping[tuple[int, ...], Ipc] = field(default_factory=dict)
     """By the number of ranks on each node."""
+    topology: Topology | None = None
 
     @property
     def links(self) -> Links:
         """Those that were measured; the others are the built-in ones."""
-        return BUILT_IN._replace(**self.fitted)
+        return Links(**{**BUILT_IN._asdict(), **self.fitted, "topology": self.topology})
 
     def __str__(self) -> str:
         return f"The tuning table {self.source} ({self.made['date']}, {self.made['mpi']} on {self.made['host']})"
@@ -135,7 +140,7 @@ class Table:
         """The same without the rules for other numbers of ranks."""
         rules = [rule for rule in self.rules if sum(rule.nodes) == size]
         ipc = {nodes: found for nodes, found in self.ipc.items() if sum(nodes) == size}
-        return Table(self.fitted, rules, self.made, self.source, ipc)
+        return replace(self, rules=rules, ipc=ipc)
 
     def text(self) -> str:
         """As JSON."""
@@ -144,7 +149,9 @@ class Table:
             for rule in self.rules
         ]
         links = {name: link._asdict() for name, link in self.fitted.items()}
-        data = {"format": WITH_IPC if self.ipc else FORMAT, "made": self.made, "links": links, "rules": rules}
+        form = WITH_TOPOLOGY if self.topology else WITH_IPC if self.ipc else FORMAT
+        cabled = {"topology": str(self.topology)} if self.topology else {}
+        data = {"format": form, "made": self.made, **cabled, "links": links, "rules": rules}
         ipc = [{"nodes": nodes, **found._asdict()} for nodes, found in self.ipc.items()]
         text = json.dumps(data | ({"cuda_ipc": ipc} if ipc else {}), indent=1)
 
@@ -224,23 +231,26 @@ def parse(text: str, source: str = "?") -> Table:
     """A table from JSON. ValueError says what is wrong with it: later it would be an error in the midst of a call."""
     data = json.loads(text)
     form = data.get("format") if isinstance(data, dict) else None
-    if form not in (FORMAT, WITH_IPC):
-        if isinstance(form, str) and re.fullmatch(r"hpcdl-tuning-([3-9]|[1-9][0-9]{1,8})", form):
+    if form not in (FORMAT, WITH_IPC, WITH_TOPOLOGY):
+        if isinstance(form, str) and re.fullmatch(r"hpcdl-tuning-([4-9]|[1-9][0-9]{1,8})", form):
             raise ValueError(
-                f"its format {form} is newer than {WITH_IPC}, the last that this hpcdl reads: upgrade hpcdl"
+                f"its format {form} is newer than {WITH_TOPOLOGY}, the last that this hpcdl reads: upgrade hpcdl"
             )
         raise ValueError(f'it lacks "format": "{FORMAT}"')
     try:
         made = data["made"] | {word: str(data["made"][word]) for word in ("date", "host", "mpi")}
         fitted = {name: Link(*(float(link[word]) for word in Link._fields)) for name, link in data["links"].items()}
         rules = [_rule(**entry) for entry in data["rules"]]
-        ipc = dict(_ipc(**entry) for entry in data["cuda_ipc"]) if form == WITH_IPC else {}
-        BUILT_IN._replace(**fitted)  # ValueError: there is no such link
+        verdicts = data["cuda_ipc"] if form == WITH_IPC else data.get("cuda_ipc", ()) if form == WITH_TOPOLOGY else ()
+        ipc = dict(_ipc(**entry) for entry in verdicts)
+        cabled = topology(data["topology"]) if form == WITH_TOPOLOGY else None
     except (AttributeError, KeyError, TypeError, OverflowError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
+    if unknown := sorted(fitted.keys() - {"inside", "between", "memory"}):
+        raise ValueError(f"the links are inside, between and memory, got {', '.join(unknown)}")
     if not all(0 <= cost < math.inf for link in fitted.values() for cost in link):
         raise ValueError(f"the costs of links must be finite and non-negative, got {fitted}")
-    return Table(fitted, rules, made, source, ipc)
+    return Table(fitted, rules, made, source, ipc, cabled)
 
 
 def _ipc(nodes: Any, verdict: str, gpu: str) -> tuple[tuple[int, ...], Ipc]:
@@ -328,12 +338,13 @@ def _best(measured: Measured) -> dict[int, float]:
 
 
 def merged(old: Table | None, new: Table) -> Table:
-    """The new links, rules and verdicts, and those of the old table that they do not replace."""
+    """The new links, rules, verdicts and topology, and those of the old table that they do not replace."""
     if old is None:
         return new
     replaced = {rule.key for rule in new.rules}
     rules = [rule for rule in old.rules if rule.key not in replaced]
-    return Table({**old.fitted, **new.fitted}, [*rules, *new.rules], new.made, new.source, {**old.ipc, **new.ipc})
+    fitted, ipc = {**old.fitted, **new.fitted}, {**old.ipc, **new.ipc}
+    return Table(fitted, [*rules, *new.rules], new.made, new.source, ipc, new.topology or old.topology)
 
 
 def save(table: Table, file: Path) -> None:
@@ -346,3 +357,8 @@ def save(table: Table, file: Path) -> None:
     finally:
         with suppress(FileNotFoundError):
             draft.unlink()
+
+
+def with_topology(table: Table | None, cabled: Topology | None) -> Table | None:
+    """Return the table with another topology, if one is given. Without a table the links are the built-in ones."""
+    return table if cabled is None else replace(table or Table(), topology=cabled)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from hpcdl.choosing import table as tuning
 from hpcdl.choosing.model import BUILT_IN, KINDS, Shape
@@ -23,7 +23,8 @@ from hpcdl.cli.arguments import (
     parse_seconds,
 )
 from hpcdl.cli.memory import check_memory
-from hpcdl.collectives import Link
+from hpcdl.collectives import Link, Topology, topology
+from hpcdl.collectives.timing.topology import SYNTAX
 from hpcdl.scale.training import on_nodes
 
 NEARER = 4
@@ -51,15 +52,38 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--node-latency", type=parse_seconds, metavar="TIME", help=f"inside a node (at most --latency / {NEARER})")
     option("--node-bandwidth", type=parse_rate, metavar="RATE", help=f"inside a node (at least {NEARER} x --bandwidth)")
     option("--sum-rate", type=parse_rate, metavar="RATE", help="at which a rank adds what it has received")
+    add_topology(option, "how the nodes are cabled; --latency and --bandwidth are then those between two neighbours")
     option("--buffers", dest="kind", choices=KINDS, default="private", help="ordinary arrays, hpcdl.empty, or on GPUs")
 
 
+def add_topology(option: Callable[..., object], purpose: str) -> None:
+    """Add --topology with this `add_argument`."""
+    option("--topology", type=_parse_topology, metavar="KIND[:...]", help=f"{purpose}: {SYNTAX}")
+
+
+def _parse_topology(text: str) -> Topology:
+    try:
+        return topology(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def check_topology(cabled: Topology | None, clusters: Iterable[tuple[int, ...]]) -> None:
+    """Raise Refused if a topology has no room for one of the clusters."""
+    try:
+        for sizes in clusters if cabled else ():
+            cabled.check(len(sizes))  # type: ignore[union-attr]
+    except ValueError as error:
+        raise Refused(f"--topology {error}") from error
+
+
 def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]:
-    """The clusters; and the links that were told, else the tuning table. Starts no MPI."""
+    """The clusters; and the links that were told, else the tuning table; with the topology. Starts no MPI."""
     clusters = shapes(arguments.nodes)
+    check_topology(arguments.topology, arguments.nodes)
     told = [getattr(arguments, name) for name in LINKS]
     if all(value is None for value in told):
-        return clusters, _tuned()
+        return clusters, tuning.with_topology(_tuned(), arguments.topology)
     alpha, beta, near_alpha, near_beta, gamma = told
     between = Link(*map(_first, (alpha, beta, gamma), BUILT_IN.between))
     links = {"between": between}
@@ -67,7 +91,7 @@ def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]
         alpha = _first(near_alpha, min(link.alpha, between.alpha / NEARER))
         beta = _first(near_beta, min(link.beta, between.beta / NEARER))
         links[name] = Link(alpha, beta, _first(gamma, link.gamma))
-    return clusters, Table(links)
+    return clusters, Table(links, topology=arguments.topology)
 
 
 def gpu_links(arguments: argparse.Namespace) -> tuple[Link, Link]:

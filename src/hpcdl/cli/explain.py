@@ -32,6 +32,7 @@ def run(arguments: argparse.Namespace) -> int:
     nbytes, collective, dtype, kind = arguments.bytes, arguments.collective, arguments.dtype, arguments.kind
     if arguments.nodes:
         cluster.shapes(arguments.nodes)  # every rank refuses what is too large
+        cluster.check_topology(arguments.topology, arguments.nodes)
         if not classify().rank:
             shapes, table = cluster.described(arguments)
             every = [explained(collective, nbytes, shape, dtype, kind, table) for shape in shapes]
@@ -40,6 +41,8 @@ def run(arguments: argparse.Namespace) -> int:
     for name in cluster.LINKS:
         if getattr(arguments, name) is not None:
             raise Refused(f"--{name.replace('_', '-')} describes another cluster than this one: add --nodes or --ranks")
+    if arguments.topology:
+        raise Refused("--topology describes another cluster than this one: add --nodes, or set HPCDL_TOPOLOGY")
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD

@@ -18,6 +18,7 @@ from hpcdl.arrays.host import HALVES, TYPES
 from hpcdl.choosing import table as tuning
 from hpcdl.choosing.model import HOST, Shape, candidates, rides, serves, shared_cost
 from hpcdl.choosing.units import show_bytes, show_seconds
+from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, rest, same, versions
 from hpcdl.cli.arguments import SIZES, duration, parse_bytes
 from hpcdl.cli.bench import check_sizes, sizes
@@ -81,6 +82,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="ordinary arrays, hpcdl.empty, or both; or arrays on GPUs: cupy, torch, or device for the first of them "
         "that works (both, and device where there are GPUs)",
     )
+    cluster.add_topology(option, "how the nodes are cabled, which the table keeps for calls that no rule covers")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -96,6 +98,7 @@ def run(arguments: argparse.Namespace) -> int:
     hpcdl.zeros(1, dtype, comm)  # whether memory can be shared is known only once it was tried
     own = channel(comm)
     shape = own.shape
+    cluster.check_topology(arguments.topology, [shape.sizes])
     asked_for = HOST if arguments.buffers in (None, "both") else (arguments.buffers,)
     able = [kind for kind in HOST if kind in asked_for and (kind == "private" or shape.memory)]
     say = print if comm.rank == 0 else lambda *_, **__: None
@@ -145,7 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
     ]
     if comm.rank == 0:
         made = {"date": time.strftime("%Y-%m-%d"), "host": platform.node(), "mpi": tuning.mpi(), **versions()}
-        tuning.save(tuning.merged(old, tuning.Table(fitted, rules, made, str(file), ipc)), file)
+        tuning.save(tuning.merged(old, tuning.Table(fitted, rules, made, str(file), ipc, arguments.topology)), file)
     say("\n" + "\n".join([*summary(rules, fitted), *map(str, ipc.values())]))
     say(f"\nwritten to {file}", flush=True)
     if tuning.path() != file:

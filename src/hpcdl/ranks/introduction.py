@@ -12,7 +12,7 @@ from mpi4py import MPI
 from hpcdl import kernel, settings
 from hpcdl.choosing import table
 from hpcdl.collectives import Nodes
-from hpcdl.ranks import queues
+from hpcdl.ranks import queues, racks
 from hpcdl.ranks.memory import ROW_BYTES, exchange, label
 from hpcdl.ranks.nodes import group_by, parse_nodes
 from hpcdl.ranks.pending import keep_alive
@@ -38,9 +38,11 @@ class Introduction(NamedTuple):
     can_share: bool
     """Whether the ranks of each node see the same /dev/shm and processes."""
     table: table.Table | None
-    """Rank 0's tuning table."""
+    """Rank 0's tuning table, with the topology of HPCDL_TOPOLOGY."""
     queues: Queues | None
     """Those of a freed communicator of the same members, if all ranks have kept them."""
+    order: tuple[int, ...] | None
+    """The ranks in the order of their switches, if HPCDL_TOPOLOGY asks for it and they are scattered."""
 
 
 def own_card() -> str:
@@ -55,9 +57,9 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
     pickled = pickle.dumps(tuned.of_size(wire.size)) if tuned else b""
     spares = queues.offer()
     try:
-        card += f"\n{len(pickled)}\n{' '.join(spare.name for spare in spares)}"
+        card += f"\n{len(pickled)}\n{bool(settings.TOPOLOGY):d}\n{' '.join(spare.name for spare in spares)}"
         rows = [row.split("\n") for row in (yield from exchange(wire, card, CARD_BYTES))]
-        members, kernels, cards, lengths, offers = zip(*rows, strict=True)
+        members, kernels, cards, lengths, topologies, offers = zip(*rows, strict=True)
         found = queues.choose(spares, offers, members) if wants_queues else None
     finally:
         queues.keep(spares)
@@ -67,9 +69,13 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
         tuned = pickle.loads(received)
     labels = [member.partition(" ")[2] for member in members]
     nodes = yield from _nodes(wire, labels)
+    order = None
+    if "1" in topologies:
+        topology, order = racks.network((yield from exchange(wire, racks.own_row())), nodes, tuned and tuned.topology)
+        tuned = table.with_topology(tuned, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
     peers, has_kernel = [*map(watch.parse, cards)], [each == "1" for each in kernels]
-    return Introduction(members, peers, has_kernel, nodes, can_share, tuned, found)
+    return Introduction(members, peers, has_kernel, nodes, can_share, tuned, found, order)
 
 
 def _node() -> str:

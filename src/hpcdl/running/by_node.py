@@ -10,6 +10,7 @@ from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, Nodes, Span, cut
 from hpcdl.collectives.algorithms.by_node import places_by_node
 from hpcdl.collectives.catalogue import FLAT, resolve
+from hpcdl.collectives.order import starting_at
 from hpcdl.collectives.schedule import Rounds, block
 from hpcdl.running import messages
 from hpcdl.running.in_memory import Node
@@ -19,11 +20,18 @@ from hpcdl.running.signature import Signature
 
 
 def write(
-    script: Script, call: Signature, algorithm: Algorithm, vectors: Vectors, node: Node, nodes: Nodes, rank: int
+    script: Script,
+    call: Signature,
+    algorithm: Algorithm,
+    vectors: Vectors,
+    node: Node,
+    nodes: Nodes,
+    rank: int,
+    order: tuple[int, ...] | None,
 ) -> None:
     """Append: a node's ranks add up a lane each, the owners of a lane work between the nodes, and share the result."""
     size, whole, target = sum(map(len, nodes)), Span(0, vectors.n), vectors.target
-    between, ranks = _between_nodes(algorithm, nodes, call.root, rank)
+    between, ranks = _between_nodes(algorithm, nodes, call.root, rank, order)
     every = cut(whole, min(map(len, nodes)))
     members = sorted(range(len(ranks)), key=ranks.__getitem__)
     lanes = [every[member] if member < len(every) else Span(0, 0) for member in members]
@@ -41,20 +49,23 @@ def write(
         script.in_node(node.in_place(mine, target, add=False) if in_place else node.allgather(lanes, target, target))
 
 
-def _between_nodes(algorithm: Algorithm, nodes: Nodes, root: int, rank: int) -> tuple[Algorithm, list[int]]:
+def _between_nodes(
+    algorithm: Algorithm, nodes: Nodes, root: int, rank: int, order: tuple[int, ...] | None
+) -> tuple[Algorithm, list[int]]:
     """Return this rank's by_node without its round inside the node, and the node's ranks in the order of their lanes.
 
-    Places count from the root, as the schedule's do.
+    Places count from the root, as the schedule's do, in the `order` of the ranks if there is one.
     """
     size, lanes, flat = sum(map(len, nodes)), min(map(len, nodes)), FLAT[resolve(algorithm.name)[1]]
-    ordered, place = places_by_node((*range(root, size), *range(root)), nodes), (rank - root) % size
+    ranks = starting_at(order if order and flat.stages else tuple(range(size)), root)
+    ordered, place = places_by_node(ranks, nodes), ranks.index(rank)
     number = next(number for number, places in enumerate(ordered) if place in places)
     member = ordered[number].index(place)
 
     def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
         if member >= lanes:
             return Span(span.lo, span.lo)
-        owners = [group[places[member]] for places in ordered]
+        owners = [ranks[places[member]] for places in ordered]
         return (yield from flat.gather(owners, number, block(span, lanes, member)))
 
-    return replace(algorithm, gather=gather), [(place + root) % size for place in ordered[number]]
+    return replace(algorithm, gather=gather), [ranks[place] for place in ordered[number]]

@@ -13,6 +13,7 @@ from hpcdl.choosing.choice import choose_for
 from hpcdl.choosing.model import HOST, WHOLE_BYTES
 from hpcdl.collectives import Nodes, Span
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS
+from hpcdl.collectives.order import reordered
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import Program, Routine
 from hpcdl.ranks.channel import Channel
@@ -165,12 +166,12 @@ class Compiled:
             script.move(vectors.target.at(lo), (vectors.source.at(lo),), hi - lo)
         if name == "native":
             return "native"
-        algorithm = collectives.find(name, size, call.collective, own.nodes)
+        algorithm = reordered(collectives.find(name, size, call.collective, own.nodes), own.order, call.collective)
         self.in_memory = shares and not algorithm.own and algorithm.name.startswith("by_node")
         if self.in_memory and len(own.nodes) == 1:
             self.routine, self._script = _routine(own, call, n), None
         elif self.in_memory:
-            by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank)
+            by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.order)
         else:
             program = collectives.program(
                 call.collective, algorithm, range(size), rank, Span(0, n), call.root, call.edges

@@ -13,7 +13,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from hpcdl.choosing.model import Shape, candidates
-from hpcdl.collectives import Link, predicted
+from hpcdl.collectives import Link, Topology, predicted
 from hpcdl.scale.layers import Model
 
 MIB = 1 << 20
@@ -113,8 +113,11 @@ def on_nodes(devices: int, node: int) -> tuple[int, ...]:
     return (node,) * full + (rest,) * bool(rest)
 
 
-def quickest(nbytes: int, sizes: tuple[int, ...], inside: Link, between: Link) -> tuple[float, str]:
+def quickest(
+    nbytes: int, sizes: tuple[int, ...], inside: Link, between: Link, topology: Topology | None = None
+) -> tuple[float, str]:
     """Return the seconds and the name of the quickest all-reduce of device arrays on nodes of these sizes."""
     # Not direct, as in `auto`: the model ignores the congestion when all ranks talk to all at once.
     able = [name for name in candidates("allreduce", Shape(sizes, False), "device") if not name.endswith("direct")]
-    return min(((predicted(name, nbytes, sizes, inside, between), name) for name in able), key=lambda each: each[0])
+    times = [(predicted(name, nbytes, sizes, inside, between, topology), name) for name in able]
+    return min(times, key=lambda each: each[0])

@@ -11,15 +11,16 @@ from itertools import chain
 from typing import NamedTuple
 
 from hpcdl.choosing.choice import changes, choose_for
-from hpcdl.choosing.model import BUILT_IN, Shape, candidates, inside, predict
+from hpcdl.choosing.model import BUILT_IN, Shape, candidates
 from hpcdl.choosing.table import Table
 from hpcdl.choosing.units import columns, show_bytes, show_seconds
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused, unwritable
-from hpcdl.cli.arguments import OWN, SIZES, list_of, named, number, number_from_0, parse_bytes, parse_seconds, seed
+from hpcdl.cli.arguments import OWN, SIZES, list_of, number, number_from_0, parse_bytes, parse_seconds, seed
 from hpcdl.cli.plots import cannot_plot, panels
-from hpcdl.cli.simulate import training
-from hpcdl.collectives import CALM, ScheduleError, TooManyMessages, Trouble, clock
+from hpcdl.cli.simulate import timers, training
+from hpcdl.collectives import CALM, ScheduleError, TooManyMessages, Trouble
+from hpcdl.collectives.timing.topology import SWITCH
 
 CLUSTERS = [(1,) * 8, (8,) * 8, (1,) * 600, (8,) * 256]
 BYTES = [64 << 10, 25 << 20, 100 << 20]
@@ -27,16 +28,18 @@ PLOTTED = [64 << shift for shift in range(0, 25, 2)]
 MOST_PANELS = 64
 
 TRAINING = ("gpus", "gpus_per_node", "batch", "speed", "bucket", "first_bucket", "bits")
-COLLECTIVES = ("bytes", "csv", "plot", "late", "slow", "slow_link", "latency_jitter", "seed")
+COLLECTIVES = ("bytes", "csv", "plot", "late", "slow", "slow_link", "latency_jitter", "seed", "simgrid")
 """The options that are only for --model, and those that are only for single all-reduces."""
+ONLY_ON_THE_CLOCK = ("slow", "slow_link", "latency_jitter")
+"""The trouble that only our own simulation has, which knows no topology."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """What hpcdl simulate can be told."""
     parser.description = (
         "Predict the time of every all-reduce by the cost model of algorithm='auto', and mark its choice. With "
-        "stragglers or slow links each message is simulated. With --model, predict whole training steps instead. "
-        "Starts no MPI."
+        "stragglers or slow links each message is simulated, and with --simgrid also the contention in the network. "
+        "With --model, predict whole training steps instead. Starts no MPI."
     )
     option = parser.add_argument
     option("--bytes", type=list_of(parse_bytes), metavar="SIZE,SIZE",
@@ -45,6 +48,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
            help=f"show only these, such as ring,tree; {OWN}, beside the others")  # fmt: skip
     option("--csv", metavar="FILE", help="write the rows there, too")
     option("--plot", metavar="FILE.svg", help=f"draw time against size, for up to {MOST_PANELS} clusters (matplotlib)")
+    option("--simgrid", action="store_true", default=None,
+           help="run the algorithms in SimGrid, on --nodes and --topology; the others are then auto's choice and "
+           "native, SimGrid's copy of Open MPI's all-reduce (needs smpirun)")  # fmt: skip
     cluster.add_arguments(parser)
     option = parser.add_argument_group("stragglers and slow links").add_argument
     option("--late", type=late, action="append", default=[], metavar="RANK:TIME", help="a rank that begins late")
@@ -118,13 +124,20 @@ def check(arguments: argparse.Namespace) -> None:
     unused: Sequence[str] = TRAINING
     why = "requires --model"
     if arguments.headline:
-        unused = ("model", "nodes", "algorithms", *cluster.LINKS, *TRAINING, *COLLECTIVES)
+        unused = ("model", "nodes", "algorithms", "topology", *cluster.LINKS, *TRAINING, *COLLECTIVES)
         why = "has no effect on --headline, whose runs have their own models and clusters"
     elif arguments.model is not None:
         unused, why = COLLECTIVES, "cannot be combined with --model"
     for name in unused:
         if getattr(arguments, name) not in (None, []):
             raise Refused(f"--{name.replace('_', '-')} {why}")
+    for name in ONLY_ON_THE_CLOCK if arguments.simgrid or arguments.topology else ():
+        if getattr(arguments, name) not in (None, []):
+            raise Refused(f"--{name.replace('_', '-')} cannot be combined with --simgrid or --topology")
+    if arguments.late and arguments.topology and not arguments.simgrid:
+        raise Refused("--late on a --topology requires --simgrid")
+    if arguments.simgrid and not arguments.nodes:
+        raise Refused("--simgrid requires the cluster, such as --nodes 96x1 --topology fat-tree")
     if arguments.kind == "shared" and (arguments.headline or arguments.model is not None):
         raise Refused("--buffers shared cannot be combined with --model, which predicts steps on GPUs")
     if arguments.seed and arguments.latency_jitter is None:
@@ -155,6 +168,10 @@ def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
     links = table.links if table else BUILT_IN
     star = "what auto takes" if trouble == CALM else "the quickest"
     yield f"{cluster.show_links(links.inside, links.between)}. * is {star}."
+    if arguments.simgrid:
+        yield f"Simulated by SimGrid on {links.topology or SWITCH}. native is its copy of Open MPI's all-reduce."
+    elif links.topology and trouble == CALM:
+        yield f"Predicted for {links.topology}."
     for shape, mine in found.items():
         yield from ("", str(shape), *report(mine))
         if trouble == CALM:
@@ -165,27 +182,23 @@ def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
 def rows(
     shape: Shape, sizes: Sequence[int], arguments: argparse.Namespace, table: Table | None, trouble: Trouble
 ) -> Iterator[Row]:
-    """Every all-reduce at every size; by the clock with ranks in trouble, and a function of the user's."""
+    """Every all-reduce at every size."""
     kind, links = arguments.kind, table.links if table else BUILT_IN
     where = shape.size, "+".join(map(str, shape.sizes))
     seconds: dict[str, list[float]] = {}
     notes: dict[str, str] = {}
-    known, wanted = candidates("allreduce", shape, kind), arguments.algorithms
-    known = known if trouble == CALM else tuple(name for name in known if name != "radix")
-    for name in (*known, *wanted) if all(".py:" in each for each in wanted) else wanted:
-        if trouble == CALM and name in known:
-            seconds[name] = [predict(name, "allreduce", n, shape, kind, links) for n in sizes]
-        elif name == "shared":
-            notes[name] = "it has no messages"
-        elif name == "radix":
-            notes[name] = "the clock cannot play it"
-        else:
-            try:
-                played = clock(named(name), shape.sizes, trouble)
-                near = inside(name, shape, kind, links)
-                seconds[name] = [played.time(n, inside=near, between=links.between) for n in sizes]
-            except (TooManyMessages, ScheduleError) as error:
-                notes[name] = str(error)
+    usual, wanted = candidates("allreduce", shape, kind), arguments.algorithms
+    if arguments.simgrid:
+        usual = (*(choose_for("allreduce", n, shape, kind=kind, table=table) for n in sizes), "native")
+        timer = timers.in_simgrid(shape, kind, links, trouble)
+    else:
+        usual = usual if trouble == CALM else tuple(name for name in usual if name != "radix")
+        timer = timers.by_model(shape, kind, links, trouble)
+    for name in dict.fromkeys((*usual, *wanted) if all(".py:" in each for each in wanted) else wanted):
+        try:
+            seconds[name] = [*map(timer(name), sizes)]
+        except (TooManyMessages, ScheduleError, timers.NotSimulated) as error:
+            notes[name] = str(error)
     for at, n in enumerate(sizes):
         times = {name: each[at] for name, each in seconds.items()}
         best = min(times, key=times.__getitem__, default="")

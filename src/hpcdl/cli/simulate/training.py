@@ -11,7 +11,7 @@ from hpcdl.choosing.units import columns, show_bytes, show_seconds
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, list_of, named, parse_bytes, rate
-from hpcdl.collectives import Link, clock, predicted
+from hpcdl.collectives import Link, Topology, clock, predicted
 from hpcdl.scale.architectures import MODELS
 from hpcdl.scale.headline import RUNS, SPEEDS, predict
 from hpcdl.scale.layers import Model, read
@@ -44,6 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     """Yield the assumptions, then a line for each number of GPUs."""
     clusters, (inside, between) = clusters_of(arguments), cluster.gpu_links(arguments)
+    cluster.check_topology(arguments.topology, clusters)
     model, (speed, source), batch = find_model(arguments.model), speed_of(arguments), arguments.batch or BATCH
     if batch > MOST_BATCH:
         raise Refused(f"--batch must be at most {MOST_BATCH:g}, got {batch}")
@@ -51,7 +52,7 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     fusion = Fusion(*(usual if value is None else value for value, usual in zip(told, USUAL, strict=True)))
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
     for sizes in clusters:
-        allreduce, gpus = allreduce_on(sizes, inside, between, arguments.algorithms), sum(sizes)
+        allreduce, gpus = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology), sum(sizes)
         step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
         times = map(show_seconds, (step.communication, step.step - step.alone))
         taken = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
@@ -60,6 +61,8 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     yield f"{model.name}: {model.parameters:,} parameters, {model.work / 1e9:.2f} G multiply-adds forward"
     yield f"One GPU alone: {speed:g} samples/s ({source}), {show_seconds(step.alone)} for a batch of {batch}"
     yield f"{cluster.show_links(inside, between)}; sums at {cluster.show_rate(inside.gamma)}"
+    if arguments.topology:
+        yield f"The topology is {arguments.topology}"
     caps = f"up to {show_bytes(fusion.cap_bytes)}, the first up to {show_bytes(fusion.first_bytes)}"
     yield f"{len(step.reductions)} buckets of {caps}\n"
     yield from columns(rows, left=0)
@@ -97,20 +100,20 @@ def speed_of(arguments: argparse.Namespace) -> tuple[float, str]:
 
 
 def allreduce_on(
-    sizes: tuple[int, ...], inside: Link, between: Link, names: list[str]
+    sizes: tuple[int, ...], inside: Link, between: Link, names: list[str], topology: Topology | None = None
 ) -> Callable[[int], tuple[float, str]]:
     """Return a function from bytes to the seconds and name of the quickest all-reduce, of these if any are named."""
     own = {name: clock(named(name), sizes) for name in names if callable(named(name))}
 
     def seconds(name: str, nbytes: int) -> float:
-        if name in own:
+        if name in own and topology is None:
             return own[name].time(nbytes, inside, between)
-        return predicted(name, nbytes, sizes, inside, between)
+        return predicted(named(name), nbytes, sizes, inside, between, topology)
 
     @cache
     def best(nbytes: int) -> tuple[float, str]:
         if not names:
-            return quickest(nbytes, sizes, inside, between)
+            return quickest(nbytes, sizes, inside, between, topology)
         return min((seconds(name, nbytes), name) for name in names)
 
     return best

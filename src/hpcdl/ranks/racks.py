@@ -1,0 +1,90 @@
+"""What HPCDL_TOPOLOGY says of the network: a topology, or "slurm" for the switches that SLURM names."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from hpcdl import settings
+from hpcdl.collectives import Nodes, Topology, topology
+from hpcdl.collectives.timing.topology import SWITCH, SYNTAX, FatTree
+from hpcdl.errors import VariableError
+
+SLURM = "slurm"
+SETTING_CHARACTERS, LEVELS = 100, 8
+"""What fits into a rank's row: the setting, and the lowest levels of its address."""
+
+
+class Network(NamedTuple):
+    """What all ranks of a communicator know of the network."""
+
+    topology: Topology | None = None
+    order: tuple[int, ...] | None = None
+    """The ranks switch by switch and node by node; None if they are in that order, or nobody has asked for it."""
+
+
+def own_row() -> str:
+    """Return this rank's setting and, for "slurm", digests of its switches from the top down and of its node."""
+    address = os.environ.get("SLURM_TOPOLOGY_ADDR", "") if settings.TOPOLOGY == SLURM else ""
+    # A node's name may have dots; the pattern, such as switch.switch.node, has the number of levels.
+    pattern = os.environ.get("SLURM_TOPOLOGY_ADDR_PATTERN") or address
+    names = address.split(".", pattern.count("."))[-LEVELS:] if address else []
+    digests = [hashlib.sha256(os.fsencode(name)).hexdigest()[:12] for name in names]
+    return f"{settings.TOPOLOGY[:SETTING_CHARACTERS]!a}\n{' '.join(digests)}"
+
+
+def network(rows: Sequence[str], nodes: Nodes, tuned: Topology | None) -> Network:
+    """Return the network from every rank's `own_row` and the tuning table's topology.
+
+    Raises VariableError, alike on all ranks, if their settings differ or cannot be followed.
+    """
+    given, _, addresses = zip(*(row.partition("\n") for row in rows), strict=True)
+    if other := next((rank for rank, setting in enumerate(given) if setting != given[0]), None):
+        raise VariableError(
+            f"HPCDL_TOPOLOGY must be equal on all ranks: rank 0 has {given[0]}, rank {other} {given[other]}"
+        )
+    if (setting := given[0][1:-1]) == SLURM:
+        return (
+            _from_slurm([addresses[node[0]].split() for node in nodes], nodes, tuned) if len(nodes) > 1 else Network()
+        )
+    try:
+        cabled = topology(setting)
+        cabled.check(len(nodes))
+    except ValueError as error:
+        hint = "" if SYNTAX not in str(error) else "; or slurm"
+        raise VariableError(f"HPCDL_TOPOLOGY: {error}{hint}") from None
+    return Network(cabled if len(nodes) > 1 else None)
+
+
+def _from_slurm(addresses: Sequence[Sequence[str]], nodes: Nodes, tuned: Topology | None) -> Network:
+    seen: dict[tuple[str, ...], int] = {}  # the first rank below each switch, and on each node
+    for address, (rank, *_) in zip(addresses, nodes, strict=True):
+        if len(address) < 2:
+            raise VariableError(
+                f"HPCDL_TOPOLOGY=slurm, but SLURM_TOPOLOGY_ADDR names no switch on rank {rank}. SLURM sets it only "
+                "with a topology plugin (see scontrol show topology): unset HPCDL_TOPOLOGY, or give it a topology"
+            )
+        if (twin := seen.get((*address,))) is not None:
+            raise VariableError(
+                f"HPCDL_TOPOLOGY=slurm, but the ranks {twin} and {rank} are on two nodes and have the same "
+                "SLURM_TOPOLOGY_ADDR, as if the launcher had copied it: start the ranks with srun"
+            )
+        for level in range(len(address)):
+            seen.setdefault((*address[: level + 1],), rank)
+    keys = [[seen[(*address[: level + 1],)] for level in range(len(address))] for address in addresses]
+    order = tuple(rank for _, node in sorted(zip(keys, nodes, strict=True)) for rank in node)
+    racks = Counter((*address[:-1],) for address in addresses)
+    return Network(_with_racks(tuned, racks), None if order == tuple(range(len(order))) else order)
+
+
+def _with_racks(tuned: Topology | None, racks: Counter[tuple[str, ...]]) -> Topology:
+    """SLURM knows no cables: they are the tuning table's, else those of a fat tree that is oversubscribed 4:1."""
+    if len(racks) == 1:
+        return SWITCH
+    nodes = max(racks.values())
+    if isinstance(tuned, FatTree):
+        return FatTree(nodes, tuned.uplinks)
+    return tuned or FatTree(nodes, max(1, nodes // 4))
