@@ -6,6 +6,7 @@ from functools import partial
 import torch
 from pretended import on_nodes
 from torch import nn
+from torch.nn.utils import clip_grad_norm_
 
 from hpcdl.torch import LARS, ShardedOptimizer
 
@@ -90,3 +91,43 @@ def placed(comm, placement):
     is_apart = placement == "nodes" and comm.size > 1
     with on_nodes(comm, ",".join(map(str, pairs))) if is_apart else nullcontext(comm) as own:
         yield own, {"share_parameters": placement != "private"}
+
+
+def act(twins, dice, reads=True):
+    """Do one thing that loops do, to both twins."""
+    ranks, comm = range(twins.comm.size), twins.comm
+    what = dice.choice(
+        ["backward"] * 4 + ["step"] * 4 + ["zero"] * 3 + ["clip", "read"] * reads + ["write", "freeze", "state"]
+    )
+    if what == "backward":
+        twins.backward(*([rank for rank in ranks if dice.random() < chance] for chance in (0.2, 0.6)))
+    elif what == "step":
+        twins.step()
+    elif what == "zero":
+        which, to_none = dice.randrange(2), dice.random() < 0.7
+        for pair in twins.both:
+            pair[which].zero_grad(set_to_none=to_none)
+    elif what == "clip":
+        order = dice.choice([1, 2, "inf"])
+        ours = twins.optimizer.clip_grad_norm_(0.3, order)
+        close(ours, clip_grad_norm_(twins.plain.parameters(), 0.3, order))
+    elif what == "read":
+        twins.optimizer.synchronize()
+        if comm.rank == comm.size - 1:
+            close(*([each.grad for each in model.parameters()] for model, _ in twins.both))
+    elif what == "write":
+        name, how = dice.choice([name for name, _ in twins.plain.named_parameters()]), dice.randrange(3)
+        for model, _ in twins.both:
+            parameter = model.get_parameter(name)
+            if how == 0:
+                parameter.data = parameter.data * 0.9
+            else:
+                (parameter.data if how == 1 else parameter.detach()).mul_(0.9)
+    elif what == "freeze":
+        name, trainable = dice.choice(["frozen", "expert"]), dice.random() < 0.6
+        for model, _ in twins.both:
+            getattr(model, name).requires_grad_(trainable)
+    else:
+        state = twins.optimizer.state_dict()
+        close(state["state"], twins.reference.state_dict()["state"])
+        twins.optimizer.load_state_dict(state)

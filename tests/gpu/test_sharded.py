@@ -40,3 +40,14 @@ def test_a_checkpoint_moves_between_the_cpu_and_gpus(comm, folder, gpu, make):
             load_checkpoint(folder, model=model, optimizer=optimizer, comm=comm)
         close(second.optimizer.state_dict()["state"], first.reference.state_dict()["state"], ROUNDING)
         second.train(1).check(ROUNDING)
+
+
+@kinds
+def test_overlapped_steps(comm, gpu, stream, make):
+    twins = Twins(comm, make, partial(Network, dtype=torch.float32), gpu, overlap=True, bucket_cap_mb=2e-4).train(3)
+    assert type(twins.ours.expert.weight) is not torch.nn.Parameter  # it is on its way
+    with torch.cuda.stream(torch.cuda.Stream()):
+        twins.check(ROUNDING)
+    alias = twins.ours.expert.weight.detach()
+    twins.train(2)
+    close(alias, twins.plain.expert.weight.detach(), ROUNDING)

@@ -7,7 +7,8 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 import torch.distributed as dist  # noqa: E402
-from oracle import assert_same_model, generate  # noqa: E402
+from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+from pretended import on_nodes  # noqa: E402
 from shard_tasks import Stop, loaded, train  # noqa: E402
 
 from hpcdl.train.config import SyncConfig  # noqa: E402
@@ -19,6 +20,15 @@ def world(comm, folder):
     dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=30))
     yield
     dist.destroy_process_group()
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("shard", ["optimizer", "model"])
+def test_between_nodes_the_overlapped_run_has_the_cpus_model(comm, folder, gpu, world, shard):
+    case = generate(0, batches="pair", batch_size=12, tied=True, dtype=torch.float32)
+    with on_nodes(comm, "1+1") as apart:
+        train(case.task(), apart, SyncConfig(shard=shard), **case.options() | {"device": str(gpu), "output": folder})
+    assert_same_model(loaded(case.model(), folder), plain_loop(case).model, 1e-4)
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -9,6 +9,7 @@ from mpi4py import MPI
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+from pretended import on_nodes  # noqa: E402
 from shard_tasks import Stop, awkward, loaded, train  # noqa: E402
 from torch import nn  # noqa: E402
 
@@ -17,6 +18,7 @@ from hpcdl.train import Callback, Recipe  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
 from hpcdl.train.consistency import hash_line  # noqa: E402
 from hpcdl.train.strategies.sharded import model as sharded_model  # noqa: E402
+from hpcdl.train.strategies.sharded.prefetch import StartedAllGather  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("world"), pytest.mark.thorough]
 EXACT = SameResultConfig(shard="model")
@@ -130,3 +132,46 @@ def test_backward_continues_while_a_block_is_reduced(comm, monkeypatch):
     mode = SyncConfig(shard="model", overlap="on")
     train(replace(chain(), loss=loss), comm, mode, batch_size=24, recipe=Recipe(epochs=1))
     assert seen == [True] * 5
+
+
+def test_between_nodes_the_next_block_is_gathered_while_one_computes(comm, monkeypatch):
+    events, gather = [], StartedAllGather.__call__
+
+    def loss(model, batch):
+        x = batch[0]
+        for layer in model:
+            x = layer(x)
+            events.append("f")
+            if x.requires_grad:
+                x.register_hook(lambda _: events.append("b"))
+        return nn.functional.cross_entropy(x, batch[1])
+
+    class Start(Callback):
+        def on_step(self, run, result):
+            self.step = "".join(events)
+            events.clear()
+
+    monkeypatch.setattr(StartedAllGather, "__call__", lambda *a, **k: (events.append("G"), gather(*a, **k))[1])
+    with on_nodes(comm, "1+1+1") as nodes:
+        train(replace(chain(), loss=loss), nodes, SyncConfig(shard="model"), [seen := Start()], batch_size=24)
+    assert seen.step == "GGfGfGfGff" + "GGbGbGbGbb"
+
+
+def test_a_block_that_was_gathered_in_vain_is_gathered_again_after_it_has_changed(comm, folder):
+    def loss(model, batch):
+        """Evaluation ends before the block that follows in training, and every second step skips another."""
+        if not model.training:
+            return nn.functional.cross_entropy(model[:2](batch[0]), batch[1])
+        model.passes = getattr(model, "passes", 0) + 1
+        hidden = model[:3](batch[0])
+        return nn.functional.cross_entropy(model[4](model[3](hidden) if model.passes % 2 else hidden), batch[1])
+
+    class Halve(Callback):
+        def on_evaluation(self, run, metrics):
+            with torch.no_grad():
+                run.model[2].weight.mul_(0.5)
+
+    task = replace(chain(), loss=loss, test=awkward(torch.float32).test)
+    for overlap in "on", "off":
+        train(task, comm, SyncConfig(shard="model", overlap=overlap), [Halve()], batch_size=8, output=folder / overlap)
+    assert hash_line(loaded(task.make(), folder / "on")) == hash_line(loaded(task.make(), folder / "off"))

@@ -8,10 +8,11 @@ from mpi4py import MPI
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+from pretended import on_nodes  # noqa: E402
 from shard_tasks import Stop, awkward, check_resumed_algorithm, first_step, loaded, train  # noqa: E402
 
-from hpcdl.train import Recipe  # noqa: E402
-from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
+from hpcdl.train import Callback, Recipe  # noqa: E402
+from hpcdl.train.config import ConfigError, PipelineConfig, SameResultConfig, SyncConfig  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2, 3)
 SHARDED = SyncConfig(shard="optimizer")
@@ -92,3 +93,75 @@ def test_a_loss_that_is_not_finite_on_one_rank_fails_on_all(comm):
 def test_an_optimiser_that_cannot_be_sharded_is_refused(comm):
     with pytest.raises(ValueError, match="--shard optimizer: LBFGS"):
         train(replace(awkward(), optimizer=lambda parameters: torch.optim.LBFGS(parameters)), comm, SHARDED)
+
+
+class Watching(Callback):
+    """Keeps the run's summary, and the parameters after each step."""
+
+    def __init__(self):
+        self.parameters = []
+
+    def on_step(self, run, result):
+        self.summary = run.strategy.summary
+        self.parameters.append(torch.nn.utils.parameters_to_vector(run.model.parameters()).detach())
+
+
+def apart(comm):
+    return on_nodes(comm, "+".join("1" * comm.size))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("seed", "options", "words"),
+    [
+        (12, {"bucket_cap_mb": 1e-4}, "overlap on, reduce-scatter"),
+        pytest.param(11, {}, "overlap on, reduce-scatter", marks=pytest.mark.thorough),
+        pytest.param(13, {"overlap": "on"}, "overlap on, reduce-scatter", marks=pytest.mark.thorough),
+        pytest.param(14, {"overlap": "off"}, "optimiser, reduce-scatter", marks=pytest.mark.thorough),
+    ],
+    ids=["buckets", "auto", "on", "off"],
+)
+def test_between_nodes_it_overlaps_and_is_the_plain_loop(comm, seed, options, words):
+    case, seen = generate(seed), Watching()
+    with apart(comm) as nodes:
+        result = train(case.task(), nodes, replace(SHARDED, **options), [seen], **case.options())
+    expected = plain_loop(case)
+    assert words in seen.summary
+    assert_same_model(result.model, expected.model, case=case)
+    assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
+
+
+@pytest.mark.thorough
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(("compress", "precision"), [(None, "fp16"), ("topk", "fp32")], ids=str)
+def test_between_nodes_callbacks_see_the_steps_of_the_run_without_overlap(comm, compress, precision):
+    options, seen = {"batch_size": 8, "micro_batch": 2, "clip_norm": 0.5, "precision": precision}, []
+    with apart(comm) as nodes:
+        for overlap in "auto", "off":
+            seen.append(Watching())
+            mode = replace(SHARDED, overlap=overlap, compress=compress, algorithm="ring")
+            train(awkward(torch.float32), nodes, mode, seen[-1:], **options)
+    torch.testing.assert_close(seen[0].parameters, seen[1].parameters, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.thorough
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("began", [{"bucket_cap_mb": 2e-4}, {"overlap": "off"}], ids=str)
+def test_between_nodes_a_resumed_run_keeps_its_buckets_and_so_its_bits(comm, folder, began):
+    mode, seen = replace(SHARDED, algorithm="ring"), Watching()
+    options = {"batch_size": 8, "clip_norm": 0.1, "checkpoint": folder, "resume": True}
+    with apart(comm) as nodes:
+        whole = train(awkward(), nodes, replace(mode, **began), batch_size=8, clip_norm=0.1)
+        train(awkward(), nodes, replace(mode, **began), [Stop(2)], **options)
+        assert_same_model(train(awkward(), nodes, mode, [seen], **options).model, whole.model, 0)
+    assert ("overlap on" in seen.summary) == ("overlap" not in began)
+
+
+@pytest.mark.ranks(2)
+def test_independent_reaches_the_optimiser(comm):
+    seen = Watching()
+    train(awkward(), comm, replace(SHARDED, independent="off"), [seen], recipe=Recipe(max_steps=1), batch_size=8)
+    assert "optimiser whole on every rank" in seen.summary
+    for kind in SyncConfig, SameResultConfig, PipelineConfig:
+        with pytest.raises(ConfigError, match="--independent requires --shard optimizer"):
+            kind(independent=True)

@@ -14,7 +14,7 @@ from hpcdl.errors import MismatchError
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, close, placed, words  # noqa: E402
+from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, act, close, placed, words  # noqa: E402
 from torch import nn, optim  # noqa: E402
 from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
 from torch.nn.utils import clip_grad_norm_  # noqa: E402
@@ -53,46 +53,6 @@ class Normalised(optim.SGD):
             for each in group["params"]:
                 if each.grad is not None:
                     each.data = each.data - group["lr"] / group["count"] * each.grad / (each.grad.norm() + 1)
-
-
-def act(twins, dice, reads=True):
-    """Do one thing that loops do, to both twins."""
-    ranks, comm = range(twins.comm.size), twins.comm
-    what = dice.choice(
-        ["backward"] * 4 + ["step"] * 4 + ["zero"] * 3 + ["clip", "read"] * reads + ["write", "freeze", "state"]
-    )
-    if what == "backward":
-        twins.backward(*([rank for rank in ranks if dice.random() < chance] for chance in (0.2, 0.6)))
-    elif what == "step":
-        twins.step()
-    elif what == "zero":
-        which, to_none = dice.randrange(2), dice.random() < 0.7
-        for pair in twins.both:
-            pair[which].zero_grad(set_to_none=to_none)
-    elif what == "clip":
-        order = dice.choice([1, 2, "inf"])
-        ours = twins.optimizer.clip_grad_norm_(0.3, order)
-        close(ours, clip_grad_norm_(twins.plain.parameters(), 0.3, order))
-    elif what == "read":
-        twins.optimizer.synchronize()
-        if comm.rank == comm.size - 1:
-            close(*([each.grad for each in model.parameters()] for model, _ in twins.both))
-    elif what == "write":
-        name, how = dice.choice([name for name, _ in twins.plain.named_parameters()]), dice.randrange(3)
-        for model, _ in twins.both:
-            parameter = model.get_parameter(name)
-            if how == 0:
-                parameter.data = parameter.data * 0.9
-            else:
-                (parameter.data if how == 1 else parameter.detach()).mul_(0.9)
-    elif what == "freeze":
-        name, trainable = dice.choice(["frozen", "expert"]), dice.random() < 0.6
-        for model, _ in twins.both:
-            getattr(model, name).requires_grad_(trainable)
-    else:
-        state = twins.optimizer.state_dict()
-        close(state["state"], twins.reference.state_dict()["state"])
-        twins.optimizer.load_state_dict(state)
 
 
 @everywhere
@@ -651,3 +611,36 @@ def test_gradients_of_another_dtype_than_their_parameters_are_refused(comm):
     model(torch.ones(2, 16, dtype=torch.bfloat16)).sum().backward()
     with pytest.raises(RuntimeError, match=r"0\.weight is torch\.bfloat16 and has a torch\.float32 gradient"):
         optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("make", "options"),
+    [
+        (FUSED, {}),
+        (WHOLE, {"share_parameters": False, "overlap": True}),
+        (partial(Normalised, lr=0.1), {}),
+        (SGD, {"independent": False}),
+    ],
+    ids=["shared", "overlap", "assigns", "replicated"],
+)
+def test_a_tensor_that_is_assigned_to_data_follows_the_steps_while_it_is_held(comm, make, options):
+    twins, held = Twins(comm, make, **options).train(1), []
+    for model, _ in twins.both:
+        held.append(torch.linspace(-1, 1, 42, dtype=torch.float64))
+        nn.utils.vector_to_parameters(held[-1], model.expert.parameters())
+    for _ in range(2):
+        twins.train(1).check()
+        if not isinstance(twins.inner, Normalised):  # whose own assignment ends that
+            close(*held)
+            for each in held:
+                each.mul_(0.5)
+    held.clear()
+    twins.train(1).check()
+    assert not twins.optimizer._ranks.parameters.entries[twins.ours.expert.weight].has_moved()
+
+
+def test_parameters_that_are_tied_through_data_after_wrapping_are_refused(comm):
+    twins = Twins(comm).train(1)
+    twins.ours.expert.bias.data = twins.ours.head.bias.data[:6]
+    with pytest.raises(RuntimeError, match=r"expert.bias and head.bias are two parameters in the same memory"):
+        twins.optimizer.step()

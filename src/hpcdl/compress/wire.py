@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.torch.calls import Calls, call, run
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -48,7 +49,7 @@ class Wire:
     def sum(self, x: Tensor, algorithm: str = "auto") -> Tensor:
         """Add up in place, densely; by `algorithm` unless the wire has its own. 16-bit floats travel as such."""
         if self.dtype and x.dtype in (torch.float32, torch.float64) and x.numel():
-            narrow, scale = self._narrowed(x)
+            narrow, scale = run(self._narrowing(x), self._timed)
             return x.copy_(self.sum(narrow, algorithm)).div_(scale)
         is_short = x.dtype in SHORT_TYPES
         chosen: Any = self._relayed if is_short else self.algorithm
@@ -60,28 +61,41 @@ class Wire:
 
     def sum_to_shares(self, x: Tensor) -> Tensor:
         """Return this rank's share of the sum of a float vector, which travels in the wire's dtype."""
-        narrow, scale = self._narrowed(x)
+        return run(self.summing_to_shares(x), self._timed)
+
+    def summing_to_shares(self, x: Tensor) -> Calls[Tensor]:
+        """Return the calls of `sum_to_shares`."""
+        narrow, scale = yield from self._narrowing(x)
         algorithm = "direct" if self.algorithm == "auto" else self._relayed
-        self._timed(lambda: hpcdl.reduce_scatter(narrow, self.comm, algorithm=algorithm))
+        yield call("reduce_scatter", narrow, self.comm, algorithm=algorithm)
         return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
 
     def sum_to_root(self, x: Tensor, root: int) -> None:
         """Put the sum of a float vector, which travels in the wire's dtype, into that of one rank."""
-        narrow, scale = self._narrowed(x)
-        self._timed(lambda: hpcdl.reduce(narrow, self.comm, root=root, algorithm="tree"))
+        run(self.summing_to_root(x, root), self._timed)
+
+    def summing_to_root(self, x: Tensor, root: int) -> Calls[None]:
+        """Return the calls of `sum_to_root`."""
+        narrow, scale = yield from self._narrowing(x)
+        yield call("reduce", narrow, self.comm, root=root, algorithm="tree")
         if self.rank == root:
             x.copy_(narrow).div_(scale)
 
-    def _narrowed(self, x: Tensor) -> tuple[Tensor, Tensor | float]:
+    def _narrowing(self, x: Tensor) -> Calls[tuple[Tensor, Tensor | float]]:
         """Return a copy in the wire's dtype, and the factor that has brought it into that range."""
         if self.dtype is not torch.float16 or x.dtype in SHORT_TYPES:
             return x.to(self.dtype, copy=True), 1.0
-        scale = self.float16_scales(x.abs().amax().float()[None])[0]
+        largest = x.abs().amax().float()[None]
+        yield call("allreduce", largest, self.comm, op="max", algorithm=self.algorithm)
+        scale = self._scales(largest)[0]
         return (x * scale).to(self.dtype), scale
 
     def float16_scales(self, largest: Tensor) -> Tensor:
         """Return powers of two, the same on all ranks, that keep sums of numbers up to `largest` below 2**15."""
-        room = 15 - (self.size - 1).bit_length() - torch.frexp(self.max(largest)).exponent
+        return self._scales(self.max(largest))
+
+    def _scales(self, largest: Tensor) -> Tensor:
+        room = 15 - (self.size - 1).bit_length() - torch.frexp(largest).exponent
         return torch.ldexp(torch.ones_like(largest), room.clamp(-126, 126))
 
     def max(self, x: Tensor) -> Tensor:

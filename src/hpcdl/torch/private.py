@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from itertools import chain
 from operator import attrgetter, methodcaller
 from typing import Any
@@ -116,6 +116,30 @@ def without_dispatch_modes() -> Any:
 _NO_MODES = nullcontext()
 
 
+@contextmanager
+def outside_modes() -> Iterator[None]:
+    """Inside, operators run as on a new thread without autograd, whatever the program is in the midst of."""
+    with (
+        torch.inference_mode(False),
+        torch.no_grad(),
+        torch._C.DisableTorchFunction(),
+        without_dispatch_modes(),
+        torch._C._DisableFuncTorch(),
+    ):
+        yield
+
+
+def in_transform() -> bool:
+    """Is this called under one of torch.func's transforms, which hide tensors in wrappers?"""
+    return torch._C._are_functorch_transforms_active()
+
+
+def has_compiled() -> bool:
+    """Has torch.compile or TorchScript been at work in this process? Asking must not import the compiler."""
+    frames = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
+    return bool(frames or torch.jit._state._python_cu.get_functions())
+
+
 def other_backends(name: str) -> dict[str, str]:
     """Which backends are asked for beside this one, by device, for the process group that torch is making.
 
@@ -179,6 +203,11 @@ def hooks_of(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     return {name: getattr(optimizer, name) for name in _HOOKS}
 
 
+def storage_users(tensor: torch.Tensor) -> int:
+    """Return how many tensors use this one's memory, itself included."""
+    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)) - 1  # the Python object is one more
+
+
 def shares_storage(tensor: torch.Tensor) -> bool:
     """Return whether another tensor uses the same memory."""
-    return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)  # the tensor, and the Python object
+    return storage_users(tensor) > 1

@@ -86,7 +86,8 @@ class GradScaler(TorchGradScaler):
         if self.is_enabled() and is_unscaled(self, optimizer):
             super().unscale_(optimizer)  # raises
         if hasattr(optimizer, "local_gradients"):  # a ShardedOptimizer: each rank unscales its term of the mean
-            with optimizer.local_gradients():
+            scales = self.is_enabled() and optimizer.overlaps  # type: ignore[attr-defined]
+            with optimizer.scaling_gradients(1 / self.get_scale()) if scales else optimizer.local_gradients():  # type: ignore[attr-defined]
                 self._unscale(optimizer)
             return
         if synchronizer := getattr(optimizer, "_synchronizer", None):

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.torch.private import version
+from hpcdl.torch.calls import Calls, call, run
+from hpcdl.torch.private import shares_storage, storage_users, version
 from hpcdl.torch.sharded.heap import LARGE_BYTES
 from hpcdl.torch.sharded.layout import Layout, flattened, overlap, shifted
 from hpcdl.torch.sharded.means import DTYPES, Mean, Means, Parts
@@ -33,6 +34,14 @@ CACHE_BYTES = 32 << 20
 """About a processor's last-level cache. Gradients of more than this have left it by the end of backward."""
 
 
+class Aside(NamedTuple):
+    """The communicators of the exchanges that overlap computation."""
+
+    rail: MPI.Intracomm
+    node: MPI.Intracomm | None
+    """The ranks that share a copy, if there are several."""
+
+
 class Ranks(NamedTuple):
     """Who exchanges with whom."""
 
@@ -42,6 +51,7 @@ class Ranks(NamedTuple):
     rail: Rail
     node: Rail | None = None
     """All ranks, if they are on one node and still sum their gradients by messages."""
+    aside: Aside | None = None
 
 
 @dataclass(eq=False)
@@ -56,6 +66,10 @@ class Entry:
     strides: tuple[int, ...] = ()
     address: int = 0
     version: int = 0
+    storage: int = 0
+    """The address of the storage that the block has given it."""
+    is_held: bool = False
+    """Whether it lies in a tensor that the program has assigned to `.data` and still holds, so that it stays there."""
 
     def shaped(self, flat: Tensor) -> Tensor:
         """Return a view of a vector of the parameter's length with the parameter's shape and strides."""
@@ -105,6 +119,10 @@ class Block:
         if memory and gradients and self.dtype in DTYPES:
             self._means = Means(memory, self.dtype, self._scratch, ranks.lane, ranks.lanes)
 
+        self.mean = self.values.new_empty(self.shard.stop - self.shard.start if ranks.aside and gradients else 0)
+        """Where `reduce_aside` puts this rank's shard of the mean gradient."""
+        self._own_users = 0
+
         self.kept: set[Entry] = set()
         """The parameters whose gradients stay where autograd has put them, since only this rank reads them."""
         self.large = {each for each in entries if each.parameter.is_cpu and each.parameter.nbytes >= LARGE_BYTES}
@@ -132,7 +150,7 @@ class Block:
             part = overlap(entry.span, self.lane)
             if part.stop > part.start:
                 self.values[part] = flattened(parameter.detach(), entry.strides)[shifted(part, entry.span.start)]
-        if has_moved:
+        if has_moved and not entry.is_held:
             self.point(entry, self._seen)
         entry.version = version(parameter)
 
@@ -144,7 +162,19 @@ class Block:
             offset = entry.span.start * self.dtype.itemsize
             flat = torch.frombuffer(mapping, dtype=self.dtype, count=entry.shape.numel(), offset=offset)
         entry.parameter.data = entry.shaped(flat)
-        entry.address = entry.parameter.data_ptr()
+        entry.address, entry.storage = entry.parameter.data_ptr(), entry.parameter.untyped_storage().data_ptr()
+
+    def count_own_users(self) -> None:
+        """Note that only the parameters and the optimiser have views of `values`."""
+        self._own_users = storage_users(self.values)
+
+    def has_aliases(self) -> bool:
+        """Return whether the program has another tensor with a parameter's memory, as `state_dict()` returns."""
+        if any(each.is_held for each in self.entries):
+            return True
+        if self._seen is None:
+            return storage_users(self.values) > self._own_users
+        return any(shares_storage(each.parameter) for each in self.entries)
 
     def written(self) -> list[Entry]:
         """Return the parameters that this rank may have changed since they were stored."""
@@ -164,7 +194,15 @@ class Block:
 
     def publish(self) -> None:
         """Send the updated shard to the other copies (a collective call)."""
-        self.ranks.rail.allgather(self.values, self._rail)
+        run(self.ranks.rail.allgather(self.values, self._rail))
+
+    def publish_aside(self) -> Calls[None]:
+        """Return the calls of `publish`, after which all lanes of this copy are complete."""
+        assert self.ranks.aside
+        rail, node = self.ranks.aside
+        yield from self.ranks.rail._replace(comm=rail).allgather(self.values, self._rail)
+        if node:
+            yield call("barrier", node)
 
     # ---- gradients -----------------------------------------------------------------------------------------------
 
@@ -219,20 +257,34 @@ class Block:
     def reduce(self) -> None:
         """Put the mean over all ranks into this rank's shard of `gradients` (a collective call)."""
         if self.ranks.node:
-            self.ranks.node.reduce_scatter(self.gradients, self._lanes)
+            run(self.ranks.node.reduce_scatter(self.gradients, self._lanes))
             return
-        for tile in self.tiles(self.lane) if self.ranks.lanes > 1 else ():
-            terms = [each[tile] for each in self._terms]
-            own = terms.pop(self.ranks.lane)
+        if self.ranks.lanes > 1:
+            self._average_lane(self.gradients[self.lane])
+        run(self.ranks.rail.reduce_scatter(self.gradients, self._rail))
+
+    def reduce_aside(self) -> Calls[None]:
+        """Return the calls that put the mean over all ranks into `mean`, and only read the gradients."""
+        assert self.ranks.aside
+        (rail, node), lane = self.ranks.aside, self.gradients[self.lane]
+        if node:
+            yield call("barrier", node)
+            self._average_lane(lane := torch.empty_like(lane))
+        yield from self.ranks.rail._replace(comm=rail).reduce_scatter_to(self.mean, lane, self._rail, keep=not node)
+
+    def _average_lane(self, out: Tensor) -> None:
+        """Put the mean of the node's gradients in this rank's lane into `out`."""
+        for tile in self.tiles(self.lane):
+            terms, total = [each[tile] for each in self._terms], out[shifted(tile, self.lane.start)]
+            terms.insert(0, terms.pop(self.ranks.lane))
             if self.wide == self.dtype:
-                self._average([own, *terms], own)
+                self._average(terms, total)
             else:
-                own.copy_(self._average([own, *terms], self._scratch[: len(own)]))
-        self.ranks.rail.reduce_scatter(self.gradients, self._rail)
+                total.copy_(self._average(terms, self._scratch[: len(total)]))
 
     def gather_gradients(self) -> None:
         """After `reduce`, give every rank all shards (a collective call)."""
-        self.ranks.rail.allgather(self.gradients, self._rail)
+        run(self.ranks.rail.allgather(self.gradients, self._rail))
         if self.ranks.lanes > 1:
             hpcdl.barrier(self.ranks.comm)
             for lane, theirs in zip(self._lanes, self._terms, strict=True):

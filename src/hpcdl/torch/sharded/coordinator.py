@@ -45,6 +45,8 @@ class Meeting(NamedTuple):
     are_buffers_alike: bool
     is_state_changed: bool
     """Whether any rank has gathered, assigned or removed state."""
+    early: dict[Block, int]
+    """The flags of the blocks that are reduced early."""
 
     @property
     def blocks(self) -> list[Block]:
@@ -64,7 +66,8 @@ class Coordinator:
         self, parameters: Parameters, shards: Shards, buffers: Buffers | None, trial: Trial | None, *, reduced: bool
     ) -> None:
         self.parameters, self.shards, self.buffers, self.state = parameters, shards, buffers, State(parameters, shards)
-        self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_for_reader))
+        self.early = parameters.overlap.early if parameters.overlap else None
+        self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_for_reader), self.early)
         self.access = StateAccess(parameters, shards, self.state, weakref.WeakMethod(self._gather_for_reader))
         self.steps, self._heap, self._trial = 0, Heap(), trial
         self._comm, self._wire, self._closed_because = parameters.comm, parameters.channel.wire, ""
@@ -82,11 +85,17 @@ class Coordinator:
         """
         if self._closed_because:
             raise RuntimeError(f"this ShardedOptimizer cannot be used: {self._closed_because}")
+        self.wait_for_parameters()
         with torch.inference_mode(False), torch.no_grad(), as_plain_tensors(), self.access.pieces(view):
             met = self._meet(name, checks_writes=checks_writes)
             if stores_state and met.is_state_changed:
                 self.access.store()
             yield met
+
+    def wait_for_parameters(self) -> None:
+        """Complete the last step's all-gather, which needs no call of the other ranks."""
+        if self.parameters.overlap:
+            self.parameters.overlap.wait_for_parameters()
 
     @contextmanager
     def begin_step(self, options: dict[str, Any] | None = None) -> Iterator[Meeting]:
@@ -101,7 +110,7 @@ class Coordinator:
             yield met
 
     @contextmanager
-    def updating(self) -> Iterator[None]:
+    def updating(self, *, publishes: bool = True) -> Iterator[None]:
         """Enclose an update. It ends with a barrier, at which one rank's error becomes that of all."""
         failure, before = None, self.access.before_step()
         try:
@@ -110,6 +119,8 @@ class Coordinator:
             failure = error
         own = np.array([failure is not None, self.access.is_stale(before)])
         has_failed, is_stale = hpcdl.allreduce(own, self._comm, op="max")
+        if publishes:
+            self.parameters.end_update()
         if is_stale:
             self.access.after_step(before)
         if has_failed:
@@ -129,6 +140,8 @@ class Coordinator:
         if len(current) < len(listed) and not self.shards.is_replicated:
             problem = _listed_twice(listed, entries)
         written, values = parameters.inspect() if checks_writes and not problem else (set(), 0)
+        if checks_writes and not problem and (written or parameters.held):
+            problem = parameters.find_held()
         options = agreement.options_of(self.shards.optimizer.param_groups) if checks_writes else {}
         buffers = self.buffers.checksum() if self.buffers and checks_writes else 0
         stage = gradients.stage.value if gradients else 0
@@ -136,9 +149,12 @@ class Coordinator:
             stage = agreement.checksum_of_buffers(block.gradients for block in parameters.blocks)
         flags: list[int] = [bool(problem), self.access.is_changed]
         flags += [_flags(each, each.parameter in current, each in written) for each in entries]
+        early = {each: self.early.flags(each) for each in self.early.order} if self.early else {}
+        flags += early.values()
         checksums = [stage, agreement.checksum_of_options(options), values, buffers]
         heard = agreement.agree(self._comm, self._wire, f"{call} after {self.steps} steps", flags, checksums)
         (has_problem, is_state_changed, *flags), (same_stage, same_options, same_values, same_buffers) = heard
+        flags, early = flags[: len(entries)], dict(zip(early, flags[len(entries) :], strict=True))
 
         def flagged(mask: int) -> list[Entry]:
             return [entry for entry, flag in zip(entries, flags, strict=True) if flag & mask == mask]
@@ -157,9 +173,8 @@ class Coordinator:
             problem = f"{partly_used[0].name} has a gradient on some ranks only, so the gradients are not reduced"
             raise in_step(MismatchError(f"{problem}: pass reduced=False"))
         suspects = flagged(IS_WRITTEN) if same_values else [each for each in entries if each.block]
-        return Meeting(
-            dict.fromkeys(flagged(HAS_GRADIENT)), partly_used, suspects, same_buffers, bool(is_state_changed)
-        )
+        used = dict.fromkeys(flagged(HAS_GRADIENT))
+        return Meeting(used, partly_used, suspects, same_buffers, bool(is_state_changed), early)
 
     def _adopt(self, new: Sequence[Entry], trainable: Sequence[Entry]) -> None:
         if self._trial and trainable and self.parameters.entries:
@@ -174,6 +189,9 @@ class Coordinator:
         if trainable:
             for block in self.parameters.place(trainable):
                 self.shards.add(block)
+                block.count_own_users()
+                if self.early and block.ranks.aside:
+                    self.early.add(block)
             if self.gradients:
                 self.gradients.make_local()  # new blocks may keep gradients, which only `scatter` moves
             self.access.adopt(trainable)
@@ -181,6 +199,7 @@ class Coordinator:
     def _close(self, reason: str) -> None:
         self._closed_because = reason
         _open.discard(self)
+        self.wait_for_parameters()
         if self.gradients:
             self.gradients.close()
 
@@ -214,9 +233,45 @@ class Coordinator:
                         block.keep_no_gradients()
                 self.shards.keeps_gradients = False
                 self.gradients.collect(release_freed_memory)
+            for block in self._finish_early(met):
+                block.gradients[block.shard] = block.mean
+            if self.early:
+                self.early.accept(())
             for block in met.blocks:
-                block.reduce()
+                if not block.ranks.aside:
+                    block.reduce()
             self.gradients.scattered([*met.used])
+
+    def _finish_early(self, met: Meeting) -> list[Block]:
+        """Give the used blocks that are reduced early their `mean`, and return them."""
+        blocks = [each for each in met.blocks if each.ranks.aside]
+        if self.early:
+            self.early.finish(met.early, blocks)
+        return blocks
+
+    @contextmanager
+    def scaling(self, factor: float) -> Iterator[None]:
+        """Inside, each rank multiplies its own gradients by the factor, and the early means follow."""
+        if not (self.gradients and self.early and self.early.order):
+            yield
+            return
+        self.gradients.make_local()
+        with self.call("scaling_gradients()") as met:
+            blocks = self._finish_early(met)
+            if any(each.memory for each in blocks):
+                hpcdl.barrier(self._comm)  # the node's other ranks have read this one's gradients
+        yield
+        for block in blocks:
+            block.mean.mul_(factor)
+        self.early.accept(blocks)
+
+    @contextmanager
+    def changing_exchange(self, name: str) -> Iterator[None]:
+        """As `call`, with no reduction under way."""
+        with self.call(name) as met:
+            if self.early:
+                self.early.abandon(met.early)
+            yield
 
     def gather(self, met: Meeting) -> None:
         """Give all ranks the whole mean of the gradients."""

@@ -14,7 +14,9 @@ from torch import Tensor
 
 from hpcdl.torch.private import as_instance, as_plain_tensors, in_backward, leaves_in
 from hpcdl.torch.sharded import heap
-from hpcdl.torch.sharded.block import Entry
+from hpcdl.torch.sharded.block import Block, Entry
+from hpcdl.torch.sharded.early import EarlyReduction
+from hpcdl.torch.sharded.incoming import Incoming, wait_for
 
 _NO_VALUES = {
     *("__len__", "__hash__", "__set__", "size", "dim", "ndimension", "numel", "nelement", "stride", "element_size"),
@@ -23,6 +25,8 @@ _NO_VALUES = {
     *("zero_", "_foreach_zero_", "zeros_like", "empty_like", "_has_compatible_shallow_copy_type"),
 }
 """The functions whose result is right whether or not the gradient has been averaged."""
+_WRITES = {"zero_", "_foreach_zero_", "__set__"}
+"""Those of them that may change it."""
 _VIEWS = {"data", "T", "mT", "H", "mH", "real", "imag", "__cuda_array_interface__"}
 """The properties that give access to the values."""
 _CONVERSIONS = {"to", "cpu", "cuda", "float", "double", "half", "bfloat16"}
@@ -50,6 +54,8 @@ class Gradient(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        if Incoming in types:
+            wait_for(leaves_in((args, kwargs)))
         with as_plain_tensors():
             if name == "__get__":
                 name = getattr(func.__self__, "__name__", "data")
@@ -63,10 +69,13 @@ class Gradient(Tensor):
                 return alias
             if name in _CONVERSIONS and func(*args, **kwargs) is args[0]:
                 return args[0]
-            if name not in _NO_VALUES and not in_backward():  # there a hook sees its rank's own, as under DDP
+            if name not in _NO_VALUES or name in _WRITES:
+                reads = name not in _WRITES and not in_backward()  # there a hook sees its rank's own, as under DDP
                 for each in leaves_in((args, kwargs)):
                     if isinstance(each, Gradient) and (source := each._source()):
-                        source.before_reading(each)
+                        if reads:
+                            source.before_reading(each)
+                        source.touch(each._slot)
             return func(*args, **kwargs)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -84,6 +93,8 @@ class Slot:
     """Where one parameter's gradient lies."""
 
     name: str
+    block: weakref.ref[Block] | None = None
+    """Set once there is a `view`, if the block is reduced early."""
     view: Tensor | None = None
     """In the block's buffer, with the parameter's shape."""
     serial: int = 0
@@ -96,13 +107,13 @@ class Slot:
 class Gradients:
     """Moves each gradient that others read into its block's buffer as backward produces it, and tracks the `stage`."""
 
-    def __init__(self, average: Callable[[], Callable[[], None] | None]) -> None:
+    def __init__(self, average: Callable[[], Callable[[], None] | None], early: EarlyReduction | None) -> None:
         self.stage = Stage.LOCAL
         self.is_exposed = False
         """Whether readers get this rank's values as they are."""
         self.is_first_step = True
         """Then long-lived objects settle between the gradients, whose holes in the heap cannot be reused."""
-        self._average = average
+        self._average, self._early = average, early
         self._slots: dict[Entry, Slot] = {}
         self._handles: list[Any] = []
         self._unguarded: list[Entry] = []
@@ -155,15 +166,35 @@ class Gradients:
                 self.make_local()
                 for entry in foreign:
                     self.take(entry)
+                    self.touch(self._slots[entry])
                     after_each()
-            for entry, slot in self._slots.items():
-                if entry.parameter.grad is None and not slot.is_zero:
-                    if slot.view is not None:
-                        slot.view.zero_()
-                    slot.serial, slot.is_zero = slot.serial + 1, True
+            self._zero_cleared(self._slots)
+
+    def _zero_cleared(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            slot = self._slots[entry]
+            if entry.parameter.grad is None and not slot.is_zero:
+                if slot.view is not None:
+                    slot.view.zero_()
+                slot.serial, slot.is_zero = slot.serial + 1, True
+
+    def touch(self, slot: Slot) -> None:
+        """Note that this rank's own gradient may be changed."""
+        if self._early and self.stage is Stage.LOCAL and (block := slot.block and slot.block()):
+            self._early.touched(block)
 
     def receive(self, entry: Entry) -> None:
-        """Take a gradient from backward. The usual cases come first: with a cold cache, each call of torch counts."""
+        """Take a gradient from backward, and start the reductions that are due."""
+        self._receive(entry)
+        if (early := self._early) and entry.block and entry.block.ranks.aside:
+            early.arrived(entry.block)
+            while block := early.due():
+                self._zero_cleared(block.entries)
+                early.start(block)
+            early.poll()
+
+    def _receive(self, entry: Entry) -> None:
+        """The usual cases come first: with a cold cache, each call of torch counts."""
         block, gradient, view = entry.block, entry.parameter.grad, self._slots[entry].view
         if block and entry in block.large and entry not in block.kept:
             heap.merge_freed_memory()  # before small objects are made, which would settle next to the gradient
@@ -188,7 +219,7 @@ class Gradients:
             return
         view, is_ours = slot.view, _is_current(gradient, slot)
         if view is None and entry.block and entry not in entry.block.kept:
-            view = slot.view = entry.shaped(entry.block.gradients[entry.span])
+            view = self._place(entry)
         if view is None:  # it is kept, or was just unfrozen and gets a block when the ranks next meet
             if not is_ours:
                 self._hand_out(entry, gradient if gradient.layout == torch.strided else gradient.detach().to_dense())
@@ -220,10 +251,15 @@ class Gradients:
         self._guard()
         for entry in used:
             if entry.parameter.grad is None:
-                assert entry.block
-                slot = self._slots[entry]
-                slot.view = entry.shaped(entry.block.gradients[entry.span])
-                self._hand_out(entry, slot.view)
+                self._hand_out(entry, self._place(entry))
+
+    def _place(self, entry: Entry) -> Tensor:
+        """Give the parameter's slot its view, and return that."""
+        assert entry.block
+        slot = self._slots[entry]
+        slot.view = entry.shaped(entry.block.gradients[entry.span])
+        slot.block = weakref.ref(entry.block) if entry.block.ranks.aside else None
+        return slot.view
 
     def _hand_out(self, entry: Entry, values: Tensor) -> None:
         slot, gradient = self._slots[entry], as_instance(Gradient, values)

@@ -28,11 +28,15 @@ def cut(sizes: Sequence[int], shards: int) -> Layout:
     return Layout(tuple(starts), tuple(length * shard for shard in range(shards + 1)))
 
 
-def dealt(sizes: Sequence[int], shards: int) -> Layout:
-    """Return shards of whole tensors: each tensor, the largest first, goes to the shortest shard."""
+def dealt(sizes: Sequence[int], shards: int, earlier: Sequence[Layout] = ()) -> Layout:
+    """Return shards of whole tensors: each tensor, the largest first, goes to the shortest shard.
+
+    A shard counts together with those of the same number in the `earlier` layouts.
+    """
+    loads = [sum(each.bounds[shard + 1] - each.bounds[shard] for each in earlier) for shard in range(shards)]
     lengths, places = [0] * shards, {}
     for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
-        shard = lengths.index(min(lengths))
+        shard = min(range(shards), key=lambda shard: loads[shard] + lengths[shard])
         places[number] = shard, lengths[shard]
         lengths[shard] += _aligned(sizes[number])
     if max(lengths) * shards <= (1 + MAX_PADDING) * sum(lengths):

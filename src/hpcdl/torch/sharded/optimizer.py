@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -24,6 +25,7 @@ from hpcdl.torch.sharded import heap, replicated, wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator, sharded_parameters
 from hpcdl.torch.sharded.gradients import Stage
 from hpcdl.torch.sharded.independence import Trial
+from hpcdl.torch.sharded.overlap import Overlap
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.update import HALVES, Shards
 from hpcdl.torch.sharded.view import StateView, WrapperView
@@ -61,6 +63,9 @@ class ShardedOptimizer(Optimizer):
     - `independent`: whether the optimiser treats each tensor on its own. If not, every rank runs its whole step and
       keeps all its state. By default an unknown class is tried on copies, with a warning if it does not; if that
       shows only before a later step, all ranks raise RuntimeError.
+    - `overlap`: the reduce-scatter runs during backward, and the all-gather until the next forward pass needs each
+      parameter. Any use of a parameter waits for its new value. It has no effect where nothing is sent: see `overlaps`.
+    - `bucket_cap_mb`: with `overlap`, the most MiB that are exchanged together. By default it follows from the model.
 
     TypeError, ValueError on all ranks: a bad argument. MismatchError on all ranks: their calls, learning rates or
     writes differ. After Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, and Xu et al. 2020, arXiv 2004.13336.
@@ -79,6 +84,8 @@ class ShardedOptimizer(Optimizer):
         reduced: bool | None = None,
         wire_dtype: torch.dtype | None = None,
         independent: bool | None = None,
+        overlap: bool = False,
+        bucket_cap_mb: float | None = None,
     ) -> None:
         from hpcdl.ranks.channel import channel  # starts MPI
 
@@ -90,6 +97,7 @@ class ShardedOptimizer(Optimizer):
             _check_wire_dtype(wire_dtype)
             if not (independent is None or isinstance(independent, bool)):
                 raise TypeError(f"independent must be True, False or None, got {independent!r}")
+            _check_overlap(overlap, bucket_cap_mb)
         own = {*parameters_of(optimizer)}
         if reduced is None:
             is_ddp = isinstance(model, DistributedDataParallel | nn.parallel.DistributedDataParallel)
@@ -97,6 +105,7 @@ class ShardedOptimizer(Optimizer):
         options = {"algorithm": getattr(algorithm, "__name__", algorithm), "share_parameters": share_parameters}
         options |= {"master_weights": master_weights, "broadcast_buffers": broadcast_buffers, "reduced": reduced}
         options |= {"wire_dtype": str(wire_dtype), "independent": independent}
+        options |= {"overlap": overlap, "bucket_cap_mb": bucket_cap_mb}
         alike(self._wire, "arguments", {"optimizer": type(optimizer).__name__, "model": model is not None, **options})
 
         self._model, buffers = model, None
@@ -118,6 +127,7 @@ class ShardedOptimizer(Optimizer):
             share=share,
             gradients=not reduced,
             wire_dtype=wire_dtype,
+            overlap=Overlap(channel(comm), model, bucket_cap_mb) if overlap and self._wire.size > 1 else None,
         )
         self._ranks = Coordinator(parameters, shards, buffers, trial if independent else None, reduced=reduced)
         self.optimizer = optimizer
@@ -190,6 +200,17 @@ class ShardedOptimizer(Optimizer):
         """Whether every rank runs the whole step and keeps all state, as the optimiser needs all tensors at once."""
         return self._ranks.shards.is_replicated
 
+    @property
+    def overlaps(self) -> bool:
+        """Whether exchanges overlap computation. The ranks of one node that share the parameters have none."""
+        return any(block.ranks.aside for block in self._ranks.parameters.blocks)
+
+    @property
+    def waited_s(self) -> float:
+        """How long this rank has waited for overlapped exchanges."""
+        overlap = self._ranks.parameters.overlap
+        return overlap.queue.waited_s if overlap else 0.0
+
     # ---- training ------------------------------------------------------------------------------------------------
 
     def step(self, closure: Callable[[], Any] | None = None, **options: Any) -> Any:
@@ -219,9 +240,9 @@ class ShardedOptimizer(Optimizer):
                     self._ranks.shards.update(met.used, options, sums=sums)
                 finally:  # the copies stay equal, whatever the optimiser raises
                     # An optimiser that gets whole tensors may also move those without a gradient.
-                    for block in met.blocks if self._ranks.shards.elementwise else self._ranks.parameters.blocks:
-                        block.publish()
-                    self._ranks.parameters.mark_updated(met.used)
+                    parameters = self._ranks.parameters
+                    parameters.mark_updated(met.used)
+                    parameters.publish(met.blocks if self._ranks.shards.elementwise else parameters.blocks)
             has_new_state = len(self.state) > states
         self._ranks.end_step(has_new_state=has_new_state)
 
@@ -229,6 +250,8 @@ class ShardedOptimizer(Optimizer):
         """Clear this rank's gradients, as the wrapped optimiser does. By default torch's set them to None."""
         with as_plain_tensors():
             self.optimizer.zero_grad(*([] if set_to_none is None else [set_to_none]))
+        if self._ranks.early:
+            self._ranks.early.invalidate(self._ranks.early.order)
         if any(block.kept for block in self._ranks.parameters.blocks):
             heap.merge_freed_memory()
 
@@ -280,6 +303,31 @@ class ShardedOptimizer(Optimizer):
         finally:
             self._ranks.gradients.is_exposed = before
 
+    @contextmanager
+    def scaling_gradients(self, factor: float) -> Iterator[None]:
+        """As `local_gradients`, to multiply all of them by a factor that is the same on all ranks (a collective call).
+
+        With `overlap` this keeps the means that are on their way, where other changes have them reduced again.
+        """
+        with self._ranks.scaling(factor), self.local_gradients():
+            yield
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Backward passes inside start no reduction. With `overlap`, use it if their number varies by step."""
+        if (early := self._ranks.early) is None:
+            yield
+            return
+        before, early.is_paused = early.is_paused, True
+        try:
+            yield
+        finally:
+            early.is_paused = before
+
+    def wait_for_parameters(self) -> None:
+        """With `overlap`, wait for the last step's parameters, as any use of them in torch does. Not collective."""
+        self._ranks.wait_for_parameters()
+
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group, whose parameters get rank 0's values (a collective call)."""
         with together(self._wire):
@@ -289,12 +337,12 @@ class ShardedOptimizer(Optimizer):
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Replace the constructor's `algorithm` (a collective call). ValueError if it cannot serve these ranks."""
-        with self._ranks.call(f"set_algorithm({getattr(algorithm, '__name__', algorithm)})"):
+        with self._ranks.changing_exchange(f"set_algorithm({getattr(algorithm, '__name__', algorithm)})"):
             self._ranks.parameters.set_algorithm(algorithm)
 
     def set_wire_dtype(self, dtype: torch.dtype | None) -> None:
         """Replace the constructor's `wire_dtype` (a collective call)."""
-        with self._ranks.call(f"set_wire_dtype({dtype})"):
+        with self._ranks.changing_exchange(f"set_wire_dtype({dtype})"):
             _check_wire_dtype(dtype)
             self._ranks.parameters.set_wire_dtype(dtype)
 
@@ -357,6 +405,21 @@ class ShardedOptimizer(Optimizer):
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("a ShardedOptimizer cannot be copied or pickled: take its state_dict() on all ranks")
+
+
+def _check_overlap(overlap: Any, bucket_cap_mb: Any) -> None:
+    if not isinstance(overlap, bool):
+        raise TypeError(f"overlap must be True or False, got {overlap!r}")
+    if bucket_cap_mb is None:
+        return
+    if (
+        isinstance(bucket_cap_mb, bool)
+        or not isinstance(bucket_cap_mb, int | float)
+        or not 0 < bucket_cap_mb < math.inf
+    ):
+        raise ValueError(f"bucket_cap_mb must be a finite number above 0, or None, got {bucket_cap_mb!r}")
+    if not overlap:
+        raise ValueError("bucket_cap_mb requires overlap=True: without it all gradients are reduced at once")
 
 
 def _check_wire_dtype(dtype: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
@@ -17,10 +18,11 @@ from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
 from hpcdl.ranks.verdict import together
 from hpcdl.torch.objects import as_bytes, broadcast_parameters
-from hpcdl.torch.private import version
+from hpcdl.torch.private import storage_users, version
 from hpcdl.torch.sharded import heap, layout, memory
 from hpcdl.torch.sharded.agreement import checksum_of_buffers
 from hpcdl.torch.sharded.block import Block, Entry, Ranks
+from hpcdl.torch.sharded.overlap import Overlap
 from hpcdl.torch.sharded.rail import Rail
 
 if TYPE_CHECKING:
@@ -45,12 +47,14 @@ class Parameters:
         share: bool,
         gradients: bool,
         wire_dtype: torch.dtype | None = None,
+        overlap: Overlap | None = None,
     ) -> None:
         from hpcdl.ranks.channel import channel  # starts MPI
 
         self.entries: dict[Tensor, Entry] = {}
         self.blocks: list[Block] = []
-        self.channel, self.comm = channel(comm), comm
+        self.held: list[Entry] = []
+        self.channel, self.comm, self.overlap = channel(comm), comm, overlap
         self._model, self._algorithm, self._elementwise, self._gradients = model, algorithm, elementwise, gradients
         self.wire_dtype, nodes = wire_dtype, self.channel.nodes
         is_regular = len({len(node) for node in nodes}) == 1 and len(nodes[0]) > 1
@@ -82,30 +86,41 @@ class Parameters:
         for entry, own in zip(entries, strides, strict=True):
             entry.shape, entry.strides = entry.parameter.shape, own
             kinds.setdefault((entry.parameter.dtype, entry.parameter.device), []).append(entry)
-        blocks = [*map(self._block, kinds.values())]
+        blocks = [block for own in kinds.values() for block in self._blocks(own)]
         self.blocks += blocks
         heap.release_freed_memory()
         hpcdl.barrier(self.comm)  # each rank has filled its lane
         return blocks
 
-    def _block(self, entries: Sequence[Entry]) -> Block:
+    def _blocks(self, entries: Sequence[Entry]) -> Iterator[Block]:
+        """Yield the blocks of parameters of one type and device."""
+        sends = not (self._shares and entries[0].parameter.is_cpu and len(self.channel.nodes) == 1)
+        overlap, size = self.overlap if sends else None, self.channel.size
+        cuts: list[layout.Layout] = []
+        for bucket in overlap.buckets(entries, elementwise=self._elementwise) if overlap else [entries]:
+            sizes = [each.shape.numel() for each in bucket]
+            cuts.append(layout.cut(sizes, size) if self._elementwise else layout.dealt(sizes, size, cuts))
+            yield self._block(bucket, cuts[-1], overlaps=bool(overlap))
+
+    def _block(self, entries: Sequence[Entry], cut: layout.Layout, *, overlaps: bool) -> Block:
         own, first = self.channel, entries[0].parameter
-        cut = (layout.cut if self._elementwise else layout.dealt)([each.shape.numel() for each in entries], own.size)
         if self._shares and first.device.type == "cpu":
             try:
-                return self._shared_block(entries, cut)
+                return self._shared_block(entries, cut, self._ranks(self._algorithm, first, True, overlaps))
             except OSError as error:
                 self._shares = False
                 if not own.rank:
                     warn(f"each rank keeps its own copy of the parameters, as /dev/shm cannot hold one: {error}")
                 for entry in entries:
                     entry.address = 0  # it may lie in the shared copy already
-        return Block(entries, cut, self._ranks(self._algorithm, first, shares=False), None, gradients=self._gradients)
+        return Block(
+            entries, cut, self._ranks(self._algorithm, first, False, overlaps), None, gradients=self._gradients
+        )
 
-    def _shared_block(self, entries: Sequence[Entry], cut: layout.Layout) -> Block:
+    def _shared_block(self, entries: Sequence[Entry], cut: layout.Layout, ranks: Ranks) -> Block:
         own, first = self.channel, entries[0].parameter
         shared = memory.allocate(own.wire, own.node, cut.bounds[-1] * first.itemsize, gradients=self._gradients)
-        block = Block(entries, cut, self._ranks(self._algorithm, first, shares=True), shared, gradients=self._gradients)
+        block = Block(entries, cut, ranks, shared, gradients=self._gradients)
         # The gradients take the place of the ranks' own copies of the parameters, once those are gone.
         heap.release_freed_memory()
         hpcdl.barrier(self.comm)
@@ -113,7 +128,7 @@ class Parameters:
             block.reserve_gradients()
         return block
 
-    def _ranks(self, algorithm: str | Callable[..., Any], like: Tensor, *, shares: bool) -> Ranks:
+    def _ranks(self, algorithm: str | Callable[..., Any], like: Tensor, shares: bool, overlaps: bool) -> Ranks:
         """Return who exchanges with whom (a collective call). A bad algorithm is refused here, and not in a step."""
         own, node = self.channel, None
         if shares:
@@ -126,13 +141,13 @@ class Parameters:
         if algorithm != "auto":
             senders = node.comm if node else rail
             hpcdl.reduce_scatter(like.new_zeros(senders.size), senders, algorithm=algorithm)
-        return Ranks(
-            self.comm, lane, lanes, Rail(rail, algorithm, self.wire_dtype if len(own.nodes) > 1 else None), node
-        )
+        aside = self.overlap.aside(rail, shares=shares) if self.overlap and overlaps else None
+        dtype = self.wire_dtype if len(own.nodes) > 1 else None
+        return Ranks(self.comm, lane, lanes, Rail(rail, algorithm, dtype), node, aside)
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Exchange by another algorithm (a collective call). If it is refused, nothing has changed."""
-        ranks = [self._ranks(algorithm, block.values, shares=bool(block.memory)) for block in self.blocks]
+        ranks = [self._ranks(algorithm, each.values, bool(each.memory), bool(each.ranks.aside)) for each in self.blocks]
         for block, own in zip(self.blocks, ranks, strict=True):
             block.ranks = own
         self._algorithm = algorithm
@@ -167,6 +182,33 @@ class Parameters:
         """
         written = {entry for block in self.blocks for entry in block.written()}
         return written, checksum_of_buffers(block.values for block in self.blocks if not block.memory)
+
+    def publish(self, blocks: Sequence[Block]) -> None:
+        """Send the updated shards of these blocks to the other copies (a collective call), or start to."""
+        for block in blocks:
+            if not block.ranks.aside:
+                block.publish()
+        if self.overlap:
+            self.overlap.publish(blocks)
+
+    def end_update(self) -> None:
+        """Once all ranks have updated their shards: complete the parameters that cannot wait for their first use."""
+        if self.overlap:
+            self.overlap.end_step()
+        for entry in self.held:
+            assert entry.block
+            entry.parameter.data.copy_(entry.shaped(entry.block.values[entry.span]))
+
+    def find_held(self) -> str | None:
+        """Find the parameters that lie in a tensor which the program holds. Return what is wrong if two overlap."""
+        placed = [each for each in self.entries.values() if each.block]
+        moved = {each: each.parameter.untyped_storage().data_ptr() for each in placed if each.has_moved()}
+        parameters = Counter(moved.values())
+        for entry in placed:
+            storage = moved.get(entry, entry.storage)
+            entry.is_held = storage != entry.storage and storage_users(entry.parameter) > parameters[storage]
+        self.held = [each for each in placed if each.is_held]
+        return _in_same_memory([*self.entries.values()]) if moved else None
 
     def mark_updated(self, used: Iterable[Entry]) -> None:
         """Tell autograd that these have changed, as an update in place does."""
@@ -211,15 +253,21 @@ def _check(new: Sequence[Entry], known: Sequence[Entry]) -> None:
     for entry in new:
         if is_dtensor(entry.parameter):
             raise TypeError(f"{entry.name} is a DTensor, which is sharded already: use the optimiser unwrapped")
+    if problem := _in_same_memory([*known, *new]):
+        raise ValueError(problem)
+
+
+def _in_same_memory(entries: Sequence[Entry]) -> str | None:
     spans = [
         (str(each.device), each.data_ptr(), each.data_ptr() + each.nbytes, entry.name)
-        for entry in (*known, *new)
+        for entry in entries
         if type(each := entry.parameter) in (Tensor, nn.Parameter) and each.layout == torch.strided
         if each.data_ptr() and each.numel() and layout.dense_strides(each) == each.stride()
     ]
     for (device, _, stop, name), (next_device, start, _, next_name) in pairwise(sorted(spans)):
         if device == next_device and start < stop:
-            raise ValueError(
+            return (
                 f"{name} and {next_name} are two parameters in the same memory: tie them by assigning the Parameter "
                 "itself (a.weight = b.weight), not its .data"
             )
+    return None

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-import hpcdl
+from hpcdl.torch.calls import Calls, call
+from hpcdl.torch.sharded.layout import shifted
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -28,48 +29,64 @@ class Rail(NamedTuple):
     dtype: torch.dtype | None = None
     """The 16 bits in which wider gradients travel."""
 
-    def reduce_scatter(self, flat: Tensor, shards: Sequence[slice]) -> None:
+    def reduce_scatter(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
         """Put the mean over the ranks into each rank's own shard; the other shards are left undefined."""
         if self.comm.size == 1:
             return
-        if self.dtype and flat.dtype in (torch.float32, torch.float64):
-            self._reduce_scatter_narrow(flat, shards)
+        if self._is_narrow(flat):
+            yield from self._reduce_scatter_narrow(flat, shards)
             return
         if _are_equal(shards):
-            hpcdl.reduce_scatter(
-                flat[shards[0].start : shards[-1].stop], self.comm, op="mean", algorithm=self.algorithm
-            )
+            yield call("reduce_scatter", flat[_whole(shards)], self.comm, op="mean", algorithm=self.algorithm)
             return
         for parts in _common(flat, shards):
-            mean = hpcdl.reduce_scatter(torch.cat(parts), self.comm, op="mean", algorithm=self.algorithm)
-            parts[self.comm.rank].copy_(mean)
+            staged = torch.stack(parts)
+            yield call("reduce_scatter", staged.view(-1), self.comm, op="mean", algorithm=self.algorithm)
+            parts[self.comm.rank].copy_(staged[self.comm.rank])
         for owner, rest in _rests(flat, shards):
-            hpcdl.reduce(rest, self.comm, op="mean", root=owner, algorithm="tree")
+            yield call("reduce", rest, self.comm, op="mean", root=owner, algorithm="tree")
 
-    def _reduce_scatter_narrow(self, flat: Tensor, shards: Sequence[slice]) -> None:
+    def reduce_scatter_to(self, out: Tensor, flat: Tensor, shards: Sequence[slice], *, keep: bool) -> Calls[None]:
+        """Put the mean of this rank's shard into `out`. `flat` is just the shards; with `keep` it is only read."""
+        if _are_equal(shards) and not self._is_narrow(flat):
+            yield call("reduce_scatter", flat, self.comm, op="mean", algorithm=self.algorithm, out=out)
+            return
+        flat, shards = flat.clone() if keep else flat, [shifted(each, shards[0].start) for each in shards]
+        yield from self.reduce_scatter(flat, shards)
+        out.copy_(flat[shards[self.comm.rank]])
+
+    def _is_narrow(self, flat: Tensor) -> bool:
+        return bool(self.dtype) and flat.dtype in (torch.float32, torch.float64)
+
+    def _reduce_scatter_narrow(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
         from hpcdl.compress.wire import Wire  # that package imports this one
 
         wire, size = Wire(self.comm, self.algorithm, self.dtype), self.comm.size
         for parts in _common(flat, shards):
-            parts[self.comm.rank].copy_(wire.sum_to_shares(torch.cat(parts)).div_(size))
+            total = yield from wire.summing_to_shares(torch.cat(parts))
+            parts[self.comm.rank].copy_(total.div_(size))
         for owner, rest in _rests(flat, shards):
-            wire.sum_to_root(rest, owner)
+            yield from wire.summing_to_root(rest, owner)
             rest.div_(size)
 
-    def allgather(self, flat: Tensor, shards: Sequence[slice]) -> None:
+    def allgather(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
         """Copy each rank's own shard to all ranks."""
         if self.comm.size == 1:
             return
         if _are_equal(shards):
-            hpcdl.allgather(flat[shards[0].start : shards[-1].stop], self.comm, algorithm=self.algorithm)
+            yield call("allgather", flat[_whole(shards)], self.comm, algorithm=self.algorithm)
             return
         for parts in _common(flat, shards):
             staged = flat.new_empty(len(parts), len(parts[0]))
-            hpcdl.allgather(parts[self.comm.rank], self.comm, algorithm=self.algorithm, out=staged)
+            yield call("allgather", parts[self.comm.rank], self.comm, algorithm=self.algorithm, out=staged)
             for part, row in zip(parts, staged, strict=True):
                 part.copy_(row)
         for owner, rest in _rests(flat, shards):
-            hpcdl.broadcast(rest, self.comm, root=owner, algorithm="tree")
+            yield call("broadcast", rest, self.comm, root=owner, algorithm="tree")
+
+
+def _whole(shards: Sequence[slice]) -> slice:
+    return slice(shards[0].start, shards[-1].stop)
 
 
 def _lengths(shards: Sequence[slice]) -> set[int]:

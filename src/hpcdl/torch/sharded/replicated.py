@@ -35,14 +35,19 @@ def step(ranks: Coordinator, closure: Callable[[], Any] | None, options: dict[st
         arguments.clear()
     with ranks.begin_step() as met:
         ranks.gather(met)
-    with ranks.updating(), wrapped.restricted(optimizer, [group["params"] for group in optimizer.param_groups]):
+    with (
+        ranks.updating(publishes=False),
+        wrapped.restricted(optimizer, [group["params"] for group in optimizer.param_groups]),
+    ):
         result = wrapped.step(optimizer, *arguments, **options)
     with ranks.call("the end of step()") as met:
+        parameters.find_held()  # the step may have assigned to .data
         for block in parameters.blocks:
             for entry in block.entries:
                 block.store(entry)
             block.publish()  # the optimiser may have drawn other random numbers on each rank
         parameters.mark_updated(met.used)
+        parameters.end_update()
     ranks.end_step(has_new_state=False)
     return next((own for own, mean in losses if result is mean or result is None), result)
 

@@ -59,6 +59,15 @@ def _shard() -> Any:
     )
 
 
+def _independent() -> Any:
+    return option(
+        "auto",
+        OVERLAP,
+        "whether the task's optimiser treats each tensor on its own, for --shard optimizer; off: every rank runs its "
+        "whole step; auto: try it on small tensors",
+    )
+
+
 def _bucket_cap_mb() -> Any:
     return option(25.0, POSITIVE.up_to(2**40), "gradients are reduced in buckets of up to this many MiB")
 
@@ -80,6 +89,8 @@ class ModeConfig:
 
     def __post_init__(self) -> None:
         check_fields(self)
+        if getattr(self, "independent", "auto") != "auto" and getattr(self, "shard", None) != "optimizer":
+            raise ConfigError("--independent requires --shard optimizer", "independent")
 
     def check_ranks(self, ranks: int) -> None:
         """Raise ConfigError if the mode cannot run on this number of ranks."""
@@ -129,6 +140,7 @@ class SyncConfig(CompressedConfig):
     overlap: str | bool = _overlap()
     exchange: str = option("flat", one_of("flat", "by_node"), "compress among all ranks, or only between nodes")
     shard: str | None = _shard()
+    independent: str | bool = _independent()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -159,6 +171,7 @@ class SameResultConfig(ModeConfig):
     )
     algorithm: str | Callable[..., Any] | None = _algorithm()
     shard: str | None = _shard()
+    independent: str | bool = _independent()
 
     def strategy_class(self) -> Any:
         """Return the class, which may have a sharded optimiser or model."""
@@ -355,6 +368,7 @@ class PipelineConfig(CompressedConfig):
     bucket_cap_mb: float = _bucket_cap_mb()
     overlap: str | bool = _overlap()
     shard: str | None = _shard()
+    independent: str | bool = _independent()
 
     def __post_init__(self) -> None:
         super().__post_init__()

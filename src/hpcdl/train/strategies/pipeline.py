@@ -62,7 +62,7 @@ from hpcdl.train.strategies.pipeline_state import (
     load_stage_optimizer,
     skeleton,
 )
-from hpcdl.train.strategies.rules import gradient_rounding, learner_options, loss_scaler
+from hpcdl.train.strategies.rules import gradient_rounding, independence, learner_options, loss_scaler
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -225,7 +225,7 @@ class PipelineStrategy(Strategy):
         """Return the optimiser, with --shard divided among the replicas of this stage."""
         if not self.mode.shard:
             return optimizer
-        replicas = self.replicas_comm
+        replicas, options["independent"] = self.replicas_comm, independence(self.config)
         with together(self.comm, ValueError):
             try:
                 self._sharded = ShardedStageOptimizer(optimizer, self.module, replicas, **options)

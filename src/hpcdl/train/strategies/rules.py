@@ -25,6 +25,12 @@ def learner_options(config: TrainConfig) -> dict[str, Any]:
     return {"precision": config.precision, "clip_norm": config.clip_norm}
 
 
+def independence(config: TrainConfig) -> bool | None:
+    """Return --independent as the argument of a `ShardedOptimizer`."""
+    value = getattr(config.mode, "independent", "auto")
+    return None if value == "auto" else value in ("on", True)
+
+
 def loss_scaler(
     config: TrainConfig, comm: MPI.Intracomm, kind: type[GradScaler] = GradScaler, **options: Any
 ) -> GradScaler | None:

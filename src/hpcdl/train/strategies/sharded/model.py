@@ -55,7 +55,7 @@ from hpcdl.train.strategies.sharded.overlap import (
 )
 from hpcdl.train.strategies.sharded.quantised import QuantisedReduceScatter
 from hpcdl.train.strategies.sharded.shards import SavedModel, gathered, local
-from hpcdl.train.strategies.sharded.step import ShardedStrategy
+from hpcdl.train.strategies.sharded.step import ShardedStrategy, wants_overlap
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -144,9 +144,8 @@ class ShardedModelStrategy(ShardedStrategy):
             self.what_is_sharded += f", gradients compressed by {self.method.name}"
             if device.is_host and not has_a_wire(self.comm):
                 logger.info(IN_MEMORY)
-        if self.mode.overlap in ("on", True) and all(
-            watched(self.comm).allgather(overlap_options(True, self.comm)["overlap"])
-        ):
+        if self._overlaps():
+            self.sharded.prefetch()
             self._overlap = Overlap(dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm)))
             self.what_is_sharded += ", overlap on"
         self._set_reduction(self.algorithm)
@@ -156,6 +155,14 @@ class ShardedModelStrategy(ShardedStrategy):
                 "or Sequential, or name their classes in its _no_split_modules"
             )
         return self.model
+
+    def _overlaps(self) -> bool:
+        """Return whether blocks are gathered and reduced while others compute (a collective call)."""
+        from hpcdl.ranks.progress import has_threads  # starts MPI
+
+        if self.mode.overlap in ("on", True):
+            overlap_options(True, self.comm)  # raises without threads
+        return wants_overlap(self.mode, self.comm) and all(watched(self.comm).allgather(has_threads()))
 
     def set_algorithm(self, algorithm: str) -> None:
         """Tell the process group."""

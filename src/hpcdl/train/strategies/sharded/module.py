@@ -24,6 +24,7 @@ from hpcdl.torch.checkpoint.lazy import mapped
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.train.strategies.sharded.blocks import blocks_of, check_shardable, replicated_in
 from hpcdl.train.strategies.sharded.casts import Casts
+from hpcdl.train.strategies.sharded.prefetch import Prefetch
 from hpcdl.train.strategies.sharded.shards import scatter
 
 if TYPE_CHECKING:
@@ -94,6 +95,10 @@ class ShardedModel:
                 scatter(whole, model.get_parameter(name), wire)
             self._units[module] = [model.get_parameter(name) for name in wholes]
         wire.Free()
+
+    def prefetch(self) -> None:
+        """Gather each block while the one before it computes, in the forward and the backward pass."""
+        Prefetch(self._root, [*self.blocks.values()])
 
     def reduce_by(self, make: Callable[[list[Tensor]], Any]) -> None:
         """Replace each block's reduce-scatter of the gradients by what `make` returns for its sharded parameters."""

@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from hpcdl.arrays.device import Device
+from hpcdl.logs import logger
+from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.sharded import ShardedOptimizer
-from hpcdl.train.strategies.base import MakeModel, Strategy
+from hpcdl.train.released import of_resumed_run
+from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.exact import ExactStrategy
-from hpcdl.train.strategies.rules import learner_options, torch_dtype
-from hpcdl.train.strategies.sharded.step import ShardedStrategy
+from hpcdl.train.strategies.rules import independence, learner_options, torch_dtype
+from hpcdl.train.strategies.sharded.step import ShardedStrategy, wants_overlap
 from hpcdl.train.strategies.sync import SyncStrategy
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.config import TrainConfig
+    from hpcdl.train.task import Task
 
 
 class ShardedLearner(Learner):
@@ -25,8 +35,8 @@ class ShardedLearner(Learner):
     optimizer: ShardedOptimizer
 
     def scale_gradients(self, factor: float) -> None:
-        """Multiply this rank's term of the mean."""
-        with self.optimizer.local_gradients():
+        """Multiply this rank's term of the mean (a collective call)."""
+        with self.optimizer.scaling_gradients(factor):
             super().scale_gradients(factor)
 
     def clip_gradients(self) -> None:
@@ -41,7 +51,7 @@ class ShardedLearner(Learner):
 
 
 class ShardedOptimizerStrategy(ShardedStrategy):
-    """Backward passes communicate nothing, and the optimiser's step reduces, updates and shares in one pass."""
+    """The optimiser reduces, updates and shares: on one node in a single pass, between nodes beside the computation."""
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Give all ranks rank 0's buffers; the optimiser does so with the parameters."""
@@ -52,9 +62,40 @@ class ShardedOptimizerStrategy(ShardedStrategy):
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Shard the optimiser."""
         options: dict[str, Any] = {"algorithm": self.algorithm, "wire_dtype": torch_dtype(self.wire_dtype)}
+        self._kept = self._buckets()
+        if self._kept["overlap"] and wants_overlap(self.mode, self.comm):
+            options |= {"overlap": True, "bucket_cap_mb": self._kept["bucket_cap_mb"]}
         self._optimizer = _sharded(self, optimizer, broadcast_buffers=False, **options)
-        self.what_is_sharded = _words(self._optimizer)
+        self.what_is_sharded = f"{_words(self._optimizer)}{', overlap on' * self._optimizer.overlaps}"
         return ShardedLearner(self.model, self._optimizer, self.task.mean_loss, **learner_options(self.config))
+
+    def _buckets(self) -> dict[str, Any]:
+        """Return whether there may be buckets, and their cap. The bits depend on both, so a resumed run keeps them."""
+        saved = of_resumed_run(self.config, self.comm, lambda state: state.get("common") or {})
+        overlap, cap = self.mode.overlap not in ("off", False), self.mode.bucket_cap_mb
+        if saved is None or cap is not None:
+            return {"overlap": overlap, "bucket_cap_mb": cap}
+        if self.mode.overlap == "auto" and not saved.get("overlap", "bucket_cap_mb" in saved):  # releases saved neither
+            overlap = False
+            if has_a_wire(self.comm):
+                logger.info("the run began without overlap, and continues so: --overlap on changes only its rounding")
+        return {"overlap": overlap, "bucket_cap_mb": saved["bucket_cap_mb"] if "overlap" in saved else None}
+
+    def accumulating(self) -> AbstractContextManager[object]:
+        """Start no reduction."""
+        return self._optimizer.no_sync()
+
+    def waited_s(self) -> float:
+        """Ask the optimiser."""
+        return self._optimizer.waited_s
+
+    def settle(self) -> None:
+        """Complete the last all-gather."""
+        self._optimizer.wait_for_parameters()
+
+    def state(self) -> State:
+        """Add the buckets."""
+        return State(super().state().replicated | self._kept, {})
 
     def set_algorithm(self, algorithm: str) -> None:
         """Tell the optimiser."""
@@ -65,10 +106,22 @@ class ShardedOptimizerStrategy(ShardedStrategy):
 class AllReducedStrategy(SyncStrategy):
     """The gradients are all-reduced in buckets, which may be compressed or overlapped; only the update is sharded."""
 
+    def __new__(cls, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> Any:
+        """Between nodes the optimiser has buckets of its own, which send less, unless they are to be compressed."""
+        mode: Any = config.mode
+        if not mode.compress and has_a_wire(comm) and wants_overlap(mode, comm):
+            return ShardedOptimizerStrategy(task, config, comm)
+        return super().__new__(cls)
+
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Shard the optimiser."""
-        self._optimizer = _sharded(self, optimizer, reduced=True)
+        overlap = has_a_wire(self.comm) and wants_overlap(self.mode, self.comm)
+        self._optimizer = _sharded(self, optimizer, reduced=True, overlap=overlap)
         return super().make_learner(self._optimizer)
+
+    def settle(self) -> None:
+        """Complete the last all-gather."""
+        self._optimizer.wait_for_parameters()
 
     def _describe(self) -> None:
         super()._describe()
@@ -86,6 +139,7 @@ class ShardedExactStrategy(ExactStrategy):
 
 
 def _sharded(strategy: Strategy, optimizer: torch.optim.Optimizer, **options: Any) -> ShardedOptimizer:
+    options["independent"] = independence(strategy.config)
     try:
         return ShardedOptimizer(optimizer, strategy.model, comm=strategy.comm, **options)
     except TypeError as error:  # on all ranks

@@ -1,9 +1,9 @@
-"""--shard model with --overlap: a block's reduce-scatter runs on a thread while backward continues with the next."""
+"""--shard model with overlap: the progress engine runs a block's reduce-scatter while backward goes on."""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,7 +13,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hpcdl.arrays.handoff import Handoff
-from hpcdl.torch.ddp.thread import Thread
 from hpcdl.train.strategies.sharded.narrow import CustomReduceScatter
 from hpcdl.train.strategies.sharded.shards import local
 
@@ -44,6 +43,7 @@ class _Running(NamedTuple):
     earlier: dict[Tensor, Tensor]
     """The block's gradients of earlier micro-batches, by parameter."""
     handoff: Handoff
+    job: Future[object]
 
 
 class Overlap:
@@ -54,10 +54,11 @@ class Overlap:
     """
 
     def __init__(self, group: Any) -> None:
+        from hpcdl.ranks.jobs import Jobs  # starts MPI
+
         self.group = group
         self._running: _Running | None = None
-        self._thread = Thread()
-        weakref.finalize(self, self._thread.stop)
+        self._jobs = Jobs()
 
     def start(
         self, reduce: ReduceScatter, parameters: list[Tensor], output: Tensor, gradients: Tensor, op: Any
@@ -70,15 +71,16 @@ class Overlap:
         result = torch.empty_like(output)
         output.fill_(self.group.size())
         handoff = Handoff(result, gradients)
-        self._running = _Running(output, result, op == dist.ReduceOp.SUM, earlier, handoff)
-        self._thread.put(partial(handoff.run, reduce, result, gradients, self.group, op))
+        job = self._jobs.submit(partial(handoff.run, reduce, result, gradients, self.group, op))
+        self._running = _Running(output, result, op == dist.ReduceOp.SUM, earlier, handoff, job)
 
     def wait(self) -> None:
         """Complete the gradients of the block that is under way."""
         if self._running is None:
             return
-        (output, result, is_sum, earlier, handoff), self._running = self._running, None
-        self._thread.wait()
+        (output, result, is_sum, earlier, handoff, job), self._running = self._running, None
+        self._jobs.wait(job)
+        job.result()
         handoff.join()
         if is_sum:  # the world size that the output held has been divided, to a whole number
             result.div_(self.group.size() / round(output[0].item()))

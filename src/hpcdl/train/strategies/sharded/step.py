@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ import hpcdl
 from hpcdl.ranks.channel import channel
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
+from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.placement import total_of
@@ -25,6 +27,11 @@ if TYPE_CHECKING:
 
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task import Task
+
+
+def wants_overlap(mode: SyncConfig, comm: MPI.Intracomm) -> bool:
+    """Return whether the exchanges are to overlap computation. By default they do between nodes."""
+    return has_a_wire(comm) if mode.overlap == "auto" else mode.overlap in ("on", True)
 
 
 class ShardedStrategy(Strategy):
@@ -54,27 +61,39 @@ class ShardedStrategy(Strategy):
         """Return the micro-batches that this rank runs forward and backward."""
         return batch.micro_batches
 
+    def accumulating(self) -> AbstractContextManager[object]:
+        """Return the context of all passes but the last."""
+        return nullcontext()
+
+    def waited_s(self) -> float:
+        """Return how long this rank has waited for overlapped exchanges so far."""
+        return 0.0
+
     def step(self, batch: GlobalBatch) -> StepResult:
         """Accumulate this rank's micro-batches, make the gradient the mean over all valid targets, and update."""
         began, learner, size = perf_counter(), self.learner, self.comm.size
+        waited_s = -self.waited_s()
         learner.optimizer.zero_grad()
         # Losses are weighted to be summed, and the ranks' gradients are averaged. Multiplying the loss makes up for
         # that at no cost, but float16 would overflow sooner than in the unsharded run.
         factor = 1 if self.scaler else size
-        found = [self.backward(micro, batch.samples, lambda value, _: value * factor) for micro in self.passes(batch)]
+        found, passes = [], self.passes(batch)
+        for number, micro in enumerate(passes, 1):
+            with self.accumulating() if number < len(passes) else nullcontext():
+                found.append(self.backward(micro, batch.samples, lambda value, _: value * factor))
         counted, seen = sum(count for _, count in found), sum(each.samples for each in batch.micro_batches)
         if self._pace.step_s:
             self._pace.wait(self.comm.rank, learner.steps, began)
         computed = perf_counter()
         targets = self._meet(counted, seen)
-        waited_s = perf_counter() - computed
+        waited_s += perf_counter() - computed
         correction = self.loss.correction(batch.samples, targets)
         if (rest := correction * (size // factor)) != 1:
             learner.scale_gradients(rest)
         loss = total_of([value for value, _ in found]) * correction / factor
         taken = learner.update(loss)
         sums = {"loss": loss * targets if taken else 0.0, "counted": counted * taken, "seen": seen}
-        sums |= {"seconds": perf_counter() - began, "waited_s": waited_s}
+        sums |= {"seconds": perf_counter() - began, "waited_s": waited_s + self.waited_s()}
         return StepResult(batch.samples, sums, skipped=not taken, ends_epoch=batch.ends_epoch)
 
     def _meet(self, counted: float, seen: int) -> float:
@@ -92,7 +111,7 @@ class ShardedStrategy(Strategy):
 
     def state(self) -> State:
         """The algorithm, which a resumed run keeps."""
-        return State(algorithm_state(self.algorithm), {})
+        return State(algorithm_state(self.algorithm) | {"bucket_cap_mb": None}, {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm, on whose order of additions the bits depend, unless another was asked for."""

@@ -1,0 +1,160 @@
+"""A sequence of collectives, written once as a generator: run blocking, or in a queue while the rank computes."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
+
+from torch import Tensor
+
+import hpcdl
+from hpcdl.arrays.device import Device, Event, device_of
+from hpcdl.arrays.handoff import Handoff
+from hpcdl.torch.private import outside_modes
+
+if TYPE_CHECKING:
+    from hpcdl.running.plan import Work
+
+T = TypeVar("T")
+
+
+class Call(NamedTuple):
+    """One of hpcdl's collectives, by name, with its arguments."""
+
+    collective: str
+    arguments: tuple[Any, ...]
+    options: dict[str, Any]
+
+    def __call__(self, form: str = "") -> Any:
+        """Make the blocking call, or with the form "i" start the non-blocking one."""
+        return getattr(hpcdl, form + self.collective)(*self.arguments, **self.options)
+
+
+Calls: TypeAlias = Generator[Call, None, T]
+"""It is resumed when the call that it has yielded is complete."""
+
+
+def call(collective: str, *arguments: Any, **options: Any) -> Call:
+    """Return a call for a generator to yield."""
+    return Call(collective, arguments, options)
+
+
+def run(calls: Calls[T], make: Callable[[Call], object] = Call.__call__) -> T:
+    """Make the calls, blocking, and return what the generator does."""
+    while True:
+        try:
+            each = next(calls)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+        make(each)
+
+
+@dataclass(eq=False)
+class Ticket:
+    """A generator in a `CallQueue`."""
+
+    works: Generator[Work, None, Event | None]
+    is_done: bool = False
+    event: Event | None = None
+    """On a GPU, the end of its kernels."""
+
+
+class CallQueue:
+    """Runs generators in order, by non-blocking calls, which the progress engine and `poll` advance.
+
+    The next call is started by whichever thread finds the last one complete, so nothing else may use their
+    communicators. `ground` is the channel that owns these: it outlives what is in the queue.
+    """
+
+    def __init__(self, ground: object) -> None:
+        from hpcdl.ranks import progress  # starts MPI
+
+        self.waited_s = 0.0
+        self._ground, self._progress = ground, progress
+        self._tickets: deque[Ticket] = deque()
+        self._work: Work | None = None
+        self._error: BaseException | None = None
+        self._lock, self._is_awaited = threading.Lock(), False
+
+    def add(self, calls: Calls[None], like: Tensor) -> Ticket:
+        """Run a generator after the earlier ones, and after the kernels on the tensor's current stream."""
+        ticket = Ticket(Handoff(like).steps(_started(calls, device_of(like))))
+        with self._lock:
+            if self._error is None:
+                self._tickets.append(ticket)
+                self._progress.in_flight[self] = self._ground
+                self._advance()
+        self._progress.engine.wake()
+        return ticket
+
+    def drive(self) -> bool:
+        """Go as far as is possible without waiting, and return whether anything moved."""
+        if not self._tickets or not self._lock.acquire(blocking=False):
+            return False
+        try:
+            return self._advance()
+        finally:
+            self._lock.release()
+
+    def poll(self) -> None:
+        """Let these calls, and all others in flight, advance for a moment."""
+        if self._tickets:
+            self._progress.poll()
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether nobody waits for it."""
+        return not self._is_awaited
+
+    def wait(self, ticket: Ticket) -> None:
+        """Wait until a generator's results can be used on any stream. Raise its error, or that of an earlier one."""
+        began, self._is_awaited = perf_counter(), True
+        try:
+            while not ticket.is_done:
+                with self._lock:
+                    self._advance()
+                    work = None if ticket.is_done else self._work
+                if work is not None:
+                    work.wait()
+                elif self._error is not None and not ticket.is_done:
+                    raise self._error
+            if (event := ticket.event) is not None:
+                event.synchronize()
+                ticket.event = None
+        finally:
+            self._is_awaited = False
+            self.waited_s += perf_counter() - began
+
+    def _advance(self) -> bool:
+        moved = False
+        try:
+            while self._tickets and (self._work is None or self._work.go_on(_test)):
+                ticket, self._work, moved = self._tickets[0], None, True
+                try:
+                    with outside_modes():
+                        self._work = next(ticket.works)
+                except StopIteration as end:
+                    ticket.event, ticket.is_done = end.value, True
+                    self._tickets.popleft()
+        except BaseException as error:
+            self._error, self._work = error, None
+            self._tickets.clear()
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+        finally:
+            if not self._tickets:
+                self._progress.in_flight.pop(self, None)
+        return moved
+
+
+def _started(calls: Calls[None], device: Device) -> Generator[Work, None, Event | None]:
+    for each in calls:
+        yield each("i")
+    return None if device.is_host else device.record(device.current_stream())
+
+
+def _test(awaited: Any) -> bool:
+    return bool(awaited.Test())

@@ -1,0 +1,127 @@
+"""The reduce-scatter of each block starts during backward, as soon as its gradients seem to be final.
+
+No rank can know that they are: another pass may follow, or the program may change them. So the means go to buffers of
+their own, and the gradients stay each rank's. When the ranks next need the means they tell each other which blocks they
+have started, and changed since. Those that are behind catch up, and changed blocks are reduced again. A wrong guess
+costs time, and changes no bit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from hpcdl.arrays.device import Stream, device_of
+from hpcdl.torch.calls import CallQueue, Ticket
+from hpcdl.torch.private import version
+from hpcdl.torch.sharded.block import Block
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+STARTED, CHANGED = 1, 2
+"""The flags of a block."""
+
+
+class EarlyReduction:
+    """Guesses that a block is final when it has changed as often as in the last step."""
+
+    def __init__(self, queue: CallQueue, wire: MPI.Intracomm) -> None:
+        self.is_paused = False
+        """Whether backward passes are known not to be the last."""
+        self.order: list[Block] = []
+        """All blocks, in the order in which backward completes them on rank 0."""
+        self._queue, self._wire, self._is_ordered = queue, wire, False
+        self._schedule: list[Block] = []
+        """Those that the last step has used. All ranks start them in this order."""
+        self._changes, self._expected = Counter[Block](), Counter[Block]()
+        self._writers: dict[Block, set[Stream]] = {}
+        self._started: dict[Block, int] = {}
+        """With the version that the gradients had then."""
+        self._changed: set[Block] = set()
+        self._last: Ticket | None = None
+
+    def add(self, block: Block) -> None:
+        """Take on a new block, whose place in the order the next step finds."""
+        self.order.append(block)
+        self._is_ordered = False
+
+    # ---- on each rank alone --------------------------------------------------------------------------------------
+
+    def arrived(self, block: Block) -> None:
+        """Note that backward has added to a gradient of the block."""
+        self.invalidate([block])
+        if not self.is_paused:
+            self._changes[block] = self._changes.pop(block, 0) + 1  # the latest comes last
+        if not block.values.is_cpu:  # autograd gives each gradient the stream of its forward pass
+            self._writers.setdefault(block, set()).add(device_of(block.values).current_stream())
+
+    def touched(self, block: Block) -> None:
+        """Note that the program may change a gradient of the block."""
+        self.invalidate([block])
+        if block in self._changes and not self.is_paused:
+            self._changes[block] += 1
+
+    def invalidate(self, blocks: Iterable[Block]) -> None:
+        """Have these blocks reduced again if they were started."""
+        self._changed.update(each for each in blocks if each in self._started)
+
+    def due(self) -> Block | None:
+        """Return the next block to start, if its time has come."""
+        if self.is_paused or not self._expected or len(self._started) >= len(self._schedule):
+            return None
+        block = self._schedule[len(self._started)]
+        return block if self._changes[block] >= self._expected[block] else None
+
+    def start(self, block: Block) -> None:
+        """Start to reduce the block's gradients as they are."""
+        for stream in self._writers.pop(block, ()):
+            (device := device_of(block.values)).order(stream, device.current_stream())
+        self._started[block] = version(block.gradients)
+        self._changed.discard(block)
+        self._last = self._queue.add(block.reduce_aside(), block.gradients)
+
+    def poll(self) -> None:
+        """Let the reductions advance."""
+        self._queue.poll()
+
+    def flags(self, block: Block) -> int:
+        """Return what the other ranks need to know of a block."""
+        if block not in self._started:
+            return 0
+        return STARTED | CHANGED * (block in self._changed or version(block.gradients) != self._started[block])
+
+    # ---- collective calls; `flags` are those of any rank -----------------------------------------------------------
+
+    def abandon(self, flags: dict[Block, int]) -> None:
+        """Complete what any rank has started, and forget it."""
+        self._reduce(flags, ())
+        self._started.clear()
+        self._changed.clear()
+
+    def finish(self, flags: dict[Block, int], used: Collection[Block]) -> None:
+        """Give the used blocks their `mean`."""
+        if used and not self._is_ordered:
+            numbers = {block: number for number, block in enumerate(self.order)}
+            first = self._wire.bcast([numbers[each] for each in self._changes])
+            self.order = [*dict.fromkeys([*(self.order[each] for each in first), *self.order])]
+            self._is_ordered = bool(first)
+        used = [each for each in self.order if each in used]
+        self._reduce(flags, [each for each in used if flags[each] != STARTED])
+        if self._changes:  # else this rank was idle
+            self._expected, self._changes = self._changes, Counter()
+        self._schedule = used or self._schedule
+        self.accept(used)
+
+    def accept(self, blocks: Iterable[Block]) -> None:
+        """Take the `mean` of these blocks for that of their gradients as they are now, and of no other block."""
+        self._started = {each: version(each.gradients) for each in blocks}
+        self._changed.clear()
+
+    def _reduce(self, flags: dict[Block, int], blocks: Sequence[Block]) -> None:
+        behind = [each for each in self._schedule if flags[each] and each not in self._started]
+        for block in (*behind, *blocks):
+            self.start(block)
+        if self._last:
+            self._queue.wait(self._last)

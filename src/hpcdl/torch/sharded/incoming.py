@@ -1,0 +1,141 @@
+"""Parameters whose all-gather goes on after `step()` has returned. Whatever uses one first waits for its block.
+
+Until then the parameter's class is `Incoming`, which sees all of torch's functions and methods. A hook on all modules
+covers native code that a module gives its own parameters to. Where neither would see a use, the step itself waits.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+
+from hpcdl.torch.calls import CallQueue, Ticket
+from hpcdl.torch.private import as_plain_tensors, in_transform, leaves_in
+
+_METADATA = {
+    *(
+        "grad",
+        "_grad",
+        "requires_grad",
+        "requires_grad_",
+        "is_leaf",
+        "grad_fn",
+        "grad_dtype",
+        "_version",
+        "retains_grad",
+    ),
+    *("shape", "size", "ndim", "dim", "numel", "nelement", "stride", "__len__", "layout", "is_contiguous", "is_sparse"),
+    *("dtype", "itemsize", "element_size", "nbytes", "is_floating_point", "is_complex"),
+    *("device", "is_cpu", "is_cuda", "is_meta", "get_device"),
+}
+"""The properties and methods that have nothing to do with the values."""
+
+
+class Arrival:
+    """The parameters of one block, and the ticket that brings their values."""
+
+    def __init__(self, parameters: Sequence[Tensor], queue: CallQueue, ticket: Ticket) -> None:
+        self._parameters, self._queue, self._ticket = parameters, queue, ticket
+        self.is_guarded = False
+
+    def has_come(self) -> bool:
+        """Advance the all-gathers, and return whether this one is complete."""
+        self._queue.poll()
+        return self._ticket.is_done
+
+    def guard(self) -> None:
+        """Have the first use of any of the parameters wait."""
+        _finish_at_the_end()
+        self.is_guarded = True
+        with _lock:
+            if not _hooks:
+                _hooks.append(register_module_forward_pre_hook(_before_forward))
+            for each in self._parameters:
+                _arrivals[id(each)], each.__class__ = self, Incoming
+
+    def wait(self) -> None:
+        """Wait for the values, and make the parameters ordinary ones again."""
+        self._queue.wait(self._ticket)
+        with _lock:
+            for each in self._parameters:
+                if _arrivals.get(id(each)) is self:
+                    each.__class__ = nn.Parameter
+                    del _arrivals[id(each)]
+            if _hooks and not _arrivals:
+                _hooks.pop().remove()
+
+
+_arrivals: dict[int, Arrival] = {}
+"""By the id of each `Incoming` parameter, in the order of the all-gathers."""
+_hooks: list[Any] = []
+_lock = threading.Lock()
+
+
+class Incoming(nn.Parameter):
+    """A parameter whose new values may not have arrived."""
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        if name in ("__get__", "__set__", "__delete__"):
+            name = getattr(func.__self__, "__name__", "data")
+        if name in _METADATA and args and type(args[0]) is Incoming and func is not torch.autograd.grad:
+            with as_plain_tensors():
+                return func(*args, **kwargs)
+        if not wait_for(leaves_in((args, kwargs))):  # it is in a container that torch's pytree does not know
+            wait_for_all()
+        return func(*args, **kwargs)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        wait_for([self])
+        return self.__deepcopy__(memo)
+
+
+def wait_for(values: Iterable[Any]) -> bool:
+    """Wait for the `Incoming` parameters among the values, and return whether there were any."""
+    found = [arrival for each in values if (arrival := _arrivals.get(id(each)))] if _arrivals else []
+    for arrival in dict.fromkeys(found):
+        arrival.wait()
+    return bool(found)
+
+
+def wait_for_all() -> None:
+    """Wait for all `Incoming` parameters of this process."""
+    for arrival in dict.fromkeys(_arrivals.copy().values()):
+        arrival.wait()
+
+
+def _before_forward(module: nn.Module, _: object) -> None:
+    if isinstance(module, torch.jit.ScriptModule) or in_transform():
+        wait_for_all()
+    # In evaluation torch's transformer layers take another path if any parameter below them is of a subclass.
+    wait_for(module._parameters.values() if module.training else module.parameters())
+    for arrival in dict.fromkeys(_arrivals.copy().values()):
+        if not arrival.has_come():
+            break
+        arrival.wait()
+
+
+def _wait_quietly(*_: object) -> None:
+    with suppress(Exception):  # a later use raises it again
+        wait_for_all()
+
+
+@cache
+def _finish_at_the_end() -> None:
+    """The other ranks need this one's shard, and a forked process cannot wait."""
+    from mpi4py import MPI
+
+    atexit.register(_wait_quietly)  # before the engine ends: hooks run in the reverse order
+    os.register_at_fork(before=_wait_quietly)
+    # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF, the last first.
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=_wait_quietly), True)

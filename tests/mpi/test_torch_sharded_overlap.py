@@ -1,0 +1,477 @@
+"""With overlap=True a ShardedOptimizer exchanges while the model computes, and still takes the plain loop's steps."""
+
+import copy
+import io
+import os
+import random
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+
+import pytest
+
+import hpcdl
+from hpcdl.errors import MismatchError
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from pretended import on_nodes  # noqa: E402
+from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, act, close, words  # noqa: E402
+from torch import nn  # noqa: E402
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+from hpcdl.torch import (  # noqa: E402
+    DistributedDataParallel,
+    GradScaler,
+    ShardedOptimizer,
+    check_consistent,
+    load_checkpoint,
+    save_checkpoint,
+)
+from hpcdl.torch.calls import CallQueue, Ticket  # noqa: E402
+from hpcdl.torch.sharded.block import Block  # noqa: E402
+from hpcdl.torch.sharded.incoming import Incoming, wait_for_all  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+OVERLAP = {"overlap": True, "bucket_cap_mb": 400 / 2**20}
+"""The test network then has five buckets."""
+
+
+@contextmanager
+def two_nodes(comm):
+    """Four ranks share a copy of the parameters on each node, and three have nodes of unequal size."""
+    with on_nodes(comm, ",".join(str(rank % 2) for rank in range(comm.size))) as own:
+        yield own
+
+
+@pytest.fixture
+def nodes(comm):
+    with two_nodes(comm) as own:
+        yield own
+
+
+@pytest.fixture
+def reductions(monkeypatch):
+    """The blocks whose reduction was started."""
+    started, reduce = [], Block.reduce_aside
+    monkeypatch.setattr(Block, "reduce_aside", lambda block: (started.append(block), reduce(block))[1])
+    return started
+
+
+@pytest.fixture
+def slow_network(nodes, monkeypatch):
+    """Nothing is sent until a rank waits for it, so a missing wait shows. All ranks must then wait for the same."""
+    held, add, wait = [], CallQueue.add, CallQueue.wait
+
+    def hold(*arguments):
+        held.append((Ticket(None), arguments))
+        return held[-1][0]
+
+    def send(_, ticket):
+        while not ticket.is_done:
+            first, arguments = held.pop(0)
+            wait(arguments[0], add(*arguments))
+            first.is_done = True
+
+    monkeypatch.setattr(CallQueue, "add", hold)
+    monkeypatch.setattr(CallQueue, "wait", send)
+    yield
+    wait_for_all()
+
+
+@pytest.fixture(autouse=True)
+def nothing_compiled(monkeypatch):
+    """An earlier test of these ranks may have compiled something, after which no parameter is deferred."""
+    monkeypatch.setattr("torch._dynamo.convert_frame.FRAME_COUNTER", 0)
+    monkeypatch.setattr(torch.jit._state, "_python_cu", torch._C.CompilationUnit())
+
+
+def blocks_of(twins):
+    return twins.optimizer._ranks.parameters.blocks
+
+
+def complete_reductions(twins):
+    """As a fast network would, so that a change which goes unnoticed shows."""
+    early = twins.optimizer._ranks.early
+    early._queue.wait(early._last)
+
+
+def deferred(model):
+    return [name for name, each in model.named_parameters() if type(each) is Incoming]
+
+
+# ---- any loop --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.ranks(3, 4)
+@pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
+def test_any_loop_follows_the_plain_one(nodes, make, seeds):
+    for seed in seeds:
+        twins, dice = Twins(nodes, make, **OVERLAP), random.Random(f"{seed} {nodes.size} {make.func.__name__}")
+        for _ in range(40):
+            act(twins, dice)
+            if dice.random() < 0.3 and dice.randrange(nodes.size) == nodes.rank:
+                twins.check()
+            dice.seed(nodes.bcast(dice.random()))
+        twins.train(2).check()
+        assert check_consistent(twins.ours, nodes) is None
+        assert twins.optimizer.overlaps
+        assert twins.optimizer.shares_parameters == (nodes.size == 4)
+
+
+@pytest.mark.ranks(3, 4)
+@pytest.mark.parametrize(
+    ("make", "dtype"), [(FUSED, None), (SGD, torch.float16), (WHOLE, torch.bfloat16)], ids=["adamw", "fp16", "lars"]
+)
+def test_the_bits_do_not_depend_on_when_a_block_is_reduced(nodes, make, dtype):
+    def trained(late):
+        twins = Twins(nodes, make, partial(Network, dtype=torch.float32), wire_dtype=dtype, **OVERLAP)
+        with twins.optimizer.no_sync() if late else nullcontext():
+            twins.train(3).check(1e-2)
+        return twins.ours.state_dict()
+
+    close(trained(False), trained(nodes.rank == 1), 0)
+
+
+def test_on_one_node_a_shared_copy_has_nothing_to_overlap(comm):
+    for share in True, False:
+        twins = Twins(comm, share_parameters=share, **OVERLAP).train(2)
+        assert (twins.optimizer.overlaps, len(blocks_of(twins)) > 1) == (not share, not share)
+        twins.check()
+
+
+def test_whole_tensors_are_dealt_evenly_over_all_buckets(nodes):
+    layers = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(6)))
+    optimizer = ShardedOptimizer(WHOLE(layers.parameters()), layers, comm=nodes, **OVERLAP)
+    layers(torch.ones(16)).sum().backward()
+    optimizer.step()
+    assert len(optimizer.local_state) == 3
+
+
+def test_bad_arguments_are_refused_on_all_ranks(comm):
+    for error, words_, options in (
+        (TypeError, "overlap must be True or False", {"overlap": "auto"}),
+        (ValueError, "bucket_cap_mb must be", {"overlap": True, "bucket_cap_mb": 0}),
+        (ValueError, "bucket_cap_mb requires overlap=True", {"bucket_cap_mb": 1}),
+        (MismatchError, "overlap", {"overlap": comm.rank == 0}),
+    ):
+        with pytest.raises(error, match=words_):
+            Twins(comm, **options)
+
+
+# ---- the reduce-scatter ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("passes", [1, 3])
+def test_each_block_is_reduced_once_and_in_the_last_backward_pass(nodes, reductions, passes):
+    twins = Twins(nodes, **OVERLAP)
+    for step in range(3):
+        reductions.clear()
+        for _, optimizer in twins.both:
+            optimizer.zero_grad(set_to_none=False)
+        for _ in range(passes):
+            assert not reductions
+            twins.backward(no_expert=range(nodes.size))
+        during_backward = len(reductions)
+        twins.optimizer.clip_grad_norm_(1e9)
+        twins.step()
+        assert len(reductions) == len({*reductions}) >= 3
+        assert during_backward == (len(reductions) if step else 0)
+    twins.check()
+
+
+def test_blocks_start_in_the_order_of_backward_and_not_of_registration(nodes, reductions):
+    layers = nn.ModuleList(nn.Linear(10, 10, bias=False) for _ in range(4))
+    optimizer, started = ShardedOptimizer(SGD(layers.parameters()), layers, comm=nodes, **OVERLAP), []
+    for _ in range(2):
+        reductions.clear()
+        started.clear()
+        x = torch.ones(10, requires_grad=True)
+        for layer in reversed(layers):
+            x.register_hook(lambda _: started.append(len(reductions)))
+            x = layer(x)
+        x.sum().backward()
+        optimizer.step()
+    assert started[:3] == [1, 2, 3]
+
+
+def test_no_sync_keeps_a_varying_number_of_passes_overlapped(nodes, reductions):
+    twins = Twins(nodes, **OVERLAP).train(1)
+    for earlier in 2, 0, 1:
+        reductions.clear()
+        with twins.optimizer.no_sync():
+            for _ in range(earlier):
+                twins.backward()
+        assert not reductions
+        twins.backward()
+        assert len(reductions) == len(blocks_of(twins))
+        twins.step()
+        assert len(reductions) == len(blocks_of(twins))
+    twins.check()
+
+
+def _scale_through_data(model, optimizer):
+    with optimizer.local_gradients() if hasattr(optimizer, "local_gradients") else nullcontext():
+        model.head.bias.grad.data.mul_(3)
+
+
+CHANGES = {
+    "zero_grad": lambda model, optimizer: optimizer.zero_grad(set_to_none=False),
+    "zero_": lambda model, optimizer: model.head.bias.grad.data.zero_(),
+    "none": lambda model, optimizer: setattr(model.head.bias, "grad", None),
+    "assign": lambda model, optimizer: setattr(model.head.bias, "grad", torch.ones_like(model.head.bias)),
+    "assign data": lambda model, optimizer: setattr(model.head.bias.grad, "data", torch.ones_like(model.head.bias)),
+    "local": _scale_through_data,
+    "torch's clipping": lambda model, optimizer: clip_grad_norm_(model.parameters(), 0.1),
+    "algorithm": lambda model, optimizer: getattr(optimizer, "set_algorithm", str)("ring"),
+    "unfreeze": lambda model, optimizer: model.frozen.requires_grad_(True),
+}
+
+
+def test_what_is_done_to_gradients_after_their_reduction_has_started_counts(nodes, reductions):
+    twins = Twins(nodes, **OVERLAP)
+    for name, change in CHANGES.items():
+        twins.train(1)
+        reductions.clear()
+        twins.backward()
+        assert len(reductions) == len(blocks_of(twins)), name
+        complete_reductions(twins)
+        for pair in twins.both:
+            change(*pair)
+        twins.step()
+        twins.check()
+
+
+def test_a_rank_may_start_alone_and_the_algorithm_change_meanwhile(nodes):
+    twins = Twins(nodes, **OVERLAP).train(2)
+    twins.backward(idle=[1])
+    twins.optimizer.set_algorithm("ring")
+    twins.step()
+    twins.train(1).check()
+
+
+def test_a_hook_that_changes_a_gradient_delays_its_block(nodes, reductions):
+    twins = Twins(nodes, **OVERLAP)
+    twins.ours.expert.weight.register_post_accumulate_grad_hook(lambda each: (each.grad.data.mul_(2), None)[1])
+    twins.plain.expert.weight.register_hook(lambda gradient: 2 * gradient)
+    twins.train(1)
+    reductions.clear()
+    twins.train(2).check()
+    assert len(reductions) == 2 * len(blocks_of(twins))
+
+
+def test_training_goes_on_after_an_exception_in_one_ranks_backward(nodes):
+    def fail(_):
+        raise ArithmeticError
+
+    twins = Twins(nodes, **OVERLAP).train(2)
+    with twins.ours.convolution.weight.register_hook(fail) if nodes.rank else nullcontext(), suppress(ArithmeticError):
+        twins.ours(words(0, nodes.rank)).backward()
+    twins.train(2).check()
+
+
+def test_reentrant_checkpoints_of_a_layer_that_runs_twice(nodes, reductions):
+    class Twice(nn.Sequential):
+        def __init__(self, seed):
+            torch.manual_seed(seed)
+            super().__init__(*(nn.Linear(8, 8, dtype=torch.float64) for _ in range(2)))
+
+        def forward(self, words, _):
+            x = self[0](words.flatten().double())
+            for _ in range(2):
+                x = checkpoint(self[1], x.tanh(), use_reentrant=True)
+            return x.square().mean()
+
+    twins = Twins(nodes, network=Twice, **OVERLAP).train(3)
+    twins.check()
+    assert len(reductions) == 3 * len(blocks_of(twins))
+
+
+@pytest.mark.ranks(2, 4)
+def test_loss_scaling_keeps_the_overlap_and_names_the_rank_that_overflows(nodes, reductions):
+    twins, scaler = Twins(nodes, **OVERLAP), GradScaler(nodes, init_scale=3.0 * 2**10)
+    for step in range(5):
+        reductions.clear()
+        for _, optimizer in twins.both:
+            optimizer.zero_grad()
+        twins.backward(scale=scaler.scale(torch.tensor(torch.inf if (step, nodes.rank) == (2, 1) else 1.0)))
+        during_backward = len(reductions)
+        scaler.unscale_(twins.optimizer)
+        scaler.step(twins.optimizer)
+        scaler.update()
+        assert scaler.skipped == (step == 2)
+        if not scaler.skipped:
+            twins.reference.step()
+        assert len(reductions) == len(blocks_of(twins))
+        assert during_backward == (0 if step in (0, 3) else len(reductions))
+    assert scaler.culprit.rank == 1
+    twins.check(1e-6)  # the scale's inverse is a float32
+
+
+# ---- the all-gather --------------------------------------------------------------------------------------------------
+
+
+def _saved(value):
+    torch.save(value, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+
+
+def _written(model):
+    with torch.no_grad():
+        return [each.mul_(0.5).clone() for each in model.parameters()]
+
+
+def _forked(model):
+    reading, writing = os.pipe()
+    if not (child := os.fork()):
+        os.write(writing, b"".join(each.detach().contiguous().numpy().tobytes() for each in model.parameters()))
+        os._exit(0)
+    os.waitpid(child, 0)
+    found = torch.frombuffer(bytearray(os.read(reading, 1 << 16)), dtype=torch.float64)
+    os.close(reading)
+    os.close(writing)
+    return found
+
+
+def _transformed(model):
+    loss = partial(torch.func.functional_call, model, args=words(0, 0))
+    return torch.func.grad(loss)(dict(model.named_parameters()))
+
+
+READERS = {
+    "forward": lambda model: model(words(0, 0)),
+    "state_dict": lambda model: copy.deepcopy(model.state_dict()),
+    "deepcopy": lambda model: [*copy.deepcopy(model).parameters()],
+    "pickle": lambda model: [*_saved(model).parameters()],
+    "data": lambda model: [each.data.clone() for each in model.parameters()],
+    "list": lambda model: parameters_to_vector([model.head.bias, model.expert.bias]),
+    "foreach": lambda model: torch._foreach_norm([*model.parameters()]),
+    "keyword": lambda model: torch.add(torch.zeros(()), other=model.expert.weight),
+    "with a gradient": lambda model: [each.grad.mul(0).add(each) for each in model.parameters() if each.requires_grad],
+    "repr": lambda model: torch.tensor([*map(ord, repr(model.head.bias))]),
+    "write": _written,
+    "torch.func": _transformed,
+    "fork": _forked,
+}
+
+
+@pytest.mark.ranks(2, 4)
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_every_use_of_a_parameter_waits_for_its_new_value(nodes, slow_network):
+    twins = Twins(nodes, **OVERLAP)
+    for name, read in READERS.items():
+        twins.train(1)
+        assert len(deferred(twins.ours)) == 7, name
+        with twins.optimizer.local_gradients():  # or else reading one would be a collective call, which waits
+            found = read(twins.ours)
+        close(found, read(twins.plain))
+        assert all(type(each) is not Incoming for each in torch.utils._pytree.tree_leaves(found)), name
+        del found
+    twins.check()
+
+
+def test_the_forward_pass_waits_layer_by_layer(nodes, slow_network):
+    twins, left = Twins(nodes, **OVERLAP).train(2), []
+    twins.ours.zero_grad()
+    assert {(each.device.type, each.dtype, each.grad) for each in twins.ours.parameters()} == {
+        ("cpu", torch.float64, None)
+    }
+    for module in twins.ours.embedding, twins.ours.convolution, twins.ours.expert:
+        module.register_forward_hook(lambda *_: left.append(len(deferred(twins.ours))))
+    twins.ours(words(0, 0))
+    assert left[0] > left[1] > left[2]
+    assert not deferred(twins.ours)
+    assert not nn.modules.module._global_forward_pre_hooks
+
+
+def test_a_tensor_that_shares_a_parameters_memory_is_up_to_date_after_the_step(nodes, slow_network):
+    twins = Twins(nodes, **OVERLAP)
+    alias = twins.ours.convolution.weight.detach().numpy()
+    twins.train(2)
+    close(torch.from_numpy(alias), twins.plain.convolution.weight.detach())
+    assert "head.bias" in deferred(twins.ours)
+    twins.check()
+
+
+class Attention(nn.Module):
+    """Attention uses the weights of its output layer without calling that, and has another path for evaluation."""
+
+    def __init__(self, seed):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.embedding, self.recurrent = nn.Embedding(11, 8), nn.GRU(8, 8, batch_first=True)
+        self.layer = nn.TransformerEncoderLayer(8, 2, 8, 0.0, batch_first=True)
+        self.double()
+
+    def forward(self, words, _=True):
+        return self.layer(self.recurrent(self.embedding(words.flatten(1)))[0])[..., 0].square().mean()
+
+
+def test_parameters_that_are_used_outside_their_modules_forward(nodes, slow_network):
+    twins = Twins(nodes, network=Attention, **OVERLAP).train(3)
+    with torch.no_grad():
+        first = twins.ours.eval()(words(0, 0))
+        close(first, twins.ours(words(0, 0)), 0)
+        close(first, twins.plain.eval()(words(0, 0)))
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_scripted_layers_and_functions_get_the_new_values(nodes, slow_network):
+    twins = Twins(nodes, **OVERLAP).train(2)
+    scripted = torch.jit.script(twins.ours.expert)
+    close(*(layer(torch.ones(6, dtype=torch.float64)) for layer in (scripted, twins.plain.expert)))
+    torch.jit._state._python_cu.define("def doubled(x):\n    return 2 * x\n")
+    twins.train(1)
+    close(torch.jit._state._python_cu.doubled(twins.ours.head.bias), 2 * twins.plain.head.bias)
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(200)
+@pytest.mark.filterwarnings("ignore")
+def test_a_model_may_be_compiled_while_its_parameters_are_on_their_way(nodes, slow_network):
+    twins = Twins(nodes, **OVERLAP).train(2)
+    twins.ours.compile(backend="aot_eager")
+    twins.train(2)
+    assert not deferred(twins.ours)
+    twins.check()
+
+
+def test_two_optimisers_and_distributed_data_parallel(nodes):
+    twins = Twins(nodes, lambda parameters: ADAMW([*parameters][:4]), **OVERLAP)
+    others = [SGD([*model.parameters()][4:]) for model, _ in twins.both]
+    others[0] = ShardedOptimizer(others[0], twins.ours, comm=nodes, **OVERLAP)
+    for _ in range(3):
+        twins.train(1)
+        for each in others:
+            each.step()
+            each.zero_grad()
+    twins.check()
+
+    twins.ours = DistributedDataParallel(module := twins.ours, nodes)
+    pairs = [(model, SGD(model.parameters())) for model in (twins.ours, twins.plain)]
+    twins.both = (twins.ours, ShardedOptimizer(pairs[0][1], twins.ours, comm=nodes, **OVERLAP)), pairs[1]
+    twins.train(3)
+    assert deferred(module)
+    close(module.state_dict(), twins.plain.state_dict())
+
+
+@pytest.mark.ranks(3, 4)
+def test_a_checkpoint_moves_between_buckets_and_none(nodes, folder, slow_network):
+    first = Twins(nodes, ADAMW, **OVERLAP).train(2)
+    for options in {}, OVERLAP:
+        save_checkpoint(folder, model=first.ours, optimizer=first.optimizer, comm=nodes)
+        second = Twins(nodes, ADAMW, **options).train(1)
+        for model, optimizer in second.both:
+            load_checkpoint(folder, model=model, optimizer=optimizer, comm=nodes)
+        close(second.ours.state_dict(), first.plain.state_dict())
+        close(second.optimizer.state_dict()["state"], first.reference.state_dict()["state"])
+        first = second.train(1)
+    first.check()
+
+
+def test_the_communicator_may_be_freed_while_parameters_are_on_their_way(comm):
+    with two_nodes(comm) as own:
+        twins = Twins(own, **OVERLAP).train(2)
+    twins.check()
+    hpcdl.barrier(comm)
