@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import lru_cache, partial
 
@@ -20,6 +20,7 @@ from .algorithms.bisection import (
     rings_stages,
 )
 from .algorithms.by_node import by_master, by_master_cost, by_node, by_node_cost, lane_owners
+from .algorithms.chain import chain, chain_cost, chain_stages
 from .algorithms.circulant import circulant, circulant_cost, circulant_stages
 from .algorithms.direct import direct, direct_cost
 from .algorithms.doubling import doubling, doubling_cost, doubling_stages
@@ -33,8 +34,9 @@ from .algorithms.halving import (
     halving_owners,
     halving_stages,
 )
-from .algorithms.prefix import chain, chain_cost, prefix_doubling, prefix_doubling_cost
+from .algorithms.prefix import prefix_chain, prefix_chain_cost, prefix_doubling, prefix_doubling_cost
 from .algorithms.ring import ring, ring_cost, ring_stages
+from .algorithms.stream import stream, stream_cost
 from .algorithms.tree import tree, tree_cost, tree_owners, tree_stages
 from .own import busiest, checked
 from .schedule import Function, Gather, Nodes, Owners, Rounds, ScheduleError, Span, block_owners, drain
@@ -61,6 +63,8 @@ class Algorithm:
     """Who ends with what. Without it, that is found by playing every place's rounds."""
     stages: StagesOf | None = None
     """How far its messages travel. Without it, a built-in one counts as all ranks sending to all others."""
+    ordered: bool = False
+    """A round adds its terms from left to right in the order of their ranks, the receiver's own among them."""
 
 
 FLAT = {
@@ -78,7 +82,9 @@ FLAT = {
         Algorithm("bine", bine, folded_cost, owners=bine_owners, stages=bine_stages),
         Algorithm("doubling", doubling, doubling_cost, whole=True, stages=doubling_stages),
         Algorithm("direct", direct, direct_cost, in_order=True, raw=True, owners=block_owners),
+        Algorithm("stream", stream, stream_cost, in_order=True, raw=True, owners=block_owners, ordered=True),
         Algorithm("tree", tree, tree_cost, owners=tree_owners, stages=tree_stages),
+        Algorithm("chain", chain, chain_cost, owners=tree_owners, stages=chain_stages),
     )
 }
 
@@ -87,7 +93,7 @@ PAIRWISE = ("gather", "scatter", "alltoall", "alltoallv", "allgatherv", "gatherv
 SCANS = ("scan", "exscan")
 PREFIX = {
     "doubling": Algorithm("doubling", prefix_doubling, prefix_doubling_cost, whole=True),
-    "chain": Algorithm("chain", chain, chain_cost, whole=True),
+    "chain": Algorithm("chain", prefix_chain, prefix_chain_cost, whole=True),
 }
 """The algorithms of the scans, which cannot be derived from an all-reduce. Their cost is that of a scan."""
 
@@ -138,12 +144,12 @@ def _check_nodes(nodes: Nodes) -> None:
 
 
 @lru_cache(maxsize=256)
-def _bound(outer: str, flat: str, nodes: Nodes | None) -> Algorithm:
+def _bound(outer: str, flat: str, nodes: Nodes | None, shares: tuple[int, ...] | None = None) -> Algorithm:
     """by_node or by_master on these nodes; on one node that holds everybody where none are given."""
     if nodes is not None:
         _check_nodes(nodes)
     run, parts = HIERARCHICAL[outer]
-    between = FLAT[flat]
+    between = FLAT[flat] if shares is None else with_shares(FLAT[flat], shares)
 
     def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
         return run(group, me, span, nodes or (group,), between.gather)
@@ -158,7 +164,17 @@ def _bound(outer: str, flat: str, nodes: Nodes | None) -> Algorithm:
         where = nodes or (tuple(group),)
         return lane_owners(group, span, part, where, min(map(len, where)) if run is by_node else 1, between.owners)
 
-    return Algorithm(f"{outer}:{flat}", gather, cost, whole=between.whole, owners=owners if between.owners else None)
+    known = owners if between.owners else None
+    return Algorithm(f"{outer}:{flat}", gather, cost, whole=between.whole, owners=known, ordered=between.ordered)
+
+
+def with_shares(algorithm: Algorithm, shares: tuple[int, ...], nodes: Nodes | None = None) -> Algorithm:
+    """Return `stream`, or its hierarchical form, with owners whose parts are in proportion to the shares."""
+    outer, flat = resolve(algorithm.name)
+    if outer:
+        return _bound(outer, flat, nodes, shares)
+    gather, cost = partial(stream, shares=shares), partial(stream_cost, shares=shares)
+    return replace(algorithm, gather=gather, cost=cost, in_order=False, owners=None)
 
 
 ALGORITHMS = FLAT | {outer: _bound(outer, "ring", None) for outer in HIERARCHICAL}

@@ -123,7 +123,7 @@ def play(
 
     def end_round(player: _Player) -> None:
         order = sorted(player.received)
-        if getattr(schedule, "ordered", False):
+        if getattr(schedule, "ordered", False) or schedule.algorithm.ordered:
             order.sort(key=lambda index: player.steps[index].peer)
             order = add_lower_ranks(player, order)
         for index in order:

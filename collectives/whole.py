@@ -20,7 +20,7 @@ from numbers import Integral
 from typing import ClassVar, NamedTuple
 
 from .algorithms.by_node import packed
-from .catalogue import SCANS, Algorithm, find
+from .catalogue import SCANS, Algorithm, find, with_shares
 from .schedule import (
     Copy,
     Function,
@@ -176,14 +176,16 @@ def schedule(
     group: Sequence[int] | None = None,
     root: int | None = None,
     counts: Sequence[int] | None = None,
+    shares: Sequence[int] | None = None,
 ) -> Schedule:
     """Return the `Schedule` of an algorithm, given by its name or as your own function.
 
     `n` elements (two for each rank and one more, unless given) on the ranks 0, 1, ..., size - 1, or on those of
     `group`, in its order. `nodes` are the ranks of each node, or the sizes of nodes that are filled with the group's
     ranks one after the other; one node unless given. `counts` are the elements of each rank in a reduce_scatter or
-    an allgather with uneven blocks. Raises ValueError for an unknown name, or if the algorithm does not support this
-    number of ranks or nodes.
+    an allgather with uneven blocks. `shares` are the weights by which the ranks own the vector in an all-reduce by
+    `stream`, or the nodes under `by_node:stream`. Raises ValueError for an unknown name, or if the algorithm does not
+    support this number of ranks or nodes.
     """
     if not isinstance(size, Integral) or size > MAX_RANKS:
         raise ValueError(f"size must be a whole number of ranks, at most {MAX_RANKS}, got {size!r}")
@@ -194,11 +196,23 @@ def schedule(
         raise ValueError(f"root {root} is not one of the ranks {ranks}")
     grouped = None if nodes is None else _grouped(nodes, ranks)
     found = find(algorithm, size, collective, grouped)
+    if shares is not None:
+        owners = len(grouped or (ranks,)) if ":" in found.name else size
+        found = with_shares(found, _shares(shares, found, owners, collective), grouped)
     edges = None if counts is None else _edges(counts, size, n, collective)
     elements = edges[-1] if edges else 2 * size + 1 if n is None else n
     if not isinstance(elements, Integral) or elements < 0:
         raise ValueError(f"n must be a non-negative number of elements, got {n}")
     return Schedule(collective, found, ranks, elements, ranks[0] if root is None else root, grouped, edges)
+
+
+def _shares(shares: Sequence[int], algorithm: Algorithm, owners: int, collective: str) -> tuple[int, ...]:
+    if not algorithm.ordered or collective != "allreduce":
+        raise ValueError(f"only an allreduce by stream takes shares, not {collective} by {algorithm.name}")
+    whole = all(isinstance(share, Integral) and share >= 0 for share in shares)
+    if len(shares) != owners or not whole or not any(shares):
+        raise ValueError(f"shares must be {owners} non-negative integers, not all 0, got {shares!r}")
+    return tuple(shares)
 
 
 def _edges(counts: Sequence[int], size: int, n: int | None, collective: str) -> tuple[int, ...]:

@@ -6,6 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
+from hpcdl.collectives import schedule
 from hpcdl.collectives.draw import drawn, evenly, svg
 
 HERE = Path(__file__).parent / "pictures"
@@ -20,6 +21,8 @@ PICTURES: dict[str, tuple[str, int, list[int] | None]] = {
     "bine-8": ("bine", 8, None),
     "doubling-6": ("doubling", 6, None),
     "direct-4": ("direct", 4, None),
+    "stream-4": ("stream", 4, None),
+    "chain-4": ("chain", 4, None),
     "tree-6": ("tree", 6, None),
     "by_node-4+4": ("by_node", 8, [4, 4]),
     "by_master-3+3": ("by_master", 6, [3, 3]),
@@ -29,10 +32,9 @@ PICTURES: dict[str, tuple[str, int, list[int] | None]] = {
 
 def pictures() -> dict[str, str]:
     """Each file's name and what is to be in it."""
-    return {
-        f"{name}.svg": svg(drawn(evenly(algorithm, ranks, nodes=nodes)))
-        for name, (algorithm, ranks, nodes) in PICTURES.items()
-    }
+    schedules = {name: evenly(algorithm, ranks, nodes=nodes) for name, (algorithm, ranks, nodes) in PICTURES.items()}
+    schedules["stream-4-spared"] = schedule("stream", 4, 3, shares=[1, 1, 1, 0])
+    return {f"{name}.svg": svg(drawn(each)) for name, each in schedules.items()}
 
 
 def stale(folder: Path = HERE) -> list[str]:

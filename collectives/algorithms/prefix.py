@@ -26,7 +26,7 @@ def prefix_doubling_cost(size: int, n: float) -> Cost:
     return Cost(messages=rounds, sent=rounds * n, added=rounds * n)
 
 
-def chain(group: Sequence[int], me: int, span: Span) -> Rounds:
+def prefix_chain(group: Sequence[int], me: int, span: Span) -> Rounds:
     """Each member adds its left neighbour's result to its own, and forwards one segment while the next comes in."""
     segments = cut(span, max(1, min(len(group), span.size), ceil(span.size / SEGMENT)))
     for number in range(len(segments) + 1):
@@ -37,7 +37,7 @@ def chain(group: Sequence[int], me: int, span: Span) -> Rounds:
     return span
 
 
-def chain_cost(size: int, n: float) -> Cost:
+def prefix_chain_cost(size: int, n: float) -> Cost:
     """With as many segments as members, the last segment reaches the last member after 2 (size - 1) rounds."""
     rounds = 2 * (size - 1)
     return Cost(messages=rounds, sent=rounds * n / size, added=rounds * n / size)

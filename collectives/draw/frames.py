@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from itertools import pairwise
 from math import gcd, lcm
 from typing import NamedTuple, TypeAlias
@@ -201,12 +202,18 @@ def drawn(schedule: Schedule) -> Drawing:
     for messages in rounds:
         before = held[-1]
         after = {rank: list(row) for rank, row in before.items()}
+        terms = defaultdict[tuple[int, int], list[int]](list)
         for source, target, span, adds in messages:
             for number in range(number_at[span.lo], number_at[span.hi]):
                 theirs, mine = before[source][number], after[target][number]
+                if adds and schedule.algorithm.ordered:
+                    terms[target, number].append(source)
+                    continue
                 after[target][number] = (
                     _added(*((theirs, mine) if source < target else (mine, theirs))) if adds else theirs
                 )
+        for (target, number), sources in terms.items():
+            after[target][number] = reduce(_added, [before[rank][number] for rank in sorted([*sources, target])])
         held.append(after)
     return Drawing(schedule, blocks, rounds, held)
 

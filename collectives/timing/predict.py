@@ -69,10 +69,10 @@ def _routed_parts(name: str | Function, sizes: tuple[int, ...], topology: Topolo
 def _flat_parts(flat: str, size: int, count: int, largest: int, aligned: bool) -> tuple[Cost, Cost]:
     """A flat algorithm's on several nodes; they are aligned if all have the same 2**k ranks."""
     cost = FLAT[flat].cost
-    if flat == "ring":
+    if flat in ("ring", "chain"):
         # At any time a node's last rank sends out and its first one receives, and all wait for them.
         return NOTHING, cost(size, 1)
-    if flat == "direct":
+    if flat in ("direct", "stream"):
         # Of a rank's size - 1 messages in each half size - largest leave the node, and so do its neighbours'.
         return NOTHING, _crowded(cost(size, 1), largest * (size - largest) / (size - 1))
     # In a tree only multiples of the distance are at work, so no two messages pass a node's edge at once.

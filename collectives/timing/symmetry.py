@@ -38,7 +38,7 @@ def symmetry(schedule: Schedule) -> Symmetry | None:
     outer, flat = resolve(schedule.algorithm.name)
     if outer and len(nodes) < 2:
         outer, flat = "", {"by_node": "direct", "by_master": "tree"}[outer]
-    if flat in ("ring", "direct"):
+    if flat in ("ring", "direct", "stream"):
         return Symmetry(each, lambda node, other: (other - node) % count)
     in_pairs = flat in ("halving", "folded", "binary_blocks", "doubling")
     if in_pairs and power_of_two(count) == count and (outer or power_of_two(each) == each):

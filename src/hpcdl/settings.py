@@ -40,6 +40,7 @@ switch(os.environ, "HPCDL_DETECT")  # only validated here
 INTERFACE = os.environ.get("HPCDL_INTERFACE", "")
 KERNEL = switch(os.environ, "HPCDL_KERNEL") is not False
 NODES = os.environ.get("HPCDL_NODES", "")
+REBALANCE = switch(os.environ, "HPCDL_REBALANCE") is not False
 SHARED = switch(os.environ, "HPCDL_SHARED") is not False
 STALL_S = _seconds("HPCDL_STALL_SECONDS", "60")
 STALL_ABORT = bool(switch(os.environ, "HPCDL_STALL_ABORT"))
@@ -59,6 +60,7 @@ VARIABLES = {
     "HPCDL_JOBS": "FOLDER: the folder of env.sh, for a job of jobs/ that was copied elsewhere",
     "HPCDL_KERNEL": "0: copy and add with NumPy instead of the C kernel; slower, with the same bits",
     "HPCDL_NODES": "3+1 or 0,0,0,1: the ranks of COMM_WORLD behave as if on such nodes, for tests",
+    "HPCDL_REBALANCE": "0: a slow or late node keeps its share of a streamed all-reduce; the bits are the same",
     "HPCDL_SHARED": "0: use messages only, and no shared memory",
     "HPCDL_STALL_SECONDS": "60: after waiting this long in a collective, report once which ranks are missing",
     "HPCDL_STALL_ABORT": "1: end the job after that report",

@@ -141,6 +141,9 @@ def test_the_cost_is_what_the_busiest_rank_does(name: str) -> None:
         elif name in ("bisection", "rings") and size > 8 - 4 * (name == "rings"):
             # Where halves differ, the chain passes through the ranks of the smaller one, which send more.
             assert sent <= cost.sent + 1 <= 1.2 * sent and added <= cost.added + 1 <= 1.2 * added
+        elif name == "chain":
+            # The cost counts the rounds in which the pipeline fills, and a rank idles.
+            assert (sent, added) == (n * min(2, size - 1), n * min(1, size - 1)) and sent <= cost.sent <= 2 * sent
         elif name == "tree":
             # Along the chain from leaf to root and back; no rank is in all of it.
             assert (sent, added) == (cost.sent / 2, cost.added)
@@ -214,6 +217,11 @@ def test_on_even_nodes_the_cost_is_what_the_busiest_rank_does(name: str) -> None
         sent = near.sent / (2 if outer == "by_master" else 1) + far.sent / (2 if flat == "tree" else 1)
         if flat in FOLDING and len(sizes) & (len(sizes) - 1):
             sent -= n / (sizes[0] if outer == "by_node" else 1)  # which a surplus node sends, before
+        if flat == "chain":  # its cost counts the rounds in which the pipeline fills
+            assert (
+                max(own.added for own in every) <= cost.added + 1e-9 and max(own.sent for own in every) <= sent + 1e-9
+            )
+            continue
         assert max(own.added for own in every) == pytest.approx(cost.added, rel=1e-12)
         if flat == "binary_blocks" and len(sizes) == 3:
             assert max(own.sent for own in every) <= sent  # the bound of the literature
@@ -234,8 +242,8 @@ def test_no_link_between_nodes_carries_more_than_is_predicted() -> None:
             if sizes in EVEN and name in ("by_node:ring", "by_node:halving", "by_node:direct"):
                 assert carried == 2 * n * (len(sizes) - 1) / len(sizes), name  # no all-reduce can do with less
             surplus = (inner or name) in FOLDING and len(sizes) & (len(sizes) - 1)  # one vector comes, and one goes
-            halves = "tree" not in name and "blocks" not in name and not surplus
-            if name in ("ring", "direct") or (halves and (inner or (near_first and name in IN_PAIRS))):
+            halves = "tree" not in name and "blocks" not in name and "chain" not in name and not surplus
+            if name in ("ring", "direct", "stream") or (halves and (inner or (near_first and name in IN_PAIRS))):
                 assert carried == pytest.approx(far.sent * n), (name, sizes)
             else:
                 assert carried <= far.sent * n + 1e-6, (name, sizes)

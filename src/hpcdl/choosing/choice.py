@@ -26,6 +26,7 @@ from hpcdl.choosing.model import (
     serves,
     topology_of,
 )
+from hpcdl.choosing.streaming import streamed_choice
 from hpcdl.choosing.table import Rule, Table
 from hpcdl.choosing.units import columns, show_bytes, show_seconds, whole_number
 from hpcdl.collectives import COLLECTIVES
@@ -83,9 +84,12 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
         return "shared" if serves("shared", collective, shape, kind) else "direct"
     if name := _ruled(collective, nbytes, shape, dtype, kind, table):
         return name
+    if name := streamed_choice(collective, nbytes, shape, kind):
+        return name
     links = table.links if table else BUILT_IN
     # Not direct: the model knows nothing of the crowd when all ranks talk to all at once.
-    able = [name for name in candidates(collective, shape, kind) if not name.endswith(("direct", "radix"))]
+    never = ("direct", "stream", "radix") if collective in SCANS else ("direct", "stream", "chain", "radix")
+    able = [name for name in candidates(collective, shape, kind) if not name.endswith(never)]
     if topology_of(shape, links) is None:
         able = [name for name in able if not name.endswith(FOR_RACKS)]
     if collective == "broadcast":  # where a tree sends no more bytes, as between two nodes, it takes half the rounds
@@ -180,7 +184,8 @@ def explained(
     if tuned and "native" in tuned.measured:
         rows.append(Candidate("native", None, tuned.time("native", nbytes)))
     question = f"{collective} of {show_bytes(nbytes)} of {dtype} in {kind} arrays, {shape}"
-    why = _reason(chosen, nbytes, table, tuned, is_guessing=_is_guessing(shape, links))
+    streamed = collective not in SCANS and chosen.endswith(("stream", "chain"))
+    why = _reason(chosen, nbytes, table, tuned, is_guessing=_is_guessing(shape, links), streamed=streamed)
     if links.topology and len(shape.sizes) > 1:
         why = f"{why}. The topology is {links.topology}"
     if kind == "device" and table and shape.sizes in table.ipc:
@@ -188,8 +193,12 @@ def explained(
     return Explanation(question, chosen, why, rows)
 
 
-def _reason(chosen: str, nbytes: int, table: Table | None, tuned: Rule | None, *, is_guessing: bool) -> str:
+def _reason(
+    chosen: str, nbytes: int, table: Table | None, tuned: Rule | None, *, is_guessing: bool, streamed: bool
+) -> str:
     how = "it is short, so its data rides on the consistency check" if chosen == "radix" else ""
+    if streamed:
+        how = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
     if is_guessing and not how:
         how = (
             f"the topology is unknown, so the times are for one switch. Of the algorithms within {PREMIUM - 1:.0%} of "

@@ -101,6 +101,7 @@ PREFERENCE = (
     "folded",
     "tree",
     "direct",
+    "stream",
     "radix",
 )
 """Each by_node ahead of the same without."""

@@ -47,7 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def summarise(trace: Trace) -> Row:
     """Where the time went, times in microseconds."""
-    events, names, left_out = trace
+    events, names, left_out, shares = trace
     complete, late = meetings(events), Lateness(max(1, len(names) - 1))
     for parts in complete:
         late.add(parts)
@@ -84,6 +84,7 @@ def summarise(trace: Trace) -> Row:
         "operations": len(complete),
         "slowest": late.slowest(rows),
         "left_out": left_out,
+        "shares": [*shares],
     }
 
 
@@ -182,6 +183,7 @@ def table(file: str, report: Row) -> str:
         cells.append((row["collective"], row["algorithm"] or "-", row["size"], row["calls"], *times))
     lines += [*columns(cells, left=3), *more(found, "kinds of call")]
     lines += ["calls and times are those of all ranks together", "", communication(report), slowest(report)]
+    lines += report["shares"]
     for rank, count in report["left_out"].items():
         lines.append(f"{count} operations of rank {rank} are not in the file, which had reached its largest size")
     return "\n".join(lines)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -42,6 +43,8 @@ class Trace(NamedTuple):
     events: list[Event]
     names: dict[int, str]
     left_out: dict[int, int]
+    shares: Sequence[str] = ()
+    """Which nodes were spared in streamed all-reduces, and why."""
 
 
 def load(file: Path) -> Trace:
@@ -92,7 +95,8 @@ def trace_of(entries: list[Any]) -> Trace:
         if each["name"] == "process_name" and (each["pid"] in names or len(ours) == len(timed)):
             names[each["pid"]] = str(each["args"]["name"])
     left_out = {each["pid"]: each["args"]["events"] for each in about if each["name"] == "hpcdl_left_out"}
-    return Trace(events, names, left_out)
+    changes = (str(each["name"]) for each in entries if each["ph"] == "i" and each.get("cat") == "shares")
+    return Trace(events, names, left_out, [*dict.fromkeys(changes)])
 
 
 def _event(found: dict[str, Any], threads: dict[int, int]) -> Event:

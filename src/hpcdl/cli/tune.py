@@ -260,7 +260,7 @@ def fit_links(comm: MPI.Intracomm, own: Channel, dtype: str, largest: int, secon
 def messages(size: int) -> list[str]:
     """The algorithms whose messages the model describes."""
     able = candidates("allreduce", Shape((size,), memory=False), "private")
-    return [name for name in able if name not in ("direct", "radix")]
+    return [name for name in able if name not in ("direct", "stream", "chain", "radix")]
 
 
 def sampled(comm: MPI.Intracomm, asked: Asked, steps: Sequence[int]) -> list[tuple[Cost, float]]:

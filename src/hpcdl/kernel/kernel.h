@@ -101,7 +101,7 @@ bool queue_work(PyObject *queue, const Run *awaited, int64_t patience_ns);
 
 /* ---- program.c */
 
-enum { WAIT, SEND, RECEIVE, MOVE, NODE, JOIN, ENTER, LEAVE, STAMP, MERGE, VERDICT }; /* as in instructions.py */
+enum { WAIT, SEND, RECEIVE, MOVE, NODE, JOIN, ENTER, LEAVE, STAMP, MERGE, VERDICT, WATCH, CALL }; /* as in instructions.py */
 enum { INWARD, OUTWARD, QUEUES };
 enum { SCRATCH = 2, HEADER_BYTES = 16, GATES = 16, CHECK_TAG = 13, NUMBERED_TAGS = 16, BY_NUMBER = -1 };
 
@@ -109,6 +109,7 @@ typedef struct {
     int kind, peer;
     Py_ssize_t what, lo, hi, message; /* what: a buffer, a message, a gate or a queue */
     Routine *routine;
+    PyObject *function;
 } Line;
 
 typedef struct {

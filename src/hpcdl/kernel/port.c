@@ -14,6 +14,7 @@ enum { SPARE_BUFFERS = 4, SPARE_BYTES = 32 << 20 }; /* as in instructions.py */
 #define CROWDED_PROBE_NS 100000
 /* How long a test stays with a run that has just moved: longer than another rank needs for a chunk. */
 #define FOLLOW_NS 150000
+#define WATCH_NS 200000 /* as in instructions.py */
 
 #define NAMES(X) X(Isend) X(Irecv) X(Send_init) X(Recv_init) X(Start) X(Test)
 #define DECLARE(name) static PyObject *name##_name;
@@ -28,11 +29,15 @@ int intern_port_names(void) {
 typedef struct {
     PyObject_VAR_HEAD
     Program *program; /* NULL once it has ended */
+    Program *running; /* the same, or the one that a CALL has returned */
+    struct Watched {
+        Py_ssize_t message, byte;
+    } *watched;
     PyObject *buffers, **tests; /* the method Test of each request that has not completed */
     Run *runs[QUEUES];
     unsigned long long number, lowest, highest;
-    long long met_ns;
-    Py_ssize_t line, gate;
+    long long met_ns, watched_ns;
+    Py_ssize_t line, gate, watching;
     long tag;
     int state;
     bool keeps, stepping; /* keeps: it uses the program's requests */
@@ -72,9 +77,10 @@ static PyObject *new_request(const Port *port, const Line *line, Envelope envelo
 static bool same(Envelope one, Envelope other) { return one.address == other.address && one.tag == other.tag; }
 
 static int post(const Port *port, Transfer *self, const Line *line) {
-    Program *program = self->program;
+    Program *program = self->running;
+    if (self->lowest != self->highest && line->message >= program->checks) return 0;
     Envelope envelope = {(char *)self->views[line->what].buf + line->lo, line->message < program->checks ? CHECK_TAG : self->tag};
-    Kept *kept = self->keeps ? &program->kept[line->message] : NULL;
+    Kept *kept = self->keeps && program == self->program ? &program->kept[line->message] : NULL;
     if (kept && !(kept->start && same(kept->envelope, envelope))) {
         if (program->persistent || same(kept->last, envelope)) {
             PyObject *method = line->kind == SEND ? Send_init_name : Recv_init_name;
@@ -99,7 +105,74 @@ static int post(const Port *port, Transfer *self, const Line *line) {
     return self->tests[line->message] ? 0 : -1;
 }
 
+/* Returns whether the message has ended, or -1. */
+static int test(Transfer *self, Py_ssize_t message) {
+    int done = self->tests[message] ? call(self->tests[message]) : 1;
+    if (done > 0) Py_CLEAR(self->tests[message]);
+    return done;
+}
+
+static int watch(Transfer *self, const Line *line) {
+    struct Watched *watched = PyMem_Realloc(self->watched, (self->watching + 1) * sizeof *watched);
+    if (!watched) return PyErr_NoMemory(), -1;
+    int64_t time = now_ns();
+    memcpy((char *)self->views[SCRATCH].buf + line->lo, &time, sizeof time);
+    (self->watched = watched)[self->watching++] = (struct Watched){line->what, line->lo + sizeof time};
+    return 1;
+}
+
+/* Write the time for the watched messages that have ended, unless that was done less than `every_ns` ago. */
+static int look_at_watched(Transfer *self, int64_t every_ns) {
+    if (!self->watching) return 0;
+    int64_t time = now_ns();
+    if (time - self->watched_ns < every_ns) return 0;
+    for (Py_ssize_t i = self->watching - 1; i >= 0; i--) {
+        int done = test(self, self->watched[i].message);
+        if (done < 0) return -1;
+        if (!done) continue;
+        memcpy((char *)self->views[SCRATCH].buf + self->watched[i].byte, &time, sizeof time);
+        self->watched[i] = self->watched[--self->watching];
+    }
+    self->watched_ns = now_ns();
+    return 0;
+}
+
 /* ---- lines */
+
+/* The requests so far, and the buffers as they were acquired, pass to the next program. */
+static int go_on_in(Transfer *self, Program *next) {
+    const Needs *has = &self->program->needs;
+    bool fits = next->needs.count <= has->count;
+    for (Py_ssize_t i = 0; fits && i < next->needs.count; i++)
+        fits = next->needs.of[i].bytes <= self->views[i].len && next->needs.of[i].written <= has->of[i].written;
+    if (!fits) return PyErr_Format(PyExc_ValueError, "the next program needs more of the buffers than the first"), -1;
+    PyObject **tests = PyMem_Calloc(next->messages, sizeof(PyObject *));
+    if (!tests) return PyErr_NoMemory(), -1;
+    memcpy(tests, self->tests, Py_MIN(next->messages, self->running->messages) * sizeof(PyObject *));
+    PyMem_Free(self->tests);
+    self->tests = tests;
+    Py_SETREF(self->running, (Program *)Py_NewRef((PyObject *)next));
+    return 1;
+}
+
+static int call_function(Transfer *self, const Line *line) {
+    if (look_at_watched(self, 0)) return -1;
+    PyObject *answer = PyObject_CallFunctionObjArgs(line->function, self, self->buffers, NULL);
+    int done = !answer ? -1 : Py_IS_TYPE(answer, &ProgramType) ? go_on_in(self, (Program *)answer) : answer == Py_True;
+    Py_XDECREF(answer);
+    return done;
+}
+
+static int give_verdict(Transfer *self) {
+    self->met_ns = now_ns();
+    if (self->lowest == self->highest) return 1;
+    for (Py_ssize_t message = 0; message < self->running->messages; message++) {
+        int done = test(self, message);
+        if (done <= 0) return done;
+    }
+    self->line = self->running->count - 1;
+    return 1;
+}
 
 /* Until all ranks have arrived, a run gives MPI its turns. After that they are all at work in the node's memory. */
 static bool work_on(PyObject *queue, const Run *run, Patience patience) {
@@ -139,10 +212,11 @@ static int execute(Port *port, Transfer *self, const Line *line, Patience patien
     case SEND:
     case RECEIVE: return post(port, self, line) ? -1 : 1;
     case WAIT: {
-        int done = self->tests[line->what] ? call(self->tests[line->what]) : 1;
-        if (done > 0) Py_CLEAR(self->tests[line->what]);
-        return done;
+        int done = test(self, line->what);
+        return done < 0 || look_at_watched(self, WATCH_NS) ? -1 : done;
     }
+    case WATCH: return watch(self, line);
+    case CALL: return call_function(self, line);
     case MOVE: execute_routine(line->routine, self->views); return 1;
     case NODE:
         if (!port->queues[line->what] || self->runs[line->what])
@@ -161,10 +235,7 @@ static int execute(Port *port, Transfer *self, const Line *line, Patience patien
         memcpy(codes, (char *)self->views[line->what].buf + line->lo, sizeof codes);
         note(self, codes[0], codes[1]);
         return 1;
-    default:
-        self->met_ns = now_ns();
-        if (self->lowest != self->highest) self->line = self->program->count - 1;
-        return 1;
+    default: return give_verdict(self);
     }
 }
 
@@ -173,7 +244,7 @@ static int end(Port *port, Transfer *self) {
     int failed = 0;
     leave(port, self);
     port->transfers--;
-    if (self->lowest == self->highest) sent += program->sent_bytes;
+    if (self->lowest == self->highest) sent += self->running->sent_bytes;
     if (program->needs.count > SCRATCH && program->needs.of[SCRATCH].bytes && PyList_Check(port->spare) &&
         PyList_GET_SIZE(port->spare) < SPARE_BUFFERS && self->views[SCRATCH].len <= SPARE_BYTES)
         failed = PyList_Append(port->spare, PyTuple_GET_ITEM(self->buffers, SCRATCH));
@@ -181,10 +252,11 @@ static int end(Port *port, Transfer *self) {
         if (!failed && program->closed) failed = free_requests(program);
         program->busy = false;
     }
-    for (Py_ssize_t i = 0; i < program->messages; i++) Py_CLEAR(self->tests[i]);
+    for (Py_ssize_t i = 0; i < self->running->messages; i++) Py_CLEAR(self->tests[i]);
     release_buffers(&program->needs, self->views);
     self->state = self->lowest == self->highest ? DONE : DIFFERENT;
     Py_CLEAR(self->program);
+    Py_CLEAR(self->running);
     Py_CLEAR(self->buffers);
     Py_DECREF(self); /* what port_begin took; the caller has another */
     return failed;
@@ -196,13 +268,14 @@ static int step(Port *port, Transfer *self, Patience patience) {
     self->stepping = true;
     bool moved = false;
     int done = 1;
-    while (done > 0 && self->line < self->program->count) {
-        const Line *line = &self->program->lines[self->line];
-        self->listening = line->kind == WAIT;
+    while (done > 0 && self->line < self->running->count) {
+        const Line *line = &self->running->lines[self->line];
+        int kind = line->kind; /* a CALL may free its line */
+        self->listening = kind == WAIT;
         if ((done = execute(port, self, line, patience, &moved)) <= 0) break;
         self->line++;
         moved = true;
-        if (line->kind == MOVE && PyErr_CheckSignals()) done = -1;
+        if (kind == MOVE && PyErr_CheckSignals()) done = -1;
     }
     if (done > 0 && end(port, self)) done = -1;
     self->stepping = false;
@@ -257,6 +330,7 @@ static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers
         return NULL;
     }
     self->program = (Program *)Py_NewRef((PyObject *)program);
+    self->running = (Program *)Py_NewRef((PyObject *)program);
     self->buffers = Py_NewRef(buffers);
     self->lowest = self->highest = code;
     self->number = number;
@@ -340,6 +414,7 @@ static void transfer_free(PyObject *object) {
     Transfer *self = (Transfer *)object;
     for (int i = 0; i < QUEUES; i++) Py_XDECREF(self->runs[i]);
     PyMem_Free(self->tests);
+    PyMem_Free(self->watched);
     Py_TYPE(object)->tp_free(object);
 }
 
@@ -370,6 +445,8 @@ PyTypeObject TransferType = {
     .tp_dealloc = transfer_free,
     .tp_members = (PyMemberDef[]){
         {"state", T_INT, offsetof(Transfer, state), READONLY, NULL},
+        {"number", T_ULONGLONG, offsetof(Transfer, number), READONLY, NULL},
+        {"tag", T_LONG, offsetof(Transfer, tag), READONLY, NULL},
         {"lowest", T_ULONGLONG, offsetof(Transfer, lowest), READONLY, NULL},
         {"highest", T_ULONGLONG, offsetof(Transfer, highest), READONLY, NULL},
         {"met_ns", T_LONGLONG, offsetof(Transfer, met_ns), READONLY, NULL},

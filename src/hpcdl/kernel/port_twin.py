@@ -11,6 +11,7 @@ from typing import Any
 
 from hpcdl.kernel.instructions import (
     BY_NUMBER,
+    CALL,
     CHECK_TAG,
     DIFFERENT,
     DONE,
@@ -31,6 +32,8 @@ from hpcdl.kernel.instructions import (
     SPARE_BYTES,
     STAMP,
     WAIT,
+    WATCH,
+    WATCH_NS,
     Line,
 )
 from hpcdl.kernel.twin import SPIN_NS, Queue, Routine, Run
@@ -38,7 +41,7 @@ from hpcdl.kernel.twin import SPIN_NS, Queue, Routine, Run
 KEPT_MESSAGES = 64
 """A longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all."""
 PROBE_NS, FOLLOW_NS, CROWDED_NS, SLICE_NS = 2_000, 150_000, 4_000, 50_000_000
-HEADER = Struct("QQ")
+HEADER, CLOCK = Struct("QQ"), Struct("q")
 
 _unfinished: set[Transfer] = set()
 """If one never ends, MPI may still use its buffers."""
@@ -70,7 +73,10 @@ class Program:
 
 
 class Transfer:
-    """One execution of a program. `state`, `lowest`, `highest` and `met_ns` are those of a `Run`."""
+    """One execution of a program. `state`, `lowest`, `highest` and `met_ns` are those of a `Run`.
+
+    `number` is that of the port's call, and `tag` that of its messages.
+    """
 
     state = PENDING
     met_ns = 0
@@ -80,7 +86,10 @@ class Transfer:
     def __init__(self, port: Port, program: Program, code: int, buffers: tuple[Any, ...], tag: int) -> None:
         self.lowest = self.highest = code
         self.port, self.patience_ns, self._lock = port, 0, threading.Lock()
-        self._steps = self._execute(port, program, buffers, tag, port.started + 1)
+        self.number, self.tag = port.started + 1, tag
+        self._watched: dict[int, int] = {}
+        self._watched_ns = 0
+        self._steps = self._execute(port, program, buffers, tag, self.number)
         _unfinished.add(self)
 
     def step(self, patience_ns: int) -> bool:
@@ -99,13 +108,20 @@ class Transfer:
         views: dict[int, memoryview] = {}
         runs: list[tuple[Queue, Run]] = []
         program.busy = kept is not None
-        for kind, what, lo, hi, peer in program.lines:
+        running, lines = program, enumerate(program.lines, 1)
+        while (line := next(lines, None)) is not None:
+            following, (kind, what, lo, hi, peer) = line
             if kind == WAIT:
                 self.listening = True
-                while not requests[what].Test():
+                while not _has_ended(requests, what):
+                    self._look_at_watched(WATCH_NS)
                     yield moved
                     moved = False
+                if self._watched:
+                    self._look_at_watched(WATCH_NS)
                 self.listening = False
+            elif kind in (SEND, RECEIVE) and self.lowest != self.highest and len(requests) >= program.checks:
+                requests.append(None)
             elif kind in (SEND, RECEIVE):
                 at = len(requests)
                 if kept is None or at not in kept:
@@ -143,21 +159,41 @@ class Transfer:
                 HEADER.pack_into(buffers[what], lo, self.lowest, self.highest)
             elif kind == MERGE:
                 self._note(*HEADER.unpack_from(buffers[what], lo))
+            elif kind == WATCH:
+                CLOCK.pack_into(buffers[SCRATCH], lo, perf_counter_ns())
+                self._watched[what] = lo + CLOCK.size
+            elif kind == CALL:
+                self._look_at_watched(0)
+                while not (answer := what(self, buffers)):
+                    yield moved
+                    moved = False
+                if isinstance(answer, Program):
+                    running, lines, kept = answer, enumerate(answer.lines[following:], following + 1), None
             else:
                 self.met_ns = perf_counter_ns()
                 if self.lowest != self.highest:
+                    while not all(_has_ended(requests, message) for message in range(len(requests))):
+                        yield moved
+                        moved = False
                     break
             moved = True
         if gate >= 0:
             port.gates[gate] = number
+        _sent[0] += running.sent_bytes * (self.lowest == self.highest)
         self._end(port, program, buffers[SCRATCH] if len(buffers) > SCRATCH else None)
+
+    def _look_at_watched(self, every_ns: int) -> None:
+        if self._watched and (time := perf_counter_ns()) - self._watched_ns >= every_ns:
+            buffers, requests = self._held
+            for message in [message for message in self._watched if _has_ended(requests, message)]:
+                CLOCK.pack_into(buffers[SCRATCH], self._watched.pop(message), time)
+            self._watched_ns = perf_counter_ns()
 
     def _note(self, lowest: int, highest: int) -> None:
         self.lowest, self.highest = min(self.lowest, lowest), max(self.highest, highest)
 
     def _end(self, port: Port, program: Program, scratch: Any) -> None:
         agreed, spare, program.busy = self.lowest == self.highest, port.spare, False
-        _sent[0] += program.sent_bytes * agreed
         if scratch is not None and spare is not None and len(spare) < SPARE_BUFFERS and len(scratch) <= SPARE_BYTES:
             spare.append(scratch)
         if program.closed:
@@ -245,6 +281,12 @@ class Port:
         """Return whether all that it has started has ended."""
         queue = self.queues[INWARD]
         return (queue is None or queue.is_empty()) and all(each.port is not self for each in _unfinished.copy())
+
+
+def _has_ended(requests: list[Any], message: int) -> bool:
+    if requests[message] is not None and requests[message].Test():
+        requests[message] = None
+    return requests[message] is None
 
 
 def _work_on(queue: Queue, run: Run, patience_ns: int) -> bool:

@@ -25,6 +25,12 @@ static int read_line(Program *self, PyObject *given, Line *line) {
     if (!PyTuple_Check(given) || PyTuple_GET_SIZE(given) != 5) return invalid(given);
     line->kind = (int)PyLong_AsLong(PyTuple_GET_ITEM(given, 0));
     if (line->kind == MOVE || line->kind == NODE) return read_routine_line(self, given, line);
+    if (line->kind == CALL) {
+        line->function = Py_NewRef(PyTuple_GET_ITEM(given, 1));
+        line->lo = PyLong_AsSsize_t(PyTuple_GET_ITEM(given, 2));
+        if (line->lo < 0 || !PyCallable_Check(line->function)) return invalid(given);
+        return line->lo ? add_need(&self->needs, SCRATCH, (Need){line->lo, true}) : 0;
+    }
     if (!PyArg_ParseTuple(given, "innni", &line->kind, &line->what, &line->lo, &line->hi, &line->peer)) return -1;
     if (line->what < 0 || line->what > INT_MAX || line->lo < 0 || line->lo > PY_SSIZE_T_MAX / 2) return invalid(given);
     switch (line->kind) {
@@ -35,6 +41,8 @@ static int read_line(Program *self, PyObject *given, Line *line) {
     case STAMP:
     case MERGE: return add_need(&self->needs, line->what, (Need){line->lo + HEADER_BYTES, line->kind == STAMP});
     case WAIT: return line->what < self->messages ? 0 : invalid(given);
+    case WATCH:
+        return line->what < self->messages ? add_need(&self->needs, SCRATCH, (Need){line->lo + 2 * sizeof(int64_t), true}) : invalid(given);
     case ENTER: return line->what < GATES ? 0 : invalid(given);
     case JOIN:
     case LEAVE:
@@ -82,9 +90,20 @@ int free_request(Kept *kept) {
     return freed ? 0 : -1;
 }
 
+/* The functions of its lines may refer to what holds the program. */
+static int program_traverse(PyObject *object, visitproc visit, void *arg) {
+    const Program *self = (Program *)object;
+    for (Py_ssize_t i = 0; i < self->count; i++) Py_VISIT(self->lines[i].function);
+    return 0;
+}
+
 static void program_free(PyObject *object) {
     Program *self = (Program *)object;
-    for (Py_ssize_t i = 0; i < self->count; i++) Py_XDECREF(self->lines[i].routine);
+    PyObject_GC_UnTrack(object);
+    for (Py_ssize_t i = 0; i < self->count; i++) {
+        Py_XDECREF(self->lines[i].routine);
+        Py_XDECREF(self->lines[i].function);
+    }
     for (Py_ssize_t i = 0; self->kept && i < self->messages; i++) Py_DecRef(take_request(&self->kept[i]));
     PyMem_Free(self->lines);
     PyMem_Free(self->kept);
@@ -108,6 +127,8 @@ PyTypeObject ProgramType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "hpcdl.kernel._native.Program",
     .tp_basicsize = sizeof(Program),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_traverse = program_traverse,
     .tp_new = program_new,
     .tp_dealloc = program_free,
     .tp_methods = (PyMethodDef[]){{"Free", program_close, METH_NOARGS, NULL}, {0}},

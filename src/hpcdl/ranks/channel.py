@@ -92,6 +92,8 @@ class Channel(watch.Counted):
         self.cached_lines = 0
         self.writers: dict[tuple[str, str | None], Any] = {}
         """What writes this node's routines, by type and reduction."""
+        self.balances: dict[int, Any] = {}
+        """The shares of streamed all-reduces, by the bit length of their bytes."""
         self.spare: list[Any] = []
         """Scratch that no call uses now."""
         self.pinned = Pool()
@@ -279,6 +281,7 @@ class Channel(watch.Counted):
             queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
         self.port = _NoPort(self.begun)  # type: ignore[assignment]
         self.board = self.queues = None
+        self.balances.clear()
         for comm in (*self._others.values(), self.wire):
             comm.Free()
 

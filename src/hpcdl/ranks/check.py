@@ -9,12 +9,12 @@ Calls in flight overlap. Gates keep them in one order wherever the other side ma
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from hpcdl.choosing.short import room_bytes
 from hpcdl.collectives import Nodes, Span
-from hpcdl.collectives.radix import exchanges
+from hpcdl.collectives.radix import MAX_RADIX, exchanges
 from hpcdl.kernel import Routine
 from hpcdl.kernel.instructions import (
     ENTER,
@@ -117,6 +117,19 @@ class Check:
             lines += [line(ENTER, len(self._rounds)), line(NODE, cargo.outward, OUTWARD)]
             lines += [line(JOIN)] if holds_node else [line(LEAVE), line(JOIN)]
         return [*lines, *sending, line(VERDICT), *cargo.unpacking]
+
+    def is_direct(self, group: Sequence[int]) -> bool:
+        """Return whether the ranks of this group are all there are, and each hears from all others directly."""
+        return len(group) == sum(self.sizes) == len(self.nodes) <= MAX_RADIX
+
+    def in_parts(self, first: Container[int]) -> tuple[list[Line], dict[int, int], list[Line], list[Line]]:
+        """Split a direct check: its lines up to the first wait; the number of each peer's message; the lines that wait
+        for the `first` peers' codes; and the rest."""
+        lines, count = self.lines(), len(self.inboxes)
+        at = next(number for number, each in enumerate(lines) if each[0] == WAIT)
+        heard = {peer: lines[at + 2 * number : at + 2 * number + 2] for number, peer in enumerate(self.inboxes)}
+        sooner, later = ([each for peer in heard if (peer in first) == side for each in heard[peer]] for side in (1, 0))
+        return lines[:at], {peer: heard[peer][0][1] for peer in heard}, sooner, later + lines[at + 2 * count :]
 
     def skipped(self, *, holds_node: bool = False) -> list[Line]:
         """Return the lines of a call that is not checked: it only passes the gates."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from math import prod
 from typing import Any
 
@@ -11,8 +11,8 @@ from hpcdl import collectives, settings
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.choosing.choice import choose_for
 from hpcdl.choosing.model import HOST, WHOLE_BYTES
-from hpcdl.collectives import Nodes, Span
-from hpcdl.collectives.catalogue import PAIRWISE, SCANS
+from hpcdl.collectives import Algorithm, Nodes, Span
+from hpcdl.collectives.catalogue import PAIRWISE, SCANS, with_shares
 from hpcdl.collectives.order import reordered
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import Program, Routine
@@ -21,9 +21,14 @@ from hpcdl.ranks.check import Cargo
 from hpcdl.ranks.meeting import PRIVATE, UNCHECKED, code_of
 from hpcdl.ranks.memory import lent_ranges
 from hpcdl.running import by_node, messages, native, radix, relay
+from hpcdl.running.ballot import Ballot
+from hpcdl.running.host import program_of
 from hpcdl.running.in_memory import Node
+from hpcdl.running.messages import Route, Vectors, segment_between_nodes
+from hpcdl.running.pipeline import pipelined
 from hpcdl.running.places import as_radix, by_peer, divisor_of, is_short, pieces_of, regions_of, terms_of, vectors_of
-from hpcdl.running.script import OUT, WAIT, Region, Script, X
+from hpcdl.running.rebalancing import Balanced, balanced_group
+from hpcdl.running.script import OUT, Region, Script, X
 from hpcdl.running.signature import Signature, share
 from hpcdl.watching.record import About
 
@@ -42,6 +47,7 @@ class Compiled:
     lines = 0
     _script: Script | None = None
     _program: Program | None = None
+    _balanced: Balanced | None = None
     scratch_bytes = 0
     """Of `work`."""
 
@@ -97,14 +103,24 @@ class Compiled:
         if self.routine is not None or self.rides or (script is None and not self._unchecked):
             return self.routine or self._program
         holds = self.in_memory and script is not None
+        if self._balanced is not None:
+            self.scratch_bytes, self._program = self._balanced.scratch_bytes, self._balanced.for_calls(holds_node=holds)
+            return self._program
         lines = check.skipped(holds_node=holds) if self._unchecked else check.lines(holds_node=holds)
         checks, self.scratch_bytes = (0, 0) if self._unchecked else (check.messages, check.scratch_bytes)
         if script is not None:
             # The check has ended before the script begins, so they can use the same scratch.
             self.scratch_bytes = max(self.scratch_bytes, script.scratch_bytes)
-            lines += [(WAIT, each[1] + checks, 0, 0, 0) if each[0] == WAIT else each for each in script.lines]
+            lines = pipelined(script, checks, lines)
         self._program = Program(lines, script.sent_bytes if script else 0, checks, False)
         return self._program
+
+    def for_plan(self, *, persistent: bool) -> Program:
+        """Return a new program of the script, without the check."""
+        assert self.script is not None
+        if self._balanced is not None:
+            return self._balanced.for_plan(persistent=persistent)
+        return program_of(self.script, persistent=persistent)
 
     def free(self) -> None:
         """Free the requests that its calls have kept."""
@@ -170,15 +186,38 @@ class Compiled:
         self.in_memory = shares and not algorithm.own and algorithm.name.startswith("by_node")
         if self.in_memory and len(own.nodes) == 1:
             self.routine, self._script = _routine(own, call, n), None
-        elif self.in_memory:
-            by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.order)
+            return algorithm.name
+        write = partial(_write_schedule, own, call, algorithm, vectors, self.in_memory)
+        if group := balanced_group(own, call, algorithm, n):
+            self._balanced = Balanced(own, group, script, write, n * script.itemsize)
         else:
-            program = collectives.program(
-                call.collective, algorithm, range(size), rank, Span(0, n), call.root, call.edges
-            )
-            divisor = divisor_of(call, rank, size)
-            messages.write(script, program, algorithm, vectors, rank, size, divisor, devices=call.kind == "device")
+            write(script, None)
         return algorithm.name
+
+
+def _write_schedule(
+    own: Channel,
+    call: Signature,
+    algorithm: Algorithm,
+    vectors: Vectors,
+    in_memory: bool,
+    script: Script,
+    ballot: Ballot | None,
+) -> None:
+    rank, size, segment_bytes = own.rank, own.size, None
+    if len(own.nodes) > 1 and call.kind in HOST:
+        lanes = min(own.shape.sizes) if algorithm.name.startswith("by_node") and not algorithm.own else 1
+        segment_bytes = segment_between_nodes(call.collective, vectors.n * script.itemsize // lanes)
+    route = Route(call.kind == "device", segment_bytes, call.collective == "allreduce", ballot)
+    if in_memory:
+        by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.order, route)
+    elif by_node.is_streamed_by_node(algorithm) and call.op is not None:
+        by_node.write_streamed(script, call, algorithm, vectors, own.nodes, rank, divisor_of(call, rank, size), route)
+    else:
+        algorithm = with_shares(algorithm, ballot.shares) if ballot and ballot.shares else algorithm
+        whole = Span(0, vectors.n)
+        program = collectives.program(call.collective, algorithm, range(size), rank, whole, call.root, call.edges)
+        messages.write(script, program, algorithm, vectors, rank, size, divisor_of(call, rank, size), route)
 
 
 def compiled_for(own: Channel, signature: tuple[Any, ...]) -> Compiled:

@@ -10,6 +10,7 @@ from mpi4py import MPI
 from hpcdl.kernel import Port, Program
 from hpcdl.kernel.instructions import PENDING
 from hpcdl.ranks.meeting import Queued, new_scratch, spare_scratch
+from hpcdl.running.pipeline import pipelined
 from hpcdl.running.plan import Steps
 from hpcdl.running.script import Script
 
@@ -18,7 +19,7 @@ __all__ = ["new_scratch", "program_of", "run", "take_scratch"]
 
 def program_of(script: Script, *, persistent: bool = False) -> Program:
     """Return the script's lines without a check before them. A persistent program must be freed."""
-    return Program(script.lines, script.sent_bytes, 0, persistent)
+    return Program(pipelined(script), script.sent_bytes, 0, persistent)
 
 
 def run(program: Program, port: Port, buffers: tuple[Any, ...], tag: int, waiting: Callable[..., Queued]) -> Steps:

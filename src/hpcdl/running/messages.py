@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
+from math import inf
 from typing import NamedTuple
 
 from hpcdl.arrays.vector import segments, widens
 from hpcdl.collectives import Algorithm, Copy, Program, Reduce, Round, Send, Span, Step, overlap
 from hpcdl.kernel.instructions import Operand
-from hpcdl.running.script import RECEIVE, SCRATCH, SEND, Piece, Region, Script
+from hpcdl.running.ballot import Ballot
+from hpcdl.running.script import RECEIVE, SCRATCH, SEND, Piece, Region, Script, whole_lines
+from hpcdl.running.streamed import Stream
 
 MESSAGE_BYTES = 4 << 20
 """Longer messages are cut, on all ranks alike: MPI counts may be C ints, and what goes through pinned memory is copied
@@ -24,6 +27,11 @@ SEGMENT_BYTES, WINDOW = 1 << 20, 2
 still in the cache, the next comes in. Scratch is that long and no longer. The bits of the sum do not depend on it.
 Of 256 KiB to 4 MiB, 1 MiB is the fastest or close to it under MPICH and Open MPI; a window of 4 gains nothing."""
 
+STAGES, COPIED_BYTES, ADDED_BYTES = 64, 32 << 10, 128 << 10
+"""Between nodes a vector is cut into this many segments, so that one can move on while the next arrives: of at least
+these lengths in a broadcast, where each hop costs a segment's time, and in all other collectives."""
+AHEAD = 16
+"""The rounds by which a message between nodes may start early."""
 
 PEERS = 256
 """A wide round talks to so many peers at a time in each direction, which bounds MPI's requests (MPICH 4 has 2**18 in
@@ -42,6 +50,24 @@ class Vectors(NamedTuple):
     """Whether the source is a partial sum, which may be added to."""
 
 
+class Route(NamedTuple):
+    """How a script's messages travel. It changes how they are cut and when they start, and no bit."""
+
+    devices: bool = False
+    """Whether a kernel launch costs more than a cache can save."""
+    segment_bytes: int | None = None
+    """The length of a pipeline's segments; None for rounds in lockstep."""
+    mirrored: bool = False
+    """Whether the sums go back the way that their terms came. `stream` then sends them while terms still arrive."""
+    ballot: Ballot | None = None
+    """For a streamed all-reduce whose shares follow the network."""
+
+
+def segment_between_nodes(collective: str, nbytes: int) -> int:
+    """Return the bytes of a segment of host arrays on several nodes."""
+    return max(COPIED_BYTES if collective == "broadcast" else ADDED_BYTES, whole_lines(nbytes // STAGES))
+
+
 def write(
     script: Script,
     program: Program,
@@ -50,25 +76,32 @@ def write(
     rank: int,
     size: int,
     divisor: int = 1,
-    *,
-    devices: bool = False,
+    route: Route = Route(),  # noqa: B008
 ) -> None:
-    """Append what a rank does in its program. With `devices`, a kernel launch costs more than a cache can save."""
+    """Append what a rank does in its program. An `ordered` algorithm may have one reducing round only."""
     finished, final = program.finished, vectors.target
+    mirrored = algorithm.ordered and route.mirrored
+    longest = min(MESSAGE_BYTES, route.segment_bytes or MESSAGE_BYTES)
+    if vectors.n * script.itemsize > (route.segment_bytes or inf):
+        script.ahead = script.ahead or AHEAD
     if not algorithm.own:
         program = Program(_narrowed(program.reducing, rank, size), finished, _narrowed(program.handing, rank, size))
     if script.op is not None:
         kept = overlap(finished, vectors.held)
         if kept.size < finished.size:
             final = script.reserve(finished.size, first=finished.lo)
-        segment_bytes = MESSAGE_BYTES if devices else SEGMENT_BYTES
-        Reducing(script, algorithm, vectors, final, rank, size, divisor, segment_bytes).write(program)
+        segment_bytes = MESSAGE_BYTES if route.devices else SEGMENT_BYTES
+        if algorithm.ordered:
+            stream = Stream(script, vectors.source, final, rank, divisor, route.ballot)
+            stream.write(program.reducing, finished, program.handing * mirrored, segment_bytes, devices=route.devices)
+        else:
+            Reducing(script, algorithm, vectors, final, rank, size, divisor, segment_bytes, longest).write(program)
         script.move(vectors.target.at(kept.lo), (final.at(kept.lo),), kept.size)
-    for steps in program.handing:
+    for steps in () if mirrored else program.handing:
         sent = [(step.peer, (final.at(step.span.lo), step.span.size)) for step in steps if isinstance(step, Send)]
         copies = (step for step in steps if not isinstance(step, Send))
         received = [(step.peer, (vectors.target.at(step.span.lo), step.span.size)) for step in copies]
-        script.wait(*post_round(script, sent, received))
+        script.wait(*post_round(script, sent, received, longest))
 
 
 def _narrowed(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:
@@ -105,10 +138,12 @@ def write_pairwise(
         script.wait(*posted)
 
 
-def post_round(script: Script, sent: Iterable[tuple[int, Piece]], received: Iterable[tuple[int, Piece]]) -> list[int]:
+def post_round(
+    script: Script, sent: Iterable[tuple[int, Piece]], received: Iterable[tuple[int, Piece]], longest_bytes: int = 0
+) -> list[int]:
     """Start a round that only copies, and return its messages."""
     script.begin_round()
-    longest = max(1, MESSAGE_BYTES // script.itemsize)
+    longest = max(1, (longest_bytes or MESSAGE_BYTES) // script.itemsize)
     return [
         script.post(kind, (buffer, offset + lo * script.itemsize, False), min(longest, length - lo), peer)
         for kind, pieces in ((RECEIVE, received), (SEND, sent))
@@ -150,6 +185,7 @@ class Reducing:
         size: int,
         divisor: int,
         segment_bytes: int,
+        longest_bytes: int,
     ) -> None:
         self._script, self._source, self._final, self._rank, self._divisor = (
             script,
@@ -161,7 +197,8 @@ class Reducing:
         self._own, self._n, self._wide = algorithm.own, vectors.n, widens(script.dtype, script.op)
         pair = size == 2 and not algorithm.own  # one addition, so there are no partial sums
         self._wide_wire = self._wide and (vectors.summed or not (algorithm.raw or pair))
-        self._segment = max(1, segment_bytes // (4 if self._wide_wire else script.itemsize))
+        self._segment = max(1, min(segment_bytes, longest_bytes) // (4 if self._wide_wire else script.itemsize))
+        self._window = WINDOW * min(4, max(1, segment_bytes // longest_bytes))
         self._block, self._stripes = max(1, vectors.n), 1
         self._partial: Region | None = None
         if vectors.summed:
@@ -170,7 +207,7 @@ class Reducing:
             self._partial = vectors.target
         elif self._wide and not pair and vectors.n > size * (block := WINDOW * max(1, segment_bytes // 4)):
             self._block, self._stripes = block, -(-vectors.n // (size * block))
-        self._inbox: list[Operand] = []
+        self._inbox: dict[Operand, None] = {}
         """Scratch for one segment each."""
 
     def write(self, program: Program) -> None:
@@ -213,6 +250,8 @@ class Reducing:
         waiting, others, slots = {peer: deque[Span]() for peer in peers}, [], self._slots()
 
         def receive(peer: int, piece: Span, slot: Operand) -> None:
+            if script.ahead:  # the next round begins with the slots that are free first
+                self._inbox[slot] = self._inbox.pop(slot)
             posted[peer].append((script.post(RECEIVE, slot, piece.size, peer), slot))
 
         script.begin_round()
@@ -220,7 +259,7 @@ class Reducing:
             if isinstance(step, Copy):
                 others.append(script.post(RECEIVE, self._at(PARTIAL, piece.lo), piece.size, step.peer))
                 self._used(piece, PARTIAL)
-            elif step.peer in at_once or len(posted[step.peer]) < WINDOW:
+            elif step.peer in at_once or len(posted[step.peer]) < self._window:
                 receive(step.peer, piece, next(slots))
             else:
                 waiting[step.peer].append(piece)
@@ -293,7 +332,8 @@ class Reducing:
         return self._partial.at(element // period * self._block + element % self._block)
 
     def _slots(self) -> Iterator[Operand]:
-        yield from self._inbox
+        yield from [*self._inbox]
         while True:
-            self._inbox.append(self._script.reserve(self._inbox_length, wide=self._wide_wire).at(0))
-            yield self._inbox[-1]
+            slot = self._script.reserve(self._inbox_length, wide=self._wide_wire).at(0)
+            self._inbox[slot] = None
+            yield slot

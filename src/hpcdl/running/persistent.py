@@ -13,7 +13,6 @@ from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.meeting import KERNEL_WAIT_NS, new_port
 from hpcdl.ranks.progress import in_flight, wait
 from hpcdl.ranks.queues import Queues
-from hpcdl.running import host
 from hpcdl.running.arguments import Arrays
 from hpcdl.running.compiled import Compiled
 from hpcdl.running.execution import Execution
@@ -39,7 +38,7 @@ def make(
     if execution is None or script is None:
         return _AtPort(own, number, about, arrays, queues, (compiled.routine, buffers, tag))
     if execution.is_program:
-        program = host.program_of(script, persistent=script.messages <= MAX_PERSISTENT)
+        program = compiled.for_plan(persistent=script.messages <= MAX_PERSISTENT)
         plan: Plan = _AtPort(own, number, about, arrays, queues, (program, execution.buffers, tag))
         plan.requests = [program]
     else:

@@ -43,6 +43,10 @@ class Script:
         self.lines: list[Line] = []
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
+        self.ahead = 0
+        """By how many rounds the host may start a message early; see `pipeline`."""
+        self.watched: dict[int, int] = {}
+        """The messages whose arrival the host times, each with the byte of the scratch for its time."""
         self.messages = self.scratch_bytes = self.sent_bytes = 0
 
     def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:

@@ -118,6 +118,10 @@ def quickest(
 ) -> tuple[float, str]:
     """Return the seconds and the name of the quickest all-reduce of device arrays on nodes of these sizes."""
     # Not direct, as in `auto`: the model ignores the congestion when all ranks talk to all at once.
-    able = [name for name in candidates("allreduce", Shape(sizes, False), "device") if not name.endswith("direct")]
+    able = [
+        name
+        for name in candidates("allreduce", Shape(sizes, False), "device")
+        if not name.endswith(("direct", "stream"))
+    ]
     times = [(predicted(name, nbytes, sizes, inside, between, topology), name) for name in able]
     return min(times, key=lambda each: each[0])

@@ -12,14 +12,16 @@ from mpi4py import MPI
 
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
-from hpcdl.collectives import Algorithm, Span
+from hpcdl.collectives import Algorithm, Nodes, Span
 from hpcdl.kernel import Port
 from hpcdl.ranks.channel import held as abandoned
 from hpcdl.ranks.meeting import Queued
 from hpcdl.running import host
-from hpcdl.running.messages import MESSAGE_BYTES, Vectors, write
+from hpcdl.running.by_node import is_streamed_by_node, write_streamed
+from hpcdl.running.messages import MESSAGE_BYTES, Route, Vectors, write
 from hpcdl.running.plan import Plan
 from hpcdl.running.script import Region, Script, X
+from hpcdl.running.signature import Signature
 
 EXCHANGE_TAG, COPY_TAG = 1, 2
 
@@ -95,6 +97,7 @@ class Exchange:
         work: Vector,
         held: Mapping[int, Vector],
         moves: Iterable[Move],
+        nodes: Nodes = (),
     ) -> None:
         self.work, self.source = work, held[ground.members[ground.rank]]
         self._sends: list[Any] = []
@@ -111,9 +114,13 @@ class Exchange:
                 self._receives[rank] = slot, [wire.Recv_init(piece, place, COPY_TAG) for piece in _pieces(slot)]
         names, whole = range(len(ground.members)), Span(0, work.size)
         script, region = Script(work.dtype, op), Region(X, 0, work.itemsize)
-        program = collectives.program("allreduce", algorithm, names, ground.rank, whole)
-        divisor = ground.size if op == "mean" else 1
-        write(script, program, algorithm, Vectors(work.size, region, region, whole), ground.rank, len(names), divisor)
+        divisor, vectors = ground.size if op == "mean" else 1, Vectors(work.size, region, region, whole)
+        if is_streamed_by_node(algorithm):
+            call = Signature("allreduce", work.dtype, (work.size,), None, op, algorithm.name, 0, None, "private")
+            write_streamed(script, call, algorithm, vectors, nodes, ground.rank, divisor, Route())
+        else:
+            program = collectives.program("allreduce", algorithm, names, ground.rank, whole)
+            write(script, program, algorithm, vectors, ground.rank, len(names), divisor)
         buffers = work.host, work.host, host.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         lines = host.program_of(script, persistent=True)

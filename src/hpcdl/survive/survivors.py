@@ -266,8 +266,9 @@ class Survivors:
         if self._messages:
             self._messages.comm = members.wire
         ground = Ground(self._messages or members.wire, members.wire.rank, members.names, inputs)
-        algorithm = collectives.find(self.algorithm, self.size, nodes=group_by(members.hosts))
-        return Exchange(ground, algorithm, op, work, held, placement(holders, members.backups, self._copies, speakers))
+        algorithm = collectives.find(self.algorithm, self.size, nodes=(nodes := group_by(members.hosts)))
+        moves = placement(holders, members.backups, self._copies, speakers)
+        return Exchange(ground, algorithm, op, work, held, moves, nodes)
 
     def _run(self, operation: _Operation) -> Vector:
         """Try until all have agreed; the result, or what all raise."""

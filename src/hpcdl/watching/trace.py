@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-from hpcdl.watching import record
+from hpcdl.watching import record, spared
 from hpcdl.watching.ends import report
 from hpcdl.watching.record import (
     ABOUT,
@@ -80,6 +80,7 @@ class Tracer:
         waiting = self._open + [self._pending.popleft() for _ in range(len(self._pending))]
         self._open = [each for each in waiting if not each[ENDED]]
         self._unsent += [self._line(each) for each in waiting if (last or each[ENDED]) and each[NUMBER]]
+        self._unsent += [self._instant(spared.changes.popleft()) for _ in range(len(spared.changes))]
         del self._unsent[:-MOST_PENDING]
         more = True
         while more:
@@ -87,6 +88,12 @@ class Tracer:
             if isinstance(write(lines=lines, rank=self.rank, last=last and not more), str):
                 return  # rank 0 cannot be reached: they are sent with the next
             del self._unsent[:BATCH]
+
+    def _instant(self, change: spared.Change) -> str:
+        event = {"ph": "i", "name": str(change), "cat": "shares", "s": "p", "pid": self.rank, "tid": 0}
+        return json.dumps(
+            event | {"ts": (change.time_ns + self._offset - self.start) / 1e3, "args": {"comm": change.comm}}
+        )
 
     def _line(self, operation: Operation) -> str:
         about, began, ended = operation[ABOUT], operation[BEGAN], operation[ENDED] or now()

@@ -64,7 +64,7 @@ function share(n, size, rank) { return rank * Math.floor(n / size) + Math.min(ra
 // ---- playing -------------------------------------------------------------------------------------------------------
 // What is held of a block: {counted, who} of one rank's own numbers, besides {low, high} of a sum; null is nothing.
 
-function play({ n, size, rounds, blocks }) {
+function play({ n, size, rounds, blocks }, ordered) {
   const root = Math.min(data.root, size - 1);
   const has = (rank, block) => data.collective === "allgather"
     ? share(n, size, rank) <= block.lo && block.hi <= share(n, size, rank + 1)
@@ -74,13 +74,18 @@ function play({ n, size, rounds, blocks }) {
   const frames = [held];
   for (const messages of rounds) {
     // Sends read what stood there when the round began; what was received is put in place in the messages' order.
-    const after = [...held];
+    const after = [...held], terms = new Map();
     for (const { source, target, lo, hi, adds } of messages) {
       if (after[target] === held[target]) after[target] = [...held[target]];
       blocks.forEach((block, index) => {
         if (block.lo < lo || block.lo >= hi) return;
         const theirs = held[source][index], mine = after[target][index];
         after[target][index] = !adds ? theirs : source < target ? sum(theirs, mine) : sum(mine, theirs);
+        if (!adds || !ordered) return;
+        // An ordered round adds from left to right by rank, the receiver's own term among the others.
+        const key = `${target} ${index}`, ranks = [...terms.get(key) ?? [target], source].sort((one, other) => one - other);
+        terms.set(key, ranks);
+        after[target][index] = ranks.map((rank) => held[rank][index]).reduce(sum);
       });
     }
     frames.push(held = after);
@@ -166,7 +171,7 @@ async function choose(family, ranks) {
   pause();
   const schedule = schedules.get(size);
   schedule.buses ||= schedule.rounds.map(buses);
-  Object.assign(shown, { family, ranks: size, schedule, frames: play(schedule), round: 0, picked: null });
+  Object.assign(shown, { family, ranks: size, schedule, frames: play(schedule, family.name.endsWith("stream")), round: 0, picked: null });
   at("family").value = data.families.indexOf(family);
   at("ranks").value = at("ranks-slider").value = size;
   at("round").max = schedule.rounds.length;

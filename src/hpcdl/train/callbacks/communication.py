@@ -17,6 +17,7 @@ from hpcdl.train.advice import FACTOR, MUCH, Observed, Step, Times, advice, over
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.config import PipelineConfig, SyncConfig
 from hpcdl.train.config.modes import ServedConfig
+from hpcdl.watching import spared
 from hpcdl.watching.exposure import Meter
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class Communication(Callback):
         from hpcdl.ranks.channel import channel
 
         comm = run.strategy.start_comm
-        self._nodes = channel(comm).shape
+        self._nodes, self._spared_before = channel(comm).shape, spared.calls.copy()
         self._least_s = LEAST_S if len(self._nodes.sizes) > 1 else LEAST_ON_ONE_NODE_S
         self._meter = Meter() if len(self._nodes.sizes) > 1 and not isinstance(run.config.mode, ServedConfig) else None
         if isinstance(run.config.mode, ServedConfig) or run.strategy.fails_alone:
@@ -67,6 +68,7 @@ class Communication(Callback):
 
     def on_end(self, run: Run, result: Result) -> None:
         """Put the times and the advice ahead of the last lines (a collective call)."""
+        result.lines[:0] = spared.summary(self._spared_before)
         if run.is_interrupted or not (times := self._times(run)):
             return
         if times.waited_s * self._counted >= self._least_s and times.waited_s > MUCH * times.step_s:

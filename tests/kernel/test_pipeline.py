@@ -1,0 +1,110 @@
+"""Pipelined scripts of all ranks, run in one process with messages that move at the worst moments."""
+
+import random
+from collections import Counter, defaultdict, deque
+
+import numpy as np
+import pytest
+
+from hpcdl import collectives
+from hpcdl.collectives import Span
+from hpcdl.kernel.instructions import MOVE, RECEIVE, SEND, WAIT
+from hpcdl.running import messages, pipeline, streamed
+from hpcdl.running.messages import Route, Vectors
+from hpcdl.running.pipeline import pipelined
+from hpcdl.running.script import Region, Script, X
+
+
+def script_of(name, collective, size, rank, n, segment_bytes, dtype="float32"):
+    algorithm, whole = collectives.find(name, size, collective), Span(0, n)
+    script = Script(dtype, None if collective in ("broadcast", "allgather") else "sum")
+    x, route = Region(X, 0, script.itemsize), Route(False, segment_bytes, collective == "allreduce")
+    program = collectives.program(collective, algorithm, range(size), rank, whole)
+    messages.write(script, program, algorithm, Vectors(n, x, x, whole), rank, size, 1, route)
+    return script
+
+
+def run(scripts, lines, vectors, chance):
+    """Return the vectors afterwards. No message is buffered, and each is copied at a random time while it is open."""
+    buffers = [(x.copy(), None, bytearray(each.scratch_bytes)) for x, each in zip(vectors, scripts, strict=True)]
+    left, posted, ended = [deque(each) for each in lines], Counter(), set()
+    sends, receives = defaultdict(deque), defaultdict(deque)
+    while True:
+        ranks = [r for r, todo in enumerate(left) if todo and (todo[0][0] != WAIT or (r, todo[0][1]) in ended)]
+        pairs = [pair for pair, each in sends.items() if each and receives[pair]]
+        if not ranks and not pairs:
+            assert not any(left), "deadlock"
+            return [x.tobytes() for x, _, _ in buffers]
+        if pairs and (not ranks or chance.random() < 0.3):
+            pair = chance.choice(pairs)
+            (sent, source), (received, target) = sends[pair].popleft(), receives[pair].popleft()
+            target[:] = source
+            ended |= {sent, received}
+            continue
+        rank = chance.choice(ranks)
+        kind, what, lo, hi, peer = left[rank].popleft()
+        if kind == MOVE:
+            what.run(buffers[rank])
+        elif kind != WAIT:
+            message = (rank, posted[rank]), memoryview(buffers[rank][what]).cast("B")[lo:hi]
+            (sends[rank, peer] if kind == SEND else receives[peer, rank]).append(message)
+            posted[rank] += 1
+
+
+@pytest.mark.parametrize("name", collectives.catalogue.FLAT)
+def test_pipelining_changes_no_bit_and_never_deadlocks(name, monkeypatch):
+    chance = random.Random(name)
+    monkeypatch.setattr(streamed, "LONGEST_BYTES", 64)
+    monkeypatch.setattr(streamed, "SHORTEST_BYTES", 64)
+    for collective in ("allreduce", "allreduce", "broadcast", "reduce_scatter"):
+        size, n = 4 if name == "halving" else chance.choice([3, 5, 6]), chance.randrange(200, 500)
+        if name not in collectives.names(size, collective):
+            continue
+        monkeypatch.setattr(pipeline, "REQUESTS", chance.choice([5, 900]))
+        monkeypatch.setattr(messages, "PEERS", chance.choice([1, 256]))
+        dtype = chance.choice(["float32", "float16"])
+        vectors = [np.random.default_rng(rank).normal(size=n).astype(dtype) for rank in range(size)]
+        plain, cut = (
+            [script_of(name, collective, size, r, n, each, dtype) for r in range(size)] for each in (None, 64)
+        )
+        expected = run(plain, [script.lines for script in plain], vectors, chance)
+        assert run(cut, [*map(pipelined, cut)], vectors, chance) == expected, (collective, size, n)
+
+
+@pytest.mark.parametrize(
+    ("name", "collective", "rank"),
+    [
+        ("ring", "allreduce", 1),
+        ("halving", "allreduce", 1),
+        ("binary_blocks", "allreduce", 0),
+        ("stream", "allreduce", 1),
+        ("tree", "broadcast", 2),
+        ("chain", "broadcast", 1),
+    ],
+)
+def test_a_segment_moves_on_before_its_round_has_ended(name, collective, rank):
+    script = script_of(name, collective, 4, rank, 1 << 20, 64 << 10)
+    lines = pipelined(script)
+    kinds = [kind for kind, *_ in lines if kind in (SEND, RECEIVE)]
+    arrivals = [at for at, (kind, what, *_) in enumerate(lines) if kind == WAIT and kinds[what] == RECEIVE]
+    # Between two arrivals, a rank in lockstep sends a whole round or nothing.
+    sending = {sum(at > arrival for arrival in arrivals) for at, line in enumerate(lines) if line[0] == SEND}
+    assert len(sending) >= 16
+
+
+@pytest.mark.parametrize("size", [4, 16])
+def test_a_streams_scratch_and_requests_do_not_grow_with_the_vector(size):
+    found = set()
+    for mebibytes in (64, 128):
+        script, messages, most = script_of("stream", "allreduce", size, 1, mebibytes << 18, 1 << 20), [], Counter()
+        open_ones = Counter()
+        for kind, what, _, _, peer in pipelined(script):
+            if kind in (SEND, RECEIVE):
+                messages.append((kind, peer))
+                open_ones[kind, peer] += 1
+                most |= open_ones
+            elif kind == WAIT:
+                open_ones[messages[what]] -= 1
+        found.add((script.scratch_bytes, max(most.values())))
+    ((scratch_bytes, requests),) = found
+    assert scratch_bytes < size << 20 and requests <= 2 * (streamed.WINDOW + 1)
