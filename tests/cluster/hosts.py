@@ -88,10 +88,8 @@ class Hosts:
             ip("-n", host, "addr", "add", f"{ADDRESSES}{number}/24", "dev", "eth0")
             for link in ("lo", "eth0"):
                 ip("-n", host, "link", "set", link, "up")
-            for where, end in ((host, "eth0"), (SWITCH, port)) if self.both_ways else ((host, "eth0"),):
-                shape = f"qdisc replace dev {end} root tbf rate {self.rate} burst 128kb latency 100ms"
-                if self.rate:
-                    run("tc", "-n", where, *shape.split())
+            if self.rate:
+                self.limit(number, self.rate)
         if self.delay_s:
             words = [sys.executable, str(Path(HERE).with_name("delay.py")), str(self.delay_s)]
             words += [self._port(number) for number in range(1, self.count + 1)]
@@ -100,6 +98,12 @@ class Hosts:
             stack.callback(switch.kill)
             if not (switch.stdout and switch.stdout.readline()):
                 raise RuntimeError(f"{shlex.join(words)} has ended with status {switch.wait()}")
+
+    def limit(self, number: int, rate: str) -> None:
+        """Set the rate of that host's link."""
+        ends = (f"{NAMES}{number}", "eth0"), (SWITCH, self._port(number))
+        for where, end in ends if self.both_ways else ends[:1]:
+            run("tc", "-n", where, *f"qdisc replace dev {end} root tbf rate {rate} burst 128kb latency 100ms".split())
 
     def command(self, host: int, argv: Sequence[str]) -> list[str]:
         """What to run for argv to run on that host, numbered from 1."""
