@@ -19,6 +19,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from mpi4py import MPI
 
 from hpcdl.ranks.meeting import Awaited, Message
+from hpcdl.ranks.pump import pump
 from hpcdl.watching.record import now
 
 Result = TypeVar("Result")
@@ -27,10 +28,10 @@ NEGLECTED_NS = 1_000_000
 """A call is neglected if nobody waits for it so long after its start."""
 FIRST_LOOK_S, LAST_LOOK_S = 1e-3, 16e-3
 """The time between two looks for neglected calls doubles while there is none, as each look takes the GIL."""
-BURST = 16
-"""MPI moves data only while it is called, and one test may move only 8 KiB. So the thread tests so often in a row."""
-FIRST_NAP_S, LAST_NAP_S = 5e-5, 1e-3
-"""The time between two bursts grows while nothing moves."""
+POLL_NS, POLLED_NS, TURNS = 1_000_000, 12_000_000, 4
+"""The least time between two polls; for how long one keeps the thread away; the most turns of one."""
+FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
+"""The time between two turns of a thread doubles while nothing moves."""
 PATIENT_S = 2e-3
 """For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
 WINDOW = 16
@@ -68,9 +69,21 @@ def drive_all(but: object = None) -> bool:
     return moved
 
 
-def poll() -> bool:
-    """Drive what is in flight for a moment, and return whether anything moved."""
-    return any(drive_all() for _ in range(-(-BURST // max(1, len(in_flight)))))
+def poll() -> None:
+    """Advance what is in flight between two pieces of computation, as from a gradient's hook.
+
+    That costs less than to wake the thread, which therefore stands back for as long as the polls keep coming.
+    """
+    if in_flight and now() > engine.polled_ns + POLL_NS:
+        for _ in range(TURNS):
+            if not turn():
+                break
+        engine.polled_ns = now()
+
+
+def turn() -> bool:
+    """Let MPI move what it can, then drive what is in flight. Return whether there may be more to do at once."""
+    return pump() | drive_all()
 
 
 def wait(awaited: Awaited, me: object = None) -> Literal[True]:
@@ -81,9 +94,10 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     if background.nap_s is not None:
         pace = Pace()
         while nap_s := background.nap_s():
-            if any(awaited.Test() for _ in range(BURST)):
+            is_busy = pump()
+            if awaited.Test():
                 return True
-            pace(drive_all(me) or getattr(awaited, "moved", False), nap_s)
+            pace(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
@@ -116,7 +130,7 @@ class Pace:
         quiet_s = time.monotonic() - self._moved_at
         if longest_s:
             self._nap(self._nap_s if quiet_s < STANDING_AFTER_S else STANDING_NAP_S)
-            self._nap_s = min(1.25 * self._nap_s, longest_s)
+            self._nap_s = min(2 * self._nap_s, longest_s)
         elif quiet_s < PATIENT_S:
             os.sched_yield()
         else:
@@ -130,6 +144,7 @@ class Engine:
         self.idle = True
         self.attended = False
         """Set by whoever else drives all calls, so that the thread stands back."""
+        self.polled_ns = 0
         self._asleep, self._stopped = False, False
         self._lock, self._bell = threading.Lock(), threading.Lock()
         self._bell.acquire()  # the thread sleeps on it, which costs half of what an Event does
@@ -201,7 +216,7 @@ class Engine:
             look_s = min(2 * look_s, LAST_LOOK_S)
             if self._has_work():
                 self._drive()
-                look_s = FIRST_LOOK_S
+                look_s = LAST_LOOK_S if self._is_polled() else FIRST_LOOK_S
             elif self.idle:
                 self._asleep = True
                 # `wake` may not have seen it asleep.
@@ -229,15 +244,20 @@ class Engine:
     def _has_work(self) -> bool:
         if self._stopped or self._jobs:
             return False
+        if self._is_urgent():
+            return True
+        if self.attended or self._is_polled():
+            return False
         before_ns = now() - NEGLECTED_NS
-        return self._is_urgent() or (
-            not self.attended and any(each.is_neglected(before_ns) for each in list(in_flight))
-        )
+        return any(each.is_neglected(before_ns) for each in list(in_flight))
+
+    def _is_polled(self) -> bool:
+        return now() < self.polled_ns + POLLED_NS
 
     def _drive(self) -> None:
         pace, was_urgent = Pace(self._nap), False
         while self._has_work():
-            moved, is_urgent = poll(), self._is_urgent()
+            moved, is_urgent = turn(), self._is_urgent()
             pace(moved or is_urgent > was_urgent, 0 if is_urgent else LAST_NAP_S)
             was_urgent = is_urgent
 

@@ -124,7 +124,7 @@ class Overlap:
             self.in_order.reduce(hook, bucket)
 
     def poll(self) -> None:
-        """Advance the calls in flight from a hook. The progress thread does so between hooks."""
+        """Advance the calls in flight from a hook. Where hooks are far apart, the progress thread takes over."""
         from hpcdl.ranks.progress import poll
 
         if self._calls:

@@ -1,0 +1,44 @@
+"""Lets MPI move all the data that it can move now, at the least cost to a rank that computes.
+
+MPI moves data only while it is called, one call may move only 8 KiB, and it does not say whether it has moved any. But
+such a call takes several times as long as an idle one. A fixed number of calls would either waste the core or fall
+behind the network.
+"""
+
+from __future__ import annotations
+
+from time import thread_time_ns
+
+from mpi4py import MPI
+
+PROBES, MOST_ROUNDS = 4, 64
+"""Calls are timed in rounds of so many."""
+BUSY = 2.5
+"""A round has moved data if it takes this many times as long as an idle one."""
+DRIFT = 1.0005
+"""The estimate of an idle round rises by this factor while none is as short: more connections make MPI slower."""
+UNUSED_TAG = 32_767
+"""A probe that finds a message makes no progress."""
+
+
+class Pump:
+    """Calls MPI until it is idle."""
+
+    def __init__(self) -> None:
+        self._idle_ns = 1e9
+
+    def __call__(self) -> bool:
+        """Return whether MPI was still busy at the end."""
+        probe, before = MPI.COMM_SELF.Iprobe, thread_time_ns()
+        for _ in range(MOST_ROUNDS):
+            for _ in range(PROBES):
+                probe(0, UNUSED_TAG)
+            after = thread_time_ns()
+            took, before = after - before, after
+            self._idle_ns = min(max(took, 1000), DRIFT * self._idle_ns)
+            if took < BUSY * self._idle_ns:
+                return False
+        return True
+
+
+pump = Pump()
