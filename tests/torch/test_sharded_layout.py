@@ -8,6 +8,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.torch.sharded.layout import ALIGNMENT, cut, dealt, dense_strides, flattened  # noqa: E402
+from hpcdl.torch.sharded.overlap import SHORTEST_BYTES, default_buckets  # noqa: E402
 
 
 @pytest.mark.parametrize("arrange", [cut, dealt])
@@ -36,3 +37,15 @@ def test_flattening_follows_the_memory():
         strides = dense_strides(each)
         assert flattened(each, strides).as_strided(each.shape, strides).equal(each)
     assert dense_strides(tensor.mT) == tensor.mT.stride()
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("owners", [0, 3])
+def test_default_buckets_have_each_parameter_once_in_reverse_and_none_is_tiny(seed, owners):
+    dice = random.Random(seed)
+    lengths = [dice.choice([256, 1024, 1 << 16, 1 << 18, 1 << 20]) for _ in range(100)]
+    buckets = default_buckets([torch.empty(each, device="meta") for each in lengths], 2, owners)
+    assert [number for each in buckets for number in each] == [*reversed(range(100))]
+    sizes = [4 * sum(lengths[number] for number in each) for each in buckets]
+    assert len(sizes) > 2
+    assert min(sizes[:-1]) > ((2 * owners - 1) * 4 << 20 if owners else SHORTEST_BYTES - 1)

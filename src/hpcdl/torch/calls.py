@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
@@ -14,12 +15,15 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.device import Device, Event, device_of
 from hpcdl.arrays.handoff import Handoff
+from hpcdl.errors import HpcdlError
 from hpcdl.torch.private import outside_modes
 
 if TYPE_CHECKING:
     from hpcdl.running.plan import Work
 
 T = TypeVar("T")
+
+LINGER_S = 1.0
 
 
 class Call(NamedTuple):
@@ -28,6 +32,8 @@ class Call(NamedTuple):
     collective: str
     arguments: tuple[Any, ...]
     options: dict[str, Any]
+    is_last: bool = False
+    """Whether its generator makes no further call. The next one in a queue may then start beside it."""
 
     def __call__(self, form: str = "") -> Any:
         """Make the blocking call, or with the form "i" start the non-blocking one."""
@@ -38,9 +44,9 @@ Calls: TypeAlias = Generator[Call, None, T]
 """It is resumed when the call that it has yielded is complete."""
 
 
-def call(collective: str, *arguments: Any, **options: Any) -> Call:
+def call(collective: str, *arguments: Any, is_last: bool = False, **options: Any) -> Call:
     """Return a call for a generator to yield."""
-    return Call(collective, arguments, options)
+    return Call(collective, arguments, options, is_last)
 
 
 def run(calls: Calls[T], make: Callable[[Call], object] = Call.__call__) -> T:
@@ -57,7 +63,10 @@ def run(calls: Calls[T], make: Callable[[Call], object] = Call.__call__) -> T:
 class Ticket:
     """A generator in a `CallQueue`."""
 
-    works: Generator[Work, None, Event | None]
+    works: Generator[tuple[Work, bool], None, Event | None]
+    work: Work | None = None
+    is_ending: bool = False
+    """Whether `work` is its last."""
     is_done: bool = False
     event: Event | None = None
     """On a GPU, the end of its kernels."""
@@ -76,7 +85,6 @@ class CallQueue:
         self.waited_s = 0.0
         self._ground, self._progress = ground, progress
         self._tickets: deque[Ticket] = deque()
-        self._work: Work | None = None
         self._error: BaseException | None = None
         self._lock, self._is_awaited = threading.Lock(), False
 
@@ -116,7 +124,7 @@ class CallQueue:
             while not ticket.is_done:
                 with self._lock:
                     self._advance()
-                    work = None if ticket.is_done else self._work
+                    work = self._tickets[0].work if self._tickets and not ticket.is_done else None
                 if work is not None:
                     work.wait()
                 elif self._error is not None and not ticket.is_done:
@@ -128,32 +136,61 @@ class CallQueue:
             self._is_awaited = False
             self.waited_s += perf_counter() - began
 
+    def close(self) -> None:
+        """Complete what the other ranks have started too, and give up the rest once nothing moves for a while."""
+        moved_at = perf_counter()
+        while self._tickets and perf_counter() < moved_at + LINGER_S:
+            if self._progress.poll():
+                moved_at = perf_counter()
+        with self._lock:
+            for work in [each.work for each in self._tickets if each.work]:
+                with suppress(Exception):
+                    work.go_on(_give_up)
+            self._advance()
+
     def _advance(self) -> bool:
-        moved = False
+        moved, tickets = False, self._tickets
         try:
-            while self._tickets and (self._work is None or self._work.go_on(_test)):
-                ticket, self._work, moved = self._tickets[0], None, True
-                try:
-                    with outside_modes():
-                        self._work = next(ticket.works)
-                except StopIteration as end:
-                    ticket.event, ticket.is_done = end.value, True
-                    self._tickets.popleft()
+            while tickets:
+                if (first := tickets[0]).work is None or first.work.go_on(_test):
+                    _resume(first)
+                    if first.is_done:
+                        tickets.popleft()
+                elif first.is_ending and len(tickets) > 1 and tickets[1].work is None and not tickets[1].is_done:
+                    _resume(tickets[1])
+                else:
+                    break
+                moved = True
         except BaseException as error:
-            self._error, self._work = error, None
-            self._tickets.clear()
+            self._error = error
+            tickets.clear()
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
         finally:
-            if not self._tickets:
+            if not tickets:
                 self._progress.in_flight.pop(self, None)
         return moved
 
 
-def _started(calls: Calls[None], device: Device) -> Generator[Work, None, Event | None]:
+def _resume(ticket: Ticket) -> None:
+    """Run the generator up to the start of its next call, or to its end."""
+    if ticket.is_done:
+        return
+    try:
+        with outside_modes():
+            ticket.work, ticket.is_ending = next(ticket.works)
+    except StopIteration as end:
+        ticket.work, ticket.event, ticket.is_done = None, end.value, True
+
+
+def _started(calls: Calls[None], device: Device) -> Generator[tuple[Work, bool], None, Event | None]:
     for each in calls:
-        yield each("i")
+        yield each("i"), each.is_last
     return None if device.is_host else device.record(device.current_stream())
+
+
+def _give_up(_: object) -> bool:
+    raise HpcdlError("the program ended before the other ranks had started this call")
 
 
 def _test(awaited: Any) -> bool:

@@ -200,9 +200,9 @@ class Block:
         """Return the calls of `publish`, after which all lanes of this copy are complete."""
         assert self.ranks.aside
         rail, node = self.ranks.aside
-        yield from self.ranks.rail._replace(comm=rail).allgather(self.values, self._rail)
+        yield from self.ranks.rail._replace(comm=rail).allgather(self.values, self._rail, is_last=not node)
         if node:
-            yield call("barrier", node)
+            yield call("barrier", node, is_last=True)
 
     # ---- gradients -----------------------------------------------------------------------------------------------
 
@@ -241,7 +241,10 @@ class Block:
         return origin + start * size, origin + stop * size
 
     def means(self, tiles: Sequence[tuple[slice, Parts]]) -> list[Mean]:
-        """Prepare the node's mean gradient in these parts of tiles."""
+        """Prepare the node's mean gradient in these parts of tiles, or return the `mean` of all ranks there."""
+        if self.ranks.aside:
+            totals = ([self.mean[shifted(span, self.shard.start)] for _, span in parts] for _, parts in tiles)
+            return [Mean(each, lambda: None) for each in totals]
         assert self._means
         return self._means.of(tiles, self.kept)
 

@@ -233,20 +233,19 @@ class Coordinator:
                         block.keep_no_gradients()
                 self.shards.keeps_gradients = False
                 self.gradients.collect(release_freed_memory)
-            for block in self._finish_early(met):
+            for block in self.take_early_means(met):
                 block.gradients[block.shard] = block.mean
-            if self.early:
-                self.early.accept(())
             for block in met.blocks:
                 if not block.ranks.aside:
                     block.reduce()
             self.gradients.scattered([*met.used])
 
-    def _finish_early(self, met: Meeting) -> list[Block]:
+    def take_early_means(self, met: Meeting) -> list[Block]:
         """Give the used blocks that are reduced early their `mean`, and return them."""
+        if not self.early:
+            return []
         blocks = [each for each in met.blocks if each.ranks.aside]
-        if self.early:
-            self.early.finish(met.early, blocks)
+        self.early.finish(met.early, blocks)
         return blocks
 
     @contextmanager
@@ -257,7 +256,7 @@ class Coordinator:
             return
         self.gradients.make_local()
         with self.call("scaling_gradients()") as met:
-            blocks = self._finish_early(met)
+            blocks = self.take_early_means(met)
             if any(each.memory for each in blocks):
                 hpcdl.barrier(self._comm)  # the node's other ranks have read this one's gradients
         yield

@@ -97,11 +97,10 @@ class EarlyReduction:
     def abandon(self, flags: dict[Block, int]) -> None:
         """Complete what any rank has started, and forget it."""
         self._reduce(flags, ())
-        self._started.clear()
-        self._changed.clear()
+        self.accept(())
 
     def finish(self, flags: dict[Block, int], used: Collection[Block]) -> None:
-        """Give the used blocks their `mean`."""
+        """Give the used blocks their `mean`, and begin anew."""
         if used and not self._is_ordered:
             numbers = {block: number for number, block in enumerate(self.order)}
             first = self._wire.bcast([numbers[each] for each in self._changes])
@@ -112,7 +111,7 @@ class EarlyReduction:
         if self._changes:  # else this rank was idle
             self._expected, self._changes = self._changes, Counter()
         self._schedule = used or self._schedule
-        self.accept(used)
+        self.accept(())
 
     def accept(self, blocks: Iterable[Block]) -> None:
         """Take the `mean` of these blocks for that of their gradients as they are now, and of no other block."""

@@ -6,12 +6,8 @@ covers native code that a module gives its own parameters to. Where neither woul
 
 from __future__ import annotations
 
-import atexit
-import os
 import threading
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from functools import cache
 from typing import Any
 
 import torch
@@ -44,17 +40,11 @@ class Arrival:
     """The parameters of one block, and the ticket that brings their values."""
 
     def __init__(self, parameters: Sequence[Tensor], queue: CallQueue, ticket: Ticket) -> None:
-        self._parameters, self._queue, self._ticket = parameters, queue, ticket
+        self._parameters, self.queue, self.ticket = parameters, queue, ticket
         self.is_guarded = False
-
-    def has_come(self) -> bool:
-        """Advance the all-gathers, and return whether this one is complete."""
-        self._queue.poll()
-        return self._ticket.is_done
 
     def guard(self) -> None:
         """Have the first use of any of the parameters wait."""
-        _finish_at_the_end()
         self.is_guarded = True
         with _lock:
             if not _hooks:
@@ -64,7 +54,7 @@ class Arrival:
 
     def wait(self) -> None:
         """Wait for the values, and make the parameters ordinary ones again."""
-        self._queue.wait(self._ticket)
+        self.queue.wait(self.ticket)
         with _lock:
             for each in self._parameters:
                 if _arrivals.get(id(each)) is self:
@@ -120,22 +110,7 @@ def _before_forward(module: nn.Module, _: object) -> None:
     # In evaluation torch's transformer layers take another path if any parameter below them is of a subclass.
     wait_for(module._parameters.values() if module.training else module.parameters())
     for arrival in dict.fromkeys(_arrivals.copy().values()):
-        if not arrival.has_come():
+        if not arrival.ticket.is_done:
+            arrival.queue.poll()
             break
         arrival.wait()
-
-
-def _wait_quietly(*_: object) -> None:
-    with suppress(Exception):  # a later use raises it again
-        wait_for_all()
-
-
-@cache
-def _finish_at_the_end() -> None:
-    """The other ranks need this one's shard, and a forked process cannot wait."""
-    from mpi4py import MPI
-
-    atexit.register(_wait_quietly)  # before the engine ends: hooks run in the reverse order
-    os.register_at_fork(before=_wait_quietly)
-    # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF, the last first.
-    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=_wait_quietly), True)

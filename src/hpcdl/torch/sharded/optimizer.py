@@ -231,9 +231,11 @@ class ShardedOptimizer(Optimizer):
 
     def _step_shards(self, options: dict[str, Any]) -> None:
         with self._ranks.begin_step(options) as met:
-            is_one_node, states = all(block.sums_in_memory for block in met.blocks), len(self.state)
-            sums = self._ranks.is_at(Stage.LOCAL) and self._ranks.shards.elementwise and is_one_node
-            if not sums:
+            has_means, states = all(each.sums_in_memory or each.ranks.aside for each in met.blocks), len(self.state)
+            sums = self._ranks.is_at(Stage.LOCAL) and self._ranks.shards.elementwise and has_means
+            if sums:
+                self._ranks.take_early_means(met)
+            else:
                 self._ranks.scatter(met)
             with self._ranks.updating():
                 try:

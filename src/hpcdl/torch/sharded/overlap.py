@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 import weakref
 from collections.abc import Collection, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import cache, partial
 from itertools import accumulate, count
 from typing import TYPE_CHECKING, cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.torch.calls import CallQueue
@@ -17,12 +20,17 @@ from hpcdl.torch.ddp.buckets import MIB, Caps, default_caps, group
 from hpcdl.torch.private import has_compiled
 from hpcdl.torch.sharded.block import Aside, Block, Entry
 from hpcdl.torch.sharded.early import EarlyReduction
-from hpcdl.torch.sharded.incoming import Arrival
+from hpcdl.torch.sharded.incoming import Arrival, wait_for_all
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.ranks.channel import Channel
+
+LEAST_CAP_BYTES = 4 * MIB
+"""Over TCP a bucket's two calls take about 3 ms of the core that computes, whatever their length."""
+SHORTEST_BYTES = 64 << 10
+"""A shorter bucket, as of the biases between two large weights, joins the next."""
 
 _queues: weakref.WeakValueDictionary[tuple[str, int], CallQueue] = weakref.WeakValueDictionary()
 """By channel and number. Optimisers that live at the same time need communicators of their own."""
@@ -42,6 +50,7 @@ class Overlap:
         # Without the progress thread, a rank that blocks in MPI after the step would withhold its shard.
         modules = () if model is None else model.modules()
         self._defers = has_threads() and not any(isinstance(each, torch.jit.ScriptModule) for each in modules)
+        _finish_at_the_end()
         self._arrivals: list[Arrival] = []
         self._backward: list[Block] = []
         self._forward: list[Block] = []
@@ -50,12 +59,11 @@ class Overlap:
         """Divide parameters of one type and device into buckets, in the order in which backward should fill them."""
         places = {} if self._model is None else {each: place for place, each in enumerate(self._model.parameters())}
         entries = sorted(entries, key=lambda each: places.get(each.parameter, len(places)))
-        sizes = [each.parameter.nbytes for each in entries]
+        parameters = [each.parameter for each in entries]
         if self._cap_mb is None:
-            caps = bucket_caps(sizes, len(self._channel.nodes), 0 if elementwise else self._channel.size)
+            groups = default_buckets(parameters, len(self._channel.nodes), 0 if elementwise else self._channel.size)
         else:
-            caps = Caps(int(self._cap_mb * MIB))
-        groups = group([each.parameter for each in entries], *caps)
+            groups = group(parameters, int(self._cap_mb * MIB))
         return [[entries[number] for number in reversed(numbers)] for numbers in groups]
 
     def aside(self, rail: MPI.Intracomm, *, shares: bool) -> Aside:
@@ -97,6 +105,29 @@ class Overlap:
         self._arrivals = []
 
 
+def _wait_quietly() -> None:
+    with suppress(Exception):  # a later use raises it again
+        wait_for_all()
+
+
+@cache
+def _finish_at_the_end() -> None:
+    """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait."""
+    from mpi4py import MPI
+
+    def finish(*_: object) -> None:
+        if os.getpid() == process:
+            _wait_quietly()
+            for queue in [*_queues.values()]:
+                queue.close()
+
+    process = os.getpid()
+    os.register_at_fork(before=_wait_quietly)
+    # Both run the last hook first, so before the engine ends. MPI_Finalize deletes the attributes of COMM_SELF.
+    atexit.register(finish)
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=finish), True)
+
+
 def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[int]:
     """Return the blocks' numbers in reverse, but a module's own parameters before those of its children."""
     numbers = {entry.parameter: number for number, block in enumerate(backward) for entry in block.entries}
@@ -107,14 +138,19 @@ def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[i
     return sorted(range(len(backward)), key=lambda number: (-turns[number], -number))
 
 
-def bucket_caps(sizes: Sequence[int], nodes: int, owners: int) -> Caps:
-    """Return the default caps for tensors of these bytes. `owners` is the number of ranks, if tensors stay whole."""
-    caps = default_caps(sum(sizes), nodes)
-    if not owners:
-        return caps
-    # With fewer than two typical tensors for each rank, a bucket would keep only some of the links busy.
-    ascending = sorted(sizes)
-    typical = next(
-        size for size, total in zip(ascending, accumulate(ascending), strict=True) if 2 * total >= sum(sizes)
-    )
-    return Caps(max(caps.each, 2 * owners * typical))
+def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> list[list[int]]:
+    """Return the parameters' numbers as `group` does. `owners` is the number of ranks if tensors stay whole, else 0."""
+    sizes = sorted(each.nbytes for each in parameters)
+    # Each half of the exchange sends half as much as an all-reduce, and a call takes as much processor time.
+    each, first, last = default_caps(sum(sizes), nodes)
+    caps = Caps(max(2 * each, LEAST_CAP_BYTES), first and 2 * first, last and 2 * last)
+    if owners:  # with fewer than two typical tensors for each rank, a bucket would keep only some of the links busy
+        typical = next(size for size, total in zip(sizes, accumulate(sizes), strict=True) if 2 * total >= sum(sizes))
+        caps = Caps(max(caps.each, 2 * owners * typical))
+    buckets: list[list[int]] = []
+    for numbers in group(parameters, *caps):
+        if buckets and sum(parameters[number].nbytes for number in buckets[-1]) < SHORTEST_BYTES:
+            buckets[-1] += numbers
+        else:
+            buckets.append(numbers)
+    return buckets

@@ -49,7 +49,7 @@ class Rail(NamedTuple):
     def reduce_scatter_to(self, out: Tensor, flat: Tensor, shards: Sequence[slice], *, keep: bool) -> Calls[None]:
         """Put the mean of this rank's shard into `out`. `flat` is just the shards; with `keep` it is only read."""
         if _are_equal(shards) and not self._is_narrow(flat):
-            yield call("reduce_scatter", flat, self.comm, op="mean", algorithm=self.algorithm, out=out)
+            yield call("reduce_scatter", flat, self.comm, op="mean", algorithm=self.algorithm, out=out, is_last=True)
             return
         flat, shards = flat.clone() if keep else flat, [shifted(each, shards[0].start) for each in shards]
         yield from self.reduce_scatter(flat, shards)
@@ -69,12 +69,12 @@ class Rail(NamedTuple):
             yield from wire.summing_to_root(rest, owner)
             rest.div_(size)
 
-    def allgather(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
-        """Copy each rank's own shard to all ranks."""
+    def allgather(self, flat: Tensor, shards: Sequence[slice], *, is_last: bool = False) -> Calls[None]:
+        """Copy each rank's own shard to all ranks. `is_last`: the caller makes no call after these."""
         if self.comm.size == 1:
             return
         if _are_equal(shards):
-            yield call("allgather", flat[_whole(shards)], self.comm, algorithm=self.algorithm)
+            yield call("allgather", flat[_whole(shards)], self.comm, algorithm=self.algorithm, is_last=is_last)
             return
         for parts in _common(flat, shards):
             staged = flat.new_empty(len(parts), len(parts[0]))

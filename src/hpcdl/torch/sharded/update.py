@@ -84,7 +84,7 @@ class Shards:
         return Piece(entry, span, values, values if self.elementwise else entry.parameter)
 
     def update(self, used: Collection[Entry], options: dict[str, Any], *, sums: bool) -> None:
-        """Step the pieces of the used parameters. With `sums` the node's gradients are averaged on the way.
+        """Step the pieces of the used parameters. With `sums` the means come from the blocks, and `.grad` stays local.
 
         `options` are further arguments of the step of an optimiser that gets whole tensors.
         """
