@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted test-gpu test-finetune scale cluster-test check format bench bench-standard bench-racks frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted test-gpu test-finetune scale cluster-test check format bench bench-speed bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -45,11 +45,14 @@ help: ## list the targets and variables
 	  'NP=4           ranks for run (as many as there are cores, 2 to 8)' \
 	  'ARGS=          more arguments, as in make run ARGS="--algorithm ring"' \
 	  'TESTS=tests    what to test, as in make test TESTS=tests/mpi ARGS="-k np3"' \
+	  'NAME=speed     the study: the collectives against MPI; steps, training against gloo; a wrong name lists all' \
 	  'MPI=mpich      or openmpi, or impi (Intel MPI), each in an environment of its own' \
 	  'MPIEXEC=       what starts the ranks, as in MPIEXEC="srun --mpi=pmi2"' \
 	  'PYTHON=        a python that has all it needs; then no environment is made'
+	@echo 'CONTRIBUTING.md has the targets for parts of the tests and the docs.'
 
-venv: $(READY) ## make the environment: .venv, or .venv-openmpi with MPI=openmpi, .venv-impi with MPI=impi
+# Make the environment: .venv, or .venv-openmpi with MPI=openmpi, .venv-impi with MPI=impi
+venv: $(READY)
 
 ifdef VENV
 $(READY): setup.py constraints.txt $(wildcard src/hpcdl/kernel/*.[ch])
@@ -75,7 +78,7 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	$(TRAIN) $(SHOWN) $(ARGS)
 	@printf '%s\n' '' 'What to try next:' \
 	  '  $(TRAIN) task.py' \
-	  '      a model and data of your own; examples/tasks/cnn.py is such a file' \
+	  '      a model and data of your own; examples/tasks/moons.py is such a file' \
 	  '  make test' \
 	  '      test the library, in about five minutes' \
 	  '  docs/tutorial/first-allreduce.md' \
@@ -84,23 +87,28 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
 	$(PYTHON) -m pytest $(TESTS) $(ARGS)
 
-test-rest: $(READY) ## run only the tests of test-thorough that make test leaves out
+# Run only the tests of test-thorough that make test leaves out
+test-rest: $(READY)
 	$(PYTHON) -m pytest --rest $(TESTS) $(ARGS)
 
-test-thorough: $(READY) ## run every test under one MPI, on 1 to 8 ranks: twenty minutes
+# Run every test under one MPI, on 1 to 8 ranks: twenty minutes
+test-thorough: $(READY)
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
 test-all: ## everything: test-thorough, Open MPI, the oldest versions, failed ranks, torch's own tests, SLURM (root): an hour
 	bash tests/all.sh
 
 test-numpy: TESTS = $(patsubst %,tests/mpi/test_%.py,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls)
-test-numpy: $(READY) ## test the collectives without the C kernel
+# Test the collectives without the C kernel
+test-numpy: $(READY)
 	HPCDL_KERNEL=0 $(PYTHON) -m pytest $(TESTS) $(ARGS)
 
-test-oldest: ## test the torch layer with the oldest versions that setup.py promises, in .venv-oldest: minutes
+# Test the torch layer with the oldest versions that setup.py promises, in .venv-oldest: minutes
+test-oldest:
 	bash tests/oldest.sh $(ARGS)
 
-planted: $(READY) ## mutation testing: list the mutants that the tests miss: an hour
+# Mutation testing: list the mutants that the tests miss: an hour
+planted: $(READY)
 	$(PYTHON) tests/planted/run.py $(ARGS)
 
 test-gpu: TESTS = tests/gpu
@@ -108,11 +116,13 @@ test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on e
 	PYTHON=$(PYTHON) tests/gpu/run.sh $(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
 test-finetune: TESTS = tests/finetune
-test-finetune: $(READY) ## install Transformers and its relatives, download distilgpt2 and fine-tune it for a few steps
+# Install Transformers and its relatives, download distilgpt2 and fine-tune it for a few steps
+test-finetune: $(READY)
 	$(if $(VENV),$(PYTHON) -m pip install --quiet --constraint constraints.txt transformers peft datasets torchdata torchmetrics)
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
-scale: $(READY) ## simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks
+# Simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks
+scale: $(READY)
 	$(PYTHON) benchmarks/scale.py $(ARGS)
 
 cluster-test: $(READY) ## bring up four hosts and SLURM, and run every job of jobs/ on them; needs root, minutes
@@ -129,68 +139,95 @@ format: $(READY) ## format the code
 	$(PYTHON) -m ruff check --fix .
 	$(PYTHON) -m ruff format .
 
-# Intel MPI's wheel does not exist for every platform.
-bench: ## time the collectives against three MPIs, also between hosts (root), 15 minutes, and write benchmarks/results/speed.md
+NAME    ?= speed
+FOLDERS := $(patsubst benchmarks/%/run.py,%,$(wildcard benchmarks/*/run.py))
+STUDIES := large-batch compression recommended sgd-variants federated slow-links frameworks scale calibrate survive-cost
+
+bench: ## run the study NAME, and write its page in benchmarks/results/; those between hosts need root
+	$(if $(filter $(NAME),speed standard $(FOLDERS) $(STUDIES)),,$(error NAME is one of speed standard $(FOLDERS) $(STUDIES), not $(NAME)))
+	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(STUDIES)),,bench-)$(NAME)
+
+$(FOLDERS:%=bench-%): bench-%:
+	@$(MAKE) --no-print-directory venv MPI=mpich
+	@$(MAKE) --no-print-directory venv MPI=openmpi
+	@$(if $(wildcard benchmarks/$*/requirements.txt),for venv in .venv .venv-openmpi; do \
+	  $$venv/bin/python -m pip install --quiet --constraint constraints.txt -r benchmarks/$*/requirements.txt || exit; done)
+	.venv/bin/python benchmarks/$*/run.py $(ARGS)
+
+# The collectives against three MPIs, 15 minutes. Intel MPI's wheel does not exist for every platform.
+bench-speed:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
 	@$(MAKE) --no-print-directory venv MPI=impi || echo 'Intel MPI could not be installed; measuring without it'
 	.venv/bin/python benchmarks/speed.py $(ARGS)
 
 # Under Intel MPI too where there is a .venv-impi.
-bench-standard: ## measure the standard set, half an hour, and write benchmarks/results/standard.md
+# Measure the standard set, half an hour, and write benchmarks/results/standard.md
+bench-standard:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
 	.venv/bin/python benchmarks/standard.py $(ARGS)
 
-large-batch: $(READY) ## train with large batches, LARS and 16 bits, a quarter of an hour, and write benchmarks/results/large-batch.md
+# Train with large batches, LARS and 16 bits, a quarter of an hour, and write benchmarks/results/large-batch.md
+large-batch: $(READY)
 	$(PYTHON) benchmarks/large_batch.py $(ARGS)
 
-compression: $(READY) ## train with each method of compression, a quarter of an hour, and write benchmarks/results/compression.md
+# Train with each method of compression, a quarter of an hour, and write benchmarks/results/compression.md
+compression: $(READY)
 	$(PYTHON) benchmarks/compression.py $(ARGS)
 
-recommended: $(READY) ## train with DGC and LARS against dense LARS, ten minutes, and write benchmarks/results/recommended.md
+# Train with DGC and LARS against dense LARS, ten minutes, and write benchmarks/results/recommended.md
+recommended: $(READY)
 	$(PYTHON) benchmarks/recommended.py $(ARGS)
 
-sgd-variants: $(READY) ## train in every mode, without and with a straggler, a quarter of an hour, and write benchmarks/results/sgd-variants.md
+# Train in every mode, without and with a straggler, a quarter of an hour, and write benchmarks/results/sgd-variants.md
+sgd-variants: $(READY)
 	$(PYTHON) benchmarks/sgd_variants.py $(ARGS)
 
-federated: $(READY) ## train federated rounds with and without compression, two minutes, and write benchmarks/results/federated.md
+# Train federated rounds with and without compression, two minutes, and write benchmarks/results/federated.md
+federated: $(READY)
 	$(PYTHON) benchmarks/federated.py $(ARGS)
 
-slow-links: $(READY) ## train by DiLoCo on four hosts with slow links (root), 35 minutes, and write benchmarks/results/slow-links.md
+# Train by DiLoCo on four hosts with slow links (root), 35 minutes, and write benchmarks/results/slow-links.md
+slow-links: $(READY)
 	$(PYTHON) benchmarks/slow_links.py $(ARGS)
 
-frameworks: ## train with Lightning, Transformers and others over gloo and hpcdl, ten minutes, and write benchmarks/results/frameworks.md
+# Train with Lightning, Transformers and others over gloo and hpcdl, ten minutes, and write benchmarks/results/frameworks.md
+frameworks:
 	python3 -m venv .venv-frameworks
 	.venv-frameworks/bin/python -m pip install --quiet --constraint constraints.txt --editable '.[mpich,torch]' \
 	  lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 pytorch-ignite==0.5.5 deepspeed==0.20.3
 	.venv-frameworks/bin/python benchmarks/frameworks.py
 
-survive-demo: $(READY) ## inject one failure of each kind and continue; with MPI=openmpi
+# Inject one failure of each kind and continue; with MPI=openmpi
+survive-demo: $(READY)
 	$(PYTHON) benchmarks/survive_soak.py --demo
 
-survive-soak: $(READY) ## kill a rank at every message, and 200 at random; long, with MPI=openmpi; ARGS=--hosts needs root
+# Kill a rank at every message, and 200 at random; long, with MPI=openmpi; ARGS=--hosts needs root
+survive-soak: $(READY)
 	$(PYTHON) benchmarks/survive_soak.py $(ARGS)
 
-survive-cost: $(READY) ## time all-reduces among survivors without failures; on four hosts, with MPI=openmpi and root
+# Time all-reduces among survivors without failures; on four hosts, with MPI=openmpi and root
+survive-cost: $(READY)
 	$(PYTHON) benchmarks/survive_cost.py $(ARGS)
 
-torch-suite: $(READY) ## run torch's own distributed tests over this backend, beside gloo; minutes
+# Run torch's own distributed tests over this backend, beside gloo; minutes
+torch-suite: $(READY)
 	$(PYTHON) tests/torch_distributed/suite.py $(ARGS)
 
 docs: $(READY) ## build the site of all pages, in site/index.html
 	$(PYTHON) -m sphinx -q -W --keep-going -c docs . site
 
-reference: $(READY) ## write the tables of docs/reference from the docstrings
+# Write the tables of docs/reference from the docstrings
+reference: $(READY)
 	$(PYTHON) docs/reference.py
 
-pictures: $(READY) ## redraw docs/pictures
+# Redraw docs/pictures
+pictures: $(READY)
 	$(PYTHON) docs/pictures.py
 
-bench-racks: $(READY) ## simulate auto on 64 to 2,048 nodes in SimGrid, 20 minutes, and write benchmarks/results/racks.md
-	$(PYTHON) benchmarks/racks/run.py $(ARGS)
-
-calibrate: $(READY) ## measure links and all-reduces here and on four hosts (root), predict them, and write benchmarks/results/prediction.md
+# Measure links and all-reduces here and on four hosts (root), predict them, and write benchmarks/results/prediction.md
+calibrate: $(READY)
 	$(PYTHON) benchmarks/calibrate.py $(ARGS)
 
 clean: ## remove caches and build products; the environments .venv* stay

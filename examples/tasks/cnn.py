@@ -1,4 +1,4 @@
-"""The built-in task `cnn`. To write your own, start from a copy of src/hpcdl/tasks/cnn.py."""
+"""The task of src/hpcdl/tasks/cnn.py: mpiexec -n 2 hpcdl train examples/tasks/cnn.py"""
 
 from hpcdl.tasks.cnn import data, loss, measure, model, optimizer
 

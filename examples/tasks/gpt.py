@@ -1,4 +1,4 @@
-"""The built-in task `gpt`. To write your own, start from a copy of src/hpcdl/tasks/gpt.py."""
+"""The task of src/hpcdl/tasks/gpt.py: mpiexec -n 2 hpcdl train examples/tasks/gpt.py"""
 
 from hpcdl.tasks.gpt import data, loss, measure, model, optimizer
 

@@ -175,6 +175,19 @@ def test_every_command_that_a_page_shows_is_there(tmp_path: Path, monkeypatch: p
     assert shown > 40
 
 
+def test_every_command_that_a_docstring_shows_is_there(tmp_path, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    shown = 0
+    for file in (*(ROOT / "src").rglob("*.py"), *(ROOT / "examples").rglob("*.py")):
+        docstrings = "\n".join(file.read_text(encoding="utf-8").split('"""')[1::2])
+        for line in re.findall(r"mpiexec -n \d+ hpcdl (.*)", docstrings):
+            words = shlex.split(re.sub(r"[][]|[)`].*|  .*|\\$", "", line))
+            if hasattr(arguments := parse(words), "line"):
+                check_train(arguments.line, tmp_path)
+            shown += 1
+    assert shown >= 5
+
+
 def test_what_looks_as_if_it_were_run_is_run() -> None:
     copied = {
         *(DOCS / "tutorial").iterdir(),

@@ -16,7 +16,7 @@ from hpcdl.train.recipe import Recipe  # noqa: E402
 pytestmark = pytest.mark.ranks(2, 3)
 SEEDS = [seed if seed < 15 and seed % 2 else pytest.param(seed, marks=pytest.mark.thorough) for seed in range(30)]
 FIXED_POINT = 2e-5
-"""Exact sums round each gradient to about 24 bits."""
+"""Exact sums round each gradient to about 38 bits."""
 
 
 def trained(case, comm, mode, steps=None, **options):

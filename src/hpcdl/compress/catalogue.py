@@ -25,7 +25,7 @@ METHODS = {
     "fp16": "half.fp16",
     "bf16": "half.bf16",
 }
-"""What makes each of them, by the name that `make` and hpcdl train --compress take. A new one is a line here."""
+"""What makes each of them, by the name that `make` and hpcdl train --compress take."""
 
 
 def maker(name: str) -> Callable[..., Method]:

@@ -1,4 +1,4 @@
-"""A small residual network with batch norm on handwritten digits: mpiexec -n 2 hpcdl train cnn"""
+"""A small residual network with batch norm on handwritten digits, as a task file."""
 
 from typing import Any
 

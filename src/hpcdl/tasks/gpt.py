@@ -1,4 +1,4 @@
-"""A small GPT whose scores share the weights of its embedding: mpiexec -n 2 hpcdl train gpt
+"""A small GPT whose scores share the weights of its embedding, as a task file.
 
 It learns Python, character by character, from the source of a module that is always there.
 """

@@ -1,4 +1,4 @@
-"""The only forward, backward and update in the house: whatever ranks do together, each of them learns so."""
+"""One rank's forward pass, backward pass and update, with loss scaling and clipping."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ MODES = {
     "federated": "averaged.Federated",
     "pipeline": "pipelined.Pipelined",
 }
-"""The trainer class of each mode, by the name that hpcdl train --mode takes."""
+"""The `Trainer` subclass of each mode that has one, by the name of --mode. `fit` runs all modes, also diloco."""
 
 _MODULES = {
     **dict(where.split(".")[::-1] for where in MODES.values()),

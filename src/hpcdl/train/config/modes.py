@@ -1,4 +1,4 @@
-"""The options and the strategy of each training mode. A new mode is a class and a line of the catalogue."""
+"""The options and the strategy of each training mode."""
 
 # ruff: noqa: RUF009 - option() returns a dataclass field
 
