@@ -58,9 +58,10 @@ def _bisect(group: Sequence[int], me: int, span: Span, leaf: Gather, most: int) 
         return _piece(span, size, me)
     ours, place, others = (group[:half], me, size - half) if me < half else (group[half:], me - half, half)
     held = yield from _bisect(ours, place, span, leaf, most)
-    number = _number(me, size, most)
+    places = _places(size, most)
+    number = places.index(me)
     mine = _piece(span, size, number)
-    peers = {each: group[_place(each, size, most)] for each in (number - 1, number + 1) if 0 <= each < size}
+    peers = {each: group[places[each]] for each in (number - 1, number + 1) if 0 <= each < size}
     sends = [Send(peer, overlap(held, _piece(span, size, each))) for each, peer in peers.items()]
     receives = [Reduce(peer, overlap(mine, _piece(span, others, each // 2))) for each, peer in peers.items()]
     merge: list[Step] = [*sends, *reversed(receives)]
@@ -74,28 +75,21 @@ def _piece(span: Span, parts: int, number: int) -> Span:
     return Span(lo + n * number // parts, lo + n * (number + 1) // parts)
 
 
-def _number(place: int, size: int, most: int) -> int:
-    """Return the piece that a place ends with: an even one in the first half, an odd one in the second."""
-    if size <= most:
-        return place
-    half = (size + 1) // 2
-    return 2 * _number(place, half, most) if place < half else 2 * _number(place - half, size - half, most) + 1
-
-
-def _place(number: int, size: int, most: int) -> int:
-    """The inverse of `_number`."""
-    if size <= most:
-        return number
-    half = (size + 1) // 2
-    return half + _place(number // 2, size - half, most) if number % 2 else _place(number // 2, half, most)
+@lru_cache(maxsize=64)
+def _places(size: int, most: int) -> list[int]:
+    """Return the place that ends with each piece: even pieces go to the first half, odd ones to the second."""
+    places, half = [*range(size)], (size + 1) // 2
+    if size > most:
+        places[::2], places[1::2] = _places(half, most), [half + place for place in _places(size - half, most)]
+    return places
 
 
 def _owners(size: int, span: Span, part: Span, most: int) -> Iterator[tuple[int, Span]]:
-    lo = part.lo
-    while lo < part.hi:
-        number = ((lo - span.lo + 1) * size - 1) // span.size
-        hi = min(part.hi, _piece(span, size, number).hi)
-        yield _place(number, size, most), Span(lo, hi)
+    (lo, last), first, n, places = part, span.lo, span.size, _places(size, most)
+    while lo < last:
+        number = ((lo - first + 1) * size - 1) // n
+        hi = min(last, first + n * (number + 1) // size)
+        yield places[number], Span(lo, hi)
         lo = hi
 
 

@@ -16,7 +16,7 @@ from ..draw.frames import Message, in_rounds
 from ..schedule import Function
 from ..whole import Schedule
 from .cost import Cost, Stage
-from .topology import Topology
+from .topology import Route, Topology
 
 OVERHEAD = 0.25
 """The share of alpha that each further message of a round adds (LogP's overhead); the rest of it overlaps.
@@ -55,23 +55,38 @@ def _stage(messages: Sequence[Message], size: int, n: int) -> Stage:
     return Stage(1, max(counts.values()), busiest / n, distance, max(1, round(max(passing) / busiest)), block)
 
 
-@lru_cache(maxsize=4096)
 def weighted(algorithm: str | Function, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
     """Return the costs of an all-reduce's stages for n = 1, inside nodes and between them, without the additions.
 
     Of by_node and by_master these are only the stages between nodes, in which a node acts as one rank.
     """
+    (inside, between), count = _by_nodes(algorithm, sizes), len(sizes)
+    return _cost(inside, [Route(1, 1)] * len(inside)), _cost(between, [topology.route(each, count) for each in between])
+
+
+def _cost(stages: Sequence[Stage], routes: Sequence[Route]) -> Cost:
+    latencies = sent = 0.0
+    for stage, route in zip(stages, routes, strict=True):
+        latencies += stage.rounds * route.latency + OVERHEAD * (stage.messages - stage.rounds)
+        sent += stage.sent * route.sharing
+    return Cost(latencies, sent, 0)  # type: ignore[arg-type]
+
+
+@lru_cache(maxsize=1024)
+def _by_nodes(algorithm: str | Function, sizes: tuple[int, ...]) -> tuple[list[Stage], list[Stage]]:
+    """Return the stages that stay inside nodes, and the others as stages of whole nodes."""
     outer, flat = ("", None) if callable(algorithm) else resolve(algorithm)
-    count, each, size = len(sizes), 1 if outer else max(sizes), len(sizes) if outer else sum(sizes)
-    even, near, far = each * count == size, [0.0, 0.0], [0.0, 0.0]
-    for stage in stages_of(FLAT[flat] if flat else find(algorithm), size):
-        further = OVERHEAD * (stage.messages - stage.rounds)
-        if count == 1 or (even and not stage.leaving(each, size)):
-            near = [near[0] + stage.rounds + further, near[1] + stage.sent]
+    each, size = (1, len(sizes)) if outer else (max(sizes), sum(sizes))
+    stages, is_even = stages_of(FLAT[flat] if flat else find(algorithm), size), each * len(sizes) == size
+    if each == 1:
+        return [], stages
+    inside, between = [], []
+    for stage in stages:
+        if is_even and not stage.leaving(each, size):
+            inside.append(stage)
             continue
-        block = stage.block // each if even and stage.block % each == 0 else 0
-        by_nodes = stage._replace(distance=-(-stage.distance // each), flows=-(-stage.flows // each), block=block)
-        latency, sharing = topology.route(by_nodes, count)
-        senders = min(stage.flows, each, size - each)  # on one node's link
-        far = [far[0] + stage.rounds * latency + further, far[1] + stage.sent * senders * sharing]
-    return Cost(near[0], near[1], 0), Cost(far[0], far[1], 0)  # type: ignore[arg-type]
+        rounds, messages, sent, distance, flows, block, _ = stage
+        sent *= min(flows, each, size - each)  # so many of a node's ranks use its link
+        block = block // each if is_even and block % each == 0 else 0
+        between.append(Stage(rounds, messages, sent, -(-distance // each), -(-flows // each), block))
+    return inside, between

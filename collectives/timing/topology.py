@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, fields
+from functools import lru_cache
 from math import isqrt, prod
 from typing import ClassVar, NamedTuple
 
@@ -102,14 +103,7 @@ class Torus(Topology):
 
     def sides_for(self, count: int) -> tuple[int, ...]:
         """Return the given sides, or those of the smallest torus for `count` nodes whose last side exceeds 1."""
-        if self.sides:
-            return self.sides
-        depth = max(side for side in range(1, round(count ** (1 / 3)) + 1) if count % side == 0)
-        if depth == 1:
-            return self.sides_for(count + 1)
-        area = count // depth
-        height = max(side for side in range(1, isqrt(area) + 1) if area % side == 0)
-        return area // height, height, depth
+        return self.sides or _cuboid(count)
 
     def route(self, stage: Stage, count: int) -> Route:
         """Routing is by dimension: where all nodes send k steps along a side, k messages share each cable."""
@@ -118,7 +112,7 @@ class Torus(Topology):
             rest, step = divmod(rest, side)
             # Some messages cross the end of a row, and so go one step further along the next side.
             carries = stage.distance % stride and stage.leaving(stride, count)
-            steps.append(max(min(each, side - each) for each in (step, step + bool(carries))))
+            steps.append(max(min(step, side - step), min(step + 1, side - step - 1) if carries else 0))
             stride *= side
         sharing: float = max(1, min(stage.flows, max(steps)))
         if stage.two_way and stage.block and stage.block % sides[0] == 0:
@@ -134,6 +128,16 @@ class Torus(Topology):
 
     def __str__(self) -> str:
         return f"torus:{'x'.join(map(str, self.sides))}" if self.sides else "torus"
+
+
+@lru_cache(maxsize=64)
+def _cuboid(count: int) -> tuple[int, int, int]:
+    depth = max(side for side in range(1, round(count ** (1 / 3)) + 1) if count % side == 0)
+    if depth == 1:
+        return _cuboid(count + 1)
+    area = count // depth
+    height = max(side for side in range(1, isqrt(area) + 1) if area % side == 0)
+    return area // height, height, depth
 
 
 SWITCH = Topology()

@@ -117,7 +117,7 @@ def _is_guessing(shape: Shape, links: Links) -> bool:
 def _regrets(names: list[str], collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> dict[str, float]:
     """Return each algorithm's largest ratio to the fastest of them, over the likely networks."""
     worst = dict.fromkeys(names, 1.0)
-    for topology in LIKELY:
+    for topology in LIKELY if len(names) > 1 else ():
         times = {
             name: predict(name, collective, nbytes, shape, kind, links._replace(topology=topology)) for name in names
         }
