@@ -30,23 +30,24 @@ def bisection(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 
 def rings(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """The same with rings of about sqrt(p) neighbours: nearly all data travels to the next rank."""
+    """The same with rings of about sqrt(p) neighbours: nearly all data travels two ranks at most."""
     return _bisect(group, me, span, two_way_ring, ring_ranks(len(group)))
 
 
 def two_way_ring(group: Sequence[int], me: int, span: Span) -> Rounds:
     """Each block's terms travel to its owner the shorter way round, which takes half the rounds of `ring`.
 
-    Each direction needs half a cable, so two rings lose nothing if static routing gives them the same uplink.
+    The ring goes out along the even places and back along the odd ones, so that no message travels further than two.
+    Each direction needs half a cable, and a rack's messages to its neighbours take different uplinks.
     """
     size = len(group)
+    circle = [*range(0, size, 2), *reversed(range(1, size, 2))]
+    start = circle.index(me)
+    ahead = circle[start:] + circle[:start]  # ahead[-1] is behind me
     for rest in range(size // 2, 0, -1):
         ways = (1, -1) if 2 * rest < size else (1,)
-        sends = [Send(group[(me + way) % size], block(span, size, (me + way * rest) % size)) for way in ways]
-        yield (
-            *sends,
-            *(Reduce(group[(me - way) % size], block(span, size, (me + way * (rest - 1)) % size)) for way in ways),
-        )
+        sends = [Send(group[ahead[way]], block(span, size, ahead[way * rest])) for way in ways]
+        yield *sends, *(Reduce(group[ahead[-way]], block(span, size, ahead[way * (rest - 1)])) for way in ways)
     return block(span, size, me)
 
 
@@ -112,7 +113,7 @@ def _chain(size: int, most: int, leaf: Callable[[int], Stage], *, aligned: bool 
     small, large = size // 2, (size + 1) // 2
     halves = [_chain(half, most, leaf, aligned=aligned and small == large) for half in (large, small)]
     merge = Stage(2, 2 if small == large else 4, 2 * (1 / small - 1 / size), large, large, block)
-    return (*max(halves, key=lambda stages: _cost(stages, 1).sent), merge)
+    return (*max(halves, key=_sent), merge)
 
 
 def _direct_stage(size: int) -> Stage:
@@ -121,8 +122,8 @@ def _direct_stage(size: int) -> Stage:
 
 
 def _ring_stage(size: int) -> Stage:
-    """The longest messages are those that close the ring."""
-    return Stage(size // 2 * 2, 2 * (size - 1), 2 * (size - 1) / size, size - 1, 1, two_way=size > 2)
+    """Two messages of half a rank's data pass any point."""
+    return Stage(size // 2 * 2, 2 * (size - 1), 2 * (size - 1) / size, min(2, size - 1), 1)
 
 
 def bisection_stages(size: int) -> list[Stage]:
@@ -135,9 +136,12 @@ def rings_stages(size: int) -> list[Stage]:
     return [*_chain(size, ring_ranks(size), _ring_stage)]
 
 
+def _sent(stages: Sequence[Stage]) -> float:
+    return sum([stage.sent for stage in stages])
+
+
 def _cost(stages: Sequence[Stage], n: float) -> Cost:
-    sent = n * sum(stage.sent for stage in stages)
-    return Cost(sum(stage.messages for stage in stages), sent, sent / 2)
+    return Cost(sum([stage.messages for stage in stages]), n * _sent(stages), n * _sent(stages) / 2)
 
 
 def bisection_cost(size: int, n: float) -> Cost:

@@ -33,8 +33,6 @@ class Stage(NamedTuple):
     """How many messages pass between two neighbouring places at once, in one direction: 1 in a ring or a tree."""
     block: int = 0
     """If not 0, no message crosses a multiple of this many places."""
-    two_way: bool = False
-    """Whether a rank sends half to the place on its left, and half to the one on its right."""
 
     def leaving(self, rack: int, size: int) -> int:
         """Return how many messages leave the busiest rack at once, if `size` places fill racks of `rack`."""

@@ -85,7 +85,7 @@ def _by_nodes(algorithm: str | Function, sizes: tuple[int, ...]) -> tuple[list[S
         if is_even and not stage.leaving(each, size):
             inside.append(stage)
             continue
-        rounds, messages, sent, distance, flows, block, _ = stage
+        rounds, messages, sent, distance, flows, block = stage
         sent *= min(flows, each, size - each)  # so many of a node's ranks use its link
         block = block // each if is_even and block % each == 0 else 0
         between.append(Stage(rounds, messages, sent, -(-distance // each), -(-flows // each), block))

@@ -60,7 +60,7 @@ class FatTree(Topology):
         """A message that leaves its rack crosses four cables, and shares the uplinks."""
         # A group that straddles racks sends through both ends of a rack, and static routes load uplinks unevenly:
         # between 1 and 2 times the flows share them.
-        leaving = stage._replace(flows=stage.flows * 3 // 2).leaving(self.nodes, count)
+        leaving = stage.leaving(self.nodes, count) and min(stage.flows * 3 // 2, self.nodes, count - self.nodes)
         return Route(2 if leaving else 1, max(1, leaving / self.uplinks))
 
 
@@ -85,11 +85,11 @@ class Dragonfly(Topology):
 
     def route(self, stage: Stage, count: int) -> Route:
         """Routing is minimal: all messages between two groups meet at one router of each."""
-        router, chassis, group = (
-            stage.leaving(nodes, count) for nodes in (self.nodes, self.nodes * self.routers, self.group)
-        )
+        row = self.nodes * self.routers
+        router, chassis = stage.leaving(self.nodes, count), stage.leaving(row, count)
+        group = stage.leaving(row * self.chassis, count)
         cables = 2 + bool(router) + (bool(chassis) and self.chassis > 1) + 2 * bool(group)
-        to_gateway = min(group, self.nodes * self.routers) / self.chassis_cables if self.chassis > 1 else 0
+        to_gateway = min(group, row) / self.chassis_cables if self.chassis > 1 else 0
         return Route(cables / self.cables, max(1, router, group / self.uplinks, to_gateway))
 
 
@@ -115,10 +115,9 @@ class Torus(Topology):
             steps.append(max(min(step, side - step), min(step + 1, side - step - 1) if carries else 0))
             stride *= side
         sharing: float = max(1, min(stage.flows, max(steps)))
-        if stage.two_way and stage.block and stage.block % sides[0] == 0:
-            sharing = 0.5  # a ring of whole rows has a cable for each direction
-        elif not stage.two_way and stage.flows == 1 and stage.distance == count - 1 and count % sides[0]:
-            sharing = 1.5  # a ring that ends within a row closes over a cable that it uses, in one half of two
+        if stage.flows == 1 and stage.distance == count - 1:
+            # A ring that ends within a row closes over cables that it uses: in one of its halves it waits at each.
+            sharing = max(1, (1 + steps[0]) / 2)
         return Route(max(1, sum(steps)), sharing)
 
     def check(self, count: int) -> None:

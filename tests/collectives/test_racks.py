@@ -47,6 +47,11 @@ def test_bisection_sends_little_far_in_few_rounds(size: int) -> None:
     assert sum(step.span.size for rank, step in sends(whole) if rank < half <= step.peer) == n
 
 
+def test_no_message_closes_a_ring_of_rings_from_afar() -> None:
+    whole = schedule("rings", 37, 1 << 12)  # rings of 9 and 10
+    assert {abs(step.peer - rank) for rank, step in sends(whole) if (rank < 10) and step.peer < 10} == {1, 2}
+
+
 def test_bisection_is_within_7_percent_of_the_least_data_on_any_number_of_ranks() -> None:
     assert all(find("bisection").cost(size, 1).sent <= 1.07 * 2 * (size - 1) / size for size in range(1, 2049))
 

@@ -118,9 +118,8 @@ def _regrets(names: list[str], collective: str, nbytes: int, shape: Shape, kind:
     """Return each algorithm's largest ratio to the fastest of them, over the likely networks."""
     worst = dict.fromkeys(names, 1.0)
     for topology in LIKELY if len(names) > 1 else ():
-        times = {
-            name: predict(name, collective, nbytes, shape, kind, links._replace(topology=topology)) for name in names
-        }
+        cabled = links._replace(topology=topology)
+        times = {name: predict(name, collective, nbytes, shape, kind, cabled) for name in names}
         if least := min(times.values()):
             worst = {name: max(worst[name], times[name] / least) for name in names}
     return worst
