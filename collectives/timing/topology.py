@@ -90,7 +90,9 @@ class Dragonfly(Topology):
         group = stage.leaving(row * self.chassis, count)
         cables = 2 + bool(router) + (bool(chassis) and self.chassis > 1) + 2 * bool(group)
         to_gateway = min(group, row) / self.chassis_cables if self.chassis > 1 else 0
-        return Route(cables / self.cables, max(1, router, group / self.uplinks, to_gateway))
+        # Simulated: a folded ring fills the cables between routers, which its messages between groups need too.
+        folded = (2 if group else 1.2) if router and _is_folded_ring(stage) else 1
+        return Route(cables / self.cables, max(folded, router, group / self.uplinks, to_gateway))
 
 
 @dataclass(frozen=True)
@@ -118,6 +120,9 @@ class Torus(Topology):
         if stage.flows == 1 and stage.distance == count - 1:
             # A ring that ends within a row closes over cables that it uses: in one of its halves it waits at each.
             sharing = max(1, (1 + steps[0]) / 2)
+        elif _is_folded_ring(stage) and sides[0] > 3:
+            # Simulated: its messages overlap on every cable and delay each other, most in a row of 4.
+            sharing = 2 if sides[0] == 4 else 1.5
         return Route(max(1, sum(steps)), sharing)
 
     def check(self, count: int) -> None:
@@ -127,6 +132,10 @@ class Torus(Topology):
 
     def __str__(self) -> str:
         return f"torus:{'x'.join(map(str, self.sides))}" if self.sides else "torus"
+
+
+def _is_folded_ring(stage: Stage) -> bool:
+    return stage.flows == 1 and stage.distance == 2 and stage.rounds > 2
 
 
 @lru_cache(maxsize=64)

@@ -63,7 +63,7 @@ def test_few_nodes_and_short_calls_keep_their_algorithms() -> None:
 def test_a_topology_changes_the_choice_and_is_named() -> None:
     shape = Shape((1,) * 2048, True)
     found = {each: explained("allreduce", 25 << 20, shape, table=with_topology(FAST, each)) for each in (None, *LIKELY)}
-    assert [found[each].chosen for each in (None, SWITCH, Torus())] == ["rings", "bine", "rings"]
+    assert [found[each].chosen for each in (None, SWITCH, Torus())] == ["bine", "bine", "rings"]
     assert "the topology is unknown" in found[None].why.lower()
     assert "The topology is fat-tree:nodes=24,uplinks=6" in found[FatTree()].why
 
