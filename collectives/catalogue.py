@@ -115,19 +115,22 @@ def resolve(name: str) -> tuple[str, str]:
     (('by_node', 'folded'), ('by_master', 'ring'), ('', 'tree'))
     """
     # Anything but a ValueError would escape the check of a call's arguments, and hang the other ranks: so str().
-    outer, colon, inner = str(name).partition(":")
+    return _resolved(str(name))
+
+
+@lru_cache(maxsize=256)
+def _resolved(name: str) -> tuple[str, str]:
+    outer, colon, inner = name.partition(":")
     outer = ALIASES.get(outer, outer)
     if outer in HIERARCHICAL:
         flat = ALIASES.get(inner, inner) if colon else "ring"
     else:
-        outer, flat = "", ALIASES.get(str(name), str(name))
+        outer, flat = "", ALIASES.get(name, name)
     if flat not in FLAT:
         known = [*ALGORITHMS, *ALIASES]
-        if ".py:" in str(name):
+        if ".py:" in name:
             raise ValueError(f"{name!r} is for command lines: in Python, import the function and pass it")
-        close = get_close_matches(
-            str(name), [*known, *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in FLAT)], 1
-        )
+        close = get_close_matches(name, [*known, *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in FLAT)], 1)
         raise ValueError(
             f"no algorithm is called {name!r}; {f'did you mean {close[0]}? There' if close else 'there'} are "
             f"{', '.join(known)}, and {' and '.join(f'{outer}:X' for outer in HIERARCHICAL)} with X one of "

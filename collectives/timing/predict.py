@@ -63,7 +63,8 @@ def _routed_parts(name: str | Function, sizes: tuple[int, ...], topology: Topolo
     if callable(name):
         return near._replace(added=find(name).cost(sum(sizes), 1).added), far
     inside, between = parts(name, sizes)
-    return inside if resolve(name)[0] else near._replace(added=inside.added), far._replace(added=between.added)
+    near = inside if resolve(name)[0] else Cost(near.messages, near.sent, inside.added)
+    return near, Cost(far.messages, far.sent, between.added)
 
 
 def _flat_parts(flat: str, size: int, count: int, largest: int, aligned: bool) -> tuple[Cost, Cost]:
@@ -89,4 +90,4 @@ def _flat_parts(flat: str, size: int, count: int, largest: int, aligned: bool) -
 
 
 def _crowded(cost: Cost, crowd: float) -> Cost:
-    return cost._replace(sent=cost.sent * crowd)
+    return Cost(cost.messages, cost.sent * crowd, cost.added)

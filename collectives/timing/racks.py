@@ -16,7 +16,7 @@ from ..draw.frames import Message, in_rounds
 from ..schedule import Function
 from ..whole import Schedule
 from .cost import Cost, Stage
-from .topology import Route, Topology
+from .topology import DIRECT, SWITCH, Route, Topology
 
 OVERHEAD = 0.25
 """The share of alpha that each further message of a round adds (LogP's overhead); the rest of it overlaps.
@@ -61,7 +61,8 @@ def weighted(algorithm: str | Function, sizes: tuple[int, ...], topology: Topolo
     Of by_node and by_master these are only the stages between nodes, in which a node acts as one rank.
     """
     (inside, between), count = _by_nodes(algorithm, sizes), len(sizes)
-    return _cost(inside, [Route(1, 1)] * len(inside)), _cost(between, [topology.route(each, count) for each in between])
+    routes = [DIRECT] * len(between) if topology is SWITCH else [topology.route(each, count) for each in between]
+    return _cost(inside, [DIRECT] * len(inside)), _cost(between, routes)
 
 
 def _cost(stages: Sequence[Stage], routes: Sequence[Route]) -> Cost:

@@ -28,6 +28,9 @@ class Route(NamedTuple):
     sharing: float
 
 
+DIRECT = Route(1, 1)
+
+
 @dataclass(frozen=True)
 class Topology:
     """One switch that connects all nodes at full bandwidth, and the base class of the other topologies."""
@@ -38,7 +41,7 @@ class Topology:
 
     def route(self, stage: Stage, count: int) -> Route:
         """Return the worst route of a stage among the first `count` nodes."""
-        return Route(1, 1)
+        return DIRECT
 
     def check(self, count: int) -> None:
         """Raise ValueError if there is no room for `count` nodes."""

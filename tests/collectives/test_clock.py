@@ -105,9 +105,9 @@ def test_on_equal_nodes_the_closed_forms_bound_the_clock_from_above() -> None:
         for name in collectives.names(sum(sizes), nodes=packed(sizes, range(sum(sizes)))):
             for nbytes in (64, 1 << 16, 1 << 24):
                 time = clock(name, sizes).time(nbytes, NEAR, FAR)
-                # The closed form counts with floats. Circulant's messages queue where ranks share a link,
-                # and bisection's pieces are rounded to elements.
-                close = 1.01 if name == "circulant" or name.endswith(("bisection", "rings")) else 1 + 1e-12
+                # The closed form counts with floats. Circulant's messages queue where ranks share a link.
+                # Where bisection merges uneven halves, a rank's two messages wait for different peers.
+                close = 1.03 if name.endswith(("bisection", "rings")) else 1.01 if name == "circulant" else 1 + 1e-12
                 assert time <= predicted(name, nbytes, sizes, NEAR, FAR) * close, (name, sizes)
 
 

@@ -12,7 +12,7 @@ from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.choosing.short import is_short
 from hpcdl.collectives import Cost, Link, Nodes, Topology, find, names, predicted, seconds
 from hpcdl.collectives.algorithms.by_node import numbered
-from hpcdl.collectives.catalogue import SCANS
+from hpcdl.collectives.catalogue import FLAT, SCANS
 from hpcdl.collectives.radix import exchanges, radix_cost
 from hpcdl.collectives.timing.topology import SWITCH
 
@@ -158,7 +158,7 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     if collective == "allreduce":
         return allreduce
     # One half of it; and another round where the pieces still have to be dealt to the ranks that want them.
-    in_order = find(name, shape.size, collective, shape.nodes).in_order
+    in_order = name in FLAT and FLAT[name].in_order
     dealt = name != "tree" if collective in ("reduce", "broadcast") else not in_order
     link = links.inside if len(shape.sizes) == 1 else links.between
     # Even pieces are dealt to two ranks at most.
