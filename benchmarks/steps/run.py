@@ -64,7 +64,9 @@ def measure(job: Job) -> dict[str, Any]:
         words = [str(folder / "python"), "-m", "mpi4py", str(HERE / "ranks.py"), job.model, job.ways, str(output)]
         words += ["--rounds", str(job.rounds), *["--padded"] * (job.layout != "2x1")]
         unbound = ["--bind-to", "none"] if job.mpi == "openmpi" else []
-        done = subprocess.run(hosts.mpiexec(job.mpi, folder, each, words, GLOO, unbound), timeout=1800)
+        # Linux shares the cores by session, and Open MPI leaves rank 0 in its caller's.
+        command = hosts.mpiexec(job.mpi, folder, each, words, GLOO, unbound)
+        done = subprocess.run(command, timeout=1800, start_new_session=True)
         if done.returncode:
             raise RuntimeError(f"{job.key}: status {done.returncode}")
         found: dict[str, Any] = json.loads(output.read_text())
