@@ -59,6 +59,7 @@ VARIABLES = {
     "HPCDL_INTERFACE": "ib0,eth0: where a job on several nodes has its watchdog and MASTER_ADDR; else all are tried",
     "HPCDL_JOBS": "FOLDER: the folder of env.sh, for a job of jobs/ that was copied elsewhere",
     "HPCDL_KERNEL": "0: copy and add with NumPy instead of the C kernel; slower, with the same bits",
+    "HPCDL_LAUNCH_SECRET": "TEXT: what the launchers of hpcdl run --nnodes know each other by; else a file at home",
     "HPCDL_NODES": "3+1 or 0,0,0,1: the ranks of COMM_WORLD behave as if on such nodes, for tests",
     "HPCDL_REBALANCE": "0: a slow or late node keeps its share of a streamed all-reduce; the bits are the same",
     "HPCDL_SHARED": "0: use messages only, and no shared memory",

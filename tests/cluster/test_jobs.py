@@ -285,3 +285,31 @@ def test_the_ranks_get_the_jobs_environment_whatever_sbatch_exports(slurm: Slurm
     job = slurm.submit("--export=NONE", ONE_A_NODE, "run.sbatch", "-c", program, cwd=tmp_path, env=variables())
     job.wait("COMPLETED")
     assert job.log().count("has True") == 2, job.log()
+
+
+GROUP = """
+import os, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+dist.all_reduce(x := torch.ones(1))
+print("rank", dist.get_rank(), "sum", int(x), os.uname().nodename, os.environ["SLURM_PROCID"], flush=True)
+dist.destroy_process_group()
+"""
+LAUNCHERS = """#!/bin/bash
+nodes=( $( scontrol show hostnames $SLURM_JOB_NODELIST ) )
+head_node_ip=$(srun --nodes=1 --ntasks=1 -w "${nodes[0]}" hostname --ip-address)
+srun $PYTHON -m hpcdl run --nnodes 2 --nproc_per_node 2 --rdzv_id 101 --rdzv_backend c10d \\
+    --rdzv_endpoint "$head_node_ip:29500" -m group || exit
+srun --nodes=1 --ntasks=1 -w "${nodes[1]}" $PYTHON -m hpcdl run --standalone --nproc_per_node=2 -m group
+"""
+
+
+def test_srun_may_start_one_launcher_a_node_as_for_torchtitan(slurm: Slurm, tmp_path: Path) -> None:
+    (tmp_path / "group.py").write_text(GROUP)
+    (script := tmp_path / "launchers.sbatch").write_text(LAUNCHERS)
+    options = "--nodes=2", "--ntasks=2", "--gpus-per-task=2", "--cpus-per-task=2", "--output=%x-%j.log"
+    env = variables(HOME=str(tmp_path), PYTHONPATH=os.environ.get("PYTHONPATH", ""), UCX_TLS="tcp,self,posix,cma")
+    job = slurm.submit(*options, script, cwd=tmp_path, env=env)
+    job.wait("COMPLETED")
+    both = [f"rank {rank} sum 4 {NAMES}{1 + rank // 2} {rank}" for rank in range(4)]
+    one = [f"rank {rank} sum 2 {NAMES}2 {rank}" for rank in range(2)]
+    assert sorted(re.findall("^rank . sum.*", job.log(), re.MULTILINE)) == sorted(both + one), job.log()

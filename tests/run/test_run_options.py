@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from hpcdl.ranks.launch import HYDRA, OWN_RUN_ID, TORCHRUN, classify
-from hpcdl.run.options import REFUSED, SHORT, SWITCHES, VALUED, UsageError, disagreement, escape, parse
+from hpcdl.run.nodes import tasks_as_launchers
+from hpcdl.run.options import OF_TORCHRUN, REFUSED, SHORT, SWITCHES, VALUED, UsageError, disagreement, escape, parse
 
 
 @pytest.mark.parametrize(
@@ -96,3 +97,45 @@ def test_our_run_id_is_not_taken_for_torchrun():
     ours = {"PMI_RANK": "0", "TORCHELASTIC_RUN_ID": "a", OWN_RUN_ID: "a"}
     assert classify(ours).by == HYDRA
     assert classify(ours | {"TORCHELASTIC_RUN_ID": "b"}).by == TORCHRUN
+
+
+def test_torchruns_variables_are_defaults_of_its_options(monkeypatch):
+    variables = {"NNODES": "2:3", "NPROC_PER_NODE": "4", "MODULE": "1", "STANDALONE": "0", "TEE": "3", "RDZV_ID": ""}
+    for name, value in variables.items():
+        monkeypatch.setenv(f"PET_{name}", value)
+    options = parse(["--nproc-per-node", "2", "a.b"])
+    assert (options.nodes, options.per_node, options.kind, options.logs.tee) == (range(2, 4), 2, "module", {None: 3})
+    assert parse(["--attempt=0", *escape(options.words())]).nodes == options.nodes
+    for name, value in ("PET_NODE_RANK", "x"), ("PET_LOCAL_ADDR", "a"), ("PET_STANDALONE", "yes"):
+        monkeypatch.setenv(name, value)
+        with pytest.raises(UsageError, match=name):
+            parse(["x.py"])
+        monkeypatch.delenv(name)
+
+
+def test_every_variable_of_the_installed_torchrun_is_read():
+    run = pytest.importorskip("torch.distributed.run")
+    read = {each.dest for each in run.get_args_parser()._actions if type(each).__name__ in ("env", "check_env")}
+    assert read <= {*OF_TORCHRUN.replace("-", "_").split()}
+
+
+SRUN = {"SLURM_STEP_ID": "1", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "1", "SLURM_STEP_NUM_NODES": "4"}
+PMI2 = SRUN | {"PMI_RANK": "1", "PMI_SIZE": "4", "PMI_JOBID": "7"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "launchers"),
+    [
+        ("--nnodes 4 --nproc-per-node 8", SRUN, 4),
+        ("--nnodes 2:8 --nproc-per-node 8", PMI2, 4),
+        ("--nnodes 4 --nproc-per-node 1", SRUN, 4),
+        ("--nnodes 4 --nproc-per-node 1", PMI2, None),
+        ("--nnodes 1:4 --nproc-per-node 2", PMI2 | {"SLURM_STEP_NUM_NODES": "2"}, None),
+        ("--nproc-per-node 8", SRUN, None),
+        ("--standalone --nproc-per-node 8", SRUN | {"SLURM_STEP_NUM_TASKS": "1", "SLURM_STEP_NUM_NODES": "1"}, 1),
+        ("--nnodes 2 --nproc-per-node 2", {"PMI_RANK": "0", "PMI_SIZE": "2", "MPI_LOCALNRANKS": "1"}, 2),
+        ("--nnodes 1:2 --nproc-per-node 2", {"PMI_RANK": "0", "PMI_SIZE": "2", "MPI_LOCALNRANKS": "2"}, None),
+    ],
+)
+def test_tasks_are_launchers_only_if_they_cannot_be_the_ranks(flags, variables, launchers):
+    assert tasks_as_launchers(parse([*flags.split(), "x.py"]), variables) == launchers

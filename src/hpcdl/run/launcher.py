@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shlex
 import shutil
 import signal
-import subprocess
+import socket
 import sys
-from pathlib import Path
+from collections.abc import Callable
 from typing import NoReturn
 
-from hpcdl.ranks.launch import under_launcher
+from hpcdl.errors import VariableError
+from hpcdl.ranks.launch import classify, under_launcher
+from hpcdl.run import nodes, supervisor
 from hpcdl.run.ending import STOPPED
 from hpcdl.run.logs import new_run_folder
-from hpcdl.run.options import HOSTS, MOST_RANKS, Options, UsageError, escape
+from hpcdl.run.options import MOST_RANKS, Options, UsageError, escape
+from hpcdl.run.rendezvous import Node, Rendezvous
 from hpcdl.run.script import missing
-
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-PR_SET_PDEATHSIG = 1
 
 
 def is_rank() -> bool:
@@ -30,15 +29,25 @@ def is_rank() -> bool:
 def launch_if_asked(options: Options) -> None:
     """Return only if this process is to run the program itself. Raise UsageError if the ranks cannot be started."""
     python = [_interpreter(options), *options.python[1:], "-m", "hpcdl.run"]
+    is_new, on_several = options.attempt is None, options.nodes and options.nodes[-1] > 1 and options.master_addr
+    tasks = nodes.tasks_as_launchers(options) if is_new else None
     asked = options.per_node or options.total or options.max_restarts or options.mpi_args
-    if options.attempt is not None or is_rank() or not asked:
+    if not tasks and (not is_new or is_rank() or not (asked or (options.nodes and options.nodes[0] > 1))):
         if options.python:
             _become([*python, *options.words()])
         return
-    if (options.nodes and options.nodes != range(1, 2)) or options.node_rank:
-        raise UsageError(
-            f"--nnodes and --node-rank cannot start ranks on other nodes; use one command for all: {HOSTS}"
-        )
+    if tasks or options.node_rank or on_several or (options.nodes and options.nodes[0] > 1):
+        sys.exit(_launch_with_others(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
+    count = _ranks_here(options)
+    words, vendor = supervisor.mpiexec()
+    if not os.environ.get("MPIEXEC"):  # torchrun starts more ranks than cores; under SLURM, Hydra would use all nodes
+        words += ["--oversubscribe"] if vendor == supervisor.OPEN_MPI else ["-ppn", str(count)] * bool(vendor)
+    start = [*words, *options.mpi_args, "-n", str(count), *python]
+    sys.exit(_attempts(options, lambda attempt: [*start, f"--attempt={attempt}", *escape(options.words())]))
+
+
+def _ranks_here(options: Options) -> int:
+    """Return how many ranks this node is to have, and make the folder for their logs."""
     count = options.per_node or options.total or 1
     if options.total not in (None, count):
         raise UsageError(f"-np {options.total} contradicts --nproc-per-node {count} on one node")
@@ -46,35 +55,66 @@ def launch_if_asked(options: Options) -> None:
         raise UsageError(f"at most {options.slots or MOST_RANKS} ranks can be started on this machine, got {count}")
     if problem := missing(options):
         raise UsageError(problem)
-    start = [*mpiexec(count), *options.mpi_args, "-n", str(count), *python]
     if folder := new_run_folder(options):
         options.flags.append(f"--log-run-folder={folder}")
-    for attempt in range(options.max_restarts + 1):
-        command = [*start, f"--attempt={attempt}", *escape(options.words())]
+    return count
+
+
+def _attempts(options: Options, command: Callable[[int], list[str]]) -> int:
+    """Run mpiexec until the ranks succeed or may not be restarted, and return its last status."""
+    attempt = 0
+    while True:
         if options.verbose:
-            print(shlex.join(command), file=sys.stderr, flush=True)
-        status, interrupted = _supervise(command)
+            print(shlex.join(command(attempt)), file=sys.stderr, flush=True)
+        status, interrupted = supervisor.supervise(command(attempt))
         if status in (0, STOPPED) or interrupted or attempt == options.max_restarts:
-            sys.exit(status)
-        restart = f"restart {attempt + 1} of {options.max_restarts}"
+            return status
+        attempt += 1
+        restart = f"restart {attempt} of {options.max_restarts}"
         print(f"hpcdl run: the ranks ended with status {status}; {restart}", file=sys.stderr, flush=True)
 
 
-def mpiexec(count: int) -> list[str]:
-    """Return the launcher with the options for `count` ranks here: $MPIEXEC, the one beside python, or on PATH."""
-    if words := shlex.split(os.environ.get("MPIEXEC", "")):
-        if not shutil.which(words[0]):
-            raise UsageError(f"MPIEXEC names {words[0]}, which was not found")
-        return words
-    found = shutil.which("mpiexec", path=str(Path(sys.executable).parent)) or shutil.which("mpiexec")
-    if not found:
-        raise UsageError("no mpiexec was found beside python or on PATH: name it in the variable MPIEXEC")
-    version = subprocess.run([found, "--version"], capture_output=True, text=True, stdin=subprocess.DEVNULL).stdout
-    if "Open MPI" in version or "OpenRTE" in version:
-        # torchrun and horovodrun run as root, start more ranks than cores, and bind no rank to a single core.
-        return [found, "--allow-run-as-root", "--oversubscribe", "--bind-to", "none"]
-    # In a SLURM allocation Hydra would deal the ranks out to all nodes.
-    return [found, "-ppn", str(count)] if "HYDRA" in version or "Intel" in version else [found]
+def _launch_with_others(options: Options, python: list[str], count: range | None) -> int:
+    """Be one of the launchers of so many nodes, and return the job's status."""
+    try:
+        if count is None or (options.node_rank or 0) >= count[-1]:
+            raise UsageError(f"--node-rank {options.node_rank} needs --nnodes {(options.node_rank or 0) + 1} or more")
+        if options.total:
+            raise UsageError("-np counts the ranks of one mpiexec: with --nnodes, pass --nproc-per-node")
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # while the others are awaited
+        return _with_others(options, python, count)
+    except (UsageError, VariableError) as error:  # under srun too, this process is no rank that could agree on it
+        print(f"hpcdl run: {error}", file=sys.stderr, flush=True)
+        return 2
+
+
+def _with_others(options: Options, python: list[str], count: range) -> int:
+    ranks, problem = 0, None
+    try:
+        ranks = _ranks_here(options)
+    except UsageError as error:
+        if count[-1] == 1:
+            raise
+        problem = str(error)  # which all launchers are to report
+    order = classify().rank if options.node_rank is None else options.node_rank
+    node, members = Node(socket.gethostname(), ranks, order, [count[0], count[-1]], problem), []
+    nodes.prepare_environment(python, escape(options.words()))
+    if count[-1] > 1:
+        rendezvous = Rendezvous(options, node)
+        if not (listeners := rendezvous.listeners()):
+            return nodes.follow(rendezvous.join())
+        members = rendezvous.gather(listeners, count)
+    first = nodes.First(ranks, members)
+    try:
+        with first.serving() as mpiexec:
+            start = [*mpiexec, *options.mpi_args, *nodes.AGENT, "rank"]
+            status = _attempts(options, lambda attempt: [*start, str(attempt)])
+    except UsageError as error:
+        first.end(refused=str(error))
+        raise
+    status = 1 if first.lost else status
+    first.end(status=status)
+    return status
 
 
 def _interpreter(options: Options) -> str:
@@ -87,30 +127,3 @@ def _interpreter(options: Options) -> str:
 def _become(command: list[str]) -> NoReturn:
     sys.stdout.flush()
     os.execvp(command[0], command)
-
-
-def _supervise(command: list[str]) -> tuple[int, bool]:
-    """Run mpiexec and forward signals to it. Return its status as a shell would, and whether it was told to end."""
-    received: list[int] = []
-    # In a session of its own, or it would get the terminal's Ctrl-C twice and kill the ranks at once.
-    process = subprocess.Popen(command, start_new_session=True, preexec_fn=_end_with_parent)
-
-    def forward(number: int, _: object) -> None:
-        if number in ENDING:
-            received.append(number)
-        # Hydra dies of SIGHUP and SIGQUIT without telling the ranks.
-        process.send_signal(signal.SIGTERM if number in (signal.SIGHUP, signal.SIGQUIT) else number)
-
-    for number in (*ENDING, signal.SIGUSR1, signal.SIGUSR2):
-        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-            signal.signal(number, forward)
-    status = process.wait()
-    if received and status in (0, received[0]):  # for ranks that the signal has killed, Hydra reports 0 or its number
-        status = -received[0]
-    return (128 - status if status < 0 else status), bool(received)
-
-
-def _end_with_parent() -> None:
-    """Have Linux send SIGTERM to mpiexec if this process is killed."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGTERM))

@@ -23,7 +23,7 @@ _EQUIVALENTS = {
         "use --log-dir DIR --tee 3, or pass an option of mpiexec by --mpi-args, such as Open MPI's --output timestamp"
     ),
     "--hostfile -hostfile": "use mpiexec -n RANKS -f FILE hpcdl run SCRIPT (Open MPI: --hostfile FILE)",
-    "--rdzv-conf --monitor-interval --start-timeout --shutdown-timeout --event-log-handler --disable-cache": (
+    "--monitor-interval --start-timeout --shutdown-timeout --event-log-handler --disable-cache": (
         "omit it; mpiexec starts, connects and monitors the ranks"
     ),
     "--signals-to-handle": "omit it; mpiexec forwards signals, and hpcdl.preemption handles them",
@@ -54,7 +54,7 @@ _EQUIVALENTS = {
 REFUSED = {flag: advice for flags, advice in _EQUIVALENTS.items() for flag in flags.split()}
 VALUED = (
     *("--backend", "--spawn", "--nproc-per-node", "--num-proc", "--nnodes", "--node-rank", "--hosts", "--mpi-args"),
-    *("--master-addr", "--master-port", "--rdzv-endpoint", "--rdzv-backend", "--rdzv-id", "--role"),
+    *("--master-addr", "--master-port", "--rdzv-endpoint", "--rdzv-backend", "--rdzv-id", "--rdzv-conf", "--role"),
     *("--max-restarts", "--start-method", "--attempt", "--log-run-folder"),
     *("--log-dir", "--redirects", "--tee", "--local-ranks-filter", "--logs-specs"),
     *("--duplicate-stdout-filters", "--duplicate-stderr-filters"),
@@ -65,6 +65,13 @@ SWITCHES = (
 )
 SHORT = {"-np": "--num-proc", "--np": "--num-proc", "-n": "--num-proc", "-H": "--hosts", "-h": "--help"}
 SHORT |= {"-m": "--module", "-r": "--redirects", "-t": "--tee"}
+OF_TORCHRUN = (
+    "nnodes nproc-per-node rdzv-backend rdzv-endpoint rdzv-id rdzv-conf standalone max-restarts monitor-interval "
+    "start-method event-log-handler role module no-python run-path log-dir redirects tee local-ranks-filter "
+    "duplicate-stdout-filters duplicate-stderr-filters node-rank master-addr master-port local-addr "
+    "signals-to-handle shutdown-timeout virtual-local-rank"
+)
+"""The options whose default torchrun reads from a variable, such as PET_NPROC_PER_NODE."""
 
 
 class UsageError(Exception):
@@ -111,6 +118,11 @@ class Options:
     slots: int | None = None
     master_addr: str | None = None
     master_port: str | None = None
+    usual_port: str = "29500"
+    """Where the launchers of several nodes meet if no port is named."""
+    join_s: float = 600.0
+    last_call_s: float = 30.0
+    """How long they wait for the least number of nodes, and then for more."""
     run_id: str = ""
     role: str = "default"
     max_restarts: int = 0
@@ -153,6 +165,8 @@ def parse(arguments: Sequence[str]) -> Options:
                 raise UsageError(f"{spelled} needs a value")
             value = words.pop(0)
         given[flag] = value
+    if "--attempt" not in given:  # else the launcher has passed them on as options
+        given = _from_variables(given) | given
     _apply(given, options)
     passed = {flag: value for flag, value in given.items() if flag not in ("--module", "--no-python")}
     if options.per_node:
@@ -160,6 +174,26 @@ def parse(arguments: Sequence[str]) -> Options:
     options.flags = [f"{flag}={value}" if flag in VALUED else flag for flag, value in passed.items()]
     _program(words, given, options)
     return options
+
+
+def _from_variables(given: dict[str, str]) -> dict[str, str]:
+    """Return the options that are not given and have a PET_ variable."""
+    found = {}
+    for name in OF_TORCHRUN.split():
+        flag, variable = f"--{name}", f"PET_{name.upper().replace('-', '_')}"
+        if flag in given or not (value := os.environ.get(variable)):
+            continue
+        if (flag in SWITCHES or name == "virtual-local-rank") and not _number(variable, value, 0):
+            continue
+        if flag in REFUSED:
+            raise UsageError(f"{variable} is not supported: {REFUSED[flag]}")
+        try:
+            if "--duplicate" not in flag:  # which need other options
+                _apply({flag: value}, Options())
+        except UsageError as error:
+            raise UsageError(f"{variable}: {error}") from None
+        found[flag] = value
+    return found
 
 
 def _flag(spelled: str) -> str:
@@ -193,7 +227,14 @@ def _apply(given: dict[str, str], options: Options) -> None:
         return _number(flag, given[flag], least) if flag in given else None
 
     options.backend, options.spawn = choice("--backend", "hpcdl", "gloo"), choice("--spawn", "once", "each")
-    choice("--rdzv-backend", "static", "c10d", advice=": the ranks find each other through mpiexec")
+    if choice("--rdzv-backend", "static", "c10d", advice=": the ranks find each other through mpiexec") == "c10d":
+        options.usual_port = "29400"
+    for setting in filter(None, given.get("--rdzv-conf", "").split(",")):
+        key, _, value = (each.strip() for each in setting.partition("="))
+        if key not in ("join_timeout", "timeout", "last_call_timeout"):
+            raise UsageError(f"--rdzv-conf takes join_timeout, timeout and last_call_timeout, got {key!r}: omit it")
+        seconds = _number(f"{key} of --rdzv-conf", value, 0)
+        setattr(options, "last_call_s" if key == "last_call_timeout" else "join_s", min(seconds, 10**8))
     choice("--start-method", "spawn", advice=": mpiexec starts each rank as a new process")
     options.help, options.verbose = "--help" in given, "--verbose" in given
     options.pass_local_rank = "--pass-local-rank" in given
@@ -351,7 +392,7 @@ def disagreement(options: Options, nodes: Sequence[Sequence[int]], rank: int) ->
         return (
             f"--nproc-per-node asks for {options.per_node} ranks on each node, but {started}, {len(nodes[node])} of "
             f"them on node {node}: start every rank by the launcher (mpiexec -n {(options.per_node or 0) * len(nodes)}"
-            f", srun --ntasks-per-node={options.per_node}), or omit the option"
+            f", srun --ntasks-per-node={options.per_node}), or one task a node with --nnodes, or omit the option"
         )
     if options.nodes and len(nodes) not in options.nodes:
         asked = f"{options.nodes[0]} node{'s' * (options.nodes[0] > 1)}"
