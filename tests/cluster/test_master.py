@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.hosts import ADDRESSES, Hosts, missing
+from cluster.hosts import ADDRESSES, NAMES, Hosts, missing
 from hpcdl.testing.launch import environment, is_open_mpi
 
 BIN = Path(sys.executable).parent
@@ -40,3 +40,34 @@ def test_all_ranks_get_the_master_address_without_further_mpi_calls_and_listen_o
         done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=100)
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.splitlines()) == [f"{ADDRESSES}1 ['{ADDRESSES}{host}']" for host in (1, 2)]
+
+
+STORE = """
+import os, sys
+from pathlib import Path
+import torch.distributed as dist
+import hpcdl.torch
+dist.init_process_group("hpcdl", *sys.argv[1:])
+rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+if dist.get_rank() == 0:
+    print([row[1].partition(":")[0] for row in rows if row[3] == "0A" and row[1].endswith(f":{29500:04X}")])
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize(
+    ("per_host", "runner", "arguments", "address"),
+    [
+        ([1, 1], ["-m", "hpcdl.run", "--rdzv-endpoint", f"{NAMES}1:29500"], [], "01004D0A"),
+        ([2], [], ["tcp://localhost:29500"], "0100007F"),
+    ],
+    ids=["a host's name", "without hpcdl run"],
+)
+def test_torchs_store_listens_only_where_the_ranks_look_for_it(per_host, runner, arguments, address):
+    pytest.importorskip("torch", reason="torch is not installed")
+    with Hosts(len(per_host)) as hosts:
+        program = [sys.executable, *runner, "-c", STORE, *arguments]
+        line = hosts.mpiexec("openmpi" if is_open_mpi() else "mpich", BIN, per_host, program)
+        done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=140)
+    assert (done.returncode, done.stdout) == (0, f"['{address}']\n"), done.stderr

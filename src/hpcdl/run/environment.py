@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import hpcdl
 from hpcdl.ranks.launch import OWN_RUN_ID, SRUN, TORCHRUN, classify, contradiction, cores_per_rank, wrong_size
+from hpcdl.ranks.waits import watched
 from hpcdl.run.store import confine
 from hpcdl.watching.addresses import addresses
 from hpcdl.watching.listeners import bind, bind_all, port_of
@@ -41,7 +42,7 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
             os.environ[name] = value
     address, port = master(world)
     launcher, own = classify().by, channel(world)
-    run_id = world.bcast(options.run_id or str(uuid.uuid4()))
+    run_id = watched(world).bcast(options.run_id or str(uuid.uuid4()))
     os.environ.update(
         rank_variables(world),
         GROUP_RANK=str(own.nodes.index(own.node)),
@@ -78,18 +79,32 @@ def rank_variables(world: MPI.Intracomm) -> dict[str, str]:
 def master(world: MPI.Intracomm) -> tuple[str, str]:
     """Where rank 0 will listen: as the user has it on rank 0, else at a free port of an address that all can reach."""
     own = [os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT")]
-    address, port = world.bcast(own)
+    address, port = watched(world).bcast(own)
     if world.rank == 0 and not port:
         # Bound, so that nobody else is given it, but not listening, so that torch's store may, once or several times.
         _reserved.append(bind("", reuse=True))
         port = str(_reserved[-1].getsockname()[1])
     one_node = hpcdl.local_size(world) == world.size
     address = address or reachable(world)
+    numeric = _resolved(world, address)
     if world.rank == 0:
-        confine(address, one_node=one_node)
-    port = world.bcast(port)
-    world.Barrier()  # over libfabric's TCP, a broadcast's root may return with data unsent, and torch will not call MPI
+        confine(address, numeric, one_node=one_node)
+    port = watched(world).bcast(port)
+    # Over libfabric's TCP, a broadcast's root may return with data unsent, and torch will not call MPI.
+    watched(world).Barrier()
     return address, port
+
+
+def _resolved(world: MPI.Intracomm, host: str) -> str | None:
+    """Return the one address that a host has for all nodes; None if they know it by several. A collective call."""
+    if ":" in host or host.replace(".", "").isdecimal():
+        return host
+    own: set[str] = set()
+    with suppress(OSError, UnicodeError):
+        if hpcdl.local_rank(world) == 0:
+            own = {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    found = set[str]().union(*watched(world).allgather(own))
+    return found.pop() if len(found) == 1 else None
 
 
 def reachable(world: MPI.Intracomm) -> str:
@@ -102,16 +117,16 @@ def reachable(world: MPI.Intracomm) -> str:
         for server in servers.values():
             stack.enter_context(server).listen(1024)  # it accepts nobody, so it holds no connection
         known: list[str]
-        known, port = world.bcast((own, port_of(servers)))
+        known, port = watched(world).bcast((own, port_of(servers)))
         reached = set(known)
         if hpcdl.local_rank(world) == 0:  # one of each host does
             reached = {address for address in known if _answers(address, port)}
-        everybody = world.allgather(reached)
+        everybody = watched(world).allgather(reached)
     good = [address for address in known if all(address in each for each in everybody)]
     if not good:
-        tried = ", ".join(known)
+        tried, host = ", ".join(known), watched(world).bcast(socket.gethostname())
         raise OSError(
-            f"not all hosts reach rank 0's host {world.bcast(socket.gethostname())} at one of its addresses ({tried}): "
+            f"not all hosts reach rank 0's host {host} at one of its addresses ({tried}): "
             "set MASTER_ADDR to one that they reach"
         )
     return good[0]

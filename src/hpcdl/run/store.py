@@ -24,14 +24,13 @@ def listening_descriptor(address: str, port: int = 0) -> tuple[int, int]:
         return bound.detach(), port
 
 
-def confine(address: str, *, one_node: bool) -> None:
-    """Have the stores that env:// and tcp:// start at this master address listen only there."""
+def confine(host: str, address: str | None, *, one_node: bool) -> None:
+    """Have the stores that env:// and tcp:// start on this master host listen only at its address, if that is known."""
     patched = bool(_addresses)
     if one_node:  # programs often set MASTER_ADDR themselves
         _addresses.update({"localhost": LOOPBACK[0]} | {each: each for each in LOOPBACK})
-    # A host name may resolve to another address here than on the other nodes.
-    if ":" in address or address.replace(".", "").isdecimal():
-        _addresses[address] = address
+    if address:
+        _addresses.setdefault(host, address)
     if _addresses and not patched:
         after_import("torch", _patch)
 

@@ -50,6 +50,12 @@ def spans_nodes(ranks: int, environ: Mapping[str, str] = os.environ) -> bool:
     return ranks > 1 and environ.get("SLURM_STEP_NUM_NODES", "1") != "1"
 
 
+def is_one_node(ranks: int, environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether the launcher says that all ranks of a job are on this node. Not every launcher says either."""
+    names = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "SLURM_STEP_NUM_NODES")
+    return any(name in environ for name in names) and not spans_nodes(ranks, environ)
+
+
 def _ipv4() -> Iterator[tuple[str, str]]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for _, name in socket.if_nameindex():

@@ -14,7 +14,9 @@ import hpcdl
 from hpcdl.errors import HpcdlError
 from hpcdl.ranks.launch import started_alone
 from hpcdl.run.environment import master, rank_variables
+from hpcdl.run.store import confine
 from hpcdl.torch.backend.start import check_numbers
+from hpcdl.watching.addresses import is_one_node
 
 NAP_S = 1e-3
 
@@ -26,6 +28,9 @@ def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, i
     """
     parts, world = urlparse(url), MPI.COMM_WORLD
     query, from_env = parse_qs(parts.query), parts.scheme == "env"
+
+    if world.rank == 0 and is_one_node(world.size):
+        confine("", None, one_node=True)
 
     def stated(name: str, argument: int) -> int | None:
         text = query.get(name, [""])[0] or (os.environ.get(name.upper(), "") if from_env else "")
