@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from hpcdl.logs import configure, logger
 from hpcdl.ranks import verdict
 from hpcdl.ranks.launch import crowding, started_alone
+from hpcdl.ranks.waits import waiting
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -63,9 +64,10 @@ def unwritable(*files: str | None) -> str | None:
 
 def rest(comm: MPI.Comm) -> None:
     """Wait for all, and leave the core to who still works, which may be on the same one."""
-    done = comm.Ibarrier()
-    while not done.Test():
-        time.sleep(0.001)
+    with waiting(comm, "Ibarrier"):
+        done = comm.Ibarrier()
+        while not done.Test():
+            time.sleep(0.001)
 
 
 def complain(comm: MPI.Comm | None, line: str) -> None:

@@ -12,6 +12,7 @@ import hpcdl
 from hpcdl.horovod import ops
 from hpcdl.horovod.sets import WORLD, ProcessSet
 from hpcdl.ranks.verdict import alike
+from hpcdl.ranks.waits import waiting
 
 Average, Sum, Min, Max, Product, Adasum = "mean", "sum", "min", "max", "prod", "adasum"
 global_process_set, is_initialized = WORLD, WORLD.included
@@ -64,7 +65,9 @@ def add_process_set(process_set: Any) -> ProcessSet:
     alike(communicator(), "process set", made.ranks)
     if made.ranks != sorted({*made.ranks} & {*range(size())}):
         raise ValueError(f"a process set must hold distinct ranks from 0 to {size() - 1}, got {made.ranks}")
-    made.open(communicator().Create(communicator().group.Incl(made.ranks)))
+    with waiting(communicator(), "Create"):
+        comm = communicator().Create(communicator().group.Incl(made.ranks))
+    made.open(comm)
     made.process_set_id = max((each.process_set_id or 0 for each in _sets), default=-1) + 1
     _sets.append(made)
     return made

@@ -3,8 +3,10 @@
     values = watched(comm).allgather(value)
     with waiting(comm, "Bcast"):
         comm.Bcast(array)
+    with waiting_for(comm, [0], "a server"):
+        comm.Recv(array, 0)
 
-They are recorded and counted, and send no extra message. All ranks must make the same call in the watched form.
+They send no extra message. Collectives are recorded and counted, so all ranks must make them in the watched form.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.watching.counts import Counted
+    from hpcdl.watching.peers import PeerWait
     from hpcdl.watching.server import Peer
 
 Comm = TypeVar("Comm", bound="MPI.Comm")
@@ -58,6 +61,24 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[N
         yield
     finally:
         operation[record.ENDED] = record.now()
+
+
+@contextmanager
+def waiting_for(comm: MPI.Comm, ranks: Sequence[int], what: str) -> Iterator[PeerWait]:
+    """Have the watchdog report a stall inside, and what these ranks do. For messages and polling: nothing is counted.
+
+    `what` follows the ranks in the report, as in "for rank 0, a server".
+    """
+    from hpcdl.watching import peers, watch
+
+    wait = peers.PeerWait(counts_of(comm), ranks, what)
+    if comm.size > 1:
+        watch.watch()
+    peers.waits.add(wait)
+    try:
+        yield wait
+    finally:
+        peers.waits.discard(wait)
 
 
 def counts_of(comm: MPI.Comm) -> Counted:

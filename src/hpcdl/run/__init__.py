@@ -2,6 +2,8 @@
 
     mpiexec -n 4 hpcdl run train.py --epochs 10         on the ranks of mpiexec or srun, on any number of nodes
     hpcdl run --nproc-per-node 4 train.py --epochs 10   in place of torchrun: starts 4 ranks on this machine
+    srun hpcdl run --nnodes 4 --nproc-per-node 8 --rdzv-endpoint HOST:29500 train.py
+                                                        in place of torchrun: once on each node, also without srun
     hpcdl run -np 4 python train.py --epochs 10         in place of horovodrun: the same
 
 SCRIPT is what python accepts: a file, a directory, a zip file, -m MODULE, -c CODE, or - for standard input. It runs as
@@ -14,9 +16,12 @@ Options, before SCRIPT:
   --nproc-per-node N        ranks per node: a number, cpu, gpu, xpu or auto
   -np N                     ranks in total
   --nnodes N, --node-rank R, --standalone, -H localhost:N
-                            under mpiexec or srun, these and the two above must match the ranks that were started
+                            where mpiexec or srun has started every rank, these and the two above must match them
   --master-addr HOST, --master-port PORT, --rdzv-endpoint HOST:PORT
-                            where rank 0 hosts torch's store (default: MASTER_ADDR and MASTER_PORT, else a free port)
+                            where rank 0 hosts torch's store (default: MASTER_ADDR and MASTER_PORT, else a free port),
+                            and where the launchers of several nodes meet
+  --rdzv-conf join_timeout=S,last_call_timeout=S
+                            how long they wait for all nodes (600), and for more than the least of --nnodes MIN:MAX (30)
   --rdzv-id ID, --role NAME the values of TORCHELASTIC_RUN_ID and ROLE_NAME
   --max-restarts N          start the ranks again after a failure, up to N times
   --tee N, --redirects N    copy or move stdout (1), stderr (2) or both (3) to a file for each rank; or by local rank,
@@ -30,7 +35,8 @@ Options, before SCRIPT:
   --pass-local-rank         pass --local-rank=R to the script, as torch.distributed.launch does without --use-env
   --spawn once|each         once (default): a program that starts its own workers does so once per node, and the ranks
                             run the workers of torch.multiprocessing.spawn; each: every rank starts its own
-Other options of torchrun and horovodrun are refused with their equivalent.
+PET_NNODES and torchrun's other variables are defaults for its options. Other options of torchrun and horovodrun are
+refused with their equivalent.
 """
 
 from __future__ import annotations
@@ -46,6 +52,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from hpcdl.preemption import keep_for_later
 from hpcdl.ranks.launch import started_alone
+from hpcdl.ranks.waits import watched
 from hpcdl.run import children, launcher, logs, script
 from hpcdl.run.ending import Ending
 from hpcdl.run.environment import master, prepare
@@ -85,7 +92,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _refuse(alone, 0)
     own = channel(world)
     problem = problem or disagreement(options, own.nodes, world.rank) or script.missing(options)
-    if problem := next(filter(None, world.allgather(problem)), None):
+    if problem := next(filter(None, watched(world).allgather(problem)), None):
         _refuse(problem, world.rank)
     try:
         log_folder = logs.attempt_folder(world, own.node, options)
@@ -117,8 +124,8 @@ def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_fol
     if options.pass_local_rank:
         options.program.insert(1, f"--local-rank={members.index(world.rank)}")
     if options.kind == "stdin":  # which launchers connect to rank 0 only
-        options.source = world.bcast(sys.stdin.buffer.read() if world.rank == 0 else None)
-        world.Barrier()  # as in master(): the program may never call MPI
+        options.source = watched(world).bcast(sys.stdin.buffer.read() if world.rank == 0 else None)
+        watched(world).Barrier()  # as in master(): the program may never call MPI
     with ending:
         script.run(options)
 

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.ranks.waits import watched
 from hpcdl.watching.ends import report, report_to_console, wait_until_read
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ class Ending(AbstractContextManager[None]):
     """A context around the program that passes its failure on to the job. Making one is a collective call."""
 
     def __init__(self, world: MPI.Intracomm) -> None:
-        self.world, self._leaving, self._pid = world, world.Dup(), os.getpid()
+        self.world, self._leaving, self._pid = world, watched(world).Dup(), os.getpid()
         self._rank = world.rank
         self.before_failure: Callable[[Any], None] = lambda code: None
         """Is called with the exit code before this rank waits for the others to exit."""

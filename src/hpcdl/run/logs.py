@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from string import Template
 from typing import TYPE_CHECKING
 
+from hpcdl.ranks.waits import watched
 from hpcdl.run import tee
 from hpcdl.run.options import STREAMS, Options, UsageError
 from hpcdl.watching.ends import also_report_to, wait_until_read
@@ -48,7 +49,7 @@ def attempt_folder(world: MPI.Intracomm, members: Sequence[int], options: Option
             folder = new_run_folder(options)
     except UsageError as error:
         problem = str(error)
-    folders, problems = zip(*world.allgather((folder, problem)), strict=True)
+    folders, problems = zip(*watched(world).allgather((folder, problem)), strict=True)
     if any(problems):
         raise UsageError(next(filter(None, problems)))
     return os.path.join(folders[members[0]], f"attempt_{options.attempt or 0}") if folders[members[0]] else ""

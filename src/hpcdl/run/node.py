@@ -26,6 +26,7 @@ from multiprocessing.connection import Connection, answer_challenge, deliver_cha
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from hpcdl.ranks.waits import watched
 from hpcdl.run.blocked import Blocked
 from hpcdl.run.ending import Ending
 
@@ -294,15 +295,15 @@ def _record_atexit() -> list[Any]:
 def connect(world: MPI.Intracomm, members: Sequence[int], ending: Ending) -> Parent | Copy:
     """Connect the ranks of each node; `members` are those of this one. A collective call."""
     # mpi4py holds the GIL in its first reduction of objects, so Blocked could not see a parent that waits there.
-    world.allreduce(0)
-    comm = world.Split(members[0], world.rank)
+    watched(world).allreduce(0)
+    comm = watched(world).Split(members[0], world.rank)
     index, size = comm.rank, comm.size
     links = _links(comm) if size > 1 else []
     member = Copy(index, size, links, ending) if index else Parent(size, links, ending)
     member.pids, member.ranks = comm.allgather(os.getpid()), comm.allgather(world.rank)
     comm.Free()
     if size < world.size:
-        member.across = world.Dup()
+        member.across = watched(world).Dup()
     return member
 
 
@@ -318,7 +319,7 @@ def _accept_rank(listener: socket.socket, token: bytes) -> socket.socket:
 
 def _links(comm: MPI.Comm) -> list[Link]:
     """Return the parent's links by local rank, or a copy's one link; none if a rank cannot reach the parent."""
-    name = f"hpcdl-{uuid.uuid4().hex}"
+    name, comm = f"hpcdl-{uuid.uuid4().hex}", watched(comm)
     process = multiprocessing.current_process()
     # With one key, the ranks can use each other's managers and fetch each other's file descriptors.
     address, key = comm.bcast(

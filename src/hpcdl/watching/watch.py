@@ -30,6 +30,7 @@ from hpcdl.watching.addresses import LOOPBACK, addresses, spans_nodes
 from hpcdl.watching.counts import Counted, cross, has_entered, name_of, steady_order
 from hpcdl.watching.ends import report, wait_until_read
 from hpcdl.watching.exits import NOTIFIED, Exits
+from hpcdl.watching.peers import stalls
 from hpcdl.watching.record import (
     ABOUT,
     ENDED,
@@ -170,6 +171,10 @@ class Watch:
         for key, (operation, waited_s) in waiting.items():
             if waited_s >= settings.STALL_S > 0:
                 self._stalled(self._channel(key), operation)
+        for text in stalls(self):
+            self._say(text)
+            if settings.STALL_ABORT:
+                end_job()
         self.relay.tick()
         for channel in copied(self.channels):
             self.exits.greet(channel)

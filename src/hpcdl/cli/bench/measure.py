@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl.arrays.host import HALVES
+from hpcdl.ranks.waits import waiting, watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -65,7 +66,7 @@ def timed(
     """
     began, (fewest, most_rounds) = perf_counter(), rounds
     once = measure(comm, competitors, rounds=1, repeat=1, warm_up=1)
-    round_s = max(comm.allgather(perf_counter() - began)) / 2
+    round_s = max(watched(comm).allgather(perf_counter() - began)) / 2
     quickest = min(found.seconds[0] for found in once.values())
     able = {key: each for key, each in competitors.items() if once[key].seconds[0] <= hopeless * quickest}
     block_s, most = min(BLOCK_S, seconds / fewest / len(able)), min(most_calls, MOST_CALLS)
@@ -95,14 +96,16 @@ def measure(
             call, clock = competitor.call, competitor.clock
             calls = repeat if isinstance(repeat, int) else repeat[key]
             competitor.prepare()
-            comm.Barrier()
-            began = clock()
-            for _ in range(calls):
-                call()
-            seconds[row, number] = (clock() - began) / calls
+            with waiting(comm, f"a block of {calls} calls of {key}"):  # MPI's own and a peer's are not watched
+                comm.Barrier()
+                began = clock()
+                for _ in range(calls):
+                    call()
+                seconds[row, number] = (clock() - began) / calls
             wrong[row, number] = competitor.wrong(calls)
-    comm.Allreduce(MPI.IN_PLACE, seconds, MPI.MAX)
-    comm.Allreduce(MPI.IN_PLACE, wrong, MPI.SUM)
+    with waiting(comm, "Allreduce"):
+        comm.Allreduce(MPI.IN_PLACE, seconds, MPI.MAX)
+        comm.Allreduce(MPI.IN_PLACE, wrong, MPI.SUM)
     return {key: Timed(seconds[row, warm_up:].tolist(), int(wrong[row].max())) for row, key in enumerate(competitors)}
 
 

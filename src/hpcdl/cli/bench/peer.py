@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcdl.cli.agreed import in_a_line, refuse_if
 from hpcdl.cli.bench.measure import NumPyArray
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -34,8 +35,8 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
     if comm.rank == 0:
         descriptor, port = listening_descriptor(host)
         store = meet(host, port, comm.size, True, wait_for_workers=False, master_listen_fd=descriptor)
-    port = comm.bcast(store and store.port)
-    comm.Barrier()  # as in master(): the broadcast must have left rank 0 before it waits in torch
+    port = watched(comm).bcast(store and store.port)
+    watched(comm).Barrier()  # as in master(): the broadcast must have left rank 0 before it waits in torch
     store = store or meet(host, port, comm.size, False)
     distributed.init_process_group(backend, store=store, rank=comm.rank, world_size=comm.size, **options)
     try:

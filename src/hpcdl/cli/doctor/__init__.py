@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from hpcdl.cli.agreed import in_a_line, refuse_if, rest, versions
 from hpcdl.cli.doctor import devices, launch, node, probe, settings, start
 from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, as_json, as_text, merged, several, status
-from hpcdl.cli.doctor.watch import STARTED, Child, End, watched
+from hpcdl.cli.doctor.watch import STARTED, Child, End
+from hpcdl.cli.doctor.watch import watched as in_child
 from hpcdl.ranks.launch import TORCHRUN, classify, contradiction
 from hpcdl.ranks.nodes import group_by, parse_nodes
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -57,7 +59,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Examine in a child process; if MPI ends that, or keeps it, this one says so."""
-    own = watched()
+    own = in_child()
     if isinstance(own, End):
         return start.report(own, arguments.json)
     return examine(arguments, own)
@@ -78,7 +80,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
     comm, (vendor, number) = MPI.COMM_WORLD, MPI.get_vendor()
     own.tell("agreeing on the arguments", **{STARTED: True})
     refuse_if(comm, None)  # a rank that was given a wrong argument says so in hpcdl.cli.main
-    quick, as_object = comm.bcast((arguments.quick, arguments.json))
+    quick, as_object = watched(comm).bcast((arguments.quick, arguments.json))
     by, size, mpi = classify(), comm.size, f"{vendor} {'.'.join(map(str, number))}"
     isolated = launch.alone(by, size, vendor)
 
@@ -91,12 +93,12 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
             findings.append(Finding(WARNING, "doctor", f"this check failed: {in_a_line(error)}"))
 
     own.tell("gathering what each rank sees")
-    ranks: list[Rank] = comm.allgather(about_rank(comm, mpi))
+    ranks: list[Rank] = watched(comm).allgather(about_rank(comm, mpi))
     hosts, nodes = list(dict.fromkeys(rank.host for rank in ranks)), group_by([rank.node for rank in ranks])
     mine = next(each for each in nodes if comm.rank in each)
     own.tell("computing")
     rest(comm)
-    speeds: list[float] = comm.allgather(probe.compute())
+    speeds: list[float] = watched(comm).allgather(probe.compute())
     own.tell("sharing memory")
     memory = shares_memory(comm, nodes, findings)
     own.tell("sending messages between nodes")
@@ -114,7 +116,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
     findings = [finding._replace(host=platform.node()) for finding in findings]
     own.tell("comparing what torch computes")
     rest(comm)
-    bits = comm.gather(seen.get("torch", {}).get("bits")) or []
+    bits = watched(comm).gather(seen.get("torch", {}).get("bits")) or []
     if comm.rank == 0:
         look(launch.about_launcher, by, size, vendor, launch.mpiexec_on_path() if size == 1 else ("", ""))
         look(launch.about_slurm, by, len(hosts), os.environ)
@@ -129,7 +131,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
             look(node.about_memory, *memory)
     own.tell("gathering what was found")
     rest(comm)
-    every = merged(chain.from_iterable(comm.gather(findings) or []), len(hosts))
+    every = merged(chain.from_iterable(watched(comm).gather(findings) or []), len(hosts))
     outcome, seconds = status(every), time.monotonic() - began
     if isolated and by.rank:
         outcome = 0  # all find the same: the one that the launcher calls rank 0 says it, and fails for all
@@ -139,7 +141,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
         where = f"{several(size, 'rank')} on {several(len(hosts), 'host')}"
         print(as_text(every, f"hpcdl doctor: {where}, {seconds:.1f} s"), flush=True)
     own.tell("ending")
-    return int(comm.bcast(outcome))
+    return int(watched(comm).bcast(outcome))
 
 
 def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
@@ -148,7 +150,7 @@ def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
 
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)]
     alike = {"MPI": mpi, **versions()} | {
-        name: value for name, value in os.environ.items() if name.startswith("HPCDL_")
+        name: value for name, value in os.environ.items() if name.startswith("HPCDL_") and "SECRET" not in name
     }
     return Rank(platform.node(), label(), cores, alike, contradiction(comm.rank, comm.size))
 
@@ -165,16 +167,16 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     except ValueError as error:
         findings.append(Finding(ERROR, "settings", " ".join(str(error).split()), command="unset HPCDL_NODES"))
         wrong = True
-    if any(comm.allgather(wrong)):
+    if any(watched(comm).allgather(wrong)):
         return None
     # A host's ranks that are not on one node, as far as its memory goes, are in containers of their own.
     mine = next(node for node in nodes if comm.rank in node)
-    hosts = [host for host, _ in set(comm.allgather((platform.node(), mine)))]
+    hosts = [host for host, _ in set(watched(comm).allgather((platform.node(), mine)))]
     apart = sorted({host for host in hosts if hosts.count(host) > 1})
-    own = comm.Split(mine[0], comm.rank)
+    own = watched(comm).Split(mine[0], comm.rank)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         reason = channel(own).no_memory
     own.Free()
     detached = f"ranks on {', '.join(apart)} do not see each other's memory" if apart else ""
-    return next(filter(None, comm.allgather(reason)), ""), detached
+    return next(filter(None, watched(comm).allgather(reason)), ""), detached

@@ -12,6 +12,7 @@ import numpy as np
 from hpcdl.choosing.units import show_seconds
 from hpcdl.cli.agreed import rest
 from hpcdl.cli.doctor.report import NOTE, OK, WARNING, Finding
+from hpcdl.ranks.waits import waiting_for
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -75,10 +76,12 @@ def links(comm: MPI.Intracomm, nodes: Nodes) -> dict[int, float]:
     for other in [ranks[0] for ranks in nodes if 0 not in ranks]:
         if comm.rank in (0, other):
             seconds = []
-            for _ in range(TRIES):
-                begin = time.perf_counter()
-                comm.Sendrecv_replace(buffer, other if comm.rank == 0 else 0)
-                seconds.append(time.perf_counter() - begin)
+            peer = other if comm.rank == 0 else 0
+            with waiting_for(comm, [peer], "to time messages with it"):
+                for _ in range(TRIES):
+                    begin = time.perf_counter()
+                    comm.Sendrecv_replace(buffer, peer)
+                    seconds.append(time.perf_counter() - begin)
             found[other] = LARGE / min(seconds)
         rest(comm)
     return found

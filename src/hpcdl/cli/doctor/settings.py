@@ -22,6 +22,13 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
             name = str(error).partition("=")[0]
             yield Finding(ERROR, "settings", str(error), "hpcdl refuses to start with it", f"unset {name}")
             del os.environ[name]
+    from hpcdl.watching.addresses import addresses
+
+    try:
+        addresses()
+    except ValueError as error:
+        yield Finding(ERROR, "settings", str(error), "hpcdl refuses to start with it", "unset HPCDL_INTERFACE")
+        settings.INTERFACE = ""
     for name in sorted(name for name in environ if name.startswith("HPCDL_") and name not in settings.VARIABLES):
         known = [each.removeprefix("HPCDL_") for each in settings.VARIABLES]  # the prefix would make all look alike
         near = difflib.get_close_matches(name.removeprefix("HPCDL_"), known, 1)

@@ -27,6 +27,7 @@ from hpcdl.cli.selftest import cases
 from hpcdl.cli.selftest.cases import Case, Finding, Here, Shelf
 from hpcdl.logs import logger
 from hpcdl.ranks.pending import keep_alive
+from hpcdl.ranks.waits import waiting, watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -131,7 +132,7 @@ def what_is_here(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
     """The layouts that all ranks can try, and their nodes."""
     from hpcdl.ranks.channel import channel
 
-    every = comm.allgather(cases.able(words))
+    every = watched(comm).allgather(cases.able(words))
     layouts = [each for each in every[0] if all(each in other for other in every)]
     if missing := sorted({layout for mine in every for layout in mine} - set(layouts)):
         logger.info(f"not all ranks can make arrays of {', '.join(missing)}, so these are left out")
@@ -168,7 +169,7 @@ def check_all(
             came = FAILED if not alike else REFUSED if finding.refused else PASSED
             counts[row(case), case.dtype, came] += 1
             if not alike:
-                every = comm.allgather((finding, platform.node()))
+                every = watched(comm).allgather((finding, platform.node()))
                 failures.append(failure(case, every))
                 if any(each.broken for each, _ in every):
                     # The old one may hold messages that nobody has taken.
@@ -179,7 +180,8 @@ def check_all(
 
 def new_shelf(comm: MPI.Intracomm) -> Shelf:
     """Arrays for a communicator of its own, on which the ranks have met: then who is missing can be told."""
-    own = comm.Dup()
+    with waiting(comm, "Dup"):
+        own = comm.Dup()
     hpcdl.barrier(own)
     return Shelf(own, own.size)
 
@@ -194,7 +196,7 @@ def exchange(comm: MPI.Intracomm, finding: Finding, clock_s: float) -> tuple[boo
     found = -2 if finding.problem else -1 if finding.refused else finding.bits
     mine, every = np.array([found, int(clock_s * 1e6)], np.int64), np.empty((comm.size, 2), np.int64)
     request = keep_alive(comm.Iallgather(mine, every))
-    while not request.Test():
+    while not request.Test():  # within the case's time limit
         time.sleep(0)  # the rank waited for may need this core
     return bool((every[:, 0] == every[0, 0]).all()) and every[0, 0] != -2, int(every[0, 1]) / 1e6
 

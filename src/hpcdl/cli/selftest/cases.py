@@ -21,6 +21,7 @@ from hpcdl.cli.bench.measure import PERIOD, NumPyArray, combined, drawn
 from hpcdl.collectives import Span
 from hpcdl.collectives.catalogue import FLAT
 from hpcdl.errors import UnsupportedArrayError
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -365,7 +366,7 @@ def judged(case: Case, wanted: Expectation, x: Arranged, out: Arranged | None, r
 def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
     """Nobody may leave before the last comes: then MPI's own barrier, which all begin first, is soon over too."""
     late = comm.size - 1
-    comm.Barrier()
+    watched(comm).Barrier()
     time.sleep(LATE_S if comm.rank == late else 0)
     every = comm.Ibarrier()
     if form == "plan":

@@ -154,7 +154,7 @@ class First(Server):
         values[slices[0]].copy_(self.shard.gathered())
         shards = [self.shard.states()] if states else []
         for line, where in zip(self.others, slices[1:], strict=True):
-            until(lambda line=line: line.arrived() or line.lost)  # type: ignore[misc]
+            line.wait(lambda line=line: line.arrived() or line.lost)  # type: ignore[misc]
             shards += [line.receive_object()] if states else []
             if line.lost:
                 raise server_lost(line.peer)

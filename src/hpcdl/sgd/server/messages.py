@@ -19,7 +19,7 @@ from torch import Tensor
 from hpcdl.arrays.device import HOST
 from hpcdl.errors import RankFailedError
 from hpcdl.ranks.pending import keep_alive, release_completed
-from hpcdl.ranks.waits import waiting
+from hpcdl.ranks.waits import waiting, waiting_for
 from hpcdl.sgd.pace import until
 from hpcdl.torch.objects import as_bytes
 
@@ -82,10 +82,22 @@ class Line:
     """
 
     def __init__(
-        self, comm: MPI.Comm, peer: int, length: int, dtype: torch.dtype, extra_bytes: int = 0, packed_bytes: int = 0
+        self,
+        comm: MPI.Comm,
+        peer: int,
+        length: int,
+        dtype: torch.dtype,
+        extra_bytes: int = 0,
+        packed_bytes: int = 0,
+        job: MPI.Comm | None = None,
+        role: str = "a server",
     ) -> None:
-        """A message holds `extra_bytes`, and a vector of this length or up to `packed_bytes` of a compressed one."""
+        """A message holds `extra_bytes`, and a vector of this length or up to `packed_bytes` of a compressed one.
+
+        A stall is reported with the peer's `role`, and with what it does if the watchdog knows `job`, the same ranks.
+        """
         self.comm, self.peer, self.lost = comm, peer, False
+        self._job, self._role = job or comm, role
         self._start = start = HEADER.size + -(-extra_bytes // 16) * 16
         vector, extra = slice(start, start + length * dtype.itemsize), slice(HEADER.size, HEADER.size + extra_bytes)
         size = max(vector.stop, start + packed_bytes)
@@ -116,6 +128,19 @@ class Line:
         """Post the receive of the next message."""
         self._tried(self._receive.Start)
 
+    def wait(self, done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: False) -> None:
+        """Poll for what the other rank is to do. The watchdog reports it if nothing happens for long."""
+        if done():
+            return
+        with waiting_for(self._job, [self.peer], self._role) as wait:
+
+            def attend() -> bool:
+                if happened := meanwhile():
+                    wait.restart()
+                return happened
+
+            until(done, attend)
+
     def has_room(self) -> bool:
         """Return whether the last send is complete, so that another message can be written."""
         return self.lost or bool(self._tried(self._leaving.Test))
@@ -125,7 +150,7 @@ class Line:
 
         A server does not wait here: a worker that asks again has received its last answer.
         """
-        until(self.has_room)
+        self.wait(self.has_room)
         return self.sent
 
     def send(self, header: Header, packed_bytes: int | None = None) -> None:
@@ -139,7 +164,8 @@ class Line:
 
     def send_object(self, value: object, tag: int = OBJECT_TAG) -> None:
         """Send a Python object of any size, which a message has announced. This blocks."""
-        self._tried(lambda: pkl5.Comm(self.comm).send(value, self.peer, tag))
+        with waiting_for(self._job, [self.peer], self._role):
+            self._tried(lambda: pkl5.Comm(self.comm).send(value, self.peer, tag))
 
     def has_object(self, tag: int) -> bool:
         """Return whether an object with this tag is waiting to be received."""
@@ -147,7 +173,8 @@ class Line:
 
     def receive_object(self, tag: int = OBJECT_TAG) -> Any:
         """Receive that object; None if the other rank has failed."""
-        return self._tried(lambda: pkl5.Comm(self.comm).recv(None, self.peer, tag))
+        with waiting_for(self._job, [self.peer], self._role):
+            return self._tried(lambda: pkl5.Comm(self.comm).recv(None, self.peer, tag))
 
     def close(self) -> None:
         """Cancel the receive. After an error a request is dropped without being freed: Open MPI would abort."""

@@ -245,6 +245,6 @@ class Further(Server):
 
     def run(self) -> tuple[Report, Header]:
         """Serve until the first server ends the run. Return the report, and that server's last message."""
-        until(lambda: self._end is not None, self.serve)
+        self.first.wait(lambda: self._end is not None, self.serve)
         assert self._end is not None
         return self.report(), self._end

@@ -14,7 +14,6 @@ from torch import nn
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.ranks.verdict import alike, together
 from hpcdl.ranks.waits import waiting
-from hpcdl.sgd.pace import until
 from hpcdl.sgd.server.first import First
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import Header, Kind, Line, Parting, broadcast, server_lost
@@ -66,7 +65,7 @@ class Session:
         if self._survives:  # from here on, an exception ends only its own rank
             ending.opened(flat)
         with waiting(comm, "Dup"):
-            self._wire = comm.Dup()  # no message can be taken for one of the caller's
+            self._private = comm.Dup()  # no message can be taken for one of the caller's
         self._lines: list[Line] = []
 
         def line(peer: int, server: int) -> Line:
@@ -74,7 +73,11 @@ class Session:
             extra = len(flat.parameters) + (flat.buffer_bytes if server == 0 else 0)
             where = slices[server]
             packed = compression.max_nbytes(flat.named(flat.values[where], where)) if compression else 0
-            self._lines.append(Line(self._wire, peer, where.stop - where.start, flat.values.dtype, extra, packed))
+            sizes, role = (
+                (where.stop - where.start, flat.values.dtype, extra, packed),
+                "a worker" if peer in workers else "a server",
+            )
+            self._lines.append(Line(self._private, peer, *sizes, job=comm, role=role))
             return self._lines[-1]
 
         self.role: First | Further | Worker
@@ -109,7 +112,8 @@ class Session:
         parting = Parting.ABSENT if absent else Parting.LOST if any(line.lost for line in here) else Parting.WELL
         for line in here:
             line.send(Header(Kind.BYE, parting, number=status))
-        until(lambda: all(line.has_room() for line in here))
+        for line in here:
+            line.room()
         # No broadcast, as ranks may have failed.
         model = as_bytes(flat.values.cpu()).numpy(), flat.read_buffers().numpy()
         for line in here:
@@ -140,12 +144,12 @@ class Session:
         for line in self._lines:
             line.close()
         if parting is Parting.WELL:
-            self._wire.Free()
+            self._private.Free()
         elif self._survives:
             ending.lost()
             if parting is Parting.LOST:
                 with suppress(MPI.Exception):  # it reports the failed ranks again
-                    self._wire.Agree(0)  # no rank ends while another still waits for its last message
+                    self._private.Agree(0)  # no rank ends while another still waits for its last message
             else:
                 time.sleep(PARTING_S)
         if self._survives:

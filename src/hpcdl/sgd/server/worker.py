@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.compress.updates import UpdateCompression, on_host
-from hpcdl.sgd.pace import until
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Line, server_lost
 from hpcdl.sgd.server.pushes import Pushes
@@ -143,7 +142,8 @@ class Worker:
 
     def _send(self, kind: Kind, *, fetch: bool = False) -> None:
         """Send a message of this kind to all servers, and ask the first one for parameters if `fetch`."""
-        until(lambda: all(line.has_room() for line, _ in self.lines), self._attend)
+        for line, _ in self.lines:
+            line.wait(line.has_room, self._attend)
         if self.serving.stop():
             kind |= Kind.ENOUGH
         header = Header(seconds=perf_counter() - self._began, waited_s=self.waited_s)
@@ -197,7 +197,7 @@ class Worker:
 
     def _answer(self, line: Line) -> Header:
         """Wait for a server's next message."""
-        until(lambda: line.arrived() or line.lost, self._attend)
+        line.wait(lambda: line.arrived() or line.lost, self._attend)
         if line.lost:
             raise server_lost(line.peer)
         return line.header

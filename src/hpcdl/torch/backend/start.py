@@ -10,6 +10,7 @@ from mpi4py import MPI
 
 from hpcdl.errors import HpcdlError
 from hpcdl.ranks.launch import right_launcher, under_launcher
+from hpcdl.ranks.waits import waiting_for
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.backend.rendezvous import keep_serving, meet
@@ -39,7 +40,8 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
         keep_serving(wanted.store)
     # Only its members make a group: MPI must not ask the others. What two groups of one name would mix the tag parts.
     chosen = MPI.COMM_WORLD.group.Incl(members)
-    comm = MPI.COMM_WORLD.Create_group(chosen, crc32(wanted.group_id.encode()) % 32768)
+    with waiting_for(MPI.COMM_WORLD, members, "to make a process group"):
+        comm = MPI.COMM_WORLD.Create_group(chosen, crc32(wanted.group_id.encode()) % 32768)
     chosen.Free()
     if whole:
         take_others_along()

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.errors import MismatchError, in_step
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.objects import copy_from_root, kinds_of, tensor_problem
 
@@ -51,7 +52,7 @@ class Buffers:
     def _common(self) -> list[Tensor]:
         """Return the buffers that are alike on all ranks. MismatchError if a persistent one is not."""
         mine, saved = dict(self._wrapped.named_buffers()), self._wrapped.module.state_dict().keys()
-        everybody = self._comm.allgather((self._kinds(), [name for name in mine if name in saved]))
+        everybody = watched(self._comm).allgather((self._kinds(), [name for name in mine if name in saved]))
         kinds = [each for each, _ in everybody]
         differing = {name for each in kinds for name in each if len({other.get(name) for other in kinds}) > 1}
         if refused := [name for _, persistent in everybody for name in persistent if name in differing]:

@@ -18,6 +18,7 @@ import hpcdl
 from hpcdl.arrays.device import HOST
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import logger
+from hpcdl.ranks.waits import watched
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.culprit import Culprit as Culprit
 from hpcdl.torch.ddp.culprit import Witness, blame
@@ -222,7 +223,9 @@ class GradScaler(TorchGradScaler):
 
     def follow(self, comm: MPI.Intracomm, root: int) -> None:
         """Take over the whole state of the root's scaler (a collective call)."""
-        state, *rest = comm.bcast((self.state_dict(), self.culprit, self._steps, self._skips, self._warned), root)
+        state, *rest = watched(comm).bcast(
+            (self.state_dict(), self.culprit, self._steps, self._skips, self._warned), root
+        )
         if state:
             self.load_state_dict(state)
         self.culprit, self._steps, self._skips, self._warned = rest
