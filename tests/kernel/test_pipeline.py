@@ -54,8 +54,7 @@ def run(scripts, lines, vectors, chance):
 @pytest.mark.parametrize("name", collectives.catalogue.FLAT)
 def test_pipelining_changes_no_bit_and_never_deadlocks(name, monkeypatch):
     chance = random.Random(name)
-    monkeypatch.setattr(streamed, "LONGEST_BYTES", 64)
-    monkeypatch.setattr(streamed, "SHORTEST_BYTES", 64)
+    monkeypatch.setattr(streamed, "EAGER_BYTES", 64)
     for collective in ("allreduce", "allreduce", "broadcast", "reduce_scatter"):
         size, n = 4 if name == "halving" else chance.choice([3, 5, 6]), chance.randrange(200, 500)
         if name not in collectives.names(size, collective):
@@ -95,7 +94,7 @@ def test_a_segment_moves_on_before_its_round_has_ended(name, collective, rank):
 @pytest.mark.parametrize("size", [4, 16])
 def test_a_streams_scratch_and_requests_do_not_grow_with_the_vector(size):
     found = set()
-    for mebibytes in (64, 128):
+    for mebibytes in (128, 256):
         script, messages, most = script_of("stream", "allreduce", size, 1, mebibytes << 18, 1 << 20), [], Counter()
         open_ones = Counter()
         for kind, what, _, _, peer in pipelined(script):

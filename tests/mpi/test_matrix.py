@@ -91,6 +91,8 @@ def test_a_plan_is_right_again_and_again(comm: MPI.Intracomm) -> None:
 
 PIECES = {
     "running.messages.SEGMENT_BYTES": 1024,
+    "running.messages.PIPELINED_BYTES": 256,
+    "running.messages.FORWARDED_BYTES": 256,
     "running.in_memory.CHUNK_BYTES": 1024,
     "running.in_memory.TILE_BYTES": 1024,
     "running.in_memory.WHOLE_BYTES": 64,

@@ -67,7 +67,7 @@ Line: TypeAlias = tuple[int, Any, Any, int, int]
 """One line of a program. Values that are not listed are ignored.
 
 - (SEND or RECEIVE, buffer, first byte, end byte, peer) starts a message. They are numbered from 0.
-- (WAIT, number of a message)
+- (WAIT, number of a message, tests): a poll tests it so many more times before it gives up.
 - (MOVE, routine without barriers)
 - (NODE, routine or None, INWARD or OUTWARD) starts a run in that queue, with the lowest and highest code so far.
 - (JOIN,) waits for those runs, and takes note of the codes that they have compared.

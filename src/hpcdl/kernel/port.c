@@ -213,6 +213,7 @@ static int execute(Port *port, Transfer *self, const Line *line, Patience patien
     case RECEIVE: return post(port, self, line) ? -1 : 1;
     case WAIT: {
         int done = test(self, line->what);
+        for (Py_ssize_t more = patience.ns ? 0 : line->lo; more && !done; more--) done = test(self, line->what);
         return done < 0 || look_at_watched(self, WATCH_NS) ? -1 : done;
     }
     case WATCH: return watch(self, line);

@@ -113,7 +113,7 @@ class Transfer:
             following, (kind, what, lo, hi, peer) = line
             if kind == WAIT:
                 self.listening = True
-                while not _has_ended(requests, what):
+                while not _has_ended(requests, what, 0 if self.patience_ns else lo):
                     self._look_at_watched(WATCH_NS)
                     yield moved
                     moved = False
@@ -283,8 +283,10 @@ class Port:
         return (queue is None or queue.is_empty()) and all(each.port is not self for each in _unfinished.copy())
 
 
-def _has_ended(requests: list[Any], message: int) -> bool:
-    if requests[message] is not None and requests[message].Test():
+def _has_ended(requests: list[Any], message: int, more_tests: int = 0) -> bool:
+    if (request := requests[message]) is not None and (
+        request.Test() or any(request.Test() for _ in range(more_tests))
+    ):
         requests[message] = None
     return requests[message] is None
 

@@ -207,7 +207,9 @@ def _write_schedule(
     rank, size, segment_bytes = own.rank, own.size, None
     if len(own.nodes) > 1 and call.kind in HOST:
         lanes = min(own.shape.sizes) if algorithm.name.startswith("by_node") and not algorithm.own else 1
-        segment_bytes = segment_between_nodes(call.collective, vectors.n * script.itemsize // lanes)
+        segment_bytes = segment_between_nodes(
+            call.collective, algorithm, len(own.nodes), vectors.n * script.itemsize // lanes
+        )
     route = Route(call.kind == "device", segment_bytes, call.collective == "allreduce", ballot)
     if in_memory:
         by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.order, route)

@@ -27,9 +27,10 @@ SEGMENT_BYTES, WINDOW = 1 << 20, 2
 still in the cache, the next comes in. Scratch is that long and no longer. The bits of the sum do not depend on it.
 Of 256 KiB to 4 MiB, 1 MiB is the fastest or close to it under MPICH and Open MPI; a window of 4 gains nothing."""
 
-STAGES, COPIED_BYTES, ADDED_BYTES = 64, 32 << 10, 128 << 10
-"""Between nodes a vector is cut into this many segments, so that one can move on while the next arrives: of at least
-these lengths in a broadcast, where each hop costs a segment's time, and in all other collectives."""
+STAGES, FORWARDED_BYTES, PIPELINED_BYTES = 64, 32 << 10, 512 << 10
+"""Between nodes a vector is cut into this many segments, so that one can move on while the next arrives. They have at
+least the first length in a broadcast down a chain or tree, where each hop costs a segment's time, and elsewhere the
+second: where the processor is the limit, a ring takes a quarter longer with 128 KiB."""
 AHEAD = 16
 """The rounds by which a message between nodes may start early."""
 
@@ -63,9 +64,10 @@ class Route(NamedTuple):
     """For a streamed all-reduce whose shares follow the network."""
 
 
-def segment_between_nodes(collective: str, nbytes: int) -> int:
+def segment_between_nodes(collective: str, algorithm: Algorithm, nodes: int, nbytes: int) -> int:
     """Return the bytes of a segment of host arrays on several nodes."""
-    return max(COPIED_BYTES if collective == "broadcast" else ADDED_BYTES, whole_lines(nbytes // STAGES))
+    forwarded = collective == "broadcast" and nodes > 2 and algorithm.name.endswith(("chain", "tree"))
+    return max(FORWARDED_BYTES if forwarded else PIPELINED_BYTES, whole_lines(nbytes // STAGES))
 
 
 def write(

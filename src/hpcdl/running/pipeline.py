@@ -15,6 +15,8 @@ from hpcdl.running.script import Script
 
 REQUESTS = 900
 """A message does not start early before the one that is this far ahead of it has ended."""
+TEST_BYTES, TESTS = 8 << 10, 16
+"""One test of a request may move only 8 KiB. So a poll tests a message once more for each, up to 16 times."""
 
 
 class _Uses:
@@ -42,20 +44,21 @@ def pipelined(script: Script, first: int = 0, check: Sequence[Line] = (), early:
     if not script.ahead:
         return [*check, *[(WAIT, each[1] + first, 0, 0, 0) if each[0] == WAIT else each for each in script.lines]]
     fixed, starts = _earliest(script)
-    lines, numbers = list[Line](), dict[int, int]()
+    lines, waits = list[Line](), dict[int, Line]()
 
     def start(messages: Iterable[tuple[int, Line]]) -> None:
         for message, line in messages:
-            numbers[message] = first + len(numbers)
+            number = first + len(waits)
+            waits[message] = WAIT, number, min(TESTS, (line[3] - line[2]) // TEST_BYTES), 0, 0
             lines.append(line)
             if message in script.watched:
-                lines.append((WATCH, numbers[message], script.watched[message], 0, 0))
+                lines.append((WATCH, number, script.watched[message], 0, 0))
 
     start([each for each in starts[0] if each[1][4] in early])
     lines += check
     start([each for each in starts[0] if each[1][4] not in early])
     for position, line in enumerate(fixed, 1):
-        lines.append((WAIT, numbers[line[1]], 0, 0, 0) if line[0] == WAIT else line)
+        lines.append(waits[line[1]] if line[0] == WAIT else line)
         if position in starts:
             start(starts[position])
     return lines

@@ -17,8 +17,11 @@ from hpcdl.kernel.instructions import Operand
 from hpcdl.running.ballot import Ballot
 from hpcdl.running.script import RECEIVE, SCRATCH, SEND, Region, Script, whole_lines
 
-SEGMENTS, SHORTEST_BYTES, LONGEST_BYTES = 16, 32 << 10, 256 << 10
-"""A rank's equal share is cut into this many segments, if they are within these lengths."""
+SEGMENTS, SHORTEST_BYTES, EAGER_BYTES = 16, 32 << 10, 60 << 10
+"""A rank's equal share is cut into this many segments, if they are within these lengths. From 64 KiB on, Open MPI over
+TCP waits for the receiver's consent, and a call takes up to 1.7 times as long."""
+MOST_SEGMENTS, LONGEST_BYTES = 128, 256 << 10
+"""A share of more such segments is cut into longer ones."""
 WINDOW = 2
 """The steps by which the sums follow the terms. TCP shares a link unevenly between connections, and the more they have
 queued, the longer some links idle at the end: with 16, a call on equal links takes a tenth longer."""
@@ -69,7 +72,8 @@ class Stream:
         """Choose the segments and take the scratch. Return the window, and that between this rank and other owners."""
         script, ballot, itemsize = self._script, self._ballot, self._source.itemsize
         parties, nbytes = len(ballot.group) if ballot else len(parts), sum(parts) * itemsize
-        wanted = max(SHORTEST_BYTES, min(LONGEST_BYTES, -(-nbytes // (parties * SEGMENTS))))
+        wanted = min(EAGER_BYTES, max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS))))
+        wanted = wanted if nbytes <= parties * MOST_SEGMENTS * wanted else LONGEST_BYTES
         segment = -(-(longest_bytes if devices else min(wanted, longest_bytes)) // itemsize)
         segment = segment if ballot else min(segment, max(parts))
         self._count, self._slot_bytes = -(-max(parts) // segment), whole_lines(segment * itemsize)
