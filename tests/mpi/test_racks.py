@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
 import numpy as np
 import pytest
 from mpi4py import MPI
@@ -9,6 +13,7 @@ from pretended import on_nodes
 
 import hpcdl
 from hpcdl import settings
+from hpcdl.choosing.table import read
 from hpcdl.errors import VariableError
 
 LAYOUTS = {3: ("1+1+1", "aba"), 4: ("1+1+1+1", "abab"), 5: ("0,1,2,3,0", "abbaa")}
@@ -57,3 +62,12 @@ def test_a_setting_of_one_rank_is_an_error_on_all(comm: MPI.Intracomm, monkeypat
     nodes = place(comm, monkeypatch, "slurm" if comm.rank == 2 else "")
     with on_nodes(comm, nodes) as scattered, pytest.raises(VariableError, match="rank 0 has '', rank 2 'slurm'"):
         hpcdl.allreduce(np.ones(3), scattered)
+
+
+@pytest.mark.thorough
+@pytest.mark.ranks(2)
+def test_tune_stores_a_topology(command: Callable[..., Any], folder: Path) -> None:
+    words = "--max 8 --time 0.1s --buffers private --topology fat-tree:uplinks=12"
+    done = command("tune", "--output", folder / "table.json", *words.split())
+    assert done.returncode == 0, done.stderr
+    assert str(read(folder / "table.json").links.topology) == "fat-tree:nodes=24,uplinks=12"
