@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from sharding import FUSED, WHOLE, Network, Twins, close  # noqa: E402
 from torch.nn.utils import clip_grad_norm_  # noqa: E402
 
-from hpcdl.torch import load_checkpoint, save_checkpoint  # noqa: E402
+from hpcdl.torch import ShardedOptimizer, load_checkpoint, save_checkpoint  # noqa: E402
 
 ROUNDING = 1e-4
 kinds = pytest.mark.parametrize("make", [FUSED, WHOLE], ids=["cut", "dealt"])
@@ -51,3 +51,17 @@ def test_overlapped_steps(comm, gpu, stream, make):
     alias = twins.ours.expert.weight.detach()
     twins.train(2)
     close(alias, twins.plain.expert.weight.detach(), ROUNDING)
+
+
+def test_a_bucket_waits_for_the_streams_of_all_its_gradients(comm, gpu):
+    weights, side = [torch.nn.Parameter(torch.zeros(64, device=gpu)) for _ in range(2)], torch.cuda.Stream()
+    optimizer = ShardedOptimizer(torch.optim.SGD(weights, lr=1), comm=comm, overlap=True)
+    for step in 1, 2, 3:
+        optimizer.zero_grad()
+        first = (weights[0] * step).sum()
+        side.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side):
+            second = (weights[1] * step).sum()
+        torch.autograd.backward([first, second])
+        optimizer.step()
+    assert torch.cat(weights).unique().tolist() == [-6]

@@ -29,6 +29,16 @@ WAITS = [Fault(*row) for row in [
      "next(iter(self._ready)).use()",
      "pass"),
 
+    # ---- calls in a queue
+    ("parameters are used before their all-gather's last copy",
+     "torch/calls.py", "gpu/test_sharded",
+     "event.synchronize()",
+     "pass"),
+    ("a bucket is reduced before another stream has written its gradients",
+     "torch/sharded/early.py", "gpu/test_sharded",
+     "(device := device_of(block.values)).order(stream, device.current_stream())",
+     "pass"),
+
     # ---- a call's turn
     ("a call does not wait for the caller's kernels",
      "running/turn.py", "gpu/test_pipeline",

@@ -35,7 +35,7 @@ class Call(NamedTuple):
     is_last: bool = False
     """Whether its generator makes no further call. The next one in a queue may then start beside it."""
 
-    def __call__(self, form: str = "") -> Any:
+    def make(self, form: str = "") -> Any:
         """Make the blocking call, or with the form "i" start the non-blocking one."""
         return getattr(hpcdl, form + self.collective)(*self.arguments, **self.options)
 
@@ -49,14 +49,14 @@ def call(collective: str, *arguments: Any, is_last: bool = False, **options: Any
     return Call(collective, arguments, options, is_last)
 
 
-def run(calls: Calls[T], make: Callable[[Call], object] = Call.__call__) -> T:
-    """Make the calls, blocking, and return what the generator does."""
+def run(calls: Calls[T], through: Callable[[Callable[[], object]], object] = lambda make: make()) -> T:
+    """Make the calls, blocking, and return what the generator does. `through` may time each."""
     while True:
         try:
             each = next(calls)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
-        make(each)
+        through(each.make)
 
 
 @dataclass(eq=False)
@@ -140,7 +140,7 @@ class CallQueue:
         """Complete what the other ranks have started too, and give up the rest once nothing moves for a while."""
         moved_at = perf_counter()
         while self._tickets and perf_counter() < moved_at + LINGER_S:
-            if self._progress.poll():
+            if self._progress.drive_all():
                 moved_at = perf_counter()
         with self._lock:
             for work in [each.work for each in self._tickets if each.work]:
@@ -185,7 +185,7 @@ def _resume(ticket: Ticket) -> None:
 
 def _started(calls: Calls[None], device: Device) -> Generator[tuple[Work, bool], None, Event | None]:
     for each in calls:
-        yield each("i"), each.is_last
+        yield each.make("i"), each.is_last
     return None if device.is_host else device.record(device.current_stream())
 
 

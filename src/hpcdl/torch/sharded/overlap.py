@@ -57,7 +57,8 @@ class Overlap:
 
     def buckets(self, entries: Sequence[Entry], *, elementwise: bool) -> list[list[Entry]]:
         """Divide parameters of one type and device into buckets, in the order in which backward should fill them."""
-        places = {} if self._model is None else {each: place for place, each in enumerate(self._model.parameters())}
+        named = () if self._model is None else self._model.parameters()
+        places: dict[Tensor, int] = {each: place for place, each in enumerate(named)}
         entries = sorted(entries, key=lambda each: places.get(each.parameter, len(places)))
         parameters = [each.parameter for each in entries]
         if self._cap_mb is None:
@@ -86,10 +87,11 @@ class Overlap:
         defers = self._defers and not has_compiled()
         for block in self._forward:
             if block in blocks:
-                ticket = self.queue.add(block.publish_aside(), block.values)
                 parameters = [each.parameter for each in block.entries]
+                is_seen = defers and all(type(each) is nn.Parameter for each in parameters) and not block.has_aliases()
+                ticket = self.queue.add(block.publish_aside(), block.values)  # which makes an alias
                 self._arrivals.append(Arrival(parameters, self.queue, ticket))
-                if defers and all(type(each) is nn.Parameter for each in parameters) and not block.has_aliases():
+                if is_seen:
                     self._arrivals[-1].guard()
 
     def end_step(self) -> None:
