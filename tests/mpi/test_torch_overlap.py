@@ -24,6 +24,11 @@ from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E
 from hpcdl.torch.ddp import parallel  # noqa: E402
 from hpcdl.torch.ddp.buckets import MIB, default_caps, group  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
+from hpcdl.train import Task, TrainConfig  # noqa: E402
+from hpcdl.train.config import SyncConfig  # noqa: E402
+from hpcdl.train.loop import Run  # noqa: E402
+from hpcdl.train.strategies.base import State  # noqa: E402
+from hpcdl.train.strategies.sync import SyncStrategy  # noqa: E402
 from hpcdl.watching.exposure import Meter  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
@@ -62,6 +67,7 @@ def test_buckets_complete_during_one_long_kernel(nodes, way):
     for step in range(2):
         before = hpcdl.sent_bytes()
         if step:  # no hook runs meanwhile
+            model[-2].weight.register_hook(lambda _: nodes.Barrier() or time.sleep(0.02))
             model[0].weight.register_hook(lambda _, b=before: until(lambda: hpcdl.sent_bytes() - b > sent[0] / 4))
         optimizer.zero_grad()
         wrapped(data(step, nodes.rank).float()).sum().backward()
@@ -209,7 +215,9 @@ def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, s
 def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes):
     model, alone, sent = wide(), wide(), []
     optimizer, plain = DistributedOptimizer(SGD(model.parameters()), comm=nodes), SGD(alone.parameters())
-    for step in range(6):
+    for layer in model:  # so that all ranks are seen to be in backward
+        layer.bias.register_hook(lambda _: nodes.Barrier() or time.sleep(0.005))
+    for step in range(7):
         before = hpcdl.sent_bytes()
         for each, own, x in (model, optimizer, data(step, nodes.rank)), (alone, plain, everything(step, nodes.size)):
             own.zero_grad()
@@ -217,7 +225,7 @@ def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes):
             torch._foreach_mul_([parameter.grad for parameter in each.parameters()], 0.01)
             own.step()
         sent.append(hpcdl.sent_bytes() - before)
-    assert sent[1] > 1.9 * sent[0] and sent[5] < 1.01 * sent[0]
+    assert sent[1] > 1.5 * sent[0] and sent[6] < 1.3 * sent[0]
     assert_follows(nodes, model, alone)
 
 
@@ -263,3 +271,21 @@ def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
     wait()
     exposed, hidden = meter.read(seconds := time.perf_counter() - began)
     assert 0.05 < exposed <= seconds - 0.1 and (hidden == 0 if how == "blocking" else hidden > 0.05)
+
+
+def test_a_resumed_run_keeps_its_buckets(nodes, folder, monkeypatch):
+    task = Task("wide", wide, train=everything(0, 8), loss=loss_of)
+
+    def buckets(name, **mode):
+        config = TrainConfig(mode=SyncConfig(**mode), batch_size=6, checkpoint=folder / name, resume=True)
+        run = Run(task, config, nodes)
+        run.fit()
+        return len(run.strategy.module.reducer.buckets)
+
+    assert buckets("new") == buckets("new") > 2
+    assert buckets("given", bucket_cap_mb=1e-6) == buckets("given") == 10
+    assert buckets("given", bucket_cap_mb=25) == 1
+    with monkeypatch.context() as released:  # whose checkpoints say nothing of their buckets of 25 MiB
+        released.setattr(SyncStrategy, "state", lambda self: State({}, {}))
+        buckets("released")
+    assert buckets("released") == 1

@@ -19,6 +19,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from mpi4py import MPI
 
 from hpcdl.ranks.meeting import Awaited, Message
+from hpcdl.ranks.pending import keep_past_exit
 from hpcdl.ranks.pump import pump
 from hpcdl.watching.record import now
 
@@ -52,6 +53,7 @@ class Driven(Protocol):
 
 in_flight: dict[Any, object] = {}
 """All that is `Driven`, the oldest first, each with its channel."""
+keep_past_exit(in_flight)
 
 
 _turns = count(0, WINDOW)
@@ -69,16 +71,17 @@ def drive_all(but: object = None) -> bool:
     return moved
 
 
-def poll() -> None:
-    """Advance what is in flight between two pieces of computation, as from a gradient's hook.
+def poll() -> bool:
+    """Advance what is in flight between two pieces of computation, as from a gradient's hook. Return whether it moved.
 
     That costs less than to wake the thread, which therefore stands back for as long as the polls keep coming.
     """
+    moves = 0
     if in_flight and now() > engine.polled_ns + POLL_NS:
-        for _ in range(TURNS):
-            if not turn():
-                break
+        while moves < TURNS and turn():
+            moves += 1
         engine.polled_ns = now()
+    return moves > 0
 
 
 def turn() -> bool:
@@ -145,6 +148,8 @@ class Engine:
         self.attended = False
         """Set by whoever else drives all calls, so that the thread stands back."""
         self.polled_ns = 0
+        self.unfinished: dict[object, Callable[[], object]] = {}
+        """By owner, what completes communication that the program does not know of, before MPI is finalised."""
         self._asleep, self._stopped = False, False
         self._lock, self._bell = threading.Lock(), threading.Lock()
         self._bell.acquire()  # the thread sleeps on it, which costs half of what an Event does
@@ -190,6 +195,8 @@ class Engine:
 
     def stop(self) -> None:
         """End the thread, which must not be inside MPI when that is finalised."""
+        while self.unfinished:
+            self.unfinished.popitem()[1]()
         with self._lock:
             self._stopped, thread = True, self._thread
         self._ring()

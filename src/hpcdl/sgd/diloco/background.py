@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
-import os
-import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
-from functools import cache
 from typing import TypeVar
 
 from mpi4py import MPI
@@ -15,7 +11,7 @@ from mpi4py import MPI
 from hpcdl.logs import warn
 from hpcdl.ranks.channel import channel
 from hpcdl.ranks.jobs import Jobs
-from hpcdl.ranks.progress import has_threads
+from hpcdl.ranks.progress import engine, has_threads
 from hpcdl.ranks.waits import watched
 
 T = TypeVar("T")
@@ -32,7 +28,7 @@ class Background(Jobs):
         super().__init__()
         self.comm = watched(original).Dup()
         channel(self.comm)
-        _wait_at_exit()
+        engine.unfinished[self] = self.drain
         self._warns = self.comm.rank == 0 and not has_threads()
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
@@ -45,6 +41,7 @@ class Background(Jobs):
     def close(self) -> None:
         """Wait for the jobs, and free the duplicate (a collective call)."""
         self.drain()
+        engine.unfinished.pop(self, None)
         self.comm.Free()
 
 
@@ -55,7 +52,6 @@ def background_of(comm: MPI.Intracomm | None) -> Background:
     found = comm.Get_attr(_KEYVAL)
     if not isinstance(found, Background):
         comm.Set_attr(_KEYVAL, found := Background(comm))
-        _all.add(found)
     return found
 
 
@@ -64,19 +60,4 @@ def _freed(comm: MPI.Comm, keyval: int, background: Background) -> None:
         background.close()
 
 
-def _finalizing(*_: object) -> None:
-    for each in list(_all):
-        each.drain()
-
-
-@cache
-def _wait_at_exit() -> None:
-    """Exit hooks run newest first, so this one precedes the first channel's, which ends the engine."""
-    process = os.getpid()
-    atexit.register(lambda: os.getpid() == process and _finalizing())
-
-
-_all: weakref.WeakSet[Background] = weakref.WeakSet()
 _KEYVAL = MPI.Comm.Create_keyval(delete_fn=_freed)
-# MPI_Finalize begins by deleting the attributes of COMM_SELF.
-MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=_finalizing), True)

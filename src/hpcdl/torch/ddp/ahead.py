@@ -2,11 +2,14 @@
 
 Until the step the gradients are the program's, which may clip them or run more backward passes. So the step takes a
 copy's result only if the bucket has not changed since, on any rank; else it reduces the bucket, with the same bits.
+Backward is no collective call either, so nothing is sent until all ranks are known to be in it.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING
 
@@ -23,9 +26,13 @@ from hpcdl.torch.memory import empty
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from hpcdl.running.plan import Work
+
 STARTED, CHANGED = 1, 2
 MOST_MISSES = 3
 """A bucket that has changed so many times in a row is no longer sent ahead."""
+EXIT_S = 2.0
+"""How long a rank that ends after a backward pass without a step looks for the others to have run one too."""
 COLUMNS = 509
 """A prime, so that no row or column of a weight matrix falls into one of them."""
 
@@ -41,14 +48,37 @@ class Ahead:
         self._overlap = Overlap(buckets, between_nodes=True, eager=False)
         self._checksums: dict[int, Tensor] = {}
         self._misses = [0] * len(buckets)
+        self._roll_call = hpcdl.plan_allreduce(np.zeros(1, np.uint8), comm, op="max", algorithm="doubling")
+        self._present: Work | None = None
+        """This step's run of the roll call."""
+        self._ready: list[Bucket] = []
 
     def arrived(self, number: int) -> None:
         """Note a gradient. Send its bucket once all parameters have had as many as before the last step."""
+        from hpcdl.ranks.progress import engine, poll
+
         self._overlap.count(number)
-        for bucket in self._overlap.ready(self._allreduce):
-            if self._misses[bucket.index] < MOST_MISSES:
-                self._checksums[bucket.index] = _checksums(self._start(bucket).flat)
-        self._overlap.poll()
+        if self._present is None and self._overlap.counts[number] == self._overlap.expected[number]:
+            self._present, engine.unfinished[self] = self._roll_call.start(), self._at_exit
+        self._ready += [each for each in self._overlap.ready(self._allreduce) if self._misses[each.index] < MOST_MISSES]
+        while self._ready and self._present and (self._checksums or self._present.is_completed()):
+            bucket = self._start(self._ready.pop(0))
+            self._checksums[bucket.index] = _checksums(bucket.flat)
+        poll()
+
+    def _at_exit(self) -> None:
+        """MPI_Finalize may hang on a long message that is not matched."""
+        deadline = time.monotonic() + EXIT_S
+        with suppress(hpcdl.HpcdlError, RuntimeError):  # a rank has ended, or the communicator was freed
+            while self._present and time.monotonic() < deadline:
+                if self._present.is_completed():
+                    self._present.wait()
+                    for bucket in self._buckets:
+                        if bucket.index not in self._checksums:
+                            self._start(bucket)
+                    return self._overlap.wait()
+                time.sleep(1e-3)
+        return None
 
     def _start(self, bucket: Bucket) -> Bucket:
         self._copies[bucket.index].flat.copy_(bucket.flat)
@@ -57,12 +87,19 @@ class Ahead:
 
     def finish(self, *, keep: bool = True) -> list[Bucket]:
         """Give the buckets the results that still hold, and return the other buckets (a collective call)."""
-        states = np.zeros(len(self._buckets), np.uint8)
+        from hpcdl.ranks.progress import engine
+
+        said = np.zeros(len(self._buckets) + 1, np.uint8)
+        states, said[-1] = said[:-1], self._present is not None
         for index, before in self._checksums.items():
             is_same = keep and torch.equal(_checksums(self._buckets[index].flat), before)
             states[index] = STARTED if is_same else CHANGED
             self._overlap.poll()
-        hpcdl.allreduce(states, self._meeting, op="max")
+        hpcdl.allreduce(said, self._meeting, op="max")
+        engine.unfinished.pop(self, None)
+        if said[-1]:
+            (self._present or self._roll_call.start()).wait()
+        self._present, self._ready = None, []
         for bucket, state in zip(self._buckets, states, strict=True):
             if state and bucket.index not in self._checksums:
                 self._start(bucket)
