@@ -133,6 +133,7 @@ struct Stream {
     int device;
     bool blocking, is_default;
     Task last = nullptr;
+    bool capturing = false;
 };
 
 struct Progress {  // of an exported event, in memory that its importers map: counts of its records
@@ -197,8 +198,10 @@ void finish_device(int d) {
         if (stream->device == d) finish(stream->last);
 }
 
-Task enqueue(Stream *stream, unsigned reach, std::function<void()> action, Task also = nullptr) {
+Task enqueue(Stream *stream, unsigned reach, std::function<void()> action, Task also = nullptr,
+             std::function<bool()> ready = nullptr) {
     Task task = std::make_shared<Work>(Work{{}, std::move(action), reach});
+    task->ready = std::move(ready);
     if (also) task->before.push_back(also);
     // The default stream waits for all others but the non-blocking ones, and these wait for it.
     for (Stream *other : streams)
@@ -227,9 +230,7 @@ int copy(void *to, const void *from, size_t size, Stream *stream) {
         enqueue(stream, reach, [=] { memcpy(to, aside.data(), size); });
         return ok;
     }
-    Task task = enqueue(stream, reach, [=] { memmove(to, from, size); });
-    if (up < 0 && !whole(pinned, to, size)) counts[waits]++, finish(task);
-    return ok;
+    return enqueue(stream, reach, [=] { memmove(to, from, size); }), ok;  // CUDA 12 need not wait for pageable memory
 }
 
 }  // namespace
@@ -333,7 +334,7 @@ API int cudaStreamSynchronize(void *stream) {
     LOCKED;
     return counts[waits]++, finish(stream_of(stream)->last), ok;
 }
-API int cudaStreamIsCapturing(void *, int *status) { return *status = 0, ok; }
+API int cudaStreamIsCapturing(void *stream, int *status) { return *status = stream_of(stream)->capturing, ok; }
 API int cudaStreamWaitEvent(void *stream, void *event, unsigned) {
     LOCKED;
     return enqueue(stream_of(stream), 0, nullptr, task_of(event)), ok;
@@ -406,6 +407,25 @@ API int cuLaunchKernel(void *function, unsigned, unsigned, unsigned, unsigned, u
 
 API long fakecuda_count(int which) { return counts[which]; }
 API void fakecuda_forget_contexts() { counts[contexts] = 0; }
+API void fakecuda_capture(void *stream, int on) { stream_of(stream)->capturing = on; }
+
+// For tests/fakenccl.
+API int fakecuda_get() { return current; }
+API int fakecuda_device_of(const void *address, size_t size) {
+    LOCKED;
+    int d = device_of(address);
+    return d >= 0 && whole(all[d].taken, address, size) ? d : -1;
+}
+API const void *fakecuda_reach(const void *address) { return open_only(1u << device_of(address)), address; }
+API void *fakecuda_launch(void *handle, int device, int (*attempt)(void *), void *work) {
+    LOCKED;
+    Stream *stream = stream_of(handle);
+    return stream->device != device ? nullptr : new Task(enqueue(stream, 0, nullptr, nullptr, [=] { return attempt(work); }));
+}
+API void fakecuda_advance(Task *launched) {
+    LOCKED;
+    advance(*launched, 1 << 30);
+}
 
 // ---------------------------------------------------------------------------- the runtime inside of CuPy's own modules
 

@@ -43,6 +43,16 @@ def broken_ipc(how):
         library().fakecuda_break_ipc(b"")
 
 
+@contextmanager
+def capturing(stream):
+    """Let a stream say that it is being captured into a graph."""
+    library().fakecuda_capture(ctypes.c_void_p(stream.ptr), 1)
+    try:
+        yield
+    finally:
+        library().fakecuda_capture(ctypes.c_void_p(stream.ptr), 0)
+
+
 def ipc_allocations():
     """Return how many allocations this process has exported, and how many it has open."""
     return library().fakecuda_exports(), library().fakecuda_imports()

@@ -11,4 +11,4 @@ fi
 echo "No GPU: emulating two, order ${FAKECUDA_ORDER:=late}, CUDA-aware MPI ${FAKECUDA_AWARE:=0}"
 export FAKECUDA_ORDER FAKECUDA_AWARE
 tests=$(dirname "$0")/..
-exec "$tests/fakecuda/run.sh" "$tests/torchdevice/run.sh" "$@"
+exec "$tests/fakecuda/run.sh" "$tests/torchdevice/run.sh" "$tests/fakenccl/run.sh" "$@"

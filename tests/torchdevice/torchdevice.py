@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+from contextlib import contextmanager
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -26,6 +27,19 @@ def waits_for(stream):
 def pending(stream):
     """Return how many kernels, copies and waits of this stream have not run yet."""
     return library.torchdevice_of_stream(stream.device_index, ctypes.c_int64(stream.stream_id), True)
+
+
+captured = []
+
+
+@contextmanager
+def capturing(stream):
+    """Let a stream say that it is being captured into a graph."""
+    captured.append(stream)
+    try:
+        yield
+    finally:
+        captured.remove(stream)
 
 
 def contexts():

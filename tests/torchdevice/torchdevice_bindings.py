@@ -1,11 +1,12 @@
 """The parts of torch.cuda that the CPU build leaves out, over the emulated devices."""
 
 import atexit
+import ctypes
 import time
 from types import SimpleNamespace
 
 import torch
-from torchdevice import DEVICES, contexts, library
+from torchdevice import DEVICES, captured, contexts, library
 
 
 class Stream(torch.Stream):
@@ -14,6 +15,10 @@ class Stream(torch.Stream):
             return super().__new__(cls, **known)
         index = torch.cuda._get_device_index(device, optional=True)
         return super().__new__(cls, torch.device("cuda", index), priority=priority)
+
+    @property
+    def cuda_stream(self):
+        return self.stream_id * DEVICES + self.device_index
 
 
 class Event(torch.Event):
@@ -64,7 +69,7 @@ vars(torch._C).update(
     _cuda_hasPrimaryContext=lambda index: index in contexts(),
     _cuda_getArchFlags=lambda: None,
     _cuda_emptyCache=lambda: None,
-    _cuda_sleep=lambda cycles: None,
+    _cuda_sleep=lambda cycles: library.torchdevice_sleep(ctypes.c_int64(cycles)),
 )
 vars(torch.cuda).update(
     Stream=Stream,
@@ -75,7 +80,7 @@ vars(torch.cuda).update(
     _maybe_exchange_device=lambda index: library.torchdevice_exchange(index, False),
     _get_device_properties=lambda _: SimpleNamespace(name="emulated", major=8, minor=0, total_memory=16 << 30),
 )
-torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
+torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: bool(captured) and torch.cuda.current_stream() in captured
 torch.UntypedStorage.__new__, torch.UntypedStorage.resize_ = _new_storage, _resize_storage
 
 

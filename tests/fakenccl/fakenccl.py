@@ -1,0 +1,39 @@
+"""What a process has asked of the stand-in for NCCL, and how to break it; see README.md."""
+
+import ctypes
+from contextlib import contextmanager
+from functools import cache
+
+COUNTS = ("groups", "messages", "bytes_sent", "collectives", "communicators", "pending_groups")
+
+
+@cache
+def library():
+    found = ctypes.CDLL("libnccl.so.2")
+    found.fakenccl_count.restype, found.fakenccl_patience.restype = ctypes.c_long, ctypes.c_double
+    return found
+
+
+def counts(since=None):
+    """Return the counts, in all or since an earlier answer."""
+    return {name: library().fakenccl_count(n) - (since[name] if since else 0) for n, name in enumerate(COUNTS)}
+
+
+@contextmanager
+def broken(how):
+    """Let it fail in this process in one of the ways of README.md; "" is none."""
+    library().fakenccl_break(how.encode())
+    try:
+        yield
+    finally:
+        library().fakenccl_break(b"")
+
+
+@contextmanager
+def patience(seconds):
+    """Let a message that is not matched for so long be an error of its communicator."""
+    before = library().fakenccl_patience(ctypes.c_double(seconds))
+    try:
+        yield
+    finally:
+        library().fakenccl_patience(ctypes.c_double(before))

@@ -1,0 +1,26 @@
+#!/bin/sh
+# Run a command in which the real nccl4py finds a stand-in for NCCL; see README.md. It needs the emulators around it.
+set -e
+here=$(cd "$(dirname "$0")" && pwd)
+built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakenccl
+libraries=$built/$(cksum <"$here/nccl.cpp" | cut -d' ' -f1)
+mkdir -p "$built"
+(
+  flock 9
+  if [ ! -e "$built/python" ]; then
+    "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
+      --target "$built/python.new" nccl4py
+    mv "$built/python.new" "$built/python"
+  fi
+  if [ ! -e "$libraries" ]; then
+    mkdir -p "$libraries.new"
+    "${CXX:-g++}" -std=c++17 -O1 -Wall -Wextra -Werror -fPIC -shared -fvisibility=hidden -Wl,-soname,libnccl.so.2 \
+      -o "$libraries.new/libnccl.so.2" "$here/nccl.cpp" -ldl -pthread
+    mv "$libraries.new" "$libraries"
+  fi
+) 9>"$built/lock"
+
+export FAKENCCL_BUILT="$built"
+export LD_LIBRARY_PATH="$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+export PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$here:$built/python"
+exec "$@"
