@@ -5,6 +5,8 @@ from pathlib import Path
 from setuptools import Extension, find_packages, setup
 
 torch = ["torch>=2.9"]
+# hpcdl calls its low-level module, whose signatures have changed between minor versions.
+nccl = ["nccl4py>=0.7,<0.8"]
 plot = ["matplotlib>=3.7"]
 log = ["tensorboardX>=2.6"]
 # expecttest is what torch's own distributed tests import; selenium presses keys on the page of hpcdl draw.
@@ -60,8 +62,9 @@ setup(
         "train": [*torch, "rich>=13.0"],
         "finetune": [*torch, "rich>=13.0", "transformers>=5.0", "peft>=0.18"],  # for examples/tasks/finetune.py
         # With CUDA's own libraries: where there is only a driver, CuPy could not compile a kernel.
-        "cuda12": ["cupy-cuda12x[ctk]>=14.0"],
-        "cuda13": ["cupy-cuda13x[ctk]>=14.0"],
+        "cuda12": ["cupy-cuda12x[ctk]>=14.0", *nccl, "nvidia-nccl-cu12"],
+        "cuda13": ["cupy-cuda13x[ctk]>=14.0", *nccl, "nvidia-nccl-cu13"],
+        "nccl": nccl,  # for a CUDA build of torch, which brings the library
         "log": log,
         "plot": plot,
         "data": ["mlxtend>=0.22"],

@@ -1,5 +1,6 @@
 #!/bin/bash
 # One rank for each GPU: sbatch gpu.sbatch. Says which rank has which, and adds up a tensor on all of them.
+# sbatch gpu.sbatch --routes checks every route between two GPUs and two nodes, and prints its bandwidth beside NCCL's.
 #SBATCH --job-name=hpcdl-gpu
 ##SBATCH --account=NAME           # edit: who pays, where SLURM asks for it; it counts with one # only
 ##SBATCH --partition=NAME         # edit: where the GPUs are
@@ -17,4 +18,6 @@ this=$(scontrol show job "$SLURM_JOB_ID" | sed -n '/^ *Command=/{s/^ *Command=//
 source "${HPCDL_JOBS:-$(dirname "$this")}/env.sh" || exit 1
 
 # Every rank sees all GPUs of its node, in CUDA_VISIBLE_DEVICES, and takes the one with the number of its local rank.
-"${launch[@]}" "$PYTHON" "${PROGRAM:-$here/gpu.py}" "$@"
+program=("${PROGRAM:-$here/gpu.py}")
+[ "${PROGRAM-}" ] || [ "${1-}" != --routes ] || program=(-m hpcdl bench --min 1MiB --max 256MiB --factor 16)
+"${launch[@]}" "$PYTHON" "${program[@]}" "$@"

@@ -589,7 +589,7 @@ def algorithms() -> tuple[str, ...]:
 
     "auto" chooses; "native" is MPI's own all-reduce, for comparison; "shared" works in memory that the ranks of one
     node share; "radix" takes the fewest rounds between nodes, for short arrays; "by_node:X" runs X between nodes, with
-    X any of the names before by_node.
+    X any of the names before by_node. For GPU arrays there is also "nccl", NCCL's own collectives.
     """
     return (*collectives.ALGORITHMS, "shared", "radix", "native", "auto")
 
@@ -619,7 +619,12 @@ def explain(
 
     own = _channel(comm)
     nbytes = checked_bytes(nbytes, collective, dtype, kind)
-    return explained(collective, nbytes, own.shape, dtype, kind, own.table)
+    found = explained(collective, nbytes, own.shape, dtype, kind, own.table)
+    if kind != "device" or own.size == 1:
+        return found
+    from hpcdl.running import routes
+
+    return found._replace(why=f"{found.why}. The arrays travel {routes.describe(_comm(comm))}")
 
 
 def _comm(comm: Comm) -> MPI.Comm:

@@ -11,6 +11,7 @@ import pytest
 from gpus import with_cupy, with_torch
 
 EMULATORS = {"cuda": ("TORCHDEVICE_LIBRARY", "torchdevice"), "cupy": ("FAKECUDA_BUILT", "fakecuda")}
+EMULATORS["nccl"] = "FAKENCCL_BUILT", "fakenccl"
 DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
 
 
@@ -135,3 +136,21 @@ def cupy(cupy_library):
 def fakecuda(cupy):
     """CuPy's emulator. Skips on a real GPU."""
     return emulator_of("cupy")
+
+
+@pytest.fixture
+def nccl():
+    """The stand-in for NCCL: counts(), broken(how), patience(seconds). Skips on a real GPU."""
+    return emulator_of("nccl")
+
+
+@pytest.fixture
+def by_mpi(monkeypatch):
+    """Keeps `auto` from NCCL."""
+    monkeypatch.setattr("hpcdl.settings.NCCL", False)
+
+
+@pytest.fixture(params=["mpi", "nccl"])
+def transport(request, by_mpi, monkeypatch):
+    """Runs a test twice: with all schedules on mpi4py's messages, and with all on NCCL's."""
+    monkeypatch.setattr("hpcdl.settings.NCCL", request.param == "nccl")

@@ -17,7 +17,7 @@ from gpus import Library
 from mpi4py import MPI
 
 import hpcdl
-from hpcdl import collectives
+from hpcdl import collectives, settings
 from hpcdl.arrays.device import device_of
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.ranks.cuda import mpi_reads_devices
@@ -27,7 +27,11 @@ pytestmark = [pytest.mark.timeout(240)]
 
 
 @pytest.mark.ranks(2, 3)
-def test_every_two_circumstances_meet_on_the_device(comm: MPI.Intracomm, library: Library) -> None:
+def test_every_two_circumstances_meet_on_the_device(
+    comm: MPI.Intracomm, library: Library, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if settings.NCCL is None:  # torch's on 2 ranks go by NCCL, the others by MPI
+        monkeypatch.setattr(settings, "NCCL", (library.name, comm.size) == ("cuda", 2))
     if library.name == "cupy" and comm.size > 2:
         pytest.skip("slow on the emulator; torch runs the same scripts")
     halves = ("float16",) if library.name == "cupy" else ("float16", "bfloat16")

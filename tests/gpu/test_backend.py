@@ -36,6 +36,9 @@ def calls(world, rank):
 
     return {
         "all_reduce": lambda a, *_: dist.all_reduce(a, **later),
+        "gather_single": lambda a, b, *_: world.gather_single(
+            b if root else b.new_empty(0), a[:2], dist.GatherOptions()
+        ),
         "mean": lambda a, *_: dist.all_reduce(a, Op.AVG, **later),
         "coalesced": lambda a, b, *_: world.allreduce_coalesced([a, b]),
         "reduce": lambda a, *_: dist.reduce(a, 1, Op.MAX, **later),
@@ -193,10 +196,11 @@ def test_an_asynchronous_call_does_not_wait_for_the_compute_stream(world, comm, 
             works = call(*given)
             assert torchdevice.pending(stream) > 10, name
         wait(works)
-        assert torchdevice.waits_for(stream) == before, name
+        # The second of two messages polls for its data, so as not to hold up the first on the shared stream.
+        assert torchdevice.waits_for(stream) <= before + (name == "messages"), name
 
 
-def test_only_what_travels_is_copied_and_pinned_memory_is_used_again(world, comm, gpu, torchdevice):
+def test_only_what_travels_is_copied_and_pinned_memory_is_used_again(world, comm, gpu, torchdevice, by_mpi):
     every, part = calls(world, comm.rank), 4 * 10_000 * 4  # short arrays go through the host whole
     travels = {"gather": (comm.rank, 1 - comm.rank), "scatter": (1 - comm.rank, comm.rank), "all_to_all": (1, 1)}
     for name, parts in (travels | {"message": (1 - comm.rank, comm.rank), "messages": (1, 1)}).items():
@@ -209,10 +213,7 @@ def test_only_what_travels_is_copied_and_pinned_memory_is_used_again(world, comm
         assert [counts["bytes_down"], counts["bytes_up"]] == right and not counts["pinned_bytes"], (name, counts)
 
 
-def test_a_rank_opens_its_own_gpu_only(world, comm, gpu, torchdevice, monkeypatch):
-    from hpcdl.torch.backend import progress
-
-    monkeypatch.setattr(progress, "progress", fresh := progress.Progress())  # a new thread begins on GPU 0
+def test_a_rank_opens_its_own_gpu_only(world, comm, gpu, torchdevice):
     seen = []
     for call in calls(world, comm.rank).values():
         outcome(call, comm.rank, gpu, finish=through_futures)
@@ -224,8 +225,6 @@ def test_a_rank_opens_its_own_gpu_only(world, comm, gpu, torchdevice, monkeypatc
         comm.Barrier()
     future.wait()
     train(DistributedDataParallel(network(gpu)), gpu, comm.rank)
-    fresh._stopped = True
-    fresh._wanted.set()
     assert torchdevice.contexts() == seen == [gpu.index]
 
 

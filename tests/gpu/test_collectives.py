@@ -62,22 +62,26 @@ def compare(comm, library, rows, dtype):
         assert same(host, device) and told == also_told
 
 
-@pytest.mark.parametrize("rows", [5, 9001])
-def test_on_the_default_stream_and_on_another(comm, library, library_stream, rows):
+@pytest.mark.parametrize(
+    ("rows", "library_stream", "transport"),
+    [(5, "default", "mpi"), (5, "side", "nccl"), (9001, "default", "nccl"), (9001, "side", "mpi")],
+    indirect=["library_stream", "transport"],
+)
+def test_on_the_default_stream_and_on_another(comm, library, library_stream, transport, rows):
     for dtype in ("float32", "float16" if library.name == "cupy" else "bfloat16"):
         compare(comm, library, rows, dtype)
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.parametrize("rows", [5, 9001])
-def test_on_three_ranks(comm, library, rows):
+@pytest.mark.parametrize(("rows", "transport"), [(5, "mpi"), (9001, "mpi"), (101, "nccl")], indirect=["transport"])
+def test_on_three_ranks(comm, library, transport, rows):
     with library.stream():
         for dtype in ("float32", "float16"):
             compare(comm, library, rows, dtype)
 
 
 @pytest.mark.ranks(2, 3)
-def test_by_cuda_ipc(comm, cupy_library, monkeypatch):
+def test_by_cuda_ipc(comm, cupy_library, by_mpi, monkeypatch):
     monkeypatch.setattr(settings, "CUDA_IPC", True)
     with cupy_library.stream():
         for rows, dtype in ((5, "float32"), (9001, "float16")):

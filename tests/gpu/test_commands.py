@@ -2,12 +2,14 @@
 
 import inspect
 import json
+import re
 import sys
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from mpi4py import MPI
+from pretended import on_nodes
 
 import hpcdl
 from hpcdl import settings
@@ -16,6 +18,8 @@ from hpcdl.choosing import table as tuning
 from hpcdl.cli import tune
 from hpcdl.cli.bench import gpu as gpus
 from hpcdl.cli.bench import on_device
+from hpcdl.cli.bench import routes as bench_routes
+from hpcdl.cli.doctor.routes import about_routes
 from hpcdl.ranks.channel import channel
 from hpcdl.ranks.cuda import mpi_reads_devices
 from hpcdl.running import ipc
@@ -60,6 +64,7 @@ def test_bench_checks_and_times_all_on_the_ranks_own_gpu(comm, bench, library, e
         "native": ("device" if aware else "staged", 0),
     }
     assert header["gpu"].startswith("2 x emulated") and "EMULATED" in header["gpu"]
+    assert header["auto"].startswith("by NCCL 2.") == (settings.NCCL is not False)
     assert header["path"].startswith("device pointers" if aware else "staged")
     assert header["nccl"].startswith("not timed: ") and all(row["ratio"] for row in rows.values())
     assert "--algorithms nccl: " in bench(name_of(library), "--algorithms", "ring,nccl", status=2)
@@ -237,11 +242,64 @@ def test_nccl_that_one_rank_cannot_have_is_left_out_by_all(comm, bench, cupy_lib
     assert why in header["nccl"] and list(rows) == [*OURS, "native"] and cupys_nccl.open == 0
 
 
+# ---- routes
+
+
+@pytest.mark.ranks(3)
+def test_every_route_is_checked_and_timed_beside_nccl(comm, command, gpu, cupy_library, nccl, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", None)
+    with on_nodes(comm, "2+1") as own:
+        groups = bench_routes.groups_of(own)
+    monkeypatch.setattr(bench_routes, "groups_of", lambda _: groups)
+    done = command("bench", "--routes", *QUICK, "--iterations", "1")
+    assert done.returncode == 0, done.stderr
+    titles, *lines = [re.split(r"  +", line.strip()) for line in done.stdout.splitlines() if not line.startswith("#")]
+    rows = {tuple(line[:2]): {title for title, cell in zip(titles, line, strict=True) if cell == "-"} for line in lines}
+    absent = set() if mpi_reads_devices() else {"device pointers"}
+    assert titles[4:] == ["staged", "device pointers", "CUDA IPC", "NCCL", 'algorithm="nccl"', "NCCL alone"]
+    assert [*rows] == [(ranks, name) for ranks in ("2 of a node", "2 nodes", "all 3") for name in ("cupy", "torch")]
+    assert rows["2 of a node", "cupy"] == absent and rows["all 3", "torch"] == absent | {"CUDA IPC"}
+
+
+def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, nccl, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", None)
+    monkeypatch.setattr("hpcdl.running.nccl_launch.Launches.launch", lambda *_: None)
+    done = command("bench", "--routes", "--buffers", "torch", *QUICK, "--iterations", "1")
+    assert done.returncode == 1 and done.stdout.count("WRONG") == 2 and "auto@torch (NCCL, 2 of a node)" in done.stderr
+    assert "leave out" in command("bench", "--routes", "--buffers", "private").stderr
+
+
+def test_the_doctor_sends_between_the_ranks_on_each_route(comm, gpu, nccl, monkeypatch):
+    def findings():
+        own, phases = comm.Dup(), []
+        found = [*about_routes(own, "torch", SimpleNamespace(tell=lambda phase, **_: phases.append(phase)))]
+        assert "sending GPU memory between the ranks by device pointers" in phases  # which a crash is reported with
+        return comm.bcast([(each.level, each.seen) for each in found])
+
+    monkeypatch.setattr(settings, "NCCL", None)
+    found = findings()
+    assert [level for level, _ in found] == ["ok"] * (2 + mpi_reads_devices()) and "travel by NCCL 2." in found[-1][1]
+    assert "The arrays travel by NCCL 2." in hpcdl.explain(1 << 20, comm, kind="device").why
+    monkeypatch.setattr("hpcdl.running.nccl_launch.Launches.launch", lambda *_: None)
+    assert findings()[0] == ("error", "a sum of torch arrays on all ranks by NCCL is wrong")
+    monkeypatch.setattr("hpcdl.running.nccl_setup.outcomes", {})
+    monkeypatch.setitem(sys.modules, "nccl.bindings.nccl", None)
+    assert findings()[0] == ("warning", "nccl4py is not installed: pip install 'hpcdl[nccl]'")
+
+
 # ---- tune
 
 
+def test_tune_times_the_schedules_on_the_route_of_auto(command, gpu, nccl, folder, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", None)
+    monkeypatch.setattr(tune, "fit_links", lambda *_: {})
+    monkeypatch.setattr("hpcdl.running.device.OnDevice.run", None)
+    done = command("tune", *QUICK, "--buffers", "torch", "--output", folder / "table.json")
+    assert done.returncode == 0 and "messages: NCCL" in done.stdout, done.stderr
+
+
 @pytest.fixture
-def tuned(comm, command, folder, monkeypatch):
+def tuned(comm, command, folder, by_mpi, monkeypatch):
     """Runs hpcdl tune, in which IPC takes `ipc_s` seconds, messages one, and one algorithm on each path less."""
     compete, file = tune.compete_on_device, folder / "table.json"
     monkeypatch.setattr(tune, "fit_links", lambda *_: {})

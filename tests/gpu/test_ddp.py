@@ -5,6 +5,7 @@ from collections import namedtuple
 from contextlib import nullcontext
 
 import pytest
+from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -305,3 +306,18 @@ def test_a_rank_opens_only_its_own_gpu(comm, gpu, torchdevice, set_device):
     broadcast_optimizer_state(optimizer, comm)
     assert check_consistent(model, comm) is None and optimizer.param_groups[0]["lr"].device == gpu
     assert torchdevice.contexts() == [gpu.index]
+
+
+def test_a_thread_level_that_forbids_autograds_thread_is_refused(comm, gpu, monkeypatch):
+    monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_FUNNELED)
+    DistributedDataParallel(network("cpu"), comm=comm, overlap=False)
+    with pytest.raises(hpcdl.HpcdlError, match="THREAD_SERIALIZED or higher"):
+        DistributedDataParallel(network(gpu), comm=comm, overlap=False)
+    monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_SERIALIZED)
+    DistributedDataParallel(network(gpu), comm=comm, overlap=False)
+
+
+def test_one_core_for_a_gpu_is_warned_of(comm, gpu, monkeypatch):
+    monkeypatch.setattr("hpcdl.torch.ddp.gpu_host.usable_cores", lambda: 1)
+    with nullcontext() if comm.rank else pytest.warns(RuntimeWarning, match="--cpus-per-task"):
+        DistributedDataParallel(network(gpu), comm=comm)

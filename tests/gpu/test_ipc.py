@@ -17,6 +17,8 @@ from hpcdl.ranks.channel import channel
 from hpcdl.ranks.cuda import mpi_reads_devices
 from hpcdl.running import ipc
 
+pytestmark = pytest.mark.usefixtures("by_mpi")
+
 SEGMENTS = 7 << 20
 
 

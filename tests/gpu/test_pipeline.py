@@ -10,11 +10,15 @@ from cases import call
 
 import hpcdl
 from hpcdl.arrays.device import device_of
-from hpcdl.arrays.handoff import stream_ordered
+from hpcdl.arrays.handoff import Handoff, stream_ordered
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.ranks.channel import channel
 from hpcdl.ranks.cuda import mpi_reads_devices
 from hpcdl.running import lanes
+from hpcdl.running.plan import NAMELESS, Work
+from hpcdl.watching.record import begin
+
+pytestmark = pytest.mark.usefixtures("by_mpi")
 
 SHORT, LONG, SEGMENTS = 1000, 100_003, 7 << 20
 """Elements of float32: reduced on the host if staged; one segment a round; several."""
@@ -46,9 +50,11 @@ def staged():
 # ---- order
 
 
-@pytest.mark.parametrize("n", [SHORT, LONG, SEGMENTS])
+@pytest.mark.parametrize(
+    ("n", "transport"), [(SHORT, "mpi"), (LONG, "mpi"), (LONG, "nccl"), (SEGMENTS, "mpi")], indirect=["transport"]
+)
 @pytest.mark.parametrize("ordered", [False, True])
-def test_a_call_comes_between_earlier_and_later_kernels(comm, library, library_stream, n, ordered):
+def test_a_call_comes_between_earlier_and_later_kernels(comm, library, library_stream, transport, n, ordered):
     for form in ("plain", "i", "plan") if n < SEGMENTS else ("plain",):
         x = filled_late(library, numbers(n, comm.rank))
         with stream_ordered() if ordered else nullcontext():
@@ -58,7 +64,7 @@ def test_a_call_comes_between_earlier_and_later_kernels(comm, library, library_s
 
 
 @pytest.mark.parametrize("n", [SHORT, LONG])
-def test_a_result_is_complete_for_every_stream(comm, library, n):
+def test_a_result_is_complete_for_every_stream(comm, library, transport, n):
     for form in ("plain", "i", "plan"):
         with library.stream():
             x = call("allreduce", form, filled_late(library, numbers(n, comm.rank)), comm, op="mean")
@@ -84,7 +90,7 @@ def test_a_freed_communicator_has_no_upload_pending(comm, cupy, cupy_library, st
     assert np.array_equal(read(x), numbers(SHORT, 0))
 
 
-def test_a_plan_made_on_one_stream_runs_on_another(comm, library):
+def test_a_plan_made_on_one_stream_runs_on_another(comm, library, transport):
     base = library.ones(2 * LONG)
     library.synchronize()
     with library.stream():
@@ -123,7 +129,7 @@ def test_the_share_of_a_packed_array_is_not_reused_too_early(comm, library):
 
 
 @pytest.mark.parametrize("form", ["plain", "i", "plan"])
-def test_out_may_lie_on_another_gpu(comm, library, form):
+def test_out_may_lie_on_another_gpu(comm, library, transport, form):
     if min(comm.allgather(library.devices)) < 2:
         pytest.skip("fewer than two GPUs")
     with library.on(1):
@@ -142,6 +148,63 @@ def test_native_waits_for_the_kernels_that_fill_its_array(comm, library, library
 
 
 # ---- waits
+
+
+@pytest.mark.parametrize("handed_over", [False, True])
+def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(
+    comm, gpu, torchdevice, transport, handed_over
+):
+    import torch
+
+    other, x, y = comm.Dup(), torch.ones(LONG, device=gpu), torch.ones(LONG, device=gpu)
+    for own in (comm, other):
+        hpcdl.allreduce(torch.ones(1, device=gpu), own)
+    if comm.rank:  # so that rank 0 starts its second call before the first can begin
+        comm.Barrier()
+    first = hpcdl.iallreduce(x, comm)
+    torch.cuda._sleep(10**12)
+    y *= 2
+    computed = device_of(y).record(torch.cuda.current_stream())
+    if handed_over:
+        operation = begin(NAMELESS, 0, 0, None)
+        steps = hpcdl.running.call.steps(channel(other), operation, hpcdl.running.call.Asked("allreduce", y, "sum"))
+        second = Work((handoff := Handoff(y)).steps(steps), operation)
+    else:
+        second = hpcdl.iallreduce(y, comm)
+    if not comm.rank:
+        comm.Barrier()
+    first.wait()
+    waited = computed.query() and not comm.rank  # rank 1's first call may have ended before its second began
+    second.wait()
+    if handed_over:
+        handoff.join()
+    assert not waited and (read(x) == 2).all() and (read(y) == 4).all()
+
+
+def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
+    x = library.ones(SHORT)
+    with library.stream(), hpcdl.plan_allreduce(x, comm) as plan:
+        library.synchronize()
+        with emulator.capturing(device_of(x).current_stream()):
+            for start in (plan, lambda: hpcdl.allreduce(x, comm), lambda: Handoff(x)):
+                with pytest.raises(hpcdl.UnsupportedArrayError, match="captured into a CUDA graph"):
+                    start()
+        assert (read(plan()) == 2).all()
+
+
+def test_downloads_uploads_and_additions_have_a_stream_each(comm, library, staged, monkeypatch):
+    x, streams = library.ones(LONG), {}
+    memory, device = type(hpcdl.arrays.vector.Given(x).device), device_of(x)
+    for kind, name in ((memory, "download"), (memory, "upload"), (hpcdl.running.device.OnDevice, "_move")):
+        function = getattr(kind, name)
+
+        def spy(*arguments, function=function, name=name):
+            streams.setdefault(name, set()).add(device.handle(device.current_stream()))
+            return function(*arguments)
+
+        monkeypatch.setattr(kind, name, spy)
+    hpcdl.allreduce(x, comm)
+    assert [*map(len, streams.values())] == [1, 1, 1] and len(set.union(*streams.values())) == 3
 
 
 @pytest.mark.parametrize("n", [SHORT, SEGMENTS])

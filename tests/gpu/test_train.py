@@ -231,6 +231,24 @@ def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice
     assert len(pending) > 20 and not any(pending[1:])  # the first begins the comparison
 
 
+def test_the_header_names_the_route(train, nccl, monkeypatch):
+    monkeypatch.setattr("hpcdl.running.nccl_setup.outcomes", {})
+    monkeypatch.setattr("hpcdl.settings.CUDA_AWARE", False)
+    for setting, words, said in (
+        (None, "", "by NCCL 2.27.3"),
+        (None, "--algorithm nccl", "by NCCL 2.27.3"),
+        (None, "--algorithm ring", "staged through host memory (a named algorithm takes NCCL only with HPCDL_NCCL=1)"),
+        (False, "", "staged through host memory (HPCDL_NCCL=0)"),
+    ):
+        monkeypatch.setattr("hpcdl.settings.NCCL", setting)
+        before, done = nccl.counts(), train(f"--device cuda {words}")
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.splitlines()[0].endswith(f"collectives of GPU tensors {said}")
+        assert bool(nccl.counts(before)["collectives"]) == ("nccl" in words)
+    done = train("--device cpu --algorithm nccl")
+    assert done.returncode == 2 and "nccl requires arrays on a GPU" in done.stderr
+
+
 def test_ranks_that_disagree_about_a_gpu_get_one_error(comm, train, monkeypatch):
     if comm.rank == 1:
         monkeypatch.setattr(torch.cuda, "is_available", lambda: False)

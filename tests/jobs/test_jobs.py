@@ -100,6 +100,7 @@ def test_what_is_missing_ends_the_job_with_a_line(tmp_path: Path, case: tuple[An
 
 GPUS = {"SLURM_JOB_GPUS": "2,3", "CUDA_VISIBLE_DEVICES": "2,3"}
 CRAY = "MPICH\\n/usr\\nMPI VERSION    : CRAY MPICH version 8.1."
+MVAPICH2 = "MVAPICH\\n/usr\\nMVAPICH2 Version      : 2.3.7"  # mpi4py calls both vendors MVAPICH
 
 
 @pytest.mark.parametrize(
@@ -108,9 +109,9 @@ CRAY = "MPICH\\n/usr\\nMPI VERSION    : CRAY MPICH version 8.1."
         (CRAY, GPUS, ["MPICH_GPU_SUPPORT_ENABLED"]),
         (CRAY, GPUS | {"MPICH_GPU_SUPPORT_ENABLED": "0"}, []),
         (CRAY, {}, []),
-        ("MVAPICH2", GPUS, ["MV2_USE_CUDA"]),
-        ("MVAPICH2", GPUS | {"MV2_USE_ROCM": "1"}, []),
-        ("MVAPICH", GPUS, ["MVP_ENABLE_GPU"]),
+        (MVAPICH2, GPUS, ["MV2_USE_CUDA"]),
+        (MVAPICH2, GPUS | {"MV2_USE_ROCM": "1"}, []),
+        ("MVAPICH\\n/usr\\nMVAPICH Version: 3.0", GPUS, ["MVP_ENABLE_GPU"]),
         ("MPICH", GPUS, []),
     ],
 )
@@ -280,6 +281,7 @@ SWEEP = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
         ("array", "", "-m hpcdl train --batch-size 64 --lr 0.05 --log-dir results/hpcdl-array-7/lr=0.05"),
         ("allreduce", "--max 1M", "-m hpcdl bench --format json --output results/hpcdl-allreduce-7.json --max 1M"),
         ("gpu", "", f"{JOBS}/gpu.py"),
+        ("gpu", "--routes --max 1M", "-m hpcdl bench --min 1MiB --max 256MiB --factor 16 --routes --max 1M"),
     ],
 )
 def test_a_copy_of_a_job_finds_env_sh_and_starts_its_program(

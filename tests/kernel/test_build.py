@@ -11,6 +11,7 @@ import pytest
 from native_kernel import CAN_COMPILE, native
 from pages import ROOT
 
+from hpcdl import kernel
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import mpiexec
 
@@ -94,3 +95,9 @@ def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizer
     settings = [f"{name}={value}" for name, value in variables.items()]
     said = output(*mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests", "torch")
     assert len(said.split()) == 2 and len(set(said.split())) == 1
+
+
+def test_without_the_gil_the_kernel_is_not_loaded(monkeypatch):
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
+    module, why = kernel._load()
+    assert module.__name__.endswith("twin") and "PYTHON_GIL=1" in why

@@ -96,12 +96,12 @@ def test_wide_rounds_in_batches_give_the_same_bits(comm, monkeypatch, peers):
 def test_a_disagreement_is_told_in_few_messages():
     from scale_played import played
 
-    from hpcdl.ranks.agreement import _told
+    from hpcdl.ranks.agreement import texts_of_all
     from hpcdl.running.plan import finish
 
     with played((32,) * 30, 5) as comm:
         own, before = channel(comm), comm.messages
-        assert finish(_told(own, 1, "mine"))[5] == "mine"
+        assert finish(texts_of_all(own, 1, "mine"))[5] == "mine"
         assert comm.messages - before == 2 * 10
 
 

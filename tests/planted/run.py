@@ -63,7 +63,7 @@ def copy(tree: Path, folder: Path) -> None:
     pack = f"{names} | tar -c --null -T - --ignore-failed-read 2>/dev/null | tar -x -C {folder}"  # some may be deleted
     subprocess.run(pack, shell=True, cwd=tree, check=True)
     (folder / "build").mkdir()
-    emulators = *tree.glob("build/fakecuda"), *tree.glob("build/torchdevice")
+    emulators = *tree.glob("build/fake*"), *tree.glob("build/torchdevice")
     for made in (*tree.glob(".venv*"), *emulators, *tree.glob("src/hpcdl/kernel/*.so")):
         (folder / made.relative_to(tree)).symlink_to(made)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from hpcdl.arrays.host import Array, DeviceMemory, Family, Look
+from hpcdl.arrays.host import Action, Array, DeviceMemory, Family, Look
 from hpcdl.errors import UnsupportedArrayError
 
 
@@ -63,6 +64,9 @@ class CupyFamily(Family):
     def put(self, target: Array, source: Array) -> None:
         with target.device:
             target[...] = source
+
+    def copier(self, target: Array, source: Array) -> Action:
+        return partial(target.__setitem__, ..., source)
 
     def beside(self, x: Array, other: Array) -> Array:
         copy = self.empty(other, x.size, x.dtype.name)

@@ -14,6 +14,8 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from hpcdl.errors import UnsupportedArrayError, in_step
+
 Stream: TypeAlias = Any
 """A torch.cuda.Stream or a cupy.cuda.Stream; None on the host."""
 
@@ -41,7 +43,12 @@ class Device:
     """As `torch.device` and `Tensor.to` call it."""
     is_host = True
     is_rocm = False
-    _communication: Stream = None
+    index = -1
+
+    def __init__(self) -> None:
+        self._streams: dict[str, Stream] = {}
+        self.claims: list[Claim] = []
+        """Of the calls that have yet to launch work on the communication stream, the oldest first."""
 
     def __repr__(self) -> str:
         return self.name
@@ -54,14 +61,39 @@ class Device:
 
     def communication_stream(self) -> Stream:
         """Return the stream for copies and additions of collectives: one for each device, shared by all threads."""
-        if self._communication is None:
+        return self._streams["communication"] if "communication" in self._streams else self.stream("communication")
+
+    def stream(self, purpose: str) -> Stream:
+        """Return hpcdl's stream for a purpose, such as "downloads"."""
+        if purpose not in self._streams:
             with _lock:
-                if self._communication is None:
-                    self._communication = self._new_stream()
-        return self._communication
+                if purpose not in self._streams:
+                    self._streams[purpose] = self._new_stream()
+        return self._streams[purpose]
 
     def _new_stream(self) -> Stream:
         return None
+
+    def handle(self, stream: Stream) -> int:
+        """Return a stream's cudaStream_t."""
+        return 0
+
+    def ready(self, stream: Stream) -> Event:
+        """Return the event that a collective waits for, on the current stream. Refuse one that records a CUDA graph."""
+        if self._is_capturing(stream):
+            message = (
+                f"the current stream of {self} is being captured into a CUDA graph, and a collective cannot be: the "
+                "host takes part in each. Capture the computation alone, and call collectives between the graphs"
+            )
+            raise in_step(UnsupportedArrayError(message))
+        return self.record(stream)
+
+    def _is_capturing(self, stream: Stream) -> bool:
+        return False
+
+    def empty(self, nbytes: int) -> Any:
+        """Return an array of bytes on the device, for the current stream."""
+        return np.empty(nbytes, np.uint8)
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:
@@ -95,6 +127,35 @@ class Device:
         """Restore what `random_state` returned on any device. The host's None, or any state on the host, is ignored."""
 
 
+class Claim:
+    """A call's place in the queue for the communication stream.
+
+    Making a stream wait holds up all later work on it, also that of earlier calls in flight. So a call does it only if
+    no earlier one has work left to launch, and otherwise stays off the stream until its own data is ready.
+    """
+
+    _entered = False
+
+    def __init__(self, device: Device, ready: list[Event]) -> None:
+        self._claims, self._ready = device.claims, ready
+
+    def enter(self) -> None:
+        """Join the queue, unless it has. `leave` must follow."""
+        if not self._entered:
+            self._entered = True
+            self._claims.append(self)
+
+    def is_due(self) -> bool:
+        """Return whether the stream may be made to wait for the call's events."""
+        return self._claims[0] is self or all(event.query() for event in self._ready)
+
+    def leave(self) -> None:
+        """Note that the call launches nothing more."""
+        if self._entered:
+            self._entered = False
+            self._claims.remove(self)
+
+
 HOST = Device()
 _lock = threading.Lock()
 
@@ -107,6 +168,7 @@ class TorchDevice(Device):
     def __init__(self, index: int) -> None:
         import torch
 
+        super().__init__()
         self._torch: Any = torch
         self.index, self.name, self.is_rocm = index, f"cuda:{index}", torch.version.hip is not None
 
@@ -119,6 +181,15 @@ class TorchDevice(Device):
     def _new_stream(self) -> Stream:
         # torch deals out a few streams in turn. Those of high priority are rarely a program's own.
         return self._torch.cuda.Stream(self.index, priority=-1)
+
+    def handle(self, stream: Stream) -> int:
+        return stream.cuda_stream  # type: ignore[no-any-return]
+
+    def _is_capturing(self, stream: Stream) -> bool:
+        return self._torch.cuda.is_current_stream_capturing()  # type: ignore[no-any-return]
+
+    def empty(self, nbytes: int) -> Any:
+        return self._torch.empty(nbytes, dtype=self._torch.uint8, device=self.name)
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:
@@ -178,6 +249,7 @@ class CupyDevice(Device):
     def __init__(self, index: int) -> None:
         import cupy
 
+        super().__init__()
         self._cuda: Any = cupy.cuda
         self.index, self.name, self.is_rocm = index, f"cuda:{index}", bool(cupy.cuda.runtime.is_hip)
         self._protected: set[tuple[int, int]] = set()
@@ -206,6 +278,16 @@ class CupyDevice(Device):
     def _new_stream(self) -> Stream:
         with self._current():
             return self._cuda.Stream(non_blocking=True)
+
+    def handle(self, stream: Stream) -> int:
+        return stream.ptr  # type: ignore[no-any-return]
+
+    def _is_capturing(self, stream: Stream) -> bool:
+        return bool(stream.ptr) and not self.is_rocm and stream.is_capturing()  # the default stream cannot be
+
+    def empty(self, nbytes: int) -> Any:
+        with self._current():
+            return sys.modules["cupy"].empty(nbytes, np.uint8)
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:

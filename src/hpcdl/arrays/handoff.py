@@ -10,13 +10,16 @@ None of the three makes the host wait for a device. For host arrays they do noth
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
 
-from hpcdl.arrays.device import Device, Event, device_of
+from hpcdl.arrays.device import Claim, Device, Event, device_of
 
 Result = TypeVar("Result")
+
+NAP_S = 5e-5
 
 
 class _Thread(threading.local):
@@ -44,6 +47,20 @@ def is_stream_ordered() -> bool:
     return _thread.stream_ordered
 
 
+class _Due:
+    """Some claims as a request."""
+
+    def __init__(self, claims: list[Claim]) -> None:
+        self._claims = claims
+
+    def Test(self) -> bool:
+        return all(claim.is_due() for claim in self._claims)
+
+    def Wait(self) -> None:
+        while not self.Test():
+            time.sleep(NAP_S)
+
+
 class Handoff:
     """Orders a piece of work on the communication stream between the caller's earlier and later kernels.
 
@@ -64,7 +81,7 @@ class Handoff:
     def add(self, *arrays: Any) -> None:
         """Let the work also wait for the current streams of these arrays. Call it before handing the work over."""
         for device, found in _by_device(arrays).items():
-            self._ready.setdefault(device, []).append(device.record(device.current_stream()))
+            self._ready.setdefault(device, []).append(device.ready(device.current_stream()))
             for array in found:
                 device.protect(array, device.communication_stream())
 
@@ -73,8 +90,21 @@ class Handoff:
         if not self._ready:
             return work(*arguments)
         next(iter(self._ready)).use()
-        with self.entered():
-            return work(*arguments)
+        with self._claimed() as due:
+            due.Wait()
+            with self.entered():
+                return work(*arguments)
+
+    @contextmanager
+    def _claimed(self) -> Iterator[_Due]:
+        claims = [Claim(device, events) for device, events in self._ready.items()]
+        try:
+            for claim in claims:
+                claim.enter()
+            yield _Due(claims)
+        finally:
+            for claim in claims:
+                claim.leave()
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -98,13 +128,16 @@ class Handoff:
 
     def _steps(self, steps: Generator[Any, None, Result]) -> Generator[Any, None, Result]:
         try:
-            while True:
-                with self.entered():
-                    try:
-                        awaited = next(steps)
-                    except StopIteration as end:
-                        return end.value  # type: ignore[no-any-return]
-                yield awaited
+            with self._claimed() as due:
+                if not due.Test():
+                    yield due
+                while True:
+                    with self.entered():
+                        try:
+                            awaited = next(steps)
+                        except StopIteration as end:
+                            return end.value  # type: ignore[no-any-return]
+                    yield awaited
         finally:
             steps.close()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
@@ -90,6 +90,10 @@ class Family:
     def put(self, target: Array, source: Array) -> None:
         """Copy source into target, which has the same shape, converting the type."""
         target[...] = source
+
+    def copier(self, target: Array, source: Array) -> Action:
+        """Return `put` for two flat arrays of the current device, bound."""
+        return partial(self.put, target, source)
 
     def beside(self, x: Array, other: Array) -> Array:
         """Return x, or a copy that `put` can read on the other array's device, which is the current one."""

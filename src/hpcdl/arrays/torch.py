@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from hpcdl.arrays.cupy import Pointer
-from hpcdl.arrays.host import HALVES, TYPES, Array, DeviceMemory, Family, Look
+from hpcdl.arrays.host import HALVES, TYPES, Action, Array, DeviceMemory, Family, Look
 from hpcdl.errors import UnsupportedArrayError
 
 
@@ -146,6 +146,9 @@ class TorchFamily(Family):
         # A packed copy may have been made in inference mode, and its plan be run outside.
         with torch.inference_mode() if target.is_inference() else torch.no_grad():
             target.copy_(torch.from_numpy(source) if isinstance(source, np.ndarray) else source)
+
+    def copier(self, target: Array, source: Array) -> Action:
+        return super().copier(target, source) if target.is_inference() else partial(target.copy_, source)
 
     def divisor(self, x: Array, number: int) -> Any:
         # Given a number on the host, torch's CUDA kernel multiplies by its reciprocal, as NumPy does for complex x.

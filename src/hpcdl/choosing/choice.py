@@ -86,6 +86,8 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
         return name
     if name := streamed_choice(collective, nbytes, shape, kind):
         return name
+    if kind == "device" and len(shape.sizes) == 1 and shape.size > 2 and collective in COLLECTIVES:
+        return "direct"  # a node's GPUs have links to each other, of which a ring uses one
     links = table.links if table else BUILT_IN
     # Not direct: the model knows nothing of the crowd when all ranks talk to all at once.
     never = ("direct", "stream", "radix") if collective in SCANS else ("direct", "stream", "chain", "radix")
@@ -184,7 +186,15 @@ def explained(
         rows.append(Candidate("native", None, tuned.time("native", nbytes)))
     question = f"{collective} of {show_bytes(nbytes)} of {dtype} in {kind} arrays, {shape}"
     streamed = collective not in SCANS and chosen.endswith(("stream", "chain"))
-    why = _reason(chosen, nbytes, table, tuned, is_guessing=_is_guessing(shape, links), streamed=streamed)
+    why = _reason(
+        chosen,
+        nbytes,
+        table,
+        tuned,
+        is_guessing=_is_guessing(shape, links),
+        streamed=streamed,
+        on_gpus=kind == "device",
+    )
     if links.topology and len(shape.sizes) > 1:
         why = f"{why}. The topology is {links.topology}"
     if kind == "device" and table and shape.sizes in table.ipc:
@@ -193,11 +203,19 @@ def explained(
 
 
 def _reason(
-    chosen: str, nbytes: int, table: Table | None, tuned: Rule | None, *, is_guessing: bool, streamed: bool
+    chosen: str,
+    nbytes: int,
+    table: Table | None,
+    tuned: Rule | None,
+    *,
+    is_guessing: bool,
+    streamed: bool,
+    on_gpus: bool,
 ) -> str:
     how = "it is short, so its data rides on the consistency check" if chosen == "radix" else ""
     if streamed:
         how = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
+    how = "it uses the links between all GPUs of the node at once" if chosen == "direct" and on_gpus else how
     if is_guessing and not how:
         how = (
             f"the topology is unknown, so the times are for one switch. Of the algorithms within {PREMIUM - 1:.0%} of "

@@ -34,6 +34,7 @@ from hpcdl.cli.bench.gpu import (
     libraries,
     message_path,
     uses_ipc,
+    uses_nccl,
 )
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, compete_on_device, device_arrays
 from hpcdl.cli.launch import progress
@@ -90,6 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
     from mpi4py import MPI
 
     from hpcdl.ranks.channel import channel
+    from hpcdl.running import routes
     from hpcdl.running.ipc import switched
 
     comm, dtype, budget, end = MPI.COMM_WORLD, arguments.dtype, arguments.budget, time.monotonic() + arguments.budget
@@ -105,9 +107,10 @@ def run(arguments: argparse.Namespace) -> int:
     gpu = gpu_to_tune(comm, arguments)
 
     say(f"hpcdl tune: {shape}, {dtype}, {tuning.mpi()}")
-    tries_ipc = gpu is not None and can_try_ipc(comm, gpu, shape)
+    by_nccl = gpu is not None and uses_nccl(comm, gpu, dtype)  # the rules are for auto, so they are timed on its route
+    tries_ipc = gpu is not None and not by_nccl and can_try_ipc(comm, gpu, shape)
     if gpu:
-        say(f"device: {describe(comm, gpu)}\nmessages: {message_path(comm, gpu)}")
+        say(f"device: {describe(comm, gpu)}\nmessages: {'NCCL' if by_nccl else message_path(comm, gpu)}")
         with switched(comm, True):
             able += ["device", "ipc"] if tries_ipc and uses_ipc(comm, gpu, dtype) else ["device"]
     say()
@@ -128,7 +131,7 @@ def run(arguments: argparse.Namespace) -> int:
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
             names = tuple(name for name in names if name != "radix" or rides("allreduce", nbytes, shape, dtype, kind))
             asked = Asked(names, dtype, buffers=kind, seconds=seconds, hopeless=HOPELESS)
-            with switched(comm, kind == "ipc"):
+            with switched(comm, kind == "ipc"), routes.switched(comm, by_nccl):
                 rows = compete_on_device(comm, asked, nbytes, on_gpu) if on_gpu else compete_at(comm, asked, nbytes)
             for name in (each["algorithm"] for each in rows if each["wrong"] and each["algorithm"] != "native"):
                 wrong.setdefault(kind, f"{name} gave a wrong result on {kind} arrays of {show_bytes(nbytes)}")

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.running.signature import preferred
 from hpcdl.torch.calls import Calls, call, run
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class Wire:
         chosen: Any = self._relayed if is_short else self.algorithm
         if chosen == "auto":
             # Unless they are relayed, all algorithms but direct send partial sums in float32.
-            chosen = "direct" if is_short and algorithm == "auto" else algorithm
+            chosen = preferred("direct", "auto") if is_short and algorithm == "auto" else algorithm
         self._timed(lambda: hpcdl.allreduce(x, self.comm, algorithm=chosen))
         return x
 
@@ -66,7 +67,7 @@ class Wire:
     def summing_to_shares(self, x: Tensor) -> Calls[Tensor]:
         """Return the calls of `sum_to_shares`."""
         narrow, scale = yield from self._narrowing(x)
-        algorithm = "direct" if self.algorithm == "auto" else self._relayed
+        algorithm = preferred("direct", "auto") if self.algorithm == "auto" else self._relayed
         yield call("reduce_scatter", narrow, self.comm, algorithm=algorithm)
         return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
 
@@ -77,7 +78,7 @@ class Wire:
     def summing_to_root(self, x: Tensor, root: int) -> Calls[None]:
         """Return the calls of `sum_to_root`."""
         narrow, scale = yield from self._narrowing(x)
-        yield call("reduce", narrow, self.comm, root=root, algorithm="tree")
+        yield call("reduce", narrow, self.comm, root=root, algorithm=preferred("tree", self.algorithm))
         if self.rank == root:
             x.copy_(narrow).div_(scale)
 

@@ -7,6 +7,7 @@ object that a port is given. `twin` and `port_twin` document the interface.
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -17,7 +18,9 @@ from hpcdl import settings
 def _load() -> tuple[ModuleType, str]:
     """Return the implementation to use, and why it is not the C kernel (empty if it is)."""
     why = "HPCDL_KERNEL=0"
-    if settings.KERNEL:
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        why = "the C kernel needs the GIL, which PYTHON_GIL=1 turns on"
+    elif settings.KERNEL:
         try:
             return import_module("hpcdl.kernel._native"), ""
         except ModuleNotFoundError:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any, NoReturn, TypeVar
 
 import numpy as np
+from mpi4py import MPI
 
 from hpcdl.collectives.schedule import bits
 from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown
@@ -74,7 +75,7 @@ def _said(refusal: Exception) -> str:
 
 def _disagree(channel: Channel, number: int, call: str) -> Generator[Any, None, NoReturn]:
     """Exchange what every rank has called, and raise."""
-    table = yield from _told(channel, number, call)
+    table = yield from texts_of_all(channel, channel.tag(number), call)
     _refuse(table)
     raise in_step(MismatchError(f"the ranks do not call the same collective:\n{shown(table)}", table))
 
@@ -82,36 +83,74 @@ def _disagree(channel: Channel, number: int, call: str) -> Generator[Any, None, 
 def together(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:
     """What `make` gives, if every rank's gives something: else all raise, and can go on together. For what may fail on
     one rank alone when the ranks have agreed on the operation already, as to get memory."""
-    problem = ""
+    return (yield from together_alike(channel, number, make, lambda _: False))[0]
+
+
+def together_alike(
+    channel: Channel, number: int, make: Callable[[], Result], is_so: Callable[[Result], bool]
+) -> Generator[Any, None, tuple[Result, bool]]:
+    """As `together`, and return also whether `is_so` says the same of what each rank has made."""
+    problem, (failed, yes, no) = "", (1, 2, 4)
     try:
-        made = make()
+        mine = yes if is_so(made := make()) else no
     except Exception as error:
-        problem = _said(refused(error))
-    if (yield from on_any_rank(channel, channel.tag(number), bool(problem))):
-        _refuse((yield from _told(channel, number, problem or "is ready")))
-    return made
+        problem, mine = _said(refused(error)), failed
+    found = yield from _flags_of_all(channel, channel.tag(number), mine)
+    if found & failed:
+        _refuse((yield from texts_of_all(channel, channel.tag(number), problem or "is ready")))
+    return made, found == mine
 
 
 def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, bool]:
     """Return whether any rank's flag is set, after log2(size) rounds of point-to-point messages."""
+    return bool((yield from _flags_of_all(channel, tag, flag)))
+
+
+def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
     rank, size, theirs = channel.rank, channel.size, bytearray(1)
     for distance in bits(size):
         requests = (
             channel.wire.Irecv(theirs, (rank - distance) % size, tag),
-            channel.wire.Isend(bytes([flag]), (rank + distance) % size, tag),
+            channel.wire.Isend(bytes([flags]), (rank + distance) % size, tag),
         )
         try:
             yield from [Message(request, channel.look) for request in requests]
         except BaseException:
             held.append(requests)
             raise
-        flag = flag or bool(theirs[0])
-    return flag
+        flags |= theirs[0]
+    return flags
 
 
-def _told(channel: Channel, number: int, text: str) -> Generator[Any, None, list[str]]:
-    """What every rank says of an operation, after log2(size) rounds (Bruck's all-gather)."""
-    rank, size, tag = channel.rank, channel.size, channel.tag(number)
+def highest(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any, None, list[int]]:
+    """Return the ranks' maximum of each value, after log4(size) rounds of point-to-point messages."""
+    rank, size, wire, distance = channel.rank, channel.size, channel.wire, 1
+    rows = np.empty((4, len(values)), np.int64)
+    rows[:] = values
+    while distance < size:
+        requests = _Requests()
+        for row, offset in enumerate(range(distance, min(size, 4 * distance), distance), 1):
+            requests += (
+                wire.Irecv(rows[row], (rank - offset) % size, tag),
+                wire.Isend(rows[0], (rank + offset) % size, tag),
+            )
+        try:
+            yield Message(requests, channel.look)
+        except BaseException:
+            held.append(requests)
+            raise
+        rows[0], distance = np.maximum.reduce(rows), 4 * distance
+    return rows[0].tolist()  # type: ignore[no-any-return]
+
+
+class _Requests(list[MPI.Request]):
+    def Test(self) -> bool:
+        return MPI.Request.Testall(self)
+
+
+def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, list[str]]:
+    """What every rank says, after log2(size) rounds (Bruck's all-gather)."""
+    rank, size = channel.rank, channel.size
     rows = np.zeros(size, f"S{ROW_BYTES}")  # from this rank's on
     rows[0] = text.encode()
     # Not by a collective of MPI's: several operations may be in flight, and ranks may come to this in any order.

@@ -79,6 +79,9 @@ class Channel(watch.Counted):
     """The CUDA IPC links to the node's other ranks, once a call has offered them."""
     ipc_switch: bool | None = None
     """Whether a measurement has turned IPC on or off."""
+    nccl: Any = None
+    """The connection by NCCL, once a call has asked for it."""
+    nccl_switch: bool | None = None
 
     def __init__(self, comm: MPI.Intracomm, *, blocking: bool) -> None:
         """Start the set-up, without waiting for any rank. With `blocking`, the caller will wait for it next."""

@@ -137,6 +137,9 @@ the place in it. A movable array is private, and may be moved to such memory."""
 
 WHERE_BITS = 31
 WHERE = (1 << WHERE_BITS) - 1
+OFFERS_IPC, OFFERS_NCCL = 1, 2
+OFFERING = WHERE - OFFERS_IPC - OFFERS_NCCL
+"""A device array whose rank offers other routes than MPI's has this number plus its offers: all take one, or none."""
 UNCHECKED = 0
 """The code of every call that the ranks do not compare."""
 

@@ -18,11 +18,12 @@ from hpcdl.arrays.vector import Given, family, new_like, shape_of, shares_memory
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.ranks.channel import Channel
-from hpcdl.ranks.meeting import DEVICE, IN_NODE, PRIVATE, WHERE
+from hpcdl.ranks.meeting import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFFERS_NCCL, PRIVATE
 from hpcdl.ranks.memory import lent_ranges
+from hpcdl.running import ipc, routes
 from hpcdl.running.compiled import Compiled, compiled_for, of_kind
-from hpcdl.running.ipc import PEER, Peers, offer
 from hpcdl.running.native import op_name
+from hpcdl.running.nccl_setup import Connection
 from hpcdl.running.parts import Parts, as_given
 from hpcdl.running.relay import Relayed
 from hpcdl.running.signature import rows_of_each
@@ -129,8 +130,11 @@ def _bind_arrays(
         return _located(own, compiled, source.host, None, arrays)
     if arrays.turn is None:
         return compiled, (source.host, target.host), PRIVATE, None, arrays
-    arrays.peers = None if algorithm == "native" else offer(own, arrays.turn.device)
-    return compiled, (None, None), DEVICE if arrays.peers is None else PEER, None, arrays
+    device, arrays.algorithm = arrays.turn.device, algorithm
+    arrays.peers = None if algorithm in ("native", "nccl") else ipc.offer(own, device)
+    arrays.nccl = routes.offer(own, device, algorithm)
+    offers = OFFERS_IPC * bool(arrays.peers) + OFFERS_NCCL * bool(arrays.nccl)
+    return compiled, (None, None), OFFERING + offers if offers else DEVICE, None, arrays
 
 
 def checked_root(root: Any) -> int:
@@ -177,7 +181,7 @@ def _located(own: Channel, compiled: Compiled, x: Any, result: Any, arrays: Arra
         return compiled, (x, x), PRIVATE, result, arrays
     memory, offset = place
     parts = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
-    where = IN_NODE + (memory.token + offset) % (WHERE - IN_NODE)
+    where = IN_NODE + (memory.token + offset) % (OFFERING - IN_NODE)
     return of_kind(own, compiled, "shared"), (x, x, None, *parts), where, result, arrays
 
 
@@ -186,8 +190,11 @@ class Arrays:
 
     turn: Turn | None = None
     """Of the call that has bound them, if they lie on a device."""
-    peers: Peers | None = None
-    """The IPC links that this rank offers for them."""
+    peers: ipc.Peers | None = None
+    nccl: Connection | None = None
+    """The IPC links and the connection by NCCL that this rank offers for them."""
+    algorithm: Any = None
+    """As the caller gave it, if they lie on a device."""
     _elsewhere: tuple[Given, Turn] | None = None
     """An out on another GPU than x, which gets a copy of the result."""
 

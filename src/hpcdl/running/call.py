@@ -20,14 +20,13 @@ from hpcdl.choosing import short
 from hpcdl.kernel.instructions import BY_NUMBER, DONE
 from hpcdl.ranks.agreement import agree, answered, together
 from hpcdl.ranks.channel import PLAIN, Channel, Last, channel
-from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, PRIVATE, WHERE, Message, Started, ask
+from hpcdl.ranks.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, OFFERING, PRIVATE, WHERE, Message, Started, ask
 from hpcdl.ranks.progress import engine, in_flight, wait
 from hpcdl.running import host, persistent
 from hpcdl.running.arguments import Bound, bind, bind_any, bind_later, storage_of, written
 from hpcdl.running.compiled import Compiled, of_kind
 from hpcdl.running.deferred import when_open
 from hpcdl.running.execution import Execution
-from hpcdl.running.ipc import PEER
 from hpcdl.running.plan import NAMELESS, Plan, Steps, Work, finish
 from hpcdl.running.script import MORE, OUT, X, whole_lines
 from hpcdl.running.shortcut import shortcut, shortcut_check
@@ -308,13 +307,17 @@ def _remaining(
     """The steps after the ranks were asked. `held` keeps the buffers' memory alive meanwhile."""
     _, _, _, result, arrays = bound
     ticket = question if form and operation[ABOUT].algorithm == "native" else None
+    claim = arrays.turn.claim if arrays is not None and arrays.turn is not None else None
     try:
+        if claim is not None:
+            claim.enter()
         lowest, highest = yield from answered(own, operation, operation[ABOUT].call, question)
         if lowest != highest:
             _, execution = yield from _by_messages(own, operation, form, bound, lowest, highest)
         if execution is not None:
             if execution.native:
                 execution.native.ticket = ticket
+            yield from execution.prepare(operation)
             yield from execution.run(own.tag(operation[NUMBER]) if form else PLAIN)
         if arrays is None:
             written(result)
@@ -327,6 +330,8 @@ def _remaining(
         own.interrupt(error, held, bound, execution, question)
         raise
     finally:
+        if claim is not None:
+            claim.leave()
         if ticket is not None:
             with suppress(ValueError):  # it has been handed to MPI
                 own.natives.remove(ticket)
@@ -337,7 +342,7 @@ def _by_messages(
 ) -> Generator[Any, None, tuple[Compiled, Execution]]:
     """Switch to the plan that needs no more of the ranks' arrays than their signature."""
     compiled, buffers, _, _, arrays = bound
-    compiled, devices = of_kind(own, compiled, "mixed"), lowest & WHERE == DEVICE or highest & WHERE == PEER
+    compiled, devices = of_kind(own, compiled, "mixed"), lowest & WHERE == DEVICE or highest & WHERE > OFFERING
     operation[ABOUT], _ = compiled.named(form)
     make = partial(Execution, own, form, compiled, buffers, arrays)
     if devices and compiled.about.algorithm != "native":  # which takes no memory, and must be posted now

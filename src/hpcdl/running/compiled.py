@@ -9,6 +9,7 @@ from typing import Any
 
 from hpcdl import collectives, settings
 from hpcdl.arrays.host import ITEMSIZES
+from hpcdl.arrays.vector import widens
 from hpcdl.choosing.choice import choose_for
 from hpcdl.choosing.model import HOST, WHOLE_BYTES
 from hpcdl.collectives import Algorithm, Nodes, Span
@@ -20,7 +21,7 @@ from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.check import Cargo
 from hpcdl.ranks.meeting import PRIVATE, UNCHECKED, code_of
 from hpcdl.ranks.memory import lent_ranges
-from hpcdl.running import by_node, messages, native, radix, relay
+from hpcdl.running import by_node, messages, native, nccl_launch, radix, relay, rounds
 from hpcdl.running.ballot import Ballot
 from hpcdl.running.host import program_of
 from hpcdl.running.in_memory import Node
@@ -174,8 +175,14 @@ class Compiled:
             radix.write(script, self._cargo(script, tuple(zip(range(size))), None))
             return "radix"
         if call.collective in PAIRWISE:
-            messages.write_pairwise(script, *by_peer(call, n, rank, size), rank, size)
+            (rounds if call.kind == "nccl" else messages).write_pairwise(
+                script, *by_peer(call, n, rank, size), rank, size
+            )
             return "direct"
+        if name == "nccl":
+            if size > 1:
+                return "nccl"
+            name = "direct"
         vectors = vectors_of(call, n, rank, size)
         if name == "native" or call.collective == "allgather" or (call.collective, call.root) == ("broadcast", rank):
             lo, hi = call.share(n, rank, size) if call.collective == "allgather" else (0, n)
@@ -211,7 +218,12 @@ def _write_schedule(
             call.collective, algorithm, len(own.nodes), vectors.n * script.itemsize // lanes
         )
     route = Route(call.kind == "device", segment_bytes, call.collective == "allreduce", ballot)
-    if in_memory:
+    wide_on_gpus = route.devices and widens(call.dtype, call.op) and 2 < size <= messages.PEERS
+    if call.kind == "nccl" or wide_on_gpus:
+        whole, longest = Span(0, vectors.n), messages.MESSAGE_BYTES if wide_on_gpus else None
+        program = collectives.program(call.collective, algorithm, range(size), rank, whole, call.root, call.edges)
+        rounds.write(script, program, algorithm, vectors, rank, size, divisor_of(call, rank, size), own.node, longest)
+    elif in_memory:
         by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.order, route)
     elif by_node.is_streamed_by_node(algorithm) and call.op is not None:
         by_node.write_streamed(script, call, algorithm, vectors, own.nodes, rank, divisor_of(call, rank, size), route)
@@ -260,6 +272,8 @@ def _named(own: Channel, call: Signature) -> str:
             raise ValueError(f"shared requires all ranks on one node, got nodes of {sizes}: use {other}")
     elif name == "radix":
         pass
+    elif name == "nccl":
+        nccl_launch.check(call)
     elif collective in PAIRWISE:
         if name != "direct":
             raise ValueError(f"the algorithm of {collective} must be auto, shared, radix or direct, got {name!r}")
@@ -285,7 +299,8 @@ def _chosen(own: Channel, call: Signature, nbytes: int, *, shares: bool, short: 
         return "shared"
     if call.collective in PAIRWISE:
         return "radix" if short else "direct"
-    return choose_for(call.collective, nbytes, own.shape, call.dtype, call.kind, own.table)
+    kind = "device" if call.kind == "nccl" else call.kind  # the route must not change the bits
+    return choose_for(call.collective, nbytes, own.shape, call.dtype, kind, own.table)
 
 
 def _node(own: Channel, call: Signature) -> Node:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Generator
 from functools import partial
 from typing import Any
 
 from hpcdl.arrays.device import Device
-from hpcdl.arrays.host import Array
-from hpcdl.arrays.vector import Vector, widens
-from hpcdl.kernel.arithmetic import UFUNCS
-from hpcdl.kernel.instructions import Move, Operand
+from hpcdl.arrays.vector import Vector
+from hpcdl.kernel.instructions import Move
 from hpcdl.ranks.channel import Channel
 from hpcdl.ranks.cuda import mpi_reads_devices
 from hpcdl.ranks.progress import until
 from hpcdl.running import on_host
 from hpcdl.running.ipc import Peers
 from hpcdl.running.ipc_lane import IpcLane, Link
+from hpcdl.running.kernels import Kernels
 from hpcdl.running.lanes import PIECES, Lane, Launched, Pointers, StagedReceives, StagedSends, Transfer
 from hpcdl.running.plan import Steps
 from hpcdl.running.script import MOVE, RECEIVE, SEND, WAIT, Script
@@ -32,23 +32,24 @@ class OnDevice:
     ) -> None:
         """`peers` is given if all ranks offer IPC."""
         self._script, self._own, self._device, self._peers = script, own, device, peers
-        self._total: Array = None
+        self._links: dict[int, Link] = {}
+        self.aware = mpi_reads_devices(device.is_rocm)
         # Libraries reuse memory in the order of the stream that it was allocated on, and only this one touches it.
         with device.on(device.communication_stream()):
             self._vectors = x, out, x.empty(script.scratch_bytes, "uint8")
-            if widens(script.dtype, script.op):
-                moves = (move for kind, _, move, _, _ in script.lines if kind == MOVE and not _is_copy(move))
-                self._total = x.empty(max((move.length for move in moves), default=0), "float32").flat
-        self._memories: list[Any] = [vector.device for vector in self._vectors]
+            self._kernels = Kernels(script, *self._vectors)
+
+    def connect(self) -> Generator[Any, None, bool]:
+        """Return whether any message goes by CUDA IPC, which the first call checks."""
+        if self._peers is not None:
+            yield from self._peers.connected()
+            self._links = self._peers.links
+        return bool(self._links)
 
     def run(self, tag: int) -> Steps:
         """Execute the lines, under the communication stream."""
-        script, own, device, (x, out, _) = self._script, self._own, self._device, self._vectors
-        links: dict[int, Link] = {}
-        if self._peers is not None:
-            yield from self._peers.connected()
-            links = self._peers.links
-        aware = mpi_reads_devices(device.is_rocm)
+        script, own, device, links, (x, out, _) = self._script, self._own, self._device, self._links, self._vectors
+        aware = self.aware
         if script.messages and not (aware or links) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES:
             yield from on_host.run(script, own, device, x, out, tag)
             return
@@ -59,7 +60,7 @@ class OnDevice:
         try:
             for kind, what, lo, hi, peer in script.lines:
                 if kind in (SEND, RECEIVE):
-                    transfers.append(Transfer(self._memories[what], lo, hi, sends=kind == SEND))
+                    transfers.append(Transfer(self._kernels.memories[what], lo, hi, sends=kind == SEND))
                     lanes.post(transfers[-1], peer)
                     continue
                 lanes.launched.more()
@@ -74,27 +75,8 @@ class OnDevice:
             raise
 
     def _move(self, move: Move) -> None:
-        family = self._vectors[0].family
-        target, first, *others = (self._view(each, move.length) for each in (move.target, *move.sources))
-        total = target
-        if self._total is not None and not _is_copy(move):
-            total = target if move.target[2] else self._total[: move.length]
-            if not any(wide for _, _, wide in move.sources):  # the library would compute in 16 bits
-                family.put(total, first)
-                first = total
-        for other in others:
-            family.ufunc(UFUNCS[str(self._script.op)])(first, other, out=total)
-            first = total
-        if move.divisor != 1:
-            family.ufunc("true_divide")(first, family.divisor(first, move.divisor), out=total)
-            first = total
-        if first is not target:
-            family.put(target, first)
-
-    def _view(self, operand: Operand, length: int) -> Array:
-        buffer, offset, wide = operand
-        dtype, itemsize = ("float32", 4) if wide else (self._script.dtype, self._script.itemsize)
-        return self._memories[buffer].view(offset, offset + length * itemsize, dtype)
+        for launch in self._kernels.bind(move):
+            launch()
 
 
 class _Lanes:
@@ -118,7 +100,9 @@ class _Lanes:
             return IpcLane(self._links[peer], own.wire, peer, self._tag)
         if self._aware:
             return Pointers(self._device, own.wire, peer, self._tag, self.launched)
-        return (StagedSends if sends else StagedReceives)(self._device, own.wire, peer, self._tag, own.pinned)
+        return (StagedSends if sends else StagedReceives)(
+            self._device, own.wire, peer, self._tag, self.launched, own.pinned
+        )
 
     def advance(self) -> bool:
         """Advance all lanes, whichever stream is current. Return whether nothing is left to do."""
@@ -132,10 +116,6 @@ class _Lanes:
         if not transfer.done:
             os.sched_yield()  # a look takes so long that the peer's core should not be kept for the next one
         return transfer.done
-
-
-def _is_copy(move: Move) -> bool:
-    return len(move.sources) == move.divisor == 1
 
 
 def _staged_bytes(script: Script, links: dict[int, Link]) -> int:

@@ -16,8 +16,9 @@ from mpi4py import MPI
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import family, is_on_device
-from hpcdl.ranks.agreement import agree, together
+from hpcdl.ranks.agreement import agree, together, together_alike
 from hpcdl.ranks.channel import Channel, channel
+from hpcdl.running import routes
 from hpcdl.running.arguments import Arrays, Bound, bind, bind_any, bind_later, storage_of
 from hpcdl.running.call import plan_bound, start_bound, start_refusing, steps_of
 from hpcdl.running.deferred import when_open
@@ -155,13 +156,21 @@ def _started(own: Channel, operation: Operation, pieces: Pieces, taken: Callable
     def prepare() -> tuple[Arrays, Execution]:
         pieces.check()
         arrays = taken()
-        compiled = arrays.compile(own, pieces.collective, None, pieces.algorithm, pieces.root, counts, "mixed")
+        if arrays.turn is not None:
+            arrays.algorithm, arrays.nccl = pieces.algorithm, routes.offer(own, arrays.turn.device, pieces.algorithm)
+        return executed(arrays, "device" if arrays.nccl else "mixed")
+
+    def executed(arrays: Arrays, kind: str) -> tuple[Arrays, Execution]:
+        compiled = arrays.compile(own, pieces.collective, None, pieces.algorithm, pieces.root, counts, kind)
         operation[ABOUT], _ = compiled.started
         return arrays, Execution(own, "i", compiled, (arrays.x.host, arrays.target.host), arrays)
 
     execution = None
     try:
-        arrays, execution = yield from together(own, number, prepare)
+        (arrays, execution), alike = yield from together_alike(own, number, prepare, lambda made: bool(made[0].nccl))
+        if not alike:
+            arrays, execution = yield from together(own, number, partial(executed, arrays, "mixed"))
+        yield from execution.prepare(operation)
         yield from execution.run(own.tag(number))
         return pieces.returned(arrays.result())
     except BaseException as error:

@@ -18,13 +18,10 @@ from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
 from hpcdl.ranks.agreement import on_any_rank
 from hpcdl.ranks.channel import Channel, channel
-from hpcdl.ranks.meeting import WHERE, Awaited, Message
+from hpcdl.ranks.meeting import Awaited, Message
 from hpcdl.ranks.progress import until
 from hpcdl.running.ipc_lane import Link
 from hpcdl.running.plan import Steps
-
-PEER = WHERE
-"""Where a device array lies if its rank offers IPC for it. The ranks compare this, so all use IPC or none."""
 
 SETUP_TAG = NUMBERED_TAGS - 1
 PATTERN_BYTES = 1024

@@ -1,6 +1,7 @@
 """Messages from and to device memory. A lane carries those of one peer and direction, in their order.
 
 Nothing here blocks: `advance` does what has become possible, and is called under the communication stream.
+Downloads and uploads have a stream each, so that both directions of PCIe and the additions are busy at once.
 """
 
 from __future__ import annotations
@@ -41,13 +42,15 @@ class Lane(Protocol):
 class Route:
     """Where a lane's messages go to or come from."""
 
-    def __init__(self, device: Device, wire: Any, peer: int, tag: int) -> None:
-        self._device, self._wire, self._peer, self._tag = device, wire, peer, tag
+    def __init__(self, device: Device, wire: Any, peer: int, tag: int, launched: Launched) -> None:
+        self._device, self._wire, self._peer, self._tag, self._launched = device, wire, peer, tag, launched
         self._waiting: deque[Transfer] = deque()
         self._travelling: deque[Transfer] = deque()
 
-    def _record(self) -> Event:
-        return self._device.record(self._device.communication_stream())
+    def post(self, transfer: Transfer) -> None:
+        """Take a transfer, whose bytes the kernels launched so far may still be using."""
+        transfer.event = self._launched.event()
+        self._waiting.append(transfer)
 
     def _start(self, transfer: Transfer, buffer: object) -> None:
         start = self._wire.Isend if transfer.sends else self._wire.Irecv
@@ -57,14 +60,6 @@ class Route:
 
 class Pointers(Route):
     """For a CUDA-aware MPI. It knows no streams, so a message starts when the kernels before it have ended."""
-
-    def __init__(self, device: Device, wire: Any, peer: int, tag: int, launched: Launched) -> None:
-        super().__init__(device, wire, peer, tag)
-        self._launched = launched
-
-    def post(self, transfer: Transfer) -> None:
-        transfer.event = self._launched.event()
-        self._waiting.append(transfer)
 
     def advance(self) -> bool:
         while self._waiting and self._waiting[0].event.query():
@@ -97,13 +92,19 @@ class Launched:
 class Staged(Route):
     """A lane through host memory."""
 
-    def __init__(self, device: Device, wire: Any, peer: int, tag: int, pool: Pool) -> None:
-        super().__init__(device, wire, peer, tag)
+    def __init__(self, device: Device, wire: Any, peer: int, tag: int, launched: Launched, pool: Pool) -> None:
+        super().__init__(device, wire, peer, tag, launched)
         self._pool, self._held = pool, 0
         self._copying: deque[Transfer] = deque()
 
-    def post(self, transfer: Transfer) -> None:
-        self._waiting.append(transfer)
+    def _copy(self, transfer: Transfer) -> None:
+        """Launch its download or upload, after which `transfer.event` then is."""
+        stream = self._device.stream("downloads" if transfer.sends else "uploads")
+        copy = transfer.memory.download if transfer.sends else transfer.memory.upload
+        with self._device.on(stream):
+            transfer.event.wait(stream)
+            copy(transfer.lo, transfer.hi, transfer.piece.host)
+        transfer.event = self._device.record(stream)
 
     def _next(self) -> Transfer | None:
         """Return the next transfer, if it can have its piece."""
@@ -128,8 +129,7 @@ class StagedSends(Staged):
         while self._travelling and self._travelling[0].request.Test():
             self._end(self._travelling.popleft())
         while transfer := self._next():
-            transfer.memory.download(transfer.lo, transfer.hi, transfer.piece.host)
-            transfer.event = self._record()
+            self._copy(transfer)
             self._copying.append(transfer)
         while self._copying and self._copying[0].event.query():
             transfer = self._copying.popleft()
@@ -142,9 +142,9 @@ class StagedReceives(Staged):
 
     def advance(self) -> bool:
         while self._travelling and self._travelling[0].request.Test():
-            arrived = self._travelling.popleft()
-            arrived.memory.upload(arrived.lo, arrived.hi, arrived.piece.host)
-            self._end(arrived, self._record())
+            self._copy(arrived := self._travelling.popleft())
+            arrived.event.wait(self._device.communication_stream())
+            self._end(arrived, arrived.event)
         while transfer := self._next():
             self._start(transfer, transfer.piece.host)
         return not (self._waiting or self._held)

@@ -37,6 +37,9 @@ def make(
     script, tag = compiled.script, own.tag(number)
     if execution is None or script is None:
         return _AtPort(own, number, about, arrays, queues, (compiled.routine, buffers, tag))
+    if execution.device is not None:
+        finish(execution.device.prepare())
+        about.route = execution.device.route
     if execution.is_program:
         program = compiled.for_plan(persistent=script.messages <= MAX_PERSISTENT)
         plan: Plan = _AtPort(own, number, about, arrays, queues, (program, execution.buffers, tag))
@@ -52,7 +55,7 @@ def make(
         if execution.native:
             execution.native.persist()
             plan.requests = execution.native.persistent
-    plan.scratch_bytes = script.scratch_bytes
+    plan.scratch_bytes = (execution.device or script).scratch_bytes
     return plan
 
 

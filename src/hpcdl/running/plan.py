@@ -97,6 +97,8 @@ class Plan:
             yield from steps if stream is None else on_stream(steps, stream)
         except BaseException as error:
             self._ground.interrupt(error, self)
+            if self.state == "in flight" and getattr(error, "in_step", False):  # the run was refused
+                self.state = "idle"
             raise
         if self.state == "in flight":
             self.state = "idle"

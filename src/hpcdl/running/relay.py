@@ -15,7 +15,7 @@ from hpcdl.running.messages import post_round
 from hpcdl.running.script import OUT, Piece, Region, Script, X
 from hpcdl.running.signature import Signature
 
-UNSCHEDULED = ("auto", "shared", "radix", "native")
+UNSCHEDULED = ("auto", "shared", "radix", "native", "nccl")
 """The algorithms along which nothing is relayed."""
 
 

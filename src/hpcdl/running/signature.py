@@ -27,6 +27,17 @@ class Counts(NamedTuple):
     """Whether each piece is a buffer of its own, not a part of x or out."""
 
 
+class Preferred(str):
+    """The name of an algorithm that hpcdl has chosen for a caller who left that open. It takes the route of `auto`."""
+
+    __slots__ = ()
+
+
+def preferred(name: str, asked: Any) -> str:
+    """Return the name for a part of a call whose caller has asked for some algorithm."""
+    return Preferred(name) if asked in ("auto", "nccl") else name
+
+
 class Signature(NamedTuple):
     """What a plan is compiled for."""
 
@@ -47,7 +58,7 @@ class Signature(NamedTuple):
     """Where the arrays lie: "private", "shared" (at the same place of node-shared memory), "device", or "mixed".
 
     A rank first takes its own kind for everybody's. If the check finds otherwise, all go on with "mixed", which uses
-    messages only: slower, and never wrong.
+    messages only: slower, and never wrong. "nccl" is the plan for device arrays whose messages NCCL carries.
     """
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hpcdl.arrays.device import Device
+from hpcdl.arrays.device import Claim, Device
 from hpcdl.arrays.handoff import is_stream_ordered
 from hpcdl.ranks.progress import until
 from hpcdl.running.plan import Steps
@@ -15,7 +15,8 @@ class Turn:
 
     def __init__(self, device: Device) -> None:
         self.device, self.caller = device, device.current_stream()
-        self._ready, self._stream_ordered = device.record(self.caller), is_stream_ordered()
+        self._ready, self._stream_ordered = device.ready(self.caller), is_stream_ordered()
+        self.claim = Claim(device, [self._ready])
 
     def begin(self) -> None:
         """Make the communication stream wait for what the caller had launched."""
@@ -25,8 +26,11 @@ class Turn:
     def take(self, steps: Steps, look: Callable[[], object]) -> Steps:
         """Take each of the steps under the communication stream, then order what they launched before the caller."""
         device, stream = self.device, self.device.communication_stream()
-        self.begin()
         try:
+            if self.caller != stream:
+                self.claim.enter()
+                yield from until(self.claim.is_due, look)
+                self.begin()
             while True:
                 with device.on(stream):
                     awaited = next(steps, None)
@@ -34,6 +38,7 @@ class Turn:
                     break
                 yield awaited
         finally:
+            self.claim.leave()
             steps.close()
         if self._stream_ordered:
             device.order(stream, self.caller)

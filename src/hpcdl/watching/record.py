@@ -34,6 +34,8 @@ class About:
     """What was taken in the end."""
     bucket: int | None = None
     """The number of the gradient bucket, if it is one."""
+    route: str = ""
+    """How GPU arrays travel: "NCCL", "CUDA IPC", "device pointers" or "staged"."""
 
 
 Operation: TypeAlias = list[Any]

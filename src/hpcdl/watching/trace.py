@@ -102,6 +102,7 @@ class Tracer:
         more = f',"waited_us":{(operation[CAME] - began) / 1e3:.3f}' if operation[CAME] else ""
         more += f',"run":{operation[RUN]}' if operation[RUN] else ""
         more += f',"bucket":{about.bucket}' if about.bucket is not None else ""
+        more += f',"route":"{about.route}"' if about.route else ""
         if len(operation) > NEEDED:  # it was not a blocking call
             exposed = max(0, ended - max(began, operation[NEEDED] or ended))
             more += f',"started":true,"exposed_us":{exposed / 1e3:.3f}'

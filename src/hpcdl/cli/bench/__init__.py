@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -21,8 +22,9 @@ from hpcdl.choosing.table import mpi
 from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, same, unwritable, versions
 from hpcdl.cli.arguments import OWN, count, duration, named, parse_bytes
+from hpcdl.cli.bench import routes
 from hpcdl.cli.bench.compete import Asked, Row, compete_at
-from hpcdl.cli.bench.gpu import ON_GPU, Gpu, check_device_memory, find_gpu, libraries
+from hpcdl.cli.bench.gpu import ON_GPU, Gpu, check_device_memory, describe, find_gpu, libraries
 from hpcdl.cli.bench.measure import LEAST_ROUNDS, MOST_ROUNDS, UFUNCS
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, begin_on_device, compete_on_device, device_arrays, usual_algorithms
 from hpcdl.cli.bench.overlap import overlap_at
@@ -99,6 +101,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--peer", choices=("gloo",), help="also time torch.distributed's all_reduce, in the same processes")
     option("--floor", action="store_true", help="also time what one node's memory allows: adds, copies, two barriers")
     option("--overlap", action="store_true", help="time instead how much of an iallreduce hides behind computation")
+    option(
+        "--routes",
+        action="store_true",
+        help="check and time instead every route of GPU arrays beside NCCL, with CuPy and torch: between two GPUs of "
+        "a node, between two nodes, and on all ranks",
+    )
     option("--format", choices=("table", "csv", "json"), default="table", help="(%(default)s)")
     option("--output", metavar="FILE", help="where the results go (standard output)")
     option("--plot", metavar="FILE.svg", help="draw time and bus bandwidth against the size; needs matplotlib")
@@ -136,8 +144,9 @@ def run(arguments: argparse.Namespace) -> int:
     from mpi4py import MPI
 
     comm, form = MPI.COMM_WORLD, arguments.format
-    arguments.buffers = arguments.buffers or ("both" if arguments.overlap else "private")
-    given, on_gpu = arguments.algorithms, arguments.buffers in ON_GPU
+    by_routes = arguments.routes
+    arguments.buffers = arguments.buffers or ("device" if by_routes else "both" if arguments.overlap else "private")
+    given, on_gpu = arguments.algorithms or (["auto"] if by_routes else None), arguments.buffers in ON_GPU
     arguments.algorithms = given or (usual_algorithms(comm.size, arguments.dtype) if on_gpu else names(ON_HOST))
     asked = Asked(**{name: getattr(arguments, name) for name in Asked._fields if name in arguments})
     gpu = prepare(comm, arguments, asked)
@@ -148,6 +157,8 @@ def run(arguments: argparse.Namespace) -> int:
         "rounds": f"{asked.iterations[0]} to {asked.iterations[1]}, for about {asked.seconds:g} s a size",
         **({} if asked.in_place else {"place": "out of place"}),
     }
+    if by_routes:
+        return run_routes(comm, arguments, asked, header)
     cores_of_ranks = binding(comm)
     with ExitStack() as stack:
         peer = stack.enter_context(gloo(comm, asked.op, asked.dtype)) if arguments.peer else None
@@ -181,6 +192,28 @@ def run(arguments: argparse.Namespace) -> int:
             say(as_json(header | {"binding": cores_of_ranks}, rows))
     if arguments.plot and speaks:
         plot(header, rows, arguments.plot)
+    return verdict(comm, rows)
+
+
+def run_routes(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked, header: Row) -> int:
+    """Do the work of --routes."""
+    gpus, problems = routes.gpus_of(comm, asked)
+    rows, missing = routes.measure_routes(comm, asked, gpus, [*sizes(arguments.min, arguments.max, arguments.factor)])
+    header["gpu"] = "; ".join([*(describe(comm, gpu) for gpu in gpus), *problems])
+    header |= {route: f"not timed: {reason}" for route, reason in missing.items()}
+    if arguments.format == "table":
+        said = [*(f"# {name}: {value}" for name, value in header.items()), *routes.table(rows)]
+    else:
+        said = [as_json(header, rows)] if arguments.format == "json" else [*lines(rows, "csv", titles=True)]
+    if comm.rank == 0 and arguments.output:
+        Path(arguments.output).write_text("\n".join(said) + "\n", encoding="utf-8")
+    elif comm.rank == 0:
+        print("\n".join(said), flush=True)
+    return verdict(comm, rows)
+
+
+def verdict(comm: MPI.Intracomm, rows: list[Row]) -> int:
+    """Return the exit status, and name the first wrong result."""
     wrong = [f"{row['wrong']} elements of {label(row)} at {show_bytes(row['size'])}" for row in rows if row["wrong"]]
     if wrong:
         complain(comm, f"{len(wrong)} of {len(rows)} results are wrong; the first: {wrong[0]}")
@@ -198,6 +231,14 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked) ->
         raise Refused(
             f"--overlap, --floor and --peer measure host memory: leave them out with --buffers {asked.buffers}"
         )
+    if arguments.routes:
+        if not on_gpu or arguments.plot or asked.form != "plan" or {"native", "nccl"} & {*asked.algorithms}:
+            raise Refused(
+                "--routes times plans of hpcdl's schedules on GPU arrays, beside NCCL's all-reduce: leave out --plot, "
+                "--form call, host --buffers, and the algorithms native and nccl"
+            )
+        if comm.size < 2:
+            raise Refused("--routes needs at least 2 ranks: run it as mpiexec -n 2 hpcdl bench --routes")
     if "nccl" in asked.algorithms and not on_gpu:
         raise Refused("--algorithms nccl needs arrays on GPUs: add --buffers device")
     if arguments.overlap and (arguments.floor or arguments.peer or arguments.plot):
@@ -210,7 +251,7 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked) ->
         raise Refused(f"--factor must be at least 2, got {arguments.factor}")
     gpu = find_gpu(comm, libraries(asked.buffers), asked.dtype) if on_gpu else None
     if gpu:
-        check_device_memory(comm, gpu, arguments.max, device_arrays(asked))
+        check_device_memory(comm, gpu, arguments.max, device_arrays(asked) + 2 * arguments.routes)
     for name in (name for name in arguments.algorithms if name != "nccl"):
         x = gpu.empty(1, asked.dtype) if gpu and name != "native" else np.zeros(1, asked.dtype)
         try:

@@ -154,10 +154,16 @@ def message_path(comm: MPI.Intracomm, gpu: Gpu) -> str:
     return "; on other ranks ".join(dict.fromkeys(watched(comm).allgather(mine)))
 
 
+def uses_nccl(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
+    """Make a plan, and return whether `auto` goes by NCCL."""
+    with hpcdl.plan_allreduce(gpu.empty(1, dtype), comm) as plan:
+        return plan.about is not None and plan.about.route == "NCCL"
+
+
 def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
     """Make a call, and return whether such calls go by CUDA IPC: all ranks offer it, and it has passed its check."""
     from hpcdl.ranks.channel import channel
     from hpcdl.running import ipc
 
-    hpcdl.allreduce(gpu.empty(1, dtype), comm)
+    hpcdl.allreduce(gpu.empty(1, dtype), comm, algorithm="ring")
     return all(watched(comm).allgather(ipc.offer(channel(comm), gpu.device) is not None and ipc.works(comm)))

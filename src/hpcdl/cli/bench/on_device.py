@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
+import hpcdl
 from hpcdl.arrays.vector import family
 from hpcdl.choosing.model import Shape, serves
 from hpcdl.cli.agreed import Refused
@@ -45,8 +46,14 @@ def begin_on_device(
     comm: MPI.Intracomm, gpu: Gpu, asked: Asked, stack: ExitStack, *, needs_nccl: bool
 ) -> tuple[Row, Nccl | None]:
     """Connect NCCL if it is asked for and can be had. Return the lines for the header, and NCCL."""
+    from hpcdl.running import routes
+
     header, peer = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}, None
-    if uses_ipc(comm, gpu, asked.dtype):
+    hpcdl.allreduce(gpu.empty(1, asked.dtype), comm)  # which tries NCCL
+    header["auto"] = routes.describe(comm, gpu.device)
+    if watched(comm).bcast(routes.describe(comm, gpu.device, "ring")).startswith("by NCCL"):
+        header["path"] = header["auto"]
+    elif uses_ipc(comm, gpu, asked.dtype):
         header["path"] = f"CUDA IPC inside a node; else {header['path']}"
     if "native" in asked.algorithms:
         staged = "staged: copy to pinned host memory, MPI_Allreduce, copy back"
@@ -73,15 +80,19 @@ class Mirrored:
         self.array, nbytes = gpu.empty(contents.count, contents.dtype.name), contents.count * contents.dtype.itemsize
         memory, pinned = family(self.array)[0].device(self.array), gpu.device.pinned(nbytes)
         self.host, self.pointer = pinned.view(contents.dtype), memory.bytes(0, nbytes)
+        self.address = memory.address
         self.upload = partial(memory.upload, 0, nbytes, pinned)
         self.download = partial(memory.download, 0, nbytes, pinned)
 
 
 def compete_on_device(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, peer: Nccl | None = None) -> list[Row]:
     """Time all competitors at one size, in turns, on the same device arrays."""
+    from hpcdl.running import routes
+
+    routes.stay_quiet()
     contents = Contents(comm, nbytes, asked.dtype, asked.op)
     x, second = Mirrored(gpu, contents), Mirrored(gpu, contents)
-    out, checked = x if asked.in_place else second, partial(_competitor, gpu, contents, x)
+    out, checked = x if asked.in_place else second, partial(competitor, gpu, contents, x)
     every: dict[Name, Competitor] = {}
     with ExitStack() as plans:
         for algorithm in asked.algorithms:
@@ -102,7 +113,7 @@ def compete_on_device(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, 
     return rows(contents, times)
 
 
-def _competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch: Callable[[], object]) -> Competitor:
+def competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch: Callable[[], object]) -> Competitor:
     """Return a call whose arrays are written and checked as on the host. The GPU is idle when the clock is read."""
     on_host, synchronize = contents.competitor(launch, x.host, None if out is x else out.host), gpu.device.synchronize
 

@@ -34,7 +34,8 @@ def shown(value: object) -> str:
 
 def label(row: Row) -> str:
     """An algorithm, and what it works on where that is not the usual."""
-    return row["algorithm"] if row["buffers"] == "private" else f"{row['algorithm']}@{row['buffers']}"
+    name: str = row["algorithm"] if row["buffers"] == "private" else f"{row['algorithm']}@{row['buffers']}"
+    return f"{name} ({row['route']}, {row['ranks']})" if "route" in row else name
 
 
 def as_json(header: Row, rows: Sequence[Row]) -> str:

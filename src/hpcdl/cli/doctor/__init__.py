@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.cli.agreed import in_a_line, refuse_if, rest, versions
-from hpcdl.cli.doctor import devices, launch, node, probe, settings, start
+from hpcdl.cli.doctor import devices, launch, node, probe, routes, settings, start
 from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, as_json, as_text, merged, several, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
@@ -113,7 +113,14 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
             own.tell("waiting for torch and CuPy")
             seen = devices.ask()
             look(node.about_devices, seen, len(list(Path("/dev").glob("nvidia[0-9]*"))), len(mine))
+            if size == 1:
+                look(routes.about_nccl, seen.get("nccl", {}))
     findings = [finding._replace(host=platform.node()) for finding in findings]
+    own.tell("agreeing on a library for the GPUs")
+    rest(comm)
+    usable = {"torch", "cupy"}.intersection(*map(routes.usable_libraries, filter(None, comm.allgather(seen))))
+    if size > 1 and memory and not quick and usable:
+        look(routes.about_routes, comm, max(usable), own)
     own.tell("comparing what torch computes")
     rest(comm)
     bits = watched(comm).gather(seen.get("torch", {}).get("bits")) or []

@@ -45,8 +45,10 @@ def look() -> None:
     torch = attempt(with_torch) if find_spec("torch") else {"missing": True}
     tell("cupy", torch=torch)
     cupy = attempt(with_cupy) if find_spec("cupy") else {"missing": True}
-    tell("its end", cupy=cupy)
-    if mpi.get("aware") and (torch.get("devices") or cupy.get("devices")):
+    has_gpus = torch.get("devices") or cupy.get("devices")
+    tell("NCCL", cupy=cupy)
+    tell("its end", nccl=attempt(with_nccl) if has_gpus else {})
+    if mpi.get("aware") and has_gpus:
         library = "cupy" if cupy.get("devices") else "torch"
         tell("sending device memory through MPI", mpi=mpi | {"tried": "it crashes"})
         tell("its end", mpi=mpi | {"tried": "right"} | attempt(lambda: tried(library), "tried"))
@@ -100,6 +102,17 @@ def with_cupy() -> dict[str, Any]:
         count = 0
     names = [cupy.cuda.runtime.getDeviceProperties(index)["name"].decode() for index in range(count)]
     return {"version": cupy.__version__, "devices": names} | adding(count, lambda: cupy.ones(()))
+
+
+def with_nccl() -> dict[str, Any]:
+    """The version of NCCL, or why it does not load and the remedy."""
+    from hpcdl.arrays import nccl
+    from hpcdl.running.routes import remedy
+
+    try:
+        return {"version": nccl.version()}
+    except nccl.NcclUnavailable as error:
+        return {"error": remedy(str(error))}
 
 
 def adding(devices: int, one: Callable[[], Any]) -> dict[str, Any]:

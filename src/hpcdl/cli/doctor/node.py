@@ -136,7 +136,8 @@ def about_aware_mpi(mpi: Mapping[str, Any], gpus: int) -> Finding:
         return Finding(OK, "CUDA-aware", "no GPU here")
     why = f" ({mpi['reason']})" if "reason" in mpi else ""
     if not mpi["aware"]:
-        seen = f"MPI does not read device memory: hpcdl stages arrays of GPUs through pinned host memory{why}"
+        seen = "MPI does not read device memory: "
+        seen += f"without NCCL hpcdl stages arrays of GPUs through pinned host memory{why}"
         return Finding(NOTE, "CUDA-aware", seen, "An MPI built with CUDA spares the copies")
     if mpi.get("tried", "right") != "right":
         do = "Set HPCDL_CUDA_AWARE=0 to stage through host memory, or set up the CUDA support of this MPI"

@@ -53,7 +53,7 @@ def explain(end: End, launch: Launch) -> Finding:
     if STARTED in end.told:
         seen = f"this rank {end.how} while it was at: {end.phase}"
         do = "If it concerns messages: is a firewall between the hosts, which interface does MPI use?"
-        return Finding(ERROR, "doctor", seen, do)
+        return Finding(ERROR, "doctor", seen, end.told.get("do") or do)
     if "unusable" in end.told:
         return unusable(end.told["unusable"])
     vendor = end.told.get("vendor", "")

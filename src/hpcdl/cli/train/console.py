@@ -170,9 +170,21 @@ def header(run: Run) -> str:
         f"seed {config.seed}",
         *([str(pace)] if pace.step_s else []),
         library,
-        f"sums by {kernel.describe()}",
+        _sums(run),
     ]
     return f"hpcdl train: {', '.join(words)}"
+
+
+def _sums(run: Run) -> str:
+    """Say what adds up the ranks' numbers, and on GPUs how they travel."""
+    from hpcdl.running import routes
+
+    if run.device.is_host:
+        return f"sums by {kernel.describe()}"
+    if run.strategy.comm.size == 1:
+        return "sums on the GPU"
+    algorithm = getattr(run.strategy, "algorithm", None) or getattr(run.config.mode, "algorithm", None) or "auto"
+    return f"collectives of GPU tensors {routes.describe(None, run.device, algorithm)}"
 
 
 def fraction_done(run: Run) -> float | None:

@@ -252,6 +252,23 @@ class ProcessGroupHpcdl(NamedGroup):
             "gather", lambda to: moves.gather(self, targets, mine, given.rootRank, to), [into], given, [mine]
         )
 
+    def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
+        """All ranks' tensors on the root, one after the other in `output`. torch has it from 2.14 on."""
+        given = options_of(dist.GatherOptions, opts, None)
+
+        def start(to: Operation) -> Steps:
+            rows = []
+            if self.channel.rank == given.rootRank:
+                if output.numel() != self.channel.size * mine.numel() or not output.is_contiguous():
+                    raise ValueError(
+                        f"gather_single needs a contiguous output of {self.channel.size} times {mine.numel()} "
+                        f"elements, got the shape {tuple(output.shape)} with the strides {output.stride()}"
+                    )
+                rows = [*output.detach().view(self.channel.size, *mine.shape)]
+            return moves.gather(self, rows, mine, given.rootRank, to)
+
+        return self._run("gather_single", start, [output], given, [mine])
+
     def scatter(
         self, outputs: Tensors, inputs: Lists, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:

@@ -52,7 +52,7 @@ class NamedGroup(Base):
 
     def _find(self, wanted: str, collective: str) -> str:
         """The algorithm that was asked for; where that serves all-reduces only, the others are left to "auto"."""
-        if wanted in ("auto", "native", "shared", "radix"):
+        if wanted in ("auto", "native", "nccl", "shared", "radix"):
             return wanted if collective == "allreduce" else "auto"
         try:
             return collectives.find(wanted, self.channel.size, collective, self.channel.nodes).name

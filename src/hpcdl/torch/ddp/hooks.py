@@ -12,6 +12,7 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.collectives.catalogue import resolve
+from hpcdl.running.signature import preferred
 from hpcdl.torch.ddp.buckets import Bucket
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ def short(
     from hpcdl.running.relay import UNSCHEDULED, relayed
 
     inside, between = lanes(comm)
-    how: dict[str, Any] = {"op": "mean", "algorithm": "direct"}
+    how: dict[str, Any] = {"op": "mean", "algorithm": preferred("direct", algorithm)}
     divisor = inside.size  # a sum might leave what 16 bits can hold
     if algorithm not in UNSCHEDULED:
         outer, flat = resolve(algorithm) if isinstance(algorithm, str) else ("", "")

@@ -23,6 +23,7 @@ from hpcdl.ranks.verdict import alike
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.agreement import FRESH, Agreement, Verdict
 from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, Slot, default_caps, fill
+from hpcdl.torch.ddp.gpu_host import check_host
 from hpcdl.torch.ddp.hooks import AllReduce, CommHook, Hook, has_a_wire
 from hpcdl.torch.ddp.late import add_late
 from hpcdl.torch.ddp.overlap import Overlap
@@ -137,7 +138,9 @@ class Reducer:
         """Make buckets for these parameters, after the kept ones (a collective call)."""
         require_plain(named)
         self.buckets = fill(named, self._caps(named), self.comm, kept)
-        self.overlap |= self._overlaps_on_gpu and not all(bucket.device.is_host for bucket in self.buckets)
+        if not all(bucket.device.is_host for bucket in self.buckets):
+            self.overlap |= self._overlaps_on_gpu
+            check_host(self.comm, overlaps=self.overlap)
         if self.overlap:
             eager = self._spare_core or not all(bucket.device.is_host for bucket in self.buckets)
             self._overlap = Overlap(self.buckets, between_nodes=self._between_nodes, eager=eager)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hpcdl.running.signature import preferred
 from hpcdl.torch.calls import Calls, call
 from hpcdl.torch.sharded.layout import shifted
 
@@ -44,7 +45,7 @@ class Rail(NamedTuple):
             yield call("reduce_scatter", staged.view(-1), self.comm, op="mean", algorithm=self.algorithm)
             parts[self.comm.rank].copy_(staged[self.comm.rank])
         for owner, rest in _rests(flat, shards):
-            yield call("reduce", rest, self.comm, op="mean", root=owner, algorithm="tree")
+            yield call("reduce", rest, self.comm, op="mean", root=owner, algorithm=preferred("tree", self.algorithm))
 
     def reduce_scatter_to(self, out: Tensor, flat: Tensor, shards: Sequence[slice], *, keep: bool) -> Calls[None]:
         """Put the mean of this rank's shard into `out`. `flat` is just the shards; with `keep` it is only read."""
@@ -82,7 +83,7 @@ class Rail(NamedTuple):
             for part, row in zip(parts, staged, strict=True):
                 part.copy_(row)
         for owner, rest in _rests(flat, shards):
-            yield call("broadcast", rest, self.comm, root=owner, algorithm="tree")
+            yield call("broadcast", rest, self.comm, root=owner, algorithm=preferred("tree", self.algorithm))
 
 
 def _whole(shards: Sequence[slice]) -> slice:

@@ -28,7 +28,8 @@ def algorithm_of(configured: Any) -> Any:
 
 def require_algorithm(algorithm: Any, comm: MPI.Intracomm) -> None:
     """Raise ValueError, on all ranks, if the algorithm cannot serve them (a collective call)."""
-    hpcdl.allreduce(np.zeros(1), comm, algorithm=algorithm)
+    if algorithm != "nccl":  # which refuses host arrays: the first plan on the model's device checks it
+        hpcdl.allreduce(np.zeros(1), comm, algorithm=algorithm)
 
 
 def algorithm_state(algorithm: Any) -> dict[str, str]:

@@ -1,0 +1,150 @@
+"""hpcdl bench --routes: every route of GPU arrays, checked and timed beside NCCL's own all-reduce."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+import hpcdl
+from hpcdl import settings
+from hpcdl.arrays.host import Array
+from hpcdl.arrays.nccl import OPS, TYPES
+from hpcdl.choosing.units import columns, show_bytes
+from hpcdl.cli.agreed import Refused, rest
+from hpcdl.cli.arguments import named
+from hpcdl.cli.bench.compete import Asked, Name, Row, rows
+from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
+from hpcdl.cli.bench.measure import Contents, timed
+from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
+from hpcdl.cli.bench.report import shown
+from hpcdl.ranks.cuda import awareness
+from hpcdl.ranks.verdict import any_problem
+from hpcdl.ranks.waits import watched
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.running.plan import Plan
+
+ROUTES = ("staged", "device pointers", "CUDA IPC", "NCCL")
+BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
+"""NCCL's own all-reduce: through hpcdl, and called directly."""
+
+
+def gpus_of(comm: MPI.Intracomm, asked: Asked) -> tuple[list[Gpu], list[str]]:
+    """Return this rank's GPU through each library that works on all ranks, and why the others do not."""
+    gpus, problems = [], []
+    for library in libraries(asked.buffers):
+        try:
+            gpus.append(find_gpu(comm, (library,), asked.dtype))
+        except Refused as reason:
+            problems.append(str(reason).partition("): ")[0] + ")")
+    return gpus, problems
+
+
+def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
+    """Return the ranks that measure together, by what they show."""
+    from hpcdl.ranks.channel import channel
+
+    nodes = channel(comm).nodes
+    pair = next((node[:2] for node in nodes if len(node) > 1), None)
+    groups: dict[str, Sequence[int]] = {"2 of a node": pair} if pair else {}
+    groups |= {"2 nodes": (nodes[0][0], nodes[1][0])} if len(nodes) > 1 else {}
+    return groups | ({f"all {comm.size}": range(comm.size)} if comm.size > 2 else {})
+
+
+@contextmanager
+def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
+    from hpcdl.running import ipc, routes
+
+    routes.stay_quiet()
+    before = settings.CUDA_AWARE
+    settings.CUDA_AWARE = False if route == routes.STAGED else before
+    try:
+        with routes.switched(comm, route == routes.NCCL), ipc.switched(comm, route == routes.IPC):
+            yield
+    finally:
+        settings.CUDA_AWARE = before
+
+
+def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:
+    """Return a planned all-reduce that takes this route on all ranks, or why there is none."""
+    from hpcdl.ranks.channel import channel
+    from hpcdl.running import routes
+
+    with _forced(comm, route):
+        plan: Plan = hpcdl.plan_allreduce(x, comm, **options)  # type: ignore[arg-type]
+        by_nccl = routes.nccl_problem(channel(comm), gpu.device)
+    reasons = {
+        routes.NCCL: routes.remedy(by_nccl or "the ranks differ"),
+        routes.POINTERS: awareness(gpu.device.is_rocm).reason,
+        routes.IPC: "it serves CuPy arrays inside a node, if it passes its check",
+    }
+    taken = plan.about is not None and plan.about.route == route
+    if problem := any_problem(comm, None if taken else reasons.get(route, "the ranks differ")):
+        plan.close()
+        return problem
+    return plan
+
+
+def compete_on_routes(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, missing: dict[str, str]) -> list[Row]:
+    """Time all routes at one size, in turns. `missing` gets the reason for each that cannot be had."""
+    from hpcdl.ranks.channel import channel
+
+    contents = Contents(comm, nbytes, asked.dtype, asked.op)
+    x = Mirrored(gpu, contents)
+    out = x if asked.in_place else Mirrored(gpu, contents)
+    options = {"op": asked.op, "out": None if out is x else out.array}
+    launches: dict[Name, Callable[[], object]] = {}
+    with ExitStack() as plans:
+        for algorithm in asked.algorithms:
+            for route in ROUTES:
+                plan = plan_on(comm, gpu, route, x.array, algorithm=named(algorithm), **options)
+                if isinstance(plan, str):
+                    missing[route] = plan
+                else:
+                    launches[Name(algorithm, route)] = plans.enter_context(plan)
+        if any(name.buffers == "NCCL" for name in launches) and asked.dtype in TYPES:
+            planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **options)  # type: ignore[arg-type]
+            launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
+            own, stream = channel(comm).nccl.outcome.communicator, gpu.device.handle(gpu.device.current_stream())
+            arguments = x.address, out.address, contents.count, TYPES[asked.dtype], OPS[asked.op], own.handle, stream
+            launches[Name("nccl", DIRECTLY)] = partial(own.api.all_reduce, *arguments)
+        every = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
+        most_calls = 1 if asked.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16 else contents.exact_calls()
+        return rows(contents, timed(comm, every, asked.seconds, most_calls, asked.hopeless, asked.iterations))
+
+
+def measure_routes(
+    comm: MPI.Intracomm, asked: Asked, gpus: Sequence[Gpu], sizes: Sequence[int]
+) -> tuple[list[Row], dict[str, str]]:
+    """Return on all ranks the rows of every group, library and size, and why each route without a row has none."""
+    found, missing = list[Row](), dict[str, str]()
+    for title, ranks in groups_of(comm).items():
+        group, mine = watched(comm).Split(comm.rank not in ranks), list[Row]()
+        for gpu in gpus if comm.rank in ranks else ():
+            for nbytes in sizes:
+                timings = compete_on_routes(group, asked, nbytes, gpu, missing)  # type: ignore[arg-type]
+                mine += [{"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library} for row in timings]
+        group.Free()
+        rest(comm)
+        more, missing = watched(comm).bcast((mine, missing), ranks[0])
+        found += more
+    return found, {route: why for route, why in missing.items() if all(row["route"] != route for row in found)}
+
+
+def table(found: Sequence[Row]) -> list[str]:
+    """Return the bus bandwidths with a column for each route. A wrong result stands in place of its figure."""
+    cells = [("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)]
+    for (ranks, library, size), alike in groupby(found, lambda row: (row["ranks"], row["buffers"], row["size"])):
+        figures = {
+            (row["algorithm"], row["route"]): "WRONG" if row["wrong"] else shown(row["busbw_gb_s"]) for row in alike
+        }
+        nccls = [figures.get(("nccl", route), "-") for route in (BY_NAME, DIRECTLY)]
+        for algorithm in dict.fromkeys(algorithm for algorithm, _ in figures if algorithm != "nccl"):
+            ours = (figures.get((algorithm, route), "-") for route in ROUTES)
+            cells.append((ranks, library, show_bytes(size), algorithm, *ours, *nccls))
+    return ["# bus bandwidth in GB/s", *columns(cells)]

@@ -1,0 +1,402 @@
+"""GPU arrays over NCCL: the real nccl4py on the stand-in of tests/fakenccl."""
+
+import json
+import random
+import sys
+import time
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+from itertools import chain
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from cases import call
+from pretended import on_nodes
+
+import hpcdl
+from hpcdl import settings
+from hpcdl.arrays import nccl as binding
+from hpcdl.arrays.device import device_of
+from hpcdl.arrays.handoff import stream_ordered
+from hpcdl.cli.selftest.cases import put, read
+from hpcdl.ranks import agreement, meeting
+from hpcdl.ranks.channel import channel
+from hpcdl.running import nccl_setup, rounds, routes
+from hpcdl.watching import record
+from hpcdl.watching.trace import Tracer
+
+N = 10_007
+
+
+@pytest.fixture(autouse=True)
+def _by_default(monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", None)
+
+
+@pytest.fixture
+def fresh(monkeypatch):
+    """As in a process that has not tried NCCL yet."""
+    monkeypatch.setattr(nccl_setup, "outcomes", {})
+    monkeypatch.setattr(nccl_setup, "reported", set())
+
+
+@contextmanager
+def lines_of_all(comm):
+    """Give a list that afterwards holds all ranks' warnings."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield (lines := [])
+    lines += chain(*comm.allgather([str(each.message) for each in caught]))
+
+
+def array_of(library, values):
+    put(x := library.ones(len(values)), np.asarray(values, "float32"))
+    return x
+
+
+def last_route():
+    return record.operations[-1][record.ABOUT].route
+
+
+def of_type(library, x, dtype):
+    return x.astype(dtype) if library.name == "cupy" else x.to(getattr(sys.modules["torch"], dtype))
+
+
+# ---- what it costs
+
+
+def calls_of(run, monkeypatch):
+    """Return the Python and C calls of this thread, without the failed polls, which count the peers' delay."""
+    count = 0
+
+    def profile(frame, event, _):
+        nonlocal count
+        count += event in ("call", "c_call") and frame.f_code.co_filename != __file__
+
+    def patient(requests, test=agreement._Requests.Test):
+        sys.setprofile(None)
+        while not test(requests):
+            time.sleep(1e-4)
+        sys.setprofile(profile)
+        return test(requests)
+
+    def wait(self, wait=meeting.Message.Wait):
+        sys.setprofile(None)
+        wait(self)
+        sys.setprofile(profile)
+        return wait(self)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(agreement._Requests, "Test", patient)
+        patch.setattr(meeting.Message, "Wait", wait)
+        sys.setprofile(profile)
+        try:
+            run()
+        finally:
+            sys.setprofile(None)
+    return count
+
+
+@pytest.mark.ranks(4)
+@pytest.mark.parametrize("nodes", ["4", "2+2"])
+def test_a_planned_sum_stays_on_the_gpus_and_takes_few_calls(comm, library, emulator, nccl, nodes, monkeypatch):
+    """The stripes are scaled: 256 KiB stand for 256 MiB, and 4 MiB for any greater length."""
+    monkeypatch.setattr(rounds, "STRIPE_BYTES", 256 << 10)
+    half = "float16" if library.name == "cupy" else "bfloat16"
+    with on_nodes(comm, nodes) as own:
+        for dtype, nbytes in (("float32", 256 << 10), (half, 256 << 10), ("float32", 4 << 20), (half, 4 << 20)):
+            x = of_type(library, library.ones(nbytes // (4 if dtype == "float32" else 2)), dtype)
+            with hpcdl.plan_allreduce(x, own) as plan:
+                before, sent = emulator.counts(), nccl.counts()
+                with stream_ordered():
+                    plan()
+                counts, sent = emulator.counts(before), nccl.counts(sent)
+                # The profiler sees neither nccl4py's calls nor those of a partial.
+                calls = calls_of(plan, monkeypatch) + 2 * (sent["groups"] + sent["messages"]) + counts["kernels"]
+            if comm.rank == 0:  # for pytest -s
+                figures = f"{calls} calls, {sent['groups']} groups, scratch {plan.scratch_bytes / nbytes:.2f}"
+                print(f"{library.name}, {nodes}, {nbytes} bytes of {dtype}: {figures}")
+            assert counts["bytes_down"] == counts["bytes_up"] == counts["pinned_bytes"] == counts["waits"] == 0
+            assert sent["bytes_sent"] >= 1.5 * nbytes and not sent["collectives"]
+            assert calls <= 500
+            assert sent["groups"] <= 6 or nbytes > rounds.STRIPE_BYTES
+            assert (read(of_type(library, x, "float32")) == 16).all()
+
+
+def test_plans_share_their_scratch_and_communicators_their_connection(comm, library, nccl, fresh):
+    before, other = nccl.counts(), comm.Dup()
+    arrays = [array_of(library, np.arange(N) * number) for number in range(3)]
+    plans = [hpcdl.plan_allreduce(x, own) for x, own in zip(arrays, (comm, comm, other), strict=True)]
+    assert nccl.counts(before)["communicators"] == 1
+    assert len(hpcdl.running.nccl_launch._scratch) <= 2  # CuPy's and torch's
+    hpcdl.waitall([plan.start() for plan in plans])
+    assert all((read(x) == np.arange(N) * number * comm.size).all() for number, x in enumerate(arrays))
+    other.Free()
+
+
+# ---- the same bits
+
+
+@pytest.mark.ranks(3)
+def test_the_bits_are_the_hosts_on_every_route(comm, library, nccl, monkeypatch):
+    monkeypatch.setattr(rounds, "STRIPE_BYTES", 50_000)
+    values = np.random.default_rng(comm.rank).standard_normal(70_001)
+    with on_nodes(comm, "2+1") as own:
+        for algorithm in (
+            (*hpcdl.collectives.names(own.size), "by_node:stream") if library.name != "cupy" else ("ring", "by_node")
+        ):
+            for dtype in ("float32", "float16"):
+                with monkeypatch.context() as patch:
+                    patch.setattr(channel(own), "no_memory", "the schedule's own order")
+                    host = hpcdl.allreduce(values.astype("float32").astype(dtype), own, op="mean", algorithm=algorithm)
+                for on in (True, False):
+                    with routes.switched(own, on):
+                        x = of_type(library, array_of(library, values), dtype)
+                        hpcdl.allreduce(x, own, op="mean", algorithm=algorithm)
+                    assert (last_route() == "NCCL") == on
+                    assert read(x).tobytes() == host.tobytes(), (algorithm, dtype, on)
+
+
+# ---- one order
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 6))])
+def test_plans_and_communicators_may_start_in_any_order(comm, library, nccl, fresh, seed):
+    """Every pair of ranks has a communicator too, and each is first used here."""
+    dice, pairs = random.Random(3 * seed + comm.rank), [comm.Split(comm.rank == out) for out in range(3)]
+    arrays = [(library.ones(N + number), comm) for number in range(4)]
+    starts = [hpcdl.plan_allreduce(x, comm).start for x, _ in arrays]
+    for number, pair in enumerate(pairs):
+        hpcdl.barrier(pair)
+        arrays.append((x := library.ones(N - number), pair))
+        starts.append(lambda x=x, pair=pair: hpcdl.iallreduce(x, pair))
+    with nccl.patience(20):
+        for _ in range(3):
+            with stream_ordered() if dice.random() < 0.5 else nullcontext():
+                works = [start() for start in dice.sample(starts, len(starts))]
+            for work in dice.sample(works, len(works)):
+                work.wait()
+    assert all((read(x) == own.size**3).all() for x, own in arrays)
+
+
+def test_a_plan_that_a_peer_has_not_started_or_does_not_drive_holds_up_no_other(comm, library, nccl):
+    first, second = (hpcdl.plan_allreduce(library.ones(n), comm) for n in (N, 5))
+    early = first.start() if comm.rank == 0 else None
+    assert (read(second()) == 2).all()
+    late = early or first.start(aside=True)
+    assert (read(second()) == 4).all() and (read(late.result()) == 2).all()
+
+
+def test_threads_and_libraries_share_one_order(comm, gpu, cupy, nccl):
+    import torch
+
+    comms = [comm.Dup(), comm.Dup()]
+
+    def sums(number):
+        with cupy.cuda.Device(gpu.index), stream_ordered():
+            x = cupy.ones(N, "float32") if number else torch.ones(N + 1, device=gpu)
+            for step in range(6):
+                time.sleep(0.002 * ((step + number + comm.rank) % 2))
+                hpcdl.allreduce(x, comms[number])
+            return read(x)
+
+    with ThreadPoolExecutor(2) as pool, nccl.patience(20):
+        assert all((each == 64).all() for each in pool.map(sums, (0, 1)))
+
+
+def test_one_librarys_launch_waits_for_the_others_kernels(comm, gpu, cupy, nccl):
+    import torch
+
+    with cupy.cuda.Device(gpu.index), stream_ordered():
+        x, y = torch.ones(N, device=gpu), cupy.ones(N, "float32")
+        hpcdl.allreduce(x, comm)
+        hpcdl.allreduce(y, comm)
+        assert nccl.counts()["pending_groups"] <= 2  # those of y
+        assert (read(x) == 2).all() and (read(y) == 2).all()
+
+
+def test_the_set_up_waits_for_earlier_launches(comm, library, nccl, fresh, monkeypatch):
+    with stream_ordered():
+        x = hpcdl.allreduce(library.ones(N), comm)
+    pending, make = [], binding.Communicator
+    monkeypatch.setattr(nccl_setup, "Communicator", lambda *given: pending.append(nccl.counts()) or make(*given))
+    hpcdl.allreduce(library.ones(N), comm.Split(0, -comm.rank))
+    assert pending[0]["pending_groups"] == 0 and (read(x) == 2).all()
+
+
+# ---- the default
+
+
+def test_auto_takes_nccl_and_a_named_schedule_only_if_told(comm, library, nccl, monkeypatch):
+    def by_nccl(algorithm):
+        before, x = nccl.counts(), hpcdl.allreduce(library.ones(N), comm, algorithm=algorithm)
+        assert (last_route() == "NCCL") == bool(nccl.counts(before)["groups"])
+        assert (last_route() == "NCCL") == routes.describe(comm, device_of(x), algorithm).startswith("by NCCL 2.")
+        return last_route() == "NCCL"
+
+    names = ("auto", routes.Preferred("direct"), "ring", "halving", "binary_blocks", "native")
+    for setting, taken in ((None, 2), (True, 5), (False, 0)):
+        monkeypatch.setattr(settings, "NCCL", setting)
+        assert [by_nccl(name) for name in names] == [number < taken for number in range(6)]
+
+
+def test_ranks_that_differ_in_the_variable_use_mpi(comm, library, nccl, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", bool(comm.rank))
+    for form in ("plain", "i", "plan"):
+        assert (read(call("allreduce", form, library.ones(N), comm)) == 2).all() and last_route() != "NCCL"
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize(
+    ("how", "said"),
+    [
+        ("missing", "nccl4py is not installed (on rank 1)"),
+        ("init", "no network interface was found (on rank 1)"),
+        ("silent", "did not answer within 1 s"),
+        ("mute", "did not answer within 1 s"),
+        ("wrong", "a test pattern arrived changed through NCCL (on rank 1)"),
+        ("shared", "several ranks share a GPU"),
+    ],
+)
+def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatch, how, said):
+    import torch
+
+    values = torch.from_numpy(np.random.default_rng(comm.rank).standard_normal(1 << 20, np.float32))
+    monkeypatch.setattr(settings, "NCCL_S", 1 if how in ("init", "silent", "mute") else 45)
+    with nccl.broken(how if comm.rank == 1 else ""), monkeypatch.context() as patch, lines_of_all(comm) as lines:
+        if (how, comm.rank) == ("missing", 1):
+            patch.setitem(sys.modules, "nccl.bindings.nccl", None)
+        works = [hpcdl.iallreduce(values.to(gpu), comm) for _ in range(2)]
+        results = [*hpcdl.waitall(works), call("allreduce", "plan", values.to(gpu), comm.Dup())]
+        with pytest.raises(ValueError, match="the algorithm nccl cannot be used") as refused:
+            hpcdl.allreduce(values.to(gpu), comm, algorithm="nccl")
+    assert len(lines) == 1 and said in lines[0] and "\n" not in lines[0], lines
+    assert said in str(refused.value) and said in routes.describe(comm)
+
+    monkeypatch.setattr(settings, "NCCL_S", 45)
+    nccl_setup.outcomes.clear()
+    by_nccl = hpcdl.allreduce(values.to(gpu), comm.Dup())
+    assert last_route() == "NCCL" and all(by_nccl.equal(each) for each in results)
+
+
+@pytest.mark.parametrize("all_on_gpus", [True, False])
+def test_calls_that_first_exchange_their_lengths(comm, library, nccl, all_on_gpus):
+    x, before = library.ones(2 + comm.rank) if all_on_gpus or comm.rank else np.ones(2, "float32"), nccl.counts()
+    assert read(hpcdl.iallgatherv(x, comm).result()).tolist() == [1] * 5
+    assert bool(nccl.counts(before)["groups"]) == all_on_gpus
+
+
+def test_a_trace_names_the_route(comm, library, nccl):
+    hpcdl.plan_allreduce(library.ones(N), comm)()
+    tracer = SimpleNamespace(_threads={}, _offset=0, start=0, rank=0)
+    assert json.loads(Tracer._line(tracer, record.operations[-1]))["args"]["route"] == "NCCL"
+
+
+def test_long_staged_arrays_warn_once_with_the_remedy(comm, library, fresh, monkeypatch):
+    monkeypatch.setitem(sys.modules, "nccl.bindings.nccl", None)
+    monkeypatch.setattr(settings, "CUDA_AWARE", False)
+    with lines_of_all(comm) as lines:
+        hpcdl.allreduce(library.ones(N), comm)
+    assert not lines and last_route() == "staged"
+    with lines_of_all(comm) as lines:
+        for form in ("plan", "plain"):
+            call("allreduce", form, library.ones(1 << 20), comm)
+    assert len(lines) == 1 and "staged through host memory" in lines[0] and "pip install 'hpcdl[nccl]'" in lines[0]
+
+
+@pytest.mark.parametrize(("how", "said"), [("launch", "the network is down"), ("mute", "has not matched a message")])
+def test_an_error_of_nccl_is_raised_and_frees_the_stream(comm, library, nccl, fresh, how, said):
+    own, sibling = comm.Dup(), comm.Dup()
+    for each in (own, sibling):
+        hpcdl.allreduce(library.ones(N), each)
+    with nccl.broken(how if comm.rank else ""), nccl.patience(0.3), pytest.raises(hpcdl.HpcdlError) as raised:
+        hpcdl.allreduce(library.ones(N), own)
+    assert said in "".join(comm.allgather(str(raised.value)))  # the other may hear of it from the watchdog
+    library.synchronize()
+    with pytest.raises(hpcdl.HpcdlError, match="continue with a new communicator"):
+        hpcdl.allreduce(library.ones(N), sibling)
+    assert (read(hpcdl.allreduce(library.ones(N), comm)) == 2).all() and last_route() == "NCCL"
+
+
+# ---- NCCL's own collectives
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("n", [0, 2, 3000, 3001])
+def test_nccls_own_collectives_give_the_hosts_results(comm, library, nccl, n):
+    cases = [("allreduce", op, "float32") for op in ("sum", "mean", "min", "max", "prod")]
+    cases += [("allreduce", "sum", dtype) for dtype in ("float16", "int64", "complex64")]
+    cases += [(name, "sum", "float32") for name in ("reduce", "reduce_scatter")]
+    cases += [(name, None, "int16") for name in ("broadcast", "allgather", "gather")]
+    values, before = 3 * ((np.arange(n) + comm.rank) % 5), nccl.counts()
+    for number, (name, op, dtype) in enumerate(cases * 2):
+        options = ({"op": op} if op else {}) | ({"root": 1} if name in ("reduce", "broadcast", "gather") else {})
+        host, x, outs = values.astype(dtype), of_type(library, array_of(library, values), dtype), (None, None)
+        if number >= len(cases) and name != "gather":
+            mine = hpcdl.share(n, comm)
+            outs = [(each[mine] if name == "reduce_scatter" else each) * 0 for each in (host, x)]
+            host, x = (host[mine], x[mine]) if name == "allgather" else (host, x)
+        right = call(name, "plain", host, comm, out=outs[0], **options)
+        found = call(name, ("plain", "i", "plan")[number % 3], x, comm, out=outs[1], algorithm="nccl", **options)
+        assert found is right is None or np.array_equal(read(found), right), (name, op, dtype)
+    assert nccl.counts(before)["collectives"] >= (24 if n else 0)
+
+
+def test_what_nccl_lacks_is_refused_by_name(comm, library, nccl, monkeypatch):
+    x = library.ones(5)
+    for name, given, options, said in (
+        ("allreduce", x if comm.rank else np.ones(5, "float32"), {}, "nccl requires arrays on a GPU"),
+        ("allreduce", of_type(library, x, "int16"), {}, "NCCL has no sum of int16"),
+        ("allreduce", of_type(library, x, "int32"), {"op": "bxor"}, "NCCL has no bxor of int32"),
+        ("scan", x, {}, "NCCL has no scan"),
+    ):
+        with pytest.raises((ValueError, TypeError), match=said):
+            getattr(hpcdl, name)(given, comm, algorithm="nccl", **options)
+    monkeypatch.setattr(settings, "NCCL", bool(comm.rank))
+    with pytest.raises(ValueError, match="HPCDL_NCCL=0"):
+        hpcdl.allreduce(x, comm, algorithm="nccl")
+
+
+def test_the_numbers_are_those_of_the_binding(comm, nccl):
+    api = binding.load()
+    assert {name: api.DataType[name.capitalize()] for name in binding.TYPES} == binding.TYPES
+    assert {name: api.RedOp["Avg" if name == "mean" else name.capitalize()] for name in binding.OPS} == binding.OPS
+    assert len(bytes(api.UniqueId())) == binding.ID_BYTES
+
+
+# ---- the stand-in itself
+
+
+@pytest.mark.parametrize("mistake", [None, "no group", "count", "order of communicators"])
+def test_the_stand_in_enforces_nccls_rules(comm, library, nccl, mistake):
+    api, x = binding.load(), array_of(library, [comm.rank, 9, 9])
+    ids = comm.bcast([bytes(api.get_unique_id()) for _ in range(2)])
+    pair, device = [binding.Communicator(2, comm.rank, each) for each in ids], device_of(x)
+    address, stream = hpcdl.arrays.vector.Given(x).device.address, device.handle(device.current_stream())
+
+    def swap(own, count=4, *, grouped=True):
+        grouped and api.group_start()
+        api.send(address, count, binding.BYTE, 1 - comm.rank, own.handle, stream)
+        api.recv(address + 4, 4, binding.BYTE, 1 - comm.rank, own.handle, stream)
+        grouped and api.group_end()
+
+    for own in pair:  # which connects them
+        swap(own)
+    library.synchronize()
+    comm.Barrier()
+    with nccl.patience(0.2 if mistake else 20):
+        for own in pair[:: -1 if comm.rank and mistake == "order of communicators" else 1]:
+            swap(own, 8 if mistake == "count" else 4, grouped=mistake != "no group")
+        assert nccl.counts()["pending_groups"]
+        comm.Barrier()
+        ended = device.record(device.current_stream())
+        while not (ended.query() or any(own.has_failed() for own in pair)):
+            time.sleep(1e-3)
+    failed = comm.allreduce(any(own.has_failed() for own in pair))
+    for own in pair:
+        own.abort()
+    assert bool(failed) == bool(mistake) and (mistake or read(x)[1] == 1 - comm.rank)
+    library.synchronize()
