@@ -453,16 +453,6 @@ def test_checking_a_step_prints_nothing_and_crops_large_tensors_with_their_state
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_class_may_declare_whether_it_is_independent(comm):
-    class Declared(GloballyClipped):
-        hpcdl_independent = False
-
-    Twins(comm, partial(Declared, lr=0.1)).train().check()
-    Declared.hpcdl_independent = True
-    assert not Twins(comm, partial(Declared, lr=0.1)).train(1).optimizer.is_replicated
-
-
-@pytest.mark.filterwarnings("error")
 def test_a_step_may_call_its_closure_twice_and_take_arguments(comm):
     def closure(model, ranks):
         model.zero_grad()

@@ -42,10 +42,9 @@ LENGTH = 8
 """Of each dimension of a trial tensor, at most."""
 SCALES = (1.0, 30.0, 0.01, 1.0, 100.0, 1.0)
 """Of the gradients in each trial step. The large ones set off clipping."""
-DECLARATION = "hpcdl_independent"
 REMEDY = (
-    "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own; "
-    f"or set the optimiser's attribute {DECLARATION}"
+    "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own "
+    "(hpcdl train: --independent off or on)"
 )
 
 
@@ -54,14 +53,11 @@ class Trial:
 
     def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
         self._optimizer, self._wire, self._master_weights = optimizer, wire, master_weights
-        self._declared = getattr(optimizer, DECLARATION, None)
-        self._is_known = self._is_decided = wrapped.class_of(optimizer) in KNOWN or self._declared is not None
+        self._is_known = self._is_decided = wrapped.class_of(optimizer) in KNOWN
         self._has_warned = False
 
     def is_independent(self) -> bool:
         """Return whether the ranks can each step some of its tensors (a collective call). If not, rank 0 warns."""
-        if self._declared is not None:
-            return bool(self._declared)
         if (problem := self._problem(keeps_state=True)) and not self._wire.rank:
             warn(
                 f"{type(self._optimizer).__name__} is not sharded, and every rank keeps all its state, since "
