@@ -10,9 +10,14 @@ import pytest
 from pretended import on_nodes
 
 import hpcdl
+from hpcdl import collectives
+from hpcdl.arrays.vector import Vector
 from hpcdl.choosing.sparing import Tally
 from hpcdl.cli.trace import summarise
 from hpcdl.cli.trace_file import trace_of
+from hpcdl.ranks.channel import channel
+from hpcdl.running.plan import finish
+from hpcdl.survive.exchange import Exchange, Ground
 from hpcdl.watching import spared
 from hpcdl.watching.trace import Tracer
 
@@ -146,8 +151,6 @@ def test_ranks_that_differ_while_terms_travel_early_all_raise_and_go_on(comm, mo
 
 
 def test_owners_exchange_terms_before_the_late_rank_has_come(comm, monkeypatch):
-    from hpcdl.ranks.channel import channel
-
     count_by(monkeypatch, lambda *_: {2: "late"})
     x = np.full(N, 1000.25 + comm.rank, "float32")
     with apart(comm) as on:
@@ -162,6 +165,17 @@ def test_owners_exchange_terms_before_the_late_rank_has_come(comm, monkeypatch):
             comm.send("rank 1's terms are here", 2)
         work.wait()
         assert time.monotonic() < end
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("name", ["stream", "by_node:stream", "by_master:stream"])
+def test_an_exchange_of_survivors_can_be_streamed(comm, name):
+    nodes, x = ((0, 1), (2,)), terms(comm.rank)
+    work, ground = Vector(x, "float32"), Ground(comm, comm.rank, [0, 1, 2], 3)
+    exchange = Exchange(ground, collectives.find(name, 3, nodes=nodes), "sum", work, {comm.rank: work}, [], nodes)
+    finish(exchange.plan.steps())
+    exchange.close()
+    assert x.tobytes() == loop(nodes).tobytes()
 
 
 @pytest.mark.ranks(3)

@@ -16,7 +16,7 @@ from hpcdl.collectives import Algorithm, Copy, Program, Reduce, Round, Send, Spa
 from hpcdl.kernel.instructions import Operand
 from hpcdl.running.ballot import Ballot
 from hpcdl.running.script import RECEIVE, SCRATCH, SEND, Piece, Region, Script, whole_lines
-from hpcdl.running.streamed import Stream
+from hpcdl.running.streamed import EAGER_BYTES, Stream
 
 MESSAGE_BYTES = 4 << 20
 """Longer messages are cut, on all ranks alike: MPI counts may be C ints, and what goes through pinned memory is copied
@@ -31,6 +31,8 @@ STAGES, FORWARDED_BYTES, PIPELINED_BYTES = 64, 32 << 10, 512 << 10
 """Between nodes a vector is cut into this many segments, so that one can move on while the next arrives. They have at
 least the first length in a broadcast down a chain or tree, where each hop costs a segment's time, and elsewhere the
 second: where the processor is the limit, a ring takes a quarter longer with 128 KiB."""
+MOST_STAGES = 1024
+"""Such a broadcast keeps its segments within EAGER_BYTES, up to this many."""
 AHEAD = 16
 """The rounds by which a message between nodes may start early."""
 
@@ -66,8 +68,9 @@ class Route(NamedTuple):
 
 def segment_between_nodes(collective: str, algorithm: Algorithm, nodes: int, nbytes: int) -> int:
     """Return the bytes of a segment of host arrays on several nodes."""
-    forwarded = collective == "broadcast" and nodes > 2 and algorithm.name.endswith(("chain", "tree"))
-    return max(FORWARDED_BYTES if forwarded else PIPELINED_BYTES, whole_lines(nbytes // STAGES))
+    if collective == "broadcast" and nodes > 2 and algorithm.name.endswith(("chain", "tree")):
+        return whole_lines(max(FORWARDED_BYTES, min(EAGER_BYTES, nbytes // STAGES), nbytes // MOST_STAGES))
+    return max(PIPELINED_BYTES, whole_lines(nbytes // STAGES))
 
 
 def write(
