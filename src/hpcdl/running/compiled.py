@@ -189,7 +189,9 @@ class Compiled:
             script.move(vectors.target.at(lo), (vectors.source.at(lo),), hi - lo)
         if name == "native":
             return "native"
-        algorithm = reordered(collectives.find(name, size, call.collective, own.nodes), own.order, call.collective)
+        algorithm = reordered(
+            collectives.find(name, size, call.collective, own.nodes), own.switch_order, call.collective
+        )
         self.in_memory = shares and not algorithm.own and algorithm.name.startswith("by_node")
         if self.in_memory and len(own.nodes) == 1:
             self.routine, self._script = _routine(own, call, n), None
@@ -224,7 +226,7 @@ def _write_schedule(
         program = collectives.program(call.collective, algorithm, range(size), rank, whole, call.root, call.edges)
         rounds.write(script, program, algorithm, vectors, rank, size, divisor_of(call, rank, size), own.node, longest)
     elif in_memory:
-        by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.order, route)
+        by_node.write(script, call, algorithm, vectors, _node(own, call), own.nodes, rank, own.switch_order, route)
     elif by_node.is_streamed_by_node(algorithm) and call.op is not None:
         by_node.write_streamed(script, call, algorithm, vectors, own.nodes, rank, divisor_of(call, rank, size), route)
     else:
