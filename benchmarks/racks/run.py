@@ -13,6 +13,7 @@ import json
 import re
 import subprocess
 import sys
+from functools import lru_cache
 from itertools import product
 from pathlib import Path
 from statistics import geometric_mean
@@ -65,30 +66,43 @@ def cluster_of(ranks: int, topology: Topology) -> simgrid.Cluster:
     return simgrid.Cluster((1,) * ranks, topology, link, link)
 
 
-def cached(replay: simgrid.Replay, cache: Path) -> float:
-    """Return the simulated seconds of a replay."""
-    file = cache / hashlib.sha256(repr(tuple(replay)).encode()).hexdigest()
-    if not file.exists():
+class Cache(NamedTuple):
+    """A folder of simulated times, and whether a missing one is simulated."""
+
+    folder: Path
+    fills: bool = True
+
+
+def cached(replay: simgrid.Replay, cache: Cache) -> float:
+    """Return the simulated seconds of a replay. FileNotFoundError if the cache lacks them and does not fill."""
+    file = cache.folder / hashlib.sha256(repr(tuple(replay)).encode()).hexdigest()
+    if cache.fills and not file.exists():
         file.write_text(repr(simgrid.seconds(replay)))
     return float(file.read_text())
 
 
-def simulated(name: str, nbytes: int, cluster: simgrid.Cluster, cache: Path) -> float:
+@lru_cache(maxsize=8)
+def traces(name: str, ranks: int, nbytes: int) -> simgrid.Replay:
+    """Return a replay on one switch, whose traces serve every topology."""
+    whole = collectives.schedule(name, ranks, nbytes // simgrid.ITEMSIZE)
+    return simgrid.replay_of(whole, cluster_of(ranks, SWITCH))
+
+
+def simulated(name: str, nbytes: int, cluster: simgrid.Cluster, cache: Cache) -> float:
     """Return the seconds of one of our algorithms."""
-    whole = collectives.schedule(name, len(cluster.sizes), nbytes // simgrid.ITEMSIZE)
-    return cached(simgrid.replay_of(whole, cluster), cache)
+    return cached(traces(name, len(cluster.sizes), nbytes)._replace(platform=simgrid.platform(cluster)), cache)
 
 
-def open_mpi(nbytes: int, cluster: simgrid.Cluster, cache: Path) -> tuple[float, bool]:
+def open_mpi(nbytes: int, cluster: simgrid.Cluster, cache: Cache) -> tuple[float, bool]:
     """Return the seconds of Open MPI's choice, or of its algorithm for long vectors where SimGrid aborts; and which."""
     replay = simgrid.native_replay(nbytes, cluster)
     try:
         return cached(replay, cache), False
-    except simgrid.SimGridError:
+    except (simgrid.SimGridError, FileNotFoundError):  # an abort is not cached
         return cached(replay._replace(settings=(*simgrid.SETTINGS, "smpi/allreduce:rab_rdb")), cache), True
 
 
-def measure(ranks: int, nbytes: int, topology: Topology, cache: Path) -> Case:
+def measure(ranks: int, nbytes: int, topology: Topology, cache: Cache) -> Case:
     """Simulate Open MPI's all-reduce, and auto's choices without the topology and with it."""
     cluster, shape = cluster_of(ranks, topology), Shape((1,) * ranks, memory=True)
     table = Table({"inside": cluster.inside, "between": cluster.between}, topology=topology)
@@ -104,7 +118,7 @@ def table_of(header: list[str], rows: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
 
 
-def rivals(counts: list[int], sizes: list[int], cache: Path) -> str:
+def rivals(counts: list[int], sizes: list[int], cache: Cache) -> str:
     """Return a table of the fastest algorithm in each case, with its lead over the second."""
     rows = []
     for ranks, nbytes in product(counts, sizes):
@@ -116,7 +130,7 @@ def rivals(counts: list[int], sizes: list[int], cache: Path) -> str:
     return table_of(["ranks", "size", *(each.kind for each in topologies(1))], rows)
 
 
-def page(cases: list[Case], fastest: str, version: str) -> str:
+def page(cases: list[Case], missing: list[str], fastest: str, version: str) -> str:
     """Return the results as Markdown."""
     blind = [case.blind_simulated / case.open_mpi for case in cases]
     informed = [case.informed_simulated / case.open_mpi for case in cases]
@@ -153,6 +167,7 @@ def page(cases: list[Case], fastest: str, version: str) -> str:
         .read_text(encoding="utf-8")
         .format(
             version=version,
+            missing=f"\nNot simulated, and not in these figures: {', '.join(missing)}.\n" if missing else "",
             summary=table_of([f"{len(cases)} cases", "simulated", "target"], summary),
             without=table_of(["ranks", "size", "`auto`", *kinds], without),
             informed=table_of(["ranks", "size", *kinds], with_it),
@@ -169,29 +184,26 @@ def main() -> None:
     parser.add_argument(
         "--rival-ranks", type=list_of(count), default="64,96", help="where all algorithms are simulated"
     )
+    parser.add_argument("--rival-bytes", type=list_of(parse_bytes), default="64KiB,1MiB,25MiB")
+    parser.add_argument("--cached-only", action="store_true", help="leave out the rows of the map that are not cached")
     parser.add_argument("--cache", type=Path, default=Path.home() / ".cache" / "hpcdl-benchmarks" / "racks")
     parser.add_argument("--output", type=Path, default=HERE.parent / "results" / "racks.md")
     arguments = parser.parse_args()
     simgrid.check_installed()
     said = subprocess.run(["smpirun", "-version"], capture_output=True, text=True, check=True).stdout
     version = re.findall(r"\d+(?:\.\d+)+", said)[0]
-    (cache := arguments.cache / version).mkdir(parents=True, exist_ok=True)
-    cases = []
+    (folder := arguments.cache / version).mkdir(parents=True, exist_ok=True)
+    cases, missing = [], []
     for ranks, nbytes in product(arguments.ranks, arguments.bytes):
-        for topology in topologies(ranks):
-            cases.append(case := measure(ranks, nbytes, topology, cache))
-            ratios = case.blind_simulated / case.open_mpi, case.informed_simulated / case.informed_predicted
-            print(
-                *case[:3],
-                case.blind,
-                f"{ratios[0]:.2f}",
-                case.informed,
-                f"{ratios[1]:.2f}",
-                file=sys.stderr,
-                flush=True,
-            )
-    fastest = rivals(arguments.rival_ranks, arguments.bytes, cache)
-    arguments.output.write_text(page(cases, fastest, version), encoding="utf-8")
+        print(where := f"{show_bytes(nbytes)} on {ranks} ranks", file=sys.stderr, flush=True)
+        try:
+            cases += [
+                measure(ranks, nbytes, each, Cache(folder, not arguments.cached_only)) for each in topologies(ranks)
+            ]
+        except FileNotFoundError:
+            missing.append(where)
+    fastest = rivals(arguments.rival_ranks, arguments.rival_bytes, Cache(folder))
+    arguments.output.write_text(page(cases, missing, fastest, version), encoding="utf-8")
     rows = ",\n".join(json.dumps(case._asdict()) for case in cases)
     arguments.output.with_suffix(".json").write_text(f"[\n{rows}\n]\n", encoding="utf-8")
 
