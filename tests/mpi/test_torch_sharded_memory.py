@@ -14,6 +14,8 @@ sys.path.append(str(ROOT / "benchmarks"))
 
 from sharded import memory_of  # noqa: E402
 
+from hpcdl.torch.sharded import heap  # noqa: E402
+
 
 @pytest.mark.thorough
 def test_memory_while_training_saving_and_resuming():
@@ -42,3 +44,12 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 def test_activations_are_not_mapped_anew_in_each_step_unless_the_user_says_so():
     ours, users = (run_ranks(1, "-c", PAGE_FAULTS, env=env) for env in ({}, {"MALLOC_TRIM_THRESHOLD_": "0"}))
     assert int(ours.stdout) < int(users.stdout) / 10, ours.stderr + users.stderr
+
+
+def test_the_heap_is_not_trimmed_again_for_pages_that_the_program_keeps_using(monkeypatch):
+    trims, own = [], heap.Heap()
+    monkeypatch.setattr(heap, "release_freed_memory", lambda: trims.append(step))
+    for step, nbytes in enumerate([100, 120, 100, 120, 100, 120, 130]):  # noqa: B007
+        monkeypatch.setattr(heap, "_private_bytes", lambda nbytes=nbytes: nbytes)
+        own.after_step()
+    assert trims == [1, 6]

@@ -46,7 +46,7 @@ class Heap:
 
     def __init__(self) -> None:
         self._fillers: list[int] = []
-        self._steps = self._trimmed_at = self._settled_bytes = 0
+        self._steps = self._trimmed_at = self._settled_bytes = self._trimmed_bytes = 0
         weakref.finalize(self, _free_all, self._fillers).atexit = False
 
     def compact(self, most_bytes: int) -> None:
@@ -69,12 +69,17 @@ class Heap:
             self._fillers.append(chunk)
 
     def after_step(self) -> None:
-        """Trim if the process has grown since the step after the last trim: tensors may have moved to other pages."""
+        """Trim if the process has grown since the step after the last trim: tensors may have moved to other pages.
+
+        Not if it is only back at its size before that trim: the program uses those pages between its steps.
+        """
         self._steps += 1
+        usual_bytes = max(self._settled_bytes, self._trimmed_bytes)
         if not self._settled_bytes:
             self._settled_bytes = _private_bytes()
-        elif self._steps > PAUSE * self._trimmed_at and _private_bytes() > GROWTH * self._settled_bytes:
+        elif self._steps > PAUSE * self._trimmed_at and (nbytes := _private_bytes()) > GROWTH * usual_bytes:
             self._trim()
+            self._trimmed_bytes = nbytes
 
     def _trim(self) -> None:
         release_freed_memory()
