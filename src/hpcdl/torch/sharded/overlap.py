@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import weakref
 from collections.abc import Collection, Sequence
@@ -115,19 +114,15 @@ def _wait_quietly() -> None:
 @cache
 def _finish_at_the_end() -> None:
     """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait."""
-    from mpi4py import MPI
+    from hpcdl.ranks.progress import engine
 
-    def finish(*_: object) -> None:
-        if os.getpid() == process:
-            _wait_quietly()
-            for queue in [*_queues.values()]:
-                queue.close()
+    def finish() -> None:
+        _wait_quietly()
+        for queue in [*_queues.values()]:
+            queue.close()
 
-    process = os.getpid()
+    engine.unfinished[__name__] = finish
     os.register_at_fork(before=_wait_quietly)
-    # Both run the last hook first, so before the engine ends. MPI_Finalize deletes the attributes of COMM_SELF.
-    atexit.register(finish)
-    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=finish), True)
 
 
 def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[int]:
