@@ -162,7 +162,7 @@ def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(
     if comm.rank:  # so that rank 0 starts its second call before the first can begin
         comm.Barrier()
     first = hpcdl.iallreduce(x, comm)
-    torch.cuda._sleep(10**12)
+    torch.cuda._sleep(60 * 10**9)  # polls see it running for 30 s
     y *= 2
     computed = device_of(y).record(torch.cuda.current_stream())
     if handed_over:
@@ -174,7 +174,9 @@ def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(
     if not comm.rank:
         comm.Barrier()
     first.wait()
-    waited = computed.query() and not comm.rank  # rank 1's first call may have ended before its second began
+    waited = computed.query()
+    comm.Barrier()
+    torch.cuda.current_stream().synchronize()
     second.wait()
     if handed_over:
         handoff.join()

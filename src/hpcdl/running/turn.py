@@ -37,10 +37,12 @@ class Turn:
                 if awaited is None:
                     break
                 yield awaited
+            # Within the claim: once it is left, another thread's call may make the stream wait for later kernels.
+            if self._stream_ordered:
+                device.order(stream, self.caller)
+                return
+            ended = device.record(stream)
         finally:
             self.claim.leave()
             steps.close()
-        if self._stream_ordered:
-            device.order(stream, self.caller)
-        else:
-            yield from until(device.record(stream).query, look)
+        yield from until(ended.query, look)

@@ -90,7 +90,7 @@ class CallQueue:
 
     def add(self, calls: Calls[None], like: Tensor) -> Ticket:
         """Run a generator after the earlier ones, and after the kernels on the tensor's current stream."""
-        ticket = Ticket(Handoff(like).steps(_started(calls, device_of(like))))
+        ticket = Ticket(Handoff(like).steps(_started(calls, device_of(like)), at_once=True))
         with self._lock:
             if self._error is None:
                 self._tickets.append(ticket)
