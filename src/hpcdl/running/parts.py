@@ -106,7 +106,7 @@ class Listed:
         owner = family(like)[0]
         packed, pairs = owner.empty(like, sum(self.lengths), "uint8"), []
         for array, start, nbytes in zip(self.arrays, accumulate(self.lengths, initial=0), self.nbytes, strict=False):
-            if nbytes:
+            if array is not None and nbytes:
                 if family(array)[0] is not owner or is_on_device(array) != is_on_device(like):
                     raise UnsupportedArrayError("the arrays of x and out must be of one library, and on one device")
                 pairs.append((array, packed[start : start + nbytes].view(array.dtype).reshape(array.shape)))
