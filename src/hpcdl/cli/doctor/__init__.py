@@ -118,7 +118,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
     findings = [finding._replace(host=platform.node()) for finding in findings]
     own.tell("agreeing on a library for the GPUs")
     rest(comm)
-    usable = {"torch", "cupy"}.intersection(*map(routes.usable_libraries, filter(None, comm.allgather(seen))))
+    usable = {"torch", "cupy"}.intersection(*map(routes.usable_libraries, filter(None, watched(comm).allgather(seen))))
     if size > 1 and memory and not quick and usable:
         look(routes.about_routes, comm, max(usable), own)
     own.tell("comparing what torch computes")

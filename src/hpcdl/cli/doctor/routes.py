@@ -10,6 +10,7 @@ import numpy as np
 
 from hpcdl.cli.doctor.report import ERROR, OK, WARNING, Finding
 from hpcdl.cli.doctor.watch import Child
+from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -53,7 +54,7 @@ def about_routes(comm: MPI.Intracomm, library: str, own: Child) -> Iterator[Find
             findings += [Finding(WARNING, "NCCL", plan, SLOW)] if route == routes.NCCL else []
             continue
         with plan:
-            right = all(comm.allgather(np.array_equal(read(plan()), values * comm.size)))
+            right = all(watched(comm).allgather(np.array_equal(read(plan()), values * comm.size)))
         seen = f"a sum of {library} arrays on all ranks by {route} is {'right' if right else 'wrong'}"
         findings.append(Finding(OK, "GPU route", seen) if right else Finding(ERROR, "GPU route", seen, do))
     own.tell("describing the GPUs' route", do="")
