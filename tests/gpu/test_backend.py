@@ -196,8 +196,7 @@ def test_an_asynchronous_call_does_not_wait_for_the_compute_stream(world, comm, 
             works = call(*given)
             assert torchdevice.pending(stream) > 10, name
         wait(works)
-        # The second of two messages polls for its data, so as not to hold up the first on the shared stream.
-        assert torchdevice.waits_for(stream) <= before + (name == "messages"), name
+        assert torchdevice.waits_for(stream) == before, name
 
 
 def test_only_what_travels_is_copied_and_pinned_memory_is_used_again(world, comm, gpu, torchdevice, by_mpi):

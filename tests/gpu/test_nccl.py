@@ -273,6 +273,10 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
         results = [*hpcdl.waitall(works), call("allreduce", "plan", values.to(gpu), comm.Dup())]
         with pytest.raises(ValueError, match="the algorithm nccl cannot be used") as refused:
             hpcdl.allreduce(values.to(gpu), comm, algorithm="nccl")
+        deadline = time.monotonic() + 20
+        while (stuck := nccl.counts()["pending_groups"]) and time.monotonic() < deadline:
+            time.sleep(0.01)
+    assert not stuck, "the check's kernel is left on the GPU"
     assert len(lines) == 1 and said in lines[0] and "\n" not in lines[0], lines
     assert said in str(refused.value) and said in routes.describe(comm)
 

@@ -15,6 +15,7 @@ from hpcdl.cli.selftest.cases import put, read
 from hpcdl.ranks.channel import channel
 from hpcdl.ranks.cuda import mpi_reads_devices
 from hpcdl.running import lanes
+from hpcdl.running.device import OnDevice
 from hpcdl.running.plan import NAMELESS, Work
 from hpcdl.watching.record import begin
 
@@ -197,7 +198,7 @@ def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
 def test_downloads_uploads_and_additions_have_a_stream_each(comm, library, staged, monkeypatch):
     x, streams = library.ones(LONG), {}
     memory, device = type(hpcdl.arrays.vector.Given(x).device), device_of(x)
-    for kind, name in ((memory, "download"), (memory, "upload"), (hpcdl.running.device.OnDevice, "_move")):
+    for kind, name in ((memory, "download"), (memory, "upload"), (OnDevice, "_move")):
         function = getattr(kind, name)
 
         def spy(*arguments, function=function, name=name):

@@ -257,14 +257,15 @@ class ProcessGroupHpcdl(NamedGroup):
         given = options_of(dist.GatherOptions, opts, None)
 
         def start(to: Operation) -> Steps:
-            rows = []
+            rows, size = [], self.channel.size
             if self.channel.rank == given.rootRank:
-                if output.numel() != self.channel.size * mine.numel() or not output.is_contiguous():
+                try:
+                    rows = [*output.detach().view(size, *mine.shape)]
+                except RuntimeError:
                     raise ValueError(
-                        f"gather_single needs a contiguous output of {self.channel.size} times {mine.numel()} "
-                        f"elements, got the shape {tuple(output.shape)} with the strides {output.stride()}"
-                    )
-                rows = [*output.detach().view(self.channel.size, *mine.shape)]
+                        f"gather_single needs an output that can be viewed as {(size, *mine.shape)}, got the shape "
+                        f"{tuple(output.shape)} with the strides {output.stride()}"
+                    ) from None
             return moves.gather(self, rows, mine, given.rootRank, to)
 
         return self._run("gather_single", start, [output], given, [mine])

@@ -53,7 +53,8 @@ class Task:
     ) -> None:
         """`tensors` are all that it reads or writes. The steps are ordered after the caller's kernels on them."""
         if any_gpu_in_use():
-            steps, self.devices = on_devices(steps, *tensors)
+            # A message takes its place among the others in its first step, which therefore must not be put off.
+            steps, self.devices = on_devices(steps, *tensors, at_once=isinstance(self, MessageTask))
         self._steps: Steps | None = steps
         self._work: Work | None = None
         operation[NEEDED:] = [0]
