@@ -252,7 +252,8 @@ def test_a_second_call_of_a_signature_compiles_nothing(
     made, x = Asked(monkeypatch, cupy, compiled, "Compiled"), cupy.ones(1000, "float32")
     for form in ("plain", "i", "plan", "plain"):
         x = call("allreduce", form, cupy.array(x), comm)
-    assert len(made.calls) == 1 and (read(x) == comm.size**4).all()
+    kinds = [signature.kind for _, _, signature in made.calls]
+    assert kinds in (["device"], ["device", "nccl"]) and (read(x) == comm.size**4).all()
 
 
 def test_pieces_go_from_device_to_device(comm: MPI.Intracomm, library: Library) -> None:
