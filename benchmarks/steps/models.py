@@ -68,11 +68,23 @@ MODELS = {
 
 
 def pad(model: nn.Module, backward_s: float) -> None:
-    """Sleep in each layer in proportion to its parameters: so long in backward, and half as long in forward."""
+    """Pad each layer in proportion to its parameters: backward to so long, and forward by half of that."""
     each_s = backward_s / sum(each.numel() for each in model.parameters())
+    due = 0.0
+
+    def begin(*_: object) -> None:
+        nonlocal due
+        due = time.perf_counter()
+
+    def hold(seconds: float, _: object) -> None:
+        """End the layer at its fixed time, whatever the rank has computed or sent meanwhile."""
+        nonlocal due
+        due += seconds
+        time.sleep(max(0.0, due - time.perf_counter()))
+
+    model.register_forward_hook(begin)
     for parameter in model.parameters():
-        seconds = each_s * parameter.numel()
-        parameter.register_hook(lambda _, seconds=seconds: time.sleep(seconds))
+        parameter.register_hook(partial(hold, each_s * parameter.numel()))
     seen: set[Tensor] = set()
     for layer in model.modules():
         own = {*layer.parameters(recurse=isinstance(layer, nn.MultiheadAttention))} - seen

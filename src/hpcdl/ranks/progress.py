@@ -74,14 +74,32 @@ def drive_all(but: object = None) -> bool:
 def poll() -> bool:
     """Advance what is in flight between two pieces of computation, as from a gradient's hook. Return whether it moved.
 
-    That costs less than to wake the thread, which therefore stands back for as long as the polls keep coming.
+    On a busy core that costs less than to wake the thread, which therefore stands back for as long as the polls keep
+    coming. A caller that mostly waits, as for data or a device, leaves the work to the thread, which does not delay it.
     """
     moves = 0
-    if in_flight and now() > engine.polled_ns + POLL_NS:
+    if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
         while moves < TURNS and turn():
             moves += 1
         engine.polled_ns = now()
     return moves > 0
+
+
+class _Caller(threading.local):
+    _wall_ns = _cpu_ns = 0
+    _is_computing = True
+
+    def is_computing(self) -> bool:
+        """Return whether this thread has used the processor for most of the recent time."""
+        if (wall_ns := now() - self._wall_ns) > POLLED_NS:
+            cpu_ns = time.thread_time_ns() - self._cpu_ns
+            self._is_computing = 2 * cpu_ns > wall_ns
+            self._wall_ns += wall_ns
+            self._cpu_ns += cpu_ns
+        return self._is_computing
+
+
+_caller = _Caller()
 
 
 def turn() -> bool:
@@ -223,7 +241,7 @@ class Engine:
             look_s = min(2 * look_s, LAST_LOOK_S)
             if self._has_work():
                 self._drive()
-                look_s = LAST_LOOK_S if self._is_polled() else FIRST_LOOK_S
+                look_s = LAST_LOOK_S if self.is_polled() else FIRST_LOOK_S
             elif self.idle:
                 self._asleep = True
                 # `wake` may not have seen it asleep.
@@ -253,12 +271,13 @@ class Engine:
             return False
         if self._is_urgent():
             return True
-        if self.attended or self._is_polled():
+        if self.attended or self.is_polled():
             return False
         before_ns = now() - NEGLECTED_NS
         return any(each.is_neglected(before_ns) for each in list(in_flight))
 
-    def _is_polled(self) -> bool:
+    def is_polled(self) -> bool:
+        """Return whether a caller of `poll` drives what is in flight."""
         return now() < self.polled_ns + POLLED_NS
 
     def _drive(self) -> None:

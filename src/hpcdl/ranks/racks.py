@@ -73,8 +73,8 @@ def _from_slurm(addresses: Sequence[Sequence[str]], nodes: Nodes, tuned: Topolog
                 "SLURM_TOPOLOGY_ADDR, as if the launcher had copied it: start the ranks with srun"
             )
         for level in range(len(address)):
-            seen.setdefault((*address[: level + 1],), rank)
-    keys = [[seen[(*address[: level + 1],)] for level in range(len(address))] for address in addresses]
+            seen.setdefault(tuple(address[: level + 1]), rank)
+    keys = [[seen[tuple(address[: level + 1])] for level in range(len(address))] for address in addresses]
     order = tuple(rank for _, node in sorted(zip(keys, nodes, strict=True)) for rank in node)
     racks = Counter((*address[:-1],) for address in addresses)
     return Network(_with_racks(tuned, racks), None if order == tuple(range(len(order))) else order)

@@ -144,8 +144,8 @@ class Rendezvous:
                             until = time.monotonic() + self._options.last_call_s
         members.sort(key=lambda each: (each.node.order is None, each.node.order))
         if problem := self._problem(members, count):
-            for each in members:
-                each.link.send(refused=problem)
+            for member in members:
+                member.link.send(refused=problem)
             raise UsageError(problem)
         return members
 

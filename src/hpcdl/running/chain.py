@@ -16,17 +16,11 @@ class Chain:
     _error: Exception | None = None
 
     def __init__(self, plans: Iterator[Plan]) -> None:
+        """Put it in flight. Even the first plan is started by whoever drives it, as that already sends."""
         self._plans, self._lock = plans, threading.Lock()
-        self._start_next()
-        if self._work is not None:
-            in_flight[self] = self._ground
-            if engine.idle:
-                engine.wake()
-
-    def _start_next(self) -> None:
-        self._work = None
-        if (plan := next(self._plans, None)) is not None:
-            self._ground, self._work = plan.ground, plan.start(aside=True)
+        self._next: Plan | None = next(plans)
+        in_flight[self] = self._next.ground
+        engine.wake() if engine.is_polled() else engine.alert()
 
     def drive(self) -> bool:
         """Advance without blocking, and return whether anything moved."""
@@ -34,23 +28,24 @@ class Chain:
             return False
         moved = False
         try:
-            while (work := self._work) is not None:
+            while self._next is not None:
+                work = self._work = self._work or self._next.start(aside=True)
                 moved |= work.drive()
                 if not work.has_ended:
                     break
                 work.go_on(bool)  # which raises its error
-                self._start_next()
+                self._work, self._next, moved = None, next(self._plans, None), True
         except Exception as error:
-            self._work, self._error = None, error
+            self._work, self._next, self._error = None, None, error
         finally:
-            if self._work is None:
+            if self._next is None:
                 in_flight.pop(self, None)
             self._lock.release()
         return moved
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether its plan began before that time, and nobody waits for it."""
-        return (work := self._work) is not None and work.is_neglected(before_ns)
+        """Return whether its plan has yet to start, or began before that time and nobody waits for it."""
+        return (work := self._work) is None or work.is_neglected(before_ns)
 
     def wait(self) -> None:
         """Block until the last plan has completed. Raise what went wrong."""

@@ -137,7 +137,7 @@ def write_pairwise(
             peer = (rank + sign * distance) % size
             batches[distance // PEERS][side].append((peer, pieces[peer]))
     for number in sorted({0, *batches}):
-        posted = post_round(script, *batches[number])
+        posted = post_round(script, batches[number][0], batches[number][1])
         if number == 0 and rank in sent:
             script.move(received[rank][0], (sent[rank][0],), sent[rank][1])
         script.wait(*posted)

@@ -137,7 +137,8 @@ def in_transform() -> bool:
 def has_compiled() -> bool:
     """Has torch.compile or TorchScript been at work in this process? Asking must not import the compiler."""
     frames = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
-    return bool(frames or torch.jit._state._python_cu.get_functions())
+    scripts: Any = torch.jit._state._python_cu
+    return bool(frames or scripts.get_functions())
 
 
 def other_backends(name: str) -> dict[str, str]:

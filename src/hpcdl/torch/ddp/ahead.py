@@ -104,7 +104,7 @@ class Ahead:
             if state and bucket.index not in self._checksums:
                 self._start(bucket)
         self._overlap.wait()
-        for index in states.nonzero()[0]:
+        for index in states.nonzero()[0].tolist():
             self._misses[index] = 0 if states[index] == STARTED else self._misses[index] + 1
             if keep and states[index] == STARTED:
                 self._buckets[index].flat.copy_(self._copies[index].flat)
