@@ -11,10 +11,13 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import Device
 from hpcdl.logs import logger
+from hpcdl.torch.ddp.buckets import LEAST_BYTES
 from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.sharded import ShardedOptimizer
+from hpcdl.train.data import GlobalBatch
+from hpcdl.train.progress import StepResult
 from hpcdl.train.released import of_resumed_run
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.exact import ExactStrategy
@@ -63,11 +66,19 @@ class ShardedOptimizerStrategy(ShardedStrategy):
         """Shard the optimiser."""
         options: dict[str, Any] = {"algorithm": self.algorithm, "wire_dtype": torch_dtype(self.wire_dtype)}
         self._kept = self._buckets()
+        self._is_small = sum(each.nbytes for each in self.model.parameters()) < LEAST_BYTES
         if self._kept["overlap"] and wants_overlap(self.mode, self.comm):
             options |= {"overlap": True, "bucket_cap_mb": self._kept["bucket_cap_mb"]}
         self._optimizer = _sharded(self, optimizer, broadcast_buffers=False, **options)
         self.what_is_sharded = f"{_words(self._optimizer)}{', overlap on' * self._optimizer.overlaps}"
         return ShardedLearner(self.model, self._optimizer, self.task.mean_loss, **learner_options(self.config))
+
+    def step(self, batch: GlobalBatch) -> StepResult:
+        """Unless overlap was asked for, a small model's step includes its all-gather: there is nothing to hide."""
+        result = super().step(batch)
+        if self._is_small and self.mode.overlap == "auto":
+            self.settle()
+        return result
 
     def _buckets(self) -> dict[str, Any]:
         """Return whether there may be buckets, and their cap. The bits depend on both, so a resumed run keeps them."""
