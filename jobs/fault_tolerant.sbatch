@@ -124,7 +124,7 @@ sys.exit(bool(importlib.util.find_spec("torch")) and not __import__("torch").cud
         warn "this job has GPUs, but the torch of $PYTHON finds none and will compute on the CPU: see hpcdl doctor"
     case $found in                            # not set here: Cray MPICH aborts with it if its GPU library is missing
         *"CRAY MPICH"*) switch=MPICH_GPU_SUPPORT_ENABLED ;;
-        MVAPICH2*) switch=MV2_USE_CUDA ;;
+        MVAPICH*MVAPICH2*) switch=MV2_USE_CUDA ;;
         MVAPICH*) switch=MVP_ENABLE_GPU ;;
         *) switch= ;;
     esac

@@ -24,7 +24,8 @@ def found(slower: float = 1.0) -> dict[str, Any]:
         str(n): {name: slower * predict(name, "allreduce", n, shape, "private", BUILT_IN) for name in NAMES}
         for n in SIZES
     }
-    return {"header": {"mpi": "an MPI"}, "passes": [{"links": BUILT_IN._asdict(), "seconds": seconds}] * 3}
+    links = {name: getattr(BUILT_IN, name) for name in ("inside", "between", "memory")}
+    return {"header": {"mpi": "an MPI"}, "passes": [{"links": links, "seconds": seconds}] * 3}
 
 
 def test_an_error_is_that_of_the_prediction_and_a_disturbed_pass_does_not_count() -> None:

@@ -68,8 +68,9 @@ def test_what_is_too_long_to_be_played_is_said_and_not_guessed(
     why = "{} on 12 ranks is 264 messages, but at most 200 are simulated"
     for row in csv.DictReader((tmp_path / "times.csv").read_text().splitlines()):
         name = row["algorithm"]
-        played = name not in ("ring", "direct")
-        assert (bool(row["seconds"]), row["note"]) == (played, "" if played else why.format(name))
+        played = name not in ("ring", "direct", "stream", "chain")
+        note = why.format(name).replace("264", "528" if name == "chain" else "264")
+        assert (bool(row["seconds"]), row["note"]) == (played, "" if played else note)
     assert f"not simulated: {why.format('ring')}" in said
 
 

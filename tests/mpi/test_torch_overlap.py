@@ -24,7 +24,7 @@ from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E
 from hpcdl.torch.ddp import parallel  # noqa: E402
 from hpcdl.torch.ddp.buckets import MIB, default_caps, group  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
-from hpcdl.train import Task, TrainConfig  # noqa: E402
+from hpcdl.train import Recipe, Task, TrainConfig  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 from hpcdl.train.loop import Run  # noqa: E402
 from hpcdl.train.strategies.base import State  # noqa: E402
@@ -273,11 +273,14 @@ def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
     assert 0.05 < exposed <= seconds - 0.1 and (hidden == 0 if how == "blocking" else hidden > 0.05)
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_keeps_its_buckets(nodes, folder, monkeypatch):
     task = Task("wide", wide, train=everything(0, 8), loss=loss_of)
 
     def buckets(name, **mode):
-        config = TrainConfig(mode=SyncConfig(**mode), batch_size=6, checkpoint=folder / name, resume=True)
+        config = TrainConfig(
+            recipe=Recipe(max_steps=2), mode=SyncConfig(**mode), batch_size=6, checkpoint=folder / name, resume=True
+        )
         run = Run(task, config, nodes)
         run.fit()
         return len(run.strategy.module.reducer.buckets)

@@ -207,6 +207,7 @@ def test_a_compressed_training_tells_what_it_saves(train: Train, images: Path, f
         re.search(rf" {NUMBER}% +{NUMBER} +{NUMBER} +{NUMBER}% +{NUMBER} +{NUMBER}%$", line) for line in lines[1:4]
     )
     assert len({len(line) for line in lines[:4]}) == 1
+    assert lines.pop(4).startswith("exposed communication")
     assert re.match("compression takes .* ms a step, to add up the whole gradient would take .* ms: it ", lines[4])
     assert "largest difference of a parameter between ranks: 0" in lines[5]
     assert not told(done)

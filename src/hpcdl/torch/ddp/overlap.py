@@ -106,7 +106,9 @@ class Overlap:
             while self._full:
                 yield self._full.pop(0)
         elif self._full and has_threads():
-            while len(self.started) < len(self._buckets) and not self._missing[len(self.started)]:
+            # The last has nothing to overlap but the ranks' agreement, whose bytes a compressor would count as its own.
+            early = len(self._buckets) - (self._between_nodes and self._buckets[-1].device.is_host)
+            while len(self.started) < early and not self._missing[len(self.started)]:
                 yield self._buckets[len(self.started)]
 
     def is_non_blocking(self, hook: Hook) -> bool:
