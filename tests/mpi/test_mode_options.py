@@ -321,7 +321,7 @@ class Sent(Callback):
     [
         (SyncConfig(), 1 / 2),
         (SyncConfig(shard="optimizer"), 3 / 4),  # parameters keep their dtype
-        (SyncConfig(shard="optimizer", bucket_cap_mb=24), 2 / 3),
+        (SyncConfig(shard="optimizer", bucket_cap_mb=24), 3 / 4),
         (SyncConfig(shard="model"), 5 / 6),
         (modes.PipelineConfig(stages=1), 1 / 2),
         (SyncConfig(shard="optimizer", algorithm="ring"), 1),
