@@ -113,16 +113,22 @@ def test_the_hash_is_one_on_any_ranks_and_after_a_resume_on_others(comm, folder,
 
 
 @pytest.mark.thorough
-def test_every_compression_gives_one_model_which_is_close_to_that_of_float_sums(comm):
+def test_every_compression_gives_one_model(comm):
     hashes = set()
     for name in COMPRESSIONS:
         made = averaging(network(), comm, compress=name)
         hashes.add(found := after(3, made))
         assert found == after(3, averaging(network(), MPI.COMM_SELF, compress=name)), name
     assert len(hashes) == len(COMPRESSIONS)
-    exact = averaging(network(0.0), comm, mean_loss, compress="topk")
+
+
+def test_a_compressed_model_is_close_to_that_of_float_sums(comm):
+    def loss(model, indices):  # cross-entropy gives the two classes opposite gradients, a tie that rounding would break
+        return 0.1 * nn.functional.mse_loss(model(X[indices]), X[indices, :2])
+
+    exact = averaging(network(0.0), comm, loss, compress="topk")
     options = {"optimizer": exact._optimizer, "fraction": 0.7, "batch_size": 4, "compress": "topk"}
-    floats = FederatedAveraging(network(0.0), CLIENTS, mean_loss, comm, **options)
+    floats = FederatedAveraging(network(0.0), CLIENTS, loss, comm, **options)
     assert after(4, exact) and after(4, floats)
     torch.testing.assert_close(exact.model.state_dict(), floats.model.state_dict(), rtol=0, atol=1e-5)
 
