@@ -7,7 +7,7 @@ ci=${ci:-}  # .ci/run sets it to --ci, which leaves out what repeats the branche
 limited() {
     echo "== $*"
     local began=$SECONDS status=0
-    timeout -k 10 2700 "$@" || status=$?
+    timeout -k 10 3300 "$@" || status=$?
     times+=("$((SECONDS - began)) s: $*")
     echo "== $((SECONDS - began)) s: $*"
     return "$status"

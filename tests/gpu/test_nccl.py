@@ -378,7 +378,9 @@ def test_the_numbers_are_those_of_the_binding(comm, nccl):
 def test_the_stand_in_enforces_nccls_rules(comm, library, nccl, mistake):
     api, x = binding.load(), array_of(library, [comm.rank, 9, 9])
     ids = comm.bcast([bytes(api.get_unique_id()) for _ in range(2)])
-    pair, device = [binding.Communicator(2, comm.rank, each) for each in ids], device_of(x)
+    device = device_of(x)
+    with ThreadPoolExecutor(1, initializer=device.use) as thread:  # this one has a current device in each emulator
+        pair = [*thread.map(lambda each: binding.Communicator(2, comm.rank, each), ids)]
     address, stream = hpcdl.arrays.vector.Given(x).device.address, device.handle(device.current_stream())
 
     def swap(own, count=4, *, grouped=True):

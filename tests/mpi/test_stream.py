@@ -104,13 +104,15 @@ def test_under_by_node_the_nodes_shares_change_no_bit(comm, monkeypatch, memory)
     with on_nodes(comm, "+".join(str(len(node)) for node in nodes)) as on:
         for dtype in ("float32", "float16"):
             x = hpcdl.empty(2 * N, dtype, on) if memory == "shared" else np.empty(2 * N, dtype)
-            expected, sent = loop(nodes, dtype, 2 * N), set()
+            expected, sent, before = loop(nodes, dtype, 2 * N), set(), spared.calls.copy()
             with hpcdl.plan_allreduce(x, on) as plan:
                 for call in [plan, lambda x=x: hpcdl.allreduce(x, on)] * 5:
                     x[:] = terms(comm.rank, dtype, 2 * N)
                     sent.add(sent_by(call))
                     assert x.tobytes() == expected.tobytes()
-            assert max(on.allgather(len(sent))) > 1
+            assert any(on.allgather(spared.calls != before))
+            # Among three nodes, sending a float32 term costs as much as handing a 16-bit sum to two.
+            assert dtype == "float16" or max(on.allgather(len(sent))) > 1
 
 
 @pytest.mark.parametrize("form", ["call", "plan", "switched off on one rank"])
