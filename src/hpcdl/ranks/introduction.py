@@ -71,8 +71,8 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
     nodes = yield from _nodes(wire, labels)
     order = None
     if "1" in topologies:
-        rows = yield from exchange(wire, racks.own_row())
-        topology, order = racks.network(rows, nodes, tuned.topology if tuned else None)
+        addresses = yield from exchange(wire, racks.own_row())
+        topology, order = racks.network(addresses, nodes, tuned.topology if tuned else None)
         tuned = table.with_topology(tuned, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
     peers, has_kernel = [*map(watch.parse, cards)], [each == "1" for each in kernels]
