@@ -80,11 +80,11 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  $(TRAIN) task.py' \
 	  '      a model and data of your own; examples/tasks/moons.py is such a file' \
 	  '  make test' \
-	  '      test the library, in about five minutes' \
+	  '      test the library, in about seven minutes' \
 	  '  docs/tutorial/first-allreduce.md' \
 	  '      the tutorial: from a first sum to a first job'
 
-test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
+test: $(READY) ## test the library on 2 and 3 ranks: about seven minutes
 	$(PYTHON) -m pytest $(TESTS) $(ARGS)
 
 # Run only the tests of test-thorough that make test leaves out
