@@ -1,0 +1,146 @@
+"""Check that a change of the trainer's code changes no result: make guard BASE=COMMIT
+
+For each pair of deterministic options, `record` stores the model's hash, the bytes sent and a checkpoint from the
+middle of the run, or the refusal. `check` trains again, also from those checkpoints, and lists what differs.
+
+    mpiexec -n 2 python guard.py record|check FOLDER [PART OF A CASE'S NAME]
+
+The bits depend on the processor and on torch, so both run on one machine. It uses only public interfaces.
+"""
+
+import gc
+import hashlib
+import json
+import logging
+import shutil
+import sys
+import warnings
+from itertools import combinations
+from pathlib import Path
+
+import torch
+from mpi4py import MPI
+from torch import nn
+
+import hpcdl
+from hpcdl.train import Callback, Task, fit
+from hpcdl.train.config import COMPRESSIONS
+from hpcdl.train.config.flat import from_options
+
+STEPS, MIDDLE = 5, 2
+MODES = {
+    **{name: {"mode": name, "every": 2} for name in ("local", "gossip", "elastic", "diloco")},
+    "every step": {"mode": "local", "every": 1},
+    "federated": {"mode": "federated", "clients": 3, "fraction": 1.0},
+    "stages": {"mode": "pipeline", "stages": 2},
+    "replicas": {"mode": "pipeline", "stages": 1},
+    "split": {"mode": "pipeline", "stages": 1, "split": 2},
+    "server": {"mode": "parameter-server"},  # with a single worker
+    "backups": {"mode": "backup-workers", "backups": 0},
+}
+EXACT, SHARDS = {"same_result": True}, {f"shard {each}": {"shard": each} for each in ("optimizer", "model")}
+OPTIONS = {
+    "sync": {},
+    **MODES,
+    **SHARDS,
+    "exact": EXACT,
+    **{f"exact {name}": EXACT | (MODES | SHARDS)[name] for name in ("federated", "stages", "replicas", *SHARDS)},
+    "sharded replicas": MODES["replicas"] | {"shard": "optimizer"},
+    **{name: {"compress": name} for name in COMPRESSIONS},
+    "by node": {"compress": "topk", "exchange": "by_node"},
+    **{name: {"precision": name[:4]} for name in ("bf16 passes", "fp16 passes")},
+    "wire": {"wire_dtype": "bfloat16"},
+    "clip": {"clip_norm": 0.05},
+    "micro": {"micro_batch": 3},
+    "ring": {"algorithm": "ring"},
+    "buckets": {"bucket_cap_mb": 1e-4},
+    **{f"overlap {each}": {"overlap": each} for each in ("on", "off")},
+    "adam": {"optimizer": "adam", "schedule": "cosine"},
+    "lars": {"optimizer": "lars"},
+    "batch norm": {"task": "batch norm"},
+}
+
+
+def task(kind):
+    """Some labels are ignored and there is dropout, or else all count and there is a batch norm."""
+    x = torch.randn(37, 16, generator=torch.Generator().manual_seed(0))
+    y = (x.sum(1) > 0).long()
+    if kind is None:
+        y[::5] = -100
+
+    def model():
+        middle = nn.Dropout(0.2) if kind is None else nn.BatchNorm1d(24)
+        return nn.Sequential(nn.Linear(16, 24), nn.Linear(24, 24), middle, nn.Tanh(), nn.Linear(24, 2))
+
+    return Task("signs", model, (x[:30], y[:30]), (x[30:], y[30:]))
+
+
+class Middle(Callback):
+    """Saves once, and counts the bytes of the steps."""
+
+    def __init__(self, folder):
+        self.folder, self.sent = folder, 0
+
+    def on_start(self, run):
+        self.before = hpcdl.sent_bytes()
+
+    def on_step(self, run, result):
+        self.sent += hpcdl.sent_bytes() - self.before
+        if self.folder and run.progress.step >= MIDDLE:
+            run.save(self.folder)
+            self.folder = None
+        self.before = hpcdl.sent_bytes()
+
+
+def outcome(options, output, save=None, **more):
+    options, middle = {"max_steps": STEPS, "batch_size": 8, "device": "cpu", **options, **more}, Middle(save)
+    kind = options.pop("task", None)
+    try:
+        result = fit(task(kind), from_options(options | {"output": str(output)}), callbacks=[middle])
+    except ValueError as error:
+        return {"refused": str(error)}
+    sent = MPI.COMM_WORLD.allgather(middle.sent)
+    files = b"".join(each.read_bytes() for each in sorted(output.glob("*.safetensors")))
+    losses = [f"{epoch.loss:.9g} {epoch.test_loss:.9g}" for epoch in result.history]
+    return {"status": result.status, "model": hashlib.sha256(files).hexdigest(), "losses": losses, "sent": sent}
+
+
+def main(action, folder, part=""):
+    comm, folder, differences = MPI.COMM_WORLD, Path(folder), 0
+    torch.set_num_threads(1)
+    gc.freeze()  # each run collects garbage, and would scan all that torch has imported
+    warnings.simplefilter("ignore")
+    logging.disable(logging.WARNING)
+    pairs = {f"{a}, {b}": (OPTIONS[a], OPTIONS[b]) for a, b in combinations(OPTIONS, 2)}
+    cases = {name: a | b for name, (a, b) in pairs.items() if not a.keys() & b.keys() and part in name}
+    found = {}
+    recorded = json.loads((folder / "recorded.json").read_text()) if action == "check" else {}
+    for name, options in cases.items():
+        middle, scratch = folder / name, folder / "scratch"
+        if comm.rank == 0:
+            shutil.rmtree(scratch, ignore_errors=True)
+        comm.Barrier()
+        found[name] = outcome(options, scratch / "whole", middle if action == "record" else scratch / "unused")
+        if middle.exists():
+            if comm.rank == 0:
+                shutil.copytree(middle, scratch / "middle")
+            comm.Barrier()
+            more = {"checkpoint": str(scratch / "middle"), "resume": True}
+            resumed = outcome(options, scratch / "resumed", **more)
+            found[name] |= {f"resumed {key}": value for key, value in resumed.items()}
+        comm.Barrier()
+        if action == "check" and comm.rank == 0 and found[name] != (before := recorded[name]):
+            differences += 1
+            for key in sorted(before | found[name]):
+                if before.get(key) != found[name].get(key):
+                    print(f"{name}: {key} was {before.get(key)}, is {found[name].get(key)}", flush=True)
+    if comm.rank == 0:
+        if action == "record":
+            (folder / "recorded.json").write_text(json.dumps(found, indent=1))
+        refused = sum("refused" in each for each in found.values())
+        print(f"{len(found) - refused} pairs trained, {refused} were refused, {differences} differ")
+    return int(differences > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
