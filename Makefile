@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted test-gpu test-finetune scale cluster-test check format bench bench-speed bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -98,7 +98,7 @@ test-thorough: $(READY)
 test-all: ## everything: test-thorough, Open MPI, the oldest versions, failed ranks, torch's own tests, SLURM (root): an hour
 	bash tests/all.sh
 
-test-numpy: TESTS = $(patsubst %,tests/mpi/test_%.py,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls)
+test-numpy: TESTS = $(foreach name,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls,$(wildcard tests/mpi/*/test_$(name).py))
 # Test the collectives without the C kernel
 test-numpy: $(READY)
 	HPCDL_KERNEL=0 $(PYTHON) -m pytest $(TESTS) $(ARGS)
@@ -110,6 +110,11 @@ test-oldest:
 # Mutation testing: list the mutants that the tests miss: an hour
 planted: $(READY)
 	$(PYTHON) tests/planted/run.py $(ARGS)
+
+# Check that training gives the bits, bytes and checkpoints of the commit BASE, for every pair of options
+BASE ?= HEAD
+guard: $(READY)
+	PYTHON=$(PYTHON) MPIEXEC="$(MPIEXEC)" bash tests/releases/guard.sh $(BASE) $(ARGS)
 
 test-gpu: TESTS = tests/gpu
 test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on emulated ones

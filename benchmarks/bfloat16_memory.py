@@ -16,8 +16,8 @@ from speed_output import save
 from speed_timing import require
 
 import hpcdl
-from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.arguments import parse_bytes
+from hpcdl.tuning.units import show_bytes
 
 CALLS = 3
 

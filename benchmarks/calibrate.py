@@ -20,12 +20,12 @@ import standard  # which puts the folder of tests on the path
 from cluster.hosts import Hosts, missing
 from reporting import commit
 
-from hpcdl.choosing.choice import choose_for
-from hpcdl.choosing.model import Shape, candidates, predict
-from hpcdl.choosing.table import Rule, Table, sizes_of
-from hpcdl.choosing.units import show_bytes, show_seconds
 from hpcdl.cli.arguments import count
 from hpcdl.collectives import Link
+from hpcdl.tuning.choice import choose_for
+from hpcdl.tuning.model import Shape, candidates, predict
+from hpcdl.tuning.table import Rule, Table, sizes_of
+from hpcdl.tuning.units import show_bytes, show_seconds
 
 SIZES = tuple(1 << shift for shift in range(10, 25, 2))
 """From 1 KiB to 16 MiB; between hosts to 4 MiB, since at 1 Gbit/s longer ones tell nothing new and take minutes."""
@@ -75,7 +75,7 @@ def measure(passes: int, output: Path) -> None:
     import hpcdl
     from hpcdl.cli.bench import surroundings
     from hpcdl.cli.tune import fit_links
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     comm = MPI.COMM_WORLD
     hpcdl.zeros(1, "float32", comm)  # whether memory can be shared is known only once it was tried

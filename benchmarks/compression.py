@@ -106,7 +106,7 @@ class Outcome:
 def task_of(run: Run) -> Any:
     """What is to be learnt; another part is held out where a rate is searched."""
     from hpcdl.tasks import digits, text
-    from hpcdl.train.task import Samples, Task
+    from hpcdl.train.task.definition import Samples, Task
 
     if run.task == "images":
         found = images.load(source())

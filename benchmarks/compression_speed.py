@@ -21,9 +21,9 @@ from step_overhead import IMAGE, mlp, stepper  # beside this file
 
 import hpcdl.torch
 from hpcdl.cli.bench import surroundings
+from hpcdl.comm.channel import channel
 from hpcdl.compress import DGC, Compression, Half, Method, OneBit, PowerSGD, TopK
 from hpcdl.compress.wire import Wire
-from hpcdl.ranks.channel import channel
 from hpcdl.torch import DistributedDataParallel
 
 METHODS: dict[str, Callable[[], Method]] = {

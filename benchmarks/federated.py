@@ -19,8 +19,8 @@ from reporting import TEMPLATES, commit, table
 
 from hpcdl.train import Task, fit
 from hpcdl.train.callbacks import Callback
+from hpcdl.train.config.fields import flag
 from hpcdl.train.config.flat import from_options
-from hpcdl.train.fields import flag
 from hpcdl.train.loop import Run
 from hpcdl.train.progress import StepResult
 

@@ -153,7 +153,7 @@ def on_stream(options: argparse.Namespace, times: int) -> dict[str, float]:
     import torch
 
     from hpcdl.train import Recipe, Task
-    from hpcdl.train.task import Samples
+    from hpcdl.train.task.definition import Samples
 
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self) -> Iterator[tuple[torch.Tensor, int]]:

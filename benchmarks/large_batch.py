@@ -100,7 +100,7 @@ def trained(run: Run, source: str | None) -> Outcome:
 
     from hpcdl.tasks import digits
     from hpcdl.train import Recipe, Synchronous, Task
-    from hpcdl.train.task import Samples
+    from hpcdl.train.task.definition import Samples
 
     torch.set_num_threads(1)
     found = images.load(source)

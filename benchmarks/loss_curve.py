@@ -14,7 +14,7 @@ import torch
 from mpi4py import MPI
 from torch import nn
 
-from hpcdl.run import master
+from hpcdl.launch import master
 from hpcdl.tasks import digits
 from hpcdl.torch import DistributedDataParallel
 

@@ -15,7 +15,7 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdl
-from hpcdl.watching import record
+from hpcdl.diagnostics import record
 
 BLOCKS, CALLS = 50, 400
 ABOUT = record.About("allreduce sum of float32 2 by auto", "0.1", 8)

@@ -83,7 +83,7 @@ def work(asked: dict[str, Any], results: Path) -> None:
     from mpi4py import MPI
 
     from hpcdl.tasks import digits
-    from hpcdl.train.task import Samples, Task
+    from hpcdl.train.task.definition import Samples, Task
 
     found = images.load(asked["images"])
     if asked["search"]:

@@ -9,9 +9,9 @@ from statistics import median
 from textwrap import fill
 from typing import Any, NamedTuple, TypeAlias
 
-from hpcdl.choosing.units import show_bytes, show_seconds
 from hpcdl.cli.bench.compete import Row
 from hpcdl.cli.bench.report import label, shown
+from hpcdl.tuning.units import show_bytes, show_seconds
 
 MPIS = {"mpich": "MPICH", "openmpi": "Open MPI", "impi": "Intel MPI"}
 MIB = 1 << 20

@@ -15,8 +15,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcdl.choosing.units import show_bytes
 from hpcdl.testing.launch import run_ranks
+from hpcdl.tuning.units import show_bytes
 
 SHAPES = ("16x4", "4x128", "32x128", "1024x4", "31x128+125", "31x128+1", "4096x1", "128x128", "2047x8+5")
 LENGTHS = (1 << 10, 25 << 20)

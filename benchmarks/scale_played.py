@@ -15,12 +15,12 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdl
+from hpcdl.comm import memory, queues
+from hpcdl.comm.channel import channel
+from hpcdl.comm.introduction import CARD_BYTES
 from hpcdl.kernel import Queue
 from hpcdl.kernel.instructions import ARRIVED, CHECK_TAG, COMPARED, POST_BYTES, POSTS, ROOM
-from hpcdl.ranks import memory, queues
-from hpcdl.ranks.channel import channel
-from hpcdl.ranks.introduction import CARD_BYTES
-from hpcdl.running.compiled import Compiled
+from hpcdl.runtime.compiled import Compiled
 
 COLLECTIVES = "allreduce reduce_scatter allgather reduce broadcast gather scatter alltoall allgatherv alltoallv barrier"
 ROOTED = ("reduce", "broadcast", "gather", "scatter")
@@ -143,7 +143,7 @@ def _queue(shared: Any, me: int, size: int, part_bytes: int, slot_bytes: int) ->
 def played(sizes: Sequence[int], rank: int) -> Iterator[Played]:
     """The communicator of a rank on one of several nodes."""
     comm = Played(sizes, rank)
-    with patch("hpcdl.ranks.queues.allocate", _allocate), patch("hpcdl.ranks.queues.Queue", _queue):
+    with patch("hpcdl.comm.queues.allocate", _allocate), patch("hpcdl.comm.queues.Queue", _queue):
         yield comm
     MPI.Intracomm.Free(comm)
     queues.offer()  # no real communicator gets this memory
@@ -203,7 +203,7 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
     own.forget_plans()
     forget()
     before, comm.messages, comm.most = descriptors(), 0, 0
-    with patch("hpcdl.running.compiled.Compiled", timed):
+    with patch("hpcdl.runtime.compiled.Compiled", timed):
         getattr(hpcdl, collective)(*arguments, comm, **options)
     messages, more = comm.messages, descriptors() - before
     if plan_of := getattr(hpcdl, f"plan_{collective}", None):
@@ -226,7 +226,7 @@ def compile_whole(own: Any, signature: Any) -> Compiled:
 def forget() -> None:
     """Empty what the schedules and the choice have cached."""
     for name, module in [*sys.modules.items()]:
-        if name.startswith(("hpcdl.collectives", "hpcdl.choosing", "hpcdl.running")):
+        if name.startswith(("hpcdl.collectives", "hpcdl.tuning", "hpcdl.runtime")):
             for value in vars(module).values():
                 if hasattr(value, "cache_info"):
                     value.cache_clear()

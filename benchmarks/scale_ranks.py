@@ -14,8 +14,8 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdl
-from hpcdl.ranks.channel import channel
-from hpcdl.watching.record import ENDED, About, begin, now
+from hpcdl.comm.channel import channel
+from hpcdl.diagnostics.record import ENDED, About, begin, now
 
 LENGTHS = (5, 70_001)
 """Fewer elements than ranks, and enough for the algorithms of long arrays."""

@@ -8,7 +8,7 @@ import argparse
 import sys
 
 from hpcdl.cli.main import main as hpcdl
-from hpcdl.scale.headline import P100
+from hpcdl.simulate.headline import P100
 
 LINKS = "--latency 5us --bandwidth 10GB/s --node-bandwidth 30GB/s --sum-rate 100GB/s --first-bucket 25MiB"
 

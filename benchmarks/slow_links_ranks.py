@@ -19,7 +19,7 @@ from torch.nn.functional import cross_entropy
 
 import hpcdl
 from hpcdl.compress import make
-from hpcdl.run import master
+from hpcdl.launch import master
 from hpcdl.sgd import DiLoCo, Pace
 from hpcdl.tasks import text
 from hpcdl.train import Callback, Run, Task

@@ -19,8 +19,8 @@ from speed_output import save
 from speed_rows import GROUPS, MAP, ROWS, SIZES
 from speed_timing import race
 
-from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.arguments import parse_bytes
+from hpcdl.tuning.units import show_bytes
 
 
 def measure(row: str, nbytes: int, budget_s: float) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
 
-from hpcdl.choosing.units import show_bytes
+from hpcdl.tuning.units import show_bytes
 
 LEFT, TOP, WIDTH, HEIGHT, GAP = 156, 72, 37, 22, 12  # pixels; three panels fit a README unscaled
 Cells = Sequence[Mapping[str, Any]]

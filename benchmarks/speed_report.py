@@ -12,7 +12,7 @@ from scale import sizes_of
 from speed_picture import Band, Cells, show_ratio
 from speed_rows import LONG_BYTES, LONG_ONLY, MAP
 
-from hpcdl.choosing.units import show_bytes
+from hpcdl.tuning.units import show_bytes
 
 Entry = Mapping[str, Any]
 SMALL = 16 << 10

@@ -173,7 +173,7 @@ def options_page() -> str:
     from hpcdl.cli.train.parser import EPILOG, groups, help_of
     from hpcdl.cli.train.resolve import FORWARDED
     from hpcdl.cli.train.words import YIELDING
-    from hpcdl.train.fields import flag
+    from hpcdl.train.config.fields import flag
 
     forwarded, yielding = (", ".join(f"`{flag(name)}`" for name in names) for names in (FORWARDED, YIELDING))
     lines = [OPTIONS_HEAD]

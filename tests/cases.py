@@ -38,7 +38,7 @@ LONG = -1
 
 def here_on(comm: MPI.Intracomm) -> Here:
     """What can be tried on these ranks."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     torch = find_spec("torch") is not None
     return Here(comm.size, len(channel(comm).nodes), [*NUMPY, *(TORCH if torch else ())])

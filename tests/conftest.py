@@ -40,8 +40,7 @@ if not is_rank():  # a second of each, to import what none of them uses
 
 QUICK_RANKS = (2, 3)
 TRAINING = re.compile(
-    r"tests/(train|torch|compress|finetune)/|tests/mpi/test_(checkpoint|compress|diloco|exact|federated|fit|formats|horovod|inference"
-    r"|mode|own_task|pipeline|reci|reco|sgd|shard_|task|torch_(?!backend)|train|unchanged)"
+    r"tests/(train|torch|compress|finetune)/|tests/mpi/(train|torch|compress|sgd|horovod)/(?!test_torch_backend)"
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
 LEFT_OUT = pytest.StashKey[int]()
@@ -140,7 +139,7 @@ def command(comm: MPI.Intracomm) -> Iterator[Callable[..., CompletedProcess[str]
 @pytest.fixture(autouse=True)
 def no_spare_queues() -> None:
     """Else a test's communicators would get the shared memory of another test's, and allocate none."""
-    if queues := sys.modules.get("hpcdl.ranks.queues"):
+    if queues := sys.modules.get("hpcdl.comm.queues"):
         queues.offer()
 
 

@@ -33,5 +33,5 @@ if [ ! -e "$venv/.ready" ]; then
     "$venv/bin/pip" install --quiet --no-deps --editable .
     touch "$venv/.ready"
 fi
-exec "$venv/bin/python" -m pytest tests/mpi/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
-    tests/mpi/test_unchanged_training.py tests/mpi/test_train_command.py "$@"
+exec "$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
+    tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@"

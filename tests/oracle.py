@@ -175,7 +175,7 @@ class Case:
         return (mean * count, count) if self.batches in ("counted", "class weights") else mean
 
     def task(self):
-        from hpcdl.train.task import Task
+        from hpcdl.train.task.definition import Task
 
         own = {} if self.batches in ("pair", "causal") else {"loss": self.loss, "measure": lambda model, batch: {}}
         return Task("awkward", self.model, self.train(), self.test(), optimizer=self.optimizer, **own)

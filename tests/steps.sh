@@ -86,7 +86,7 @@ on_gpus_and_with_libraries() {
 all_but_make_test() {
     once make test-rest ARGS="--durations=50 $ci"
     # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
-    local above=(--ignore-glob=tests/mpi/test_{checkpoint,compress,exact,fit,formats,reci,reco,shard_,train}*)
+    local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,fit,formats,reci,reco,shard_,train}*)
     local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
     once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)

@@ -1,4 +1,4 @@
-"""Every blocking mpi4py call of the package is one that the watchdog sees (ranks/waits.py)."""
+"""Every blocking mpi4py call of the package is one that the watchdog sees (comm/waits.py)."""
 
 import ast
 import re
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import hpcdl
-from hpcdl.ranks.waits import COLLECTIVES, CONSTRUCTORS
+from hpcdl.comm.waits import COLLECTIVES, CONSTRUCTORS
 
 PACKAGE = Path(hpcdl.__file__).parent
 OF_BUFFERS = """Allgather Allgatherv Allreduce Alltoall Alltoallv Alltoallw Barrier Bcast Exscan Gather Gatherv Reduce
@@ -23,7 +23,7 @@ WATCHED = re.compile(r"_?wire")
 CONTEXTS = ("waiting", "waiting_for")
 
 OTHERWISE = {
-    "ranks/waits.py": "it is the watch",
+    "comm/waits.py": "it is the watch",
     "survive/": "failure detectors with time limits of their own; the watchdog would end a job that is to survive",
     "testing/": "each test has a time limit, at which all ranks' stacks are shown",
     "arrays/handoff.py": "a wait for this process's own device work, and no MPI request",
@@ -33,9 +33,9 @@ OTHERWISE = {
     "cli/doctor/devices.py": "a process alone, with a time limit",
     "horovod/functions.py": "run by a process set's round, after its watched barrier",
     "horovod/sets.py:_round": "the same",
-    "ranks/channel.py:apart": "on a thread, for a call that is recorded",
-    "ranks/progress.py:wait": "a step of a call that is recorded",
-    "running/native.py": "the same",
+    "comm/channel.py:apart": "on a thread, for a call that is recorded",
+    "comm/progress.py:wait": "a step of a call that is recorded",
+    "runtime/native.py": "the same",
     "torch/backend/messages.py": "the same",
     "torch/backend/steps.py": "the same",
     "torch/backend/monitored.py:_cancel": "a cancelled request completes at once",
@@ -120,8 +120,8 @@ def test_no_blocking_call_escapes_the_watchdog(sources):
             excuses = {each for each in OTHERWISE if path.startswith(each) or each == f"{path}:{function}"}
             used |= excuses
             calls += [] if excuses else [f"{path}:{line} {text}"]
-    assert not calls, "use watched(comm) or waiting(comm, ...) of hpcdl.ranks.waits:\n" + "\n".join(calls)
-    assert used >= OTHERWISE.keys() - {"ranks/waits.py"}
+    assert not calls, "use watched(comm) or waiting(comm, ...) of hpcdl.comm.waits:\n" + "\n".join(calls)
+    assert used >= OTHERWISE.keys() - {"comm/waits.py"}
 
 
 def test_only_a_watched_communicator_is_called_wire(sources):

@@ -18,11 +18,11 @@ FLOORS = {
     for floor, parts in enumerate(
         (
             "errors collectives settings durations switches textfiles logs",
-            "arrays kernel choosing watching",
-            "ranks scale",
-            "running",
+            "arrays kernel tuning diagnostics",
+            "comm simulate",
+            "runtime",
             "api __init__ preemption",  # __init__ is the public face
-            "data tasks torch horovod train compress sgd survive testing run seat",
+            "data tasks torch horovod train compress sgd survive testing run launch",
             "cli __main__",
             "compat",
         )
@@ -30,7 +30,7 @@ FLOORS = {
     for part in parts.split()
 }
 
-ABOUT_TORCH = ("torch", "horovod", "train", "compress", "sgd", "tasks", "seat", "compat")
+ABOUT_TORCH = ("torch", "horovod", "train", "compress", "sgd", "tasks", "launch", "compat")
 """They are of no use without it."""
 
 

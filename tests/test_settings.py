@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from hpcdl import settings
-from hpcdl.ranks.launch import UNKNOWN, classify
+from hpcdl.comm.launch import UNKNOWN, classify
 
 DEFAULTS = {"CHECK": True, "CUDA_AWARE": None, "CUDA_IPC": None, "KERNEL": True, "SHARED": True, "STALL_ABORT": False}
 ON, OFF = ["1", "true", "True", "YES", "on", " on\r", '"true"'], ["0", "false", "FALSE", "no", "Off", "'0'"]

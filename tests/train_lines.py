@@ -5,7 +5,7 @@ import shlex
 from hpcdl.cli.main import parse
 from hpcdl.cli.train.resolve import resolve
 from hpcdl.compat.cli_train import translate
-from hpcdl.train.task_options import task_options
+from hpcdl.train.task.options import task_options
 
 
 def request(words, ranks=4, **functions):

@@ -13,9 +13,9 @@ from mpi4py import MPI
 from torch import Tensor, nn
 
 from hpcdl.tasks.text import transformer
-from hpcdl.train.recipe import Recipe
-from hpcdl.train.synchronous import Synchronous
-from hpcdl.train.task import Samples, Task
+from hpcdl.train.classes.synchronous import Synchronous
+from hpcdl.train.config.recipe import Recipe
+from hpcdl.train.task.definition import Samples, Task
 
 WIDTH = 5
 SMALL = {"bucket_cap_mb": 2e-4}  # MiB: several buckets for a few dozen numbers

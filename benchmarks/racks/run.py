@@ -20,14 +20,14 @@ from statistics import geometric_mean
 from typing import NamedTuple
 
 from hpcdl import collectives
-from hpcdl.choosing.choice import choose_for
-from hpcdl.choosing.model import BUILT_IN, Shape, predict
-from hpcdl.choosing.table import Table
-from hpcdl.choosing.units import show_bytes, show_seconds
 from hpcdl.cli.arguments import count, list_of, parse_bytes
 from hpcdl.collectives import Link, Topology
 from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
-from hpcdl.scale import simgrid
+from hpcdl.simulate import simgrid
+from hpcdl.tuning.choice import choose_for
+from hpcdl.tuning.model import BUILT_IN, Shape, predict
+from hpcdl.tuning.table import Table
+from hpcdl.tuning.units import show_bytes, show_seconds
 
 HERE = Path(__file__).parent
 CABLE_S, BYTE_S = 1e-6, 1e-10

@@ -66,10 +66,10 @@ from hpcdl.api import (
     waitall,
     zeros,
 )
+from hpcdl.comm.workers import keep_from_mpi
+from hpcdl.diagnostics.ends import take_others_along
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
 from hpcdl.preemption import preemption
-from hpcdl.ranks.workers import keep_from_mpi
-from hpcdl.watching.ends import take_others_along
 
 __version__ = "0.3.0"
 

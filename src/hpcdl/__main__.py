@@ -3,7 +3,7 @@
 import sys
 
 from hpcdl.cli.main import main
-from hpcdl.ranks.exit_status import report_exit
+from hpcdl.comm.exit_status import report_exit
 
 if __name__ == "__main__":
     with report_exit():

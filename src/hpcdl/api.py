@@ -26,17 +26,17 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl import collectives
 from hpcdl.arrays.host import Array
-from hpcdl.choosing.units import whole_number
 from hpcdl.collectives.schedule import block
-from hpcdl.watching.record import traffic
+from hpcdl.diagnostics.record import traffic
+from hpcdl.tuning.units import whole_number
 
 if TYPE_CHECKING:
     from mpi4py import MPI
     from numpy.typing import NDArray
 
-    from hpcdl.choosing.choice import Explanation
-    from hpcdl.ranks.channel import Channel
-    from hpcdl.running.plan import Plan, Work
+    from hpcdl.comm.channel import Channel
+    from hpcdl.runtime.plan import Plan, Work
+    from hpcdl.tuning.choice import Explanation
 
 Comm: TypeAlias = "MPI.Comm | None"
 Op: TypeAlias = "str | MPI.Op"
@@ -82,7 +82,7 @@ def reduce_scatter(
     rank r's shard is the next `counts[r]` elements.
     """
     if counts is not None:
-        from hpcdl.running import uneven
+        from hpcdl.runtime import uneven
 
         return uneven.run(comm, uneven.reduce_scatter, x, counts, op, algorithm, out)
     return _running.run(comm, "reduce_scatter", x, op, algorithm, out)
@@ -93,7 +93,7 @@ def ireduce_scatter(
 ) -> Work:
     """Start a non-blocking `reduce_scatter`, and return its `Work`."""
     if counts is not None:
-        from hpcdl.running import uneven
+        from hpcdl.runtime import uneven
 
         return uneven.start_reduce_scatter(comm, x, counts, op, algorithm, out)
     return _running.start(comm, "reduce_scatter", x, op, algorithm, out)
@@ -104,7 +104,7 @@ def plan_reduce_scatter(
 ) -> Plan:
     """Return a persistent `reduce_scatter` of x, as a `Plan`."""
     if counts is not None:
-        from hpcdl.running import uneven
+        from hpcdl.runtime import uneven
 
         return uneven.plan_reduce_scatter(comm, x, counts, op, algorithm, out)
     return _running.plan(comm, "reduce_scatter", x, op, algorithm, out)
@@ -274,7 +274,7 @@ def gatherv(
     A scalar counts as one row. With `displs`, `counts` and `out` on the root, rank r's rows go to `out[displs[r]:]`,
     and the rest of `out` is left as it is.
     """
-    from hpcdl.running import exchanged, rooted, uneven
+    from hpcdl.runtime import exchanged, rooted, uneven
 
     return uneven.run(comm, exchanged.steps, rooted.Rooted, "gatherv", x, counts, displs, algorithm, out, root)
 
@@ -290,7 +290,7 @@ def igatherv(
     out: Array = None,
 ) -> Work:
     """Start a non-blocking `gatherv`, and return its `Work`."""
-    from hpcdl.running import exchanged, rooted
+    from hpcdl.runtime import exchanged, rooted
 
     return exchanged.start(comm, rooted.Rooted, "gatherv", x, counts, displs, algorithm, out, root)
 
@@ -306,7 +306,7 @@ def plan_gatherv(
     out: Array = None,
 ) -> Plan:
     """Return a persistent `gatherv` of these arrays, as a `Plan`."""
-    from hpcdl.running import exchanged, rooted
+    from hpcdl.runtime import exchanged, rooted
 
     return exchanged.plan(comm, rooted.Rooted, "gatherv", x, counts, displs, algorithm, out, root)
 
@@ -327,7 +327,7 @@ def scatterv(
     ranks pass None and an `out`, or an x with the root's type and any number of rows of the same shape. With `displs`
     on the root, rank r's rows begin at `x[displs[r]]`.
     """
-    from hpcdl.running import exchanged, rooted, uneven
+    from hpcdl.runtime import exchanged, rooted, uneven
 
     return uneven.run(comm, exchanged.steps, rooted.Rooted, "scatterv", x, counts, displs, algorithm, out, root)
 
@@ -343,7 +343,7 @@ def iscatterv(
     out: Array = None,
 ) -> Work:
     """Start a non-blocking `scatterv`, and return its `Work`."""
-    from hpcdl.running import exchanged, rooted
+    from hpcdl.runtime import exchanged, rooted
 
     return exchanged.start(comm, rooted.Rooted, "scatterv", x, counts, displs, algorithm, out, root)
 
@@ -359,7 +359,7 @@ def plan_scatterv(
     out: Array = None,
 ) -> Plan:
     """Return a persistent `scatterv` of these arrays, as a `Plan`."""
-    from hpcdl.running import exchanged, rooted
+    from hpcdl.runtime import exchanged, rooted
 
     return exchanged.plan(comm, rooted.Rooted, "scatterv", x, counts, displs, algorithm, out, root)
 
@@ -378,7 +378,7 @@ def allgatherv(
     `counts` are the rows of every rank. If no rank passes them they are exchanged first. A scalar counts as one row.
     With `displs`, `counts` and `out`, rank r's rows go to `out[displs[r]:]`, and x may be a part of `out`.
     """
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     return uneven.run(comm, exchanged.steps, uneven.Allgatherv, x, counts, displs, algorithm, out)
 
@@ -393,7 +393,7 @@ def iallgatherv(
     out: Array = None,
 ) -> Work:
     """Start a non-blocking `allgatherv`, and return its `Work`."""
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     return exchanged.start(comm, uneven.Allgatherv, x, counts, displs, algorithm, out)
 
@@ -408,7 +408,7 @@ def plan_allgatherv(
     out: Array = None,
 ) -> Plan:
     """Return a persistent `allgatherv` of these arrays, as a `Plan`."""
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     return exchanged.plan(comm, uneven.Allgatherv, x, counts, displs, algorithm, out)
 
@@ -430,7 +430,7 @@ def alltoallv(
     it is given. With `displs` the rows for rank r begin at `x[displs[r]]`; with `out_displs`, `out_counts` and `out`,
     those from rank r go to `out[out_displs[r]:]`.
     """
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     sides = uneven.Side(x, counts, displs), uneven.Side(out, out_counts, out_displs)
     return uneven.run(comm, exchanged.steps, uneven.Alltoallv, *sides, algorithm)
@@ -448,7 +448,7 @@ def ialltoallv(
     out_displs: Counts = None,
 ) -> Work:
     """Start a non-blocking `alltoallv`, and return its `Work`."""
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     sides = uneven.Side(x, counts, displs), uneven.Side(out, out_counts, out_displs)
     return exchanged.start(comm, uneven.Alltoallv, *sides, algorithm)
@@ -466,7 +466,7 @@ def plan_alltoallv(
     out_displs: Counts = None,
 ) -> Plan:
     """Return a persistent `alltoallv` of these arrays, as a `Plan`."""
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     sides = uneven.Side(x, counts, displs), uneven.Side(out, out_counts, out_displs)
     return exchanged.plan(comm, uneven.Alltoallv, *sides, algorithm)
@@ -480,7 +480,7 @@ def alltoallw(
     Each may have its own shape, layout and type, such as a view of a larger array, or be None for nothing. The two ends
     of a piece must have the same type and number of elements. All of x is read before `out` is written.
     """
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     received: Sequence[Array] = uneven.run(comm, exchanged.steps, uneven.Alltoallw, x, out, algorithm)
     return received
@@ -488,14 +488,14 @@ def alltoallw(
 
 def ialltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Work:
     """Start a non-blocking `alltoallw`, and return its `Work`."""
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     return exchanged.start(comm, uneven.Alltoallw, x, out, algorithm)
 
 
 def plan_alltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Plan:
     """Return a persistent `alltoallw` of these arrays, as a `Plan`."""
-    from hpcdl.running import exchanged, uneven
+    from hpcdl.runtime import exchanged, uneven
 
     return exchanged.plan(comm, uneven.Alltoallw, x, out, algorithm)
 
@@ -533,7 +533,7 @@ def empty(shape: int | Sequence[int], dtype: str | type = "float32", comm: Comm 
     """
     import numpy as np
 
-    from hpcdl.running.shared_arrays import room_for
+    from hpcdl.runtime.shared_arrays import room_for
 
     lengths, memory, place = room_for(shape, lambda: str(np.dtype(dtype)), comm)
     return np.frombuffer(memory, dtype, math.prod(lengths), place).reshape(lengths)
@@ -601,7 +601,7 @@ def choose(
 
     The first call on a communicator is collective.
     """
-    from hpcdl.choosing.choice import checked_bytes, choose_for
+    from hpcdl.tuning.choice import checked_bytes, choose_for
 
     own = _channel(comm)
     nbytes = checked_bytes(nbytes, collective, dtype, kind)
@@ -615,14 +615,14 @@ def explain(
 
     The arguments are those of `choose`. The first call on a communicator is collective.
     """
-    from hpcdl.choosing.choice import checked_bytes, explained
+    from hpcdl.tuning.choice import checked_bytes, explained
 
     own = _channel(comm)
     nbytes = checked_bytes(nbytes, collective, dtype, kind)
     found = explained(collective, nbytes, own.shape, dtype, kind, own.table)
     if kind != "device" or own.size == 1:
         return found
-    from hpcdl.running import routes
+    from hpcdl.runtime import routes
 
     return found._replace(why=f"{found.why}. The arrays travel {routes.describe(_comm(comm))}")
 
@@ -638,7 +638,7 @@ def _channel(comm: Comm) -> Channel:
 
 
 class _NotImported:
-    """Stands for hpcdl.running.call until the first collective.
+    """Stands for hpcdl.runtime.call until the first collective.
 
     Importing that starts MPI, which a data loader's worker process that imports this module must not.
     """
@@ -647,7 +647,7 @@ class _NotImported:
         global _running
         if name.startswith("_"):  # a tool that inspects this module
             raise AttributeError(name)
-        from hpcdl.running import call
+        from hpcdl.runtime import call
 
         _running = call
         return getattr(call, name)

@@ -22,7 +22,7 @@ from hpcdl.logs import host, logger
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.running.plan import Plan
+    from hpcdl.runtime.plan import Plan
 
     Handler: TypeAlias = Callable[[int, FrameType | None], object] | int | None
 
@@ -80,9 +80,9 @@ class Preemption:
     def __enter__(self) -> Preemption:
         import numpy as np
 
-        from hpcdl.ranks.agreement import agree
-        from hpcdl.ranks.channel import channel
-        from hpcdl.running.plan import finish
+        from hpcdl.comm.agreement import agree
+        from hpcdl.comm.channel import channel
+        from hpcdl.runtime.plan import finish
 
         if self._plan is not None:
             raise RuntimeError("this preemption is already in use: create another one for a nested block")

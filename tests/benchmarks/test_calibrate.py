@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from hpcdl.choosing.model import BUILT_IN, Shape, candidates, predict
+from hpcdl.tuning.model import BUILT_IN, Shape, candidates, predict
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
 from calibrate import SIZES, Place, cases, report

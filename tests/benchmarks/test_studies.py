@@ -65,7 +65,7 @@ from pathlib import Path
 sys.path.insert(0, sys.argv[1])
 import compression
 from hpcdl.tasks import digits, images
-from hpcdl.train.task import Samples, Task
+from hpcdl.train.task.definition import Samples, Task
 found = images.load(sys.argv[2])
 task = Task("images", lambda: digits.model(data=sys.argv[2]), *map(Samples, digits.numbers(found)))
 compression.task_of = lambda run: task

@@ -24,8 +24,8 @@ from hpcdl.cli.doctor.node import MIB, about_stale
 from hpcdl.cli.doctor.probe import about_bits, about_links, about_speed
 from hpcdl.cli.doctor.report import ERROR, LEVELS, NOTE, OK, WARNING, Finding, as_text, merged, status
 from hpcdl.cli.doctor.watch import STARTED, End
-from hpcdl.ranks import launch as environment
-from hpcdl.ranks.launch import BATCH, HYDRA, INTEL, NOBODY, OPEN_MPI, SRUN, TORCHRUN, UNKNOWN, Launch
+from hpcdl.comm import launch as environment
+from hpcdl.comm.launch import BATCH, HYDRA, INTEL, NOBODY, OPEN_MPI, SRUN, TORCHRUN, UNKNOWN, Launch
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import is_open_mpi, marked
 

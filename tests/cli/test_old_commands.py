@@ -8,9 +8,9 @@ import pytest
 
 import hpcdl
 from hpcdl import collectives
-from hpcdl.choosing import table
 from hpcdl.cli.main import main, parse
 from hpcdl.collectives import Schedule, draw
+from hpcdl.tuning import table
 
 LINKS = "--latency 5us --bandwidth 10GB/s --sum-rate 20GB/s --node-latency 5us --node-bandwidth 10GB/s"
 SAME = {

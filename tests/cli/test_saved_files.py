@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from hpcdl.choosing import table
 from hpcdl.cli.main import main
+from hpcdl.tuning import table
 
 FORMS = {
     "bom": lambda text: text.encode("utf-8-sig"),

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from hpcdl.choosing.choice import changes, choose_for
-from hpcdl.choosing.model import Shape
 from hpcdl.cli.main import main
 from hpcdl.collectives import Link, Trouble, clock
+from hpcdl.tuning.choice import changes, choose_for
+from hpcdl.tuning.model import Shape
 
 Command = Callable[[str], str]
 FAST = "--latency 5us --bandwidth 10GB/s"

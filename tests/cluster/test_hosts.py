@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=m
 SUMS = """
 import numpy as np, hpcdl
 from mpi4py import MPI
-from hpcdl.ranks.channel import channel
+from hpcdl.comm.channel import channel
 comm = MPI.COMM_WORLD
 assert channel(comm).nodes == ((0, 1), (2, 3)), channel(comm).nodes
 for length in (3, 100_003):

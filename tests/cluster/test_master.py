@@ -20,8 +20,8 @@ PROGRAM = """
 import os, sys, time
 from pathlib import Path
 from mpi4py import MPI
-from hpcdl.run import master
-from hpcdl.watching.watch import watch
+from hpcdl.launch import master
+from hpcdl.diagnostics.watch import watch
 address, _ = master(MPI.COMM_WORLD)
 Path(sys.argv[1], str(MPI.COMM_WORLD.rank)).touch()
 until = time.monotonic() + 10

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from hpcdl import collectives
-from hpcdl.choosing.choice import choose_for
-from hpcdl.choosing.model import BUILT_IN, Shape, predict
 from hpcdl.collectives import Span, cut
 from hpcdl.collectives.schedule import block
-from hpcdl.ranks.nodes import group_by
+from hpcdl.comm.nodes import group_by
+from hpcdl.tuning.choice import choose_for
+from hpcdl.tuning.model import BUILT_IN, Shape, predict
 
 
 @pytest.mark.parametrize("collective", ["reduce_scatter", "allgather", "reduce", "broadcast"])

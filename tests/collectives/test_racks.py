@@ -17,7 +17,7 @@ from hpcdl.collectives.catalogue import FLAT
 from hpcdl.collectives.order import reordered
 from hpcdl.collectives.timing.racks import counted_stages
 from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
-from hpcdl.ranks.nodes import group_by
+from hpcdl.comm.nodes import group_by
 
 LINK = Link(2e-6, 1e-10, 0)
 

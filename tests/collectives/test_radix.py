@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from hpcdl import collectives
-from hpcdl.choosing.short import is_short, room_bytes, slot_bytes
 from hpcdl.collectives import ScheduleError, Send, radix_schedule, verify
 from hpcdl.collectives.radix import COLLECTIVES, MAX_RADIX, RadixSchedule, exchanges
+from hpcdl.tuning.short import is_short, room_bytes, slot_bytes
 
 
 def random_nodes(chance, count, most=3):

@@ -37,7 +37,7 @@ from hpcdl.collectives.algorithms.ring import ring
 from hpcdl.collectives.catalogue import FLAT, HIERARCHICAL
 from hpcdl.collectives.timing.cost import Link, seconds
 from hpcdl.collectives.timing.predict import parts, predicted
-from hpcdl.ranks.nodes import group_by
+from hpcdl.comm.nodes import group_by
 
 FOLDING = "folded", "doubling", "bine"
 IN_PAIRS = "halving", "folded", "doubling"

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpcdl.ranks.nodes import group_by, parse_nodes
+from hpcdl.comm.nodes import group_by, parse_nodes
 
 
 def test_sizes_are_of_consecutive_ranks_and_numbers_are_the_node_of_each() -> None:

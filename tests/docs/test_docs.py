@@ -23,7 +23,7 @@ from hpcdl.cli.train.resolve import resolve
 from hpcdl.cli.train.words import task_path
 from hpcdl.settings import VARIABLES
 from hpcdl.train.config import ConfigError
-from hpcdl.train.task_options import PASSED, TaskOption
+from hpcdl.train.task.options import PASSED, TaskOption
 
 DOCS = ROOT / "docs"
 

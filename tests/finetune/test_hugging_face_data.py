@@ -10,12 +10,12 @@ transformers = pytest.importorskip("transformers")
 datasets = pytest.importorskip("datasets")
 torchmetrics = pytest.importorskip("torchmetrics")
 
-from hpcdl.train.checks import check_task  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import make_batches  # noqa: E402
-from hpcdl.train.evaluate import evaluate  # noqa: E402
-from hpcdl.train.group import Alone  # noqa: E402
-from hpcdl.train.task import Task, read  # noqa: E402
+from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
+from hpcdl.train.ranks.group import Alone  # noqa: E402
+from hpcdl.train.task.checks import check_task  # noqa: E402
+from hpcdl.train.task.definition import Task, read  # noqa: E402
 
 BERT = {"vocab_size": 30, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
 MODELS = {

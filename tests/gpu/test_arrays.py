@@ -20,8 +20,8 @@ import hpcdl
 from hpcdl import collectives, settings
 from hpcdl.arrays.device import device_of
 from hpcdl.cli.selftest.cases import put, read
-from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.running import compiled
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.runtime import compiled
 
 pytestmark = [pytest.mark.timeout(240)]
 

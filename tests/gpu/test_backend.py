@@ -14,7 +14,7 @@ from gpu_training import assert_same, late, network, numbers, train  # noqa: E40
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import hpcdl.torch  # noqa: E402, F401  # makes the backend known
-from hpcdl.ranks.cuda import mpi_reads_devices  # noqa: E402
+from hpcdl.comm.cuda import mpi_reads_devices  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")
 
@@ -181,7 +181,7 @@ def test_a_message_in_pieces_keeps_its_pinned_memory_until_it_is_copied(world, c
 def idle_thread(monkeypatch):
     """Keep the backend's thread from driving anything, so that all that happens is the caller's doing."""
     with monkeypatch.context() as patch:
-        patch.setattr("hpcdl.ranks.progress.Engine._has_work", lambda self: False)
+        patch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
         time.sleep(0.002)
         yield
 

@@ -12,10 +12,10 @@ import hpcdl
 from hpcdl import collectives, settings
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
-from hpcdl.choosing.table import Ipc, Table
-from hpcdl.ranks.channel import channel
-from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.running import ipc
+from hpcdl.comm.channel import channel
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.runtime import ipc
+from hpcdl.tuning.table import Ipc, Table
 
 pytestmark = pytest.mark.usefixtures("by_mpi")
 

@@ -21,11 +21,11 @@ from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.cli.selftest.cases import put, read
-from hpcdl.ranks import agreement, meeting
-from hpcdl.ranks.channel import channel
-from hpcdl.running import nccl_setup, rounds, routes
-from hpcdl.watching import record
-from hpcdl.watching.trace import Tracer
+from hpcdl.comm import agreement, meeting
+from hpcdl.comm.channel import channel
+from hpcdl.diagnostics import record
+from hpcdl.diagnostics.trace import Tracer
+from hpcdl.runtime import nccl_setup, rounds, routes
 
 N = 10_007
 
@@ -130,7 +130,7 @@ def test_plans_share_their_scratch_and_communicators_their_connection(comm, libr
     arrays = [array_of(library, np.arange(N) * number) for number in range(3)]
     plans = [hpcdl.plan_allreduce(x, own) for x, own in zip(arrays, (comm, comm, other), strict=True)]
     assert nccl.counts(before)["communicators"] == 1
-    assert len(hpcdl.running.nccl_launch._scratch) <= 2  # CuPy's and torch's
+    assert len(hpcdl.runtime.nccl_launch._scratch) <= 2  # CuPy's and torch's
     hpcdl.waitall([plan.start() for plan in plans])
     assert all((read(x) == np.arange(N) * number * comm.size).all() for number, x in enumerate(arrays))
     other.Free()

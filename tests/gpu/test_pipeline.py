@@ -12,12 +12,12 @@ import hpcdl
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import Handoff, stream_ordered
 from hpcdl.cli.selftest.cases import put, read
-from hpcdl.ranks.channel import channel
-from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.running import lanes
-from hpcdl.running.device import OnDevice
-from hpcdl.running.plan import NAMELESS, Work
-from hpcdl.watching.record import begin
+from hpcdl.comm.channel import channel
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.diagnostics.record import begin
+from hpcdl.runtime import lanes
+from hpcdl.runtime.device import OnDevice
+from hpcdl.runtime.plan import NAMELESS, Work
 
 pytestmark = pytest.mark.usefixtures("by_mpi")
 
@@ -168,7 +168,7 @@ def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(
     computed = device_of(y).record(torch.cuda.current_stream())
     if handed_over:
         operation = begin(NAMELESS, 0, 0, None)
-        steps = hpcdl.running.call.steps(channel(other), operation, hpcdl.running.call.Asked("allreduce", y, "sum"))
+        steps = hpcdl.runtime.call.steps(channel(other), operation, hpcdl.runtime.call.Asked("allreduce", y, "sum"))
         second = Work((handoff := Handoff(y)).steps(steps), operation)
     else:
         second = hpcdl.iallreduce(y, comm)
@@ -245,7 +245,7 @@ def test_segments_are_copied_and_added_while_others_travel(comm, library, staged
     memory = type(hpcdl.arrays.vector.Given(x).device)
     spy(memory, "download", lambda *_: "down")
     spy(memory, "upload", lambda *_: "up")
-    spy(hpcdl.running.device.OnDevice, "_move", lambda *_: "add")
+    spy(hpcdl.runtime.device.OnDevice, "_move", lambda *_: "add")
     spy(lanes.Route, "_start", lambda _, transfer, buffer: "send" if transfer.sends else "receive")
     hpcdl.reduce_scatter(x, comm, algorithm="ring")
     assert log.count("down") == log.count("add") == 4
@@ -274,8 +274,8 @@ def test_ranks_may_decide_differently_about_device_pointers(comm, library, monke
 
 def test_new_arrays_compile_nothing_and_tell_nobody(comm, library, monkeypatch):
     hpcdl.allreduce(library.ones(LONG), comm)
-    monkeypatch.setattr(hpcdl.running.compiled, "Compiled", None)
-    monkeypatch.setattr(hpcdl.running.call, "together", None)
+    monkeypatch.setattr(hpcdl.runtime.compiled, "Compiled", None)
+    monkeypatch.setattr(hpcdl.runtime.call, "together", None)
     for form in ("plain", "i", "plan"):
         assert (read(call("allreduce", form, library.ones(LONG), comm)) == comm.size).all()
 

@@ -18,9 +18,9 @@ from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.cli.train import compare  # noqa: E402
 from hpcdl.compress import make  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
-from hpcdl.train.exact import SameResult  # noqa: E402
-from hpcdl.train.placement import moved  # noqa: E402
-from hpcdl.train.task import Samples  # noqa: E402
+from hpcdl.train.classes.exact import SameResult  # noqa: E402
+from hpcdl.train.ranks.placement import moved  # noqa: E402
+from hpcdl.train.task.definition import Samples  # noqa: E402
 
 CPU = torch.device("cpu")
 ROUNDING = 1e-5
@@ -232,7 +232,7 @@ def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice
 
 
 def test_the_header_names_the_route(train, nccl, monkeypatch):
-    monkeypatch.setattr("hpcdl.running.nccl_setup.outcomes", {})
+    monkeypatch.setattr("hpcdl.runtime.nccl_setup.outcomes", {})
     monkeypatch.setattr("hpcdl.settings.CUDA_AWARE", False)
     for setting, words, said in (
         (None, "", "by NCCL 2.27.3"),

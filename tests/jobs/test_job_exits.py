@@ -66,7 +66,7 @@ def test_the_launcher_is_not_killed_while_the_program_runs(tmp_path: Path) -> No
 @pytest.mark.parametrize(("program", "status"), [("1 / 0", 1), ("exit('why')", 1), ("exit(-2)", 254), ("exit()", 0)])
 def test_the_file_has_the_status_of_the_process(tmp_path: Path, program: str, status: int) -> None:
     file = tmp_path / "it's $HOME"
-    code = f"from hpcdl.ranks.exit_status import report_exit\nwith report_exit():\n    {program}"
+    code = f"from hpcdl.comm.exit_status import report_exit\nwith report_exit():\n    {program}"
     done = subprocess.run([sys.executable, "-c", code], env=os.environ | {"HPCDL_EXITED": str(file)})
     deadline = time.monotonic() + (10 if status else 0.3)
     while time.monotonic() < deadline and not (file.exists() and file.read_text()):

@@ -37,7 +37,7 @@ if sys.argv[3:]:
     for n in [0, 1, 100_001] * 3 + [3] * 600:
         x = torch.ones(n, 2, dtype=torch.bfloat16)
         assert (hpcdl.iallreduce(hpcdl.broadcast(x), out=hpcdl.allreduce(x.clone())).result() == 2).all()
-    assert len(hpcdl.watching.record.snapshot()) == 1000
+    assert len(hpcdl.diagnostics.record.snapshot()) == 1000
 os.write(1, f"{digest.hexdigest()}\\n".encode())
 """
 

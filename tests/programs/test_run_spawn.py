@@ -100,7 +100,7 @@ for worker in workers:
     worker.start()
 if {method!r} == "fork":  # as if the first signals to this rank had been lost
     import signal
-    from hpcdl.run.children import SUPERFLUOUS
+    from hpcdl.launch.children import SUPERFLUOUS
     handler = signal.signal(SUPERFLUOUS, signal.SIG_IGN)
     time.sleep(0.7)
     signal.signal(SUPERFLUOUS, handler)

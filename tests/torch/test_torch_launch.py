@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcdl.ranks.launch import RANKS
+from hpcdl.comm.launch import RANKS
 from hpcdl.testing import run_ranks
 
 pytest.importorskip("torch", reason="torch is not installed")
@@ -39,7 +39,7 @@ def test_torch_knows_the_backend_and_who_starts_processes_without_mpi_is_told_ho
 import sys, torch, torch.distributed as dist
 print(dist.is_backend_available("hpcdl"), [name for name in ("hpcdl", "mpi4py") if name in sys.modules])
 import hpcdl.data, hpcdl.torch, hpcdl.torch.checkpoint, hpcdl.tasks.text
-import hpcdl.torch.ddp.optimizer, hpcdl.train.trainer
+import hpcdl.torch.ddp.optimizer, hpcdl.train.classes.trainer
 print("mpi4py.MPI" in sys.modules)
 for start in (
     lambda: hpcdl.torch.DistributedDataParallel(torch.nn.Linear(2, 2)),
@@ -102,7 +102,7 @@ if __name__ == "__main__":
 
 @pytest.mark.thorough
 def test_a_data_loaders_workers_may_import_all_anew(tmp_path: Path) -> None:
-    """Forked ones are tested in mpi/test_torch_ddp_options.py."""
+    """Forked ones are tested in mpi/torch/test_torch_ddp_options.py."""
     (tmp_path / "script.py").write_text(LOADS)
     run = run_ranks(2, str(tmp_path / "script.py"), timeout_s=120)
     assert run.returncode == 0, run.stderr

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 from train_lines import request
 
-from hpcdl.choosing.model import Shape
 from hpcdl.collectives import Link
-from hpcdl.train.advice import Observed, Step, Times, advice, expected_gains, times_of
+from hpcdl.train.callbacks.advice import Observed, Step, Times, advice, expected_gains, times_of
 from hpcdl.train.config.modes import MODES
+from hpcdl.tuning.model import Shape
 
 MODEL = [(2048, 2048), (2048,), (2048, 2048), (2048,)]
 SLOW, FAR = Link(1e-4, 8 / 100e6, 0), Link(0.025, 8 / 10e9, 0)
@@ -119,7 +119,7 @@ def test_where_waiting_cannot_be_told_apart_the_link_decides():
 
 def test_only_exposed_communication_is_counted(monkeypatch):
     """A step computes for 3 s and waits for 2, and backward hides another 2."""
-    monkeypatch.setattr("hpcdl.train.advice.MOST_OPTIONS", 99)
+    monkeypatch.setattr("hpcdl.train.callbacks.advice.MOST_OPTIONS", 99)
     observed = replace(run(), times=Times(5.0, 2.0, 2.0, hidden_s=2.0))
     assert advice(observed)[0].startswith("communication took 40% of the time")
     gains = expected_gains(observed)

@@ -20,7 +20,7 @@ from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import Samples, make_batches  # noqa: E402
 from hpcdl.train.data.batches import split  # noqa: E402
-from hpcdl.train.task import Task  # noqa: E402
+from hpcdl.train.task.definition import Task  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 NUMBERS = [*range(23)]

@@ -11,9 +11,9 @@ from hpcdl.cli.train.resolve import resolve  # noqa: E402
 from hpcdl.cli.train.words import CommandLine  # noqa: E402
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Recipe  # noqa: E402
-from hpcdl.train.task import read  # noqa: E402
-from hpcdl.train.task_options import task_options  # noqa: E402
-from hpcdl.train.values import Words  # noqa: E402
+from hpcdl.train.config.values import Words  # noqa: E402
+from hpcdl.train.task.definition import read  # noqa: E402
+from hpcdl.train.task.options import task_options  # noqa: E402
 
 BASE = """
 import torch

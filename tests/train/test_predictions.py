@@ -10,8 +10,8 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch.nn.utils.rnn import pack_sequence, pad_sequence  # noqa: E402
 
-from hpcdl.train.metrics import WholeSetMetrics  # noqa: E402
-from hpcdl.train.predictions import joined, on_host  # noqa: E402
+from hpcdl.train.evaluation.metrics import WholeSetMetrics  # noqa: E402
+from hpcdl.train.evaluation.predictions import joined, on_host  # noqa: E402
 
 ROWS = [torch.arange(1, length + 1) for length in (1, 3, 2, 5, 4, 2, 1)]
 Pair = namedtuple("Pair", "first second")

@@ -11,8 +11,8 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.torch.optim.growth import BatchGrowth  # noqa: E402
-from hpcdl.train.recipe import Recipe  # noqa: E402
-from hpcdl.train.schedulers import after_evaluation  # noqa: E402
+from hpcdl.train.config.recipe import Recipe  # noqa: E402
+from hpcdl.train.optim.schedulers import after_evaluation  # noqa: E402
 
 schedulers = torch.optim.lr_scheduler
 
@@ -20,7 +20,7 @@ WITHOUT = """
 import sys, torch
 from hpcdl.torch.optim.growth import BatchGrowth
 from hpcdl.torch.optim.light import light
-from hpcdl.train.recipe import Recipe
+from hpcdl.train.config.recipe import Recipe
 
 model = torch.nn.Linear(3, 2)
 for name in ("sgd", "adam", "rmsprop", "adagrad", "lars", "SGD", "AdamW"):

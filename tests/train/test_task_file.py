@@ -11,9 +11,9 @@ from pages import ROOT  # noqa: E402
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import make_batches  # noqa: E402
-from hpcdl.train.evaluate import eval_batch_size, evaluate  # noqa: E402
-from hpcdl.train.group import Alone  # noqa: E402
-from hpcdl.train.task import read  # noqa: E402
+from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate  # noqa: E402
+from hpcdl.train.ranks.group import Alone  # noqa: E402
+from hpcdl.train.task.definition import read  # noqa: E402
 
 BASE = """
 import torch

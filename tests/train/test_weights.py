@@ -12,12 +12,12 @@ from oracle import assert_same_model, generate, plain_loop  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.functional import cross_entropy  # noqa: E402
 
-from hpcdl.train.checks import check_task  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import make_batches  # noqa: E402
-from hpcdl.train.evaluate import evaluate  # noqa: E402
-from hpcdl.train.group import Alone  # noqa: E402
-from hpcdl.train.task import Task  # noqa: E402
+from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
+from hpcdl.train.ranks.group import Alone  # noqa: E402
+from hpcdl.train.task.checks import check_task  # noqa: E402
+from hpcdl.train.task.definition import Task  # noqa: E402
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+from hpcdl.comm import errors as verdict
+from hpcdl.comm.launch import crowding, started_alone
+from hpcdl.comm.waits import waiting
 from hpcdl.logs import configure, logger
-from hpcdl.ranks import verdict
-from hpcdl.ranks.launch import crowding, started_alone
-from hpcdl.ranks.waits import waiting
 
 if TYPE_CHECKING:
     from mpi4py import MPI

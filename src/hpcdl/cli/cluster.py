@@ -6,10 +6,6 @@ import argparse
 import math
 from collections.abc import Callable, Iterable, Sequence
 
-from hpcdl.choosing import table as tuning
-from hpcdl.choosing.model import BUILT_IN, KINDS, Shape
-from hpcdl.choosing.table import Table
-from hpcdl.choosing.units import show_seconds
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import (
     MOST_NODES,
@@ -25,7 +21,11 @@ from hpcdl.cli.arguments import (
 from hpcdl.cli.memory import check_memory
 from hpcdl.collectives import Link, Topology, topology
 from hpcdl.collectives.timing.topology import SYNTAX
-from hpcdl.scale.training import on_nodes
+from hpcdl.simulate.training import on_nodes
+from hpcdl.tuning import table as tuning
+from hpcdl.tuning.model import BUILT_IN, KINDS, Shape
+from hpcdl.tuning.table import Table
+from hpcdl.tuning.units import show_seconds
 
 NEARER = 4
 """Inside a node a message costs so many times less than between nodes, if it is not told, or what it costs here."""

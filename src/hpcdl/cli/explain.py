@@ -6,12 +6,12 @@ import argparse
 
 import hpcdl
 from hpcdl.arrays.host import TYPES
-from hpcdl.choosing.choice import explained
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import SIZES, parse_bytes
 from hpcdl.collectives import COLLECTIVES
-from hpcdl.ranks.launch import classify
+from hpcdl.comm.launch import classify
+from hpcdl.tuning.choice import explained
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

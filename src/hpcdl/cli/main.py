@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, NoReturn
 import hpcdl
 from hpcdl.cli.agreed import Refused, complain, refuse_if
 from hpcdl.cli.launch import terminal
+from hpcdl.comm import errors as verdict
+from hpcdl.comm.launch import classify, under_launcher
+from hpcdl.diagnostics.ends import report, wait_until_read
 from hpcdl.errors import VariableError
 from hpcdl.logs import speaker
-from hpcdl.ranks import verdict
-from hpcdl.ranks.launch import classify, under_launcher
-from hpcdl.watching.ends import report, wait_until_read
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -62,7 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command that argv names; give the exit status."""
     words = [*(sys.argv[1:] if argv is None else argv)]
     if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):
-        import_module("hpcdl.run").main(words[1:])
+        import_module("hpcdl.launch").main(words[1:])
         return 0
     try:
         arguments = parse(words)
@@ -160,7 +160,7 @@ def die(error: BaseException) -> int:
     """Take the whole job down: the other ranks would wait for this one for ever."""
     comm = world()
     who = speaker(comm) if comm else ""
-    if watch := sys.modules.get("hpcdl.watching.watch"):
+    if watch := sys.modules.get("hpcdl.diagnostics.watch"):
         watch.flush()
     if isinstance(error, KeyboardInterrupt):
         text, status = "interrupted", 130

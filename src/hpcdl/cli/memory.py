@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdl.cli.agreed import Refused, refuse_if
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Any
 
-from hpcdl.choosing.units import show_bytes
+from hpcdl.tuning.units import show_bytes
 
 
 def cannot_plot() -> str | None:

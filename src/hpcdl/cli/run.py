@@ -2,14 +2,14 @@
 
 import argparse
 
-import hpcdl.run
+import hpcdl.launch
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """For its help."""
     parser.usage, parser.description = (
         "hpcdl run [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]",
-        hpcdl.run.__doc__,
+        hpcdl.launch.__doc__,
     )
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.set_defaults(more=[])

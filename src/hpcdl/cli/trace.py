@@ -10,9 +10,9 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any, TypeAlias
 
-from hpcdl.choosing.units import columns, show_bytes, show_seconds
 from hpcdl.cli.trace_file import Event, Trace, load
-from hpcdl.watching.exposure import Call, exposure, length
+from hpcdl.diagnostics.exposure import Call, exposure, length
+from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
 # Of hundreds of ranks or kinds of call the table shows the first.
 MOST_LINES = 20

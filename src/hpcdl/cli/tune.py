@@ -15,9 +15,6 @@ from typing import TYPE_CHECKING, cast
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import HALVES, TYPES
-from hpcdl.choosing import table as tuning
-from hpcdl.choosing.model import HOST, Shape, candidates, rides, serves, shared_cost
-from hpcdl.choosing.units import show_bytes, show_seconds
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, rest, same, versions
 from hpcdl.cli.arguments import SIZES, duration, parse_bytes
@@ -39,12 +36,15 @@ from hpcdl.cli.bench.gpu import (
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, compete_on_device, device_arrays
 from hpcdl.cli.launch import progress
 from hpcdl.collectives import Cost, Link, find
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.waits import watched
+from hpcdl.tuning import table as tuning
+from hpcdl.tuning.model import HOST, Shape, candidates, rides, serves, shared_cost
+from hpcdl.tuning.units import show_bytes, show_seconds
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.ranks.channel import Channel
+    from hpcdl.comm.channel import Channel
 
 FACTOR = 4
 
@@ -90,9 +90,9 @@ def run(arguments: argparse.Namespace) -> int:
     """Measure on all ranks; rank 0 prints and writes."""
     from mpi4py import MPI
 
-    from hpcdl.ranks.channel import channel
-    from hpcdl.running import routes
-    from hpcdl.running.ipc import switched
+    from hpcdl.comm.channel import channel
+    from hpcdl.runtime import routes
+    from hpcdl.runtime.ipc import switched
 
     comm, dtype, budget, end = MPI.COMM_WORLD, arguments.dtype, arguments.budget, time.monotonic() + arguments.budget
     file = Path(arguments.output) if arguments.output else tuning.default_path()
@@ -237,7 +237,7 @@ def fit_links(comm: MPI.Intracomm, own: Channel, dtype: str, largest: int, secon
     """What messages cost inside the largest node and between nodes, and what memory does in that node: on rank 0."""
     from mpi4py import MPI
 
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     steps = [nbytes for nbytes in LINK_BYTES if nbytes <= max(largest, LINK_LEAST)]
     asked = Asked(["shared"], dtype, form="plan", seconds=seconds / 4 / len(steps))

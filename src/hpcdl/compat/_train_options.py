@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from inspect import signature
 from typing import Any
 
-from hpcdl.train.values import plain as plain
+from hpcdl.train.config.values import plain as plain
 
 
 def arguments(whose: Callable[..., Any]) -> set[str]:

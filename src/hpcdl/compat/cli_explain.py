@@ -2,10 +2,10 @@
 
 from argparse import SUPPRESS, ArgumentParser
 
-from hpcdl.choosing.model import KINDS
 from hpcdl.cli import explain
 from hpcdl.compat._flags import also_declares
 from hpcdl.compat._values import or_one_node, widen
+from hpcdl.tuning.model import KINDS
 
 
 @also_declares(explain)

@@ -20,9 +20,9 @@ from hpcdl.cli.train.resolve import provisional, typed_value
 from hpcdl.cli.train.words import BUILT_IN, OPTIONS, CommandLine
 from hpcdl.compat._flags import also_declares
 from hpcdl.train.config import MICRO_BATCHES, DGCConfig, PipelineConfig, SameResultConfig
+from hpcdl.train.config.fields import NATURAL, POSITIVE_FRACTION, POSITIVE_INT, ConfigError, Option, flag
 from hpcdl.train.config.flat import OWNERS
-from hpcdl.train.fields import NATURAL, POSITIVE_FRACTION, POSITIVE_INT, ConfigError, Option, flag
-from hpcdl.train.values import Words
+from hpcdl.train.config.values import Words
 
 FLAGS = {
     name: Option(name, (kind,), None, rule, "", "")

@@ -2,10 +2,10 @@
 
 from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError
 
-from hpcdl.choosing.model import HOST
 from hpcdl.cli import tune
 from hpcdl.cli.arguments import rate
 from hpcdl.compat._flags import also_declares
+from hpcdl.tuning.model import HOST
 
 
 def _buffers(text: str) -> str:

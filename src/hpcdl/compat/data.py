@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from hpcdl import data
+from hpcdl.comm.errors import alike, together
 from hpcdl.data import DataError
-from hpcdl.ranks.verdict import alike, together
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from hpcdl.train.loss import accuracy, cross_entropy
 from hpcdl.train.strategies.sync import SyncStrategy
+from hpcdl.train.task.loss import accuracy, cross_entropy
 
 
 class _Unwrapping:

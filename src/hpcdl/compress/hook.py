@@ -86,7 +86,7 @@ class Compression:
         algorithm: str | Callable[..., Any] | None = None,
         wire_dtype: torch.dtype | None = None,
     ) -> None:
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         if not isinstance(ddp, DistributedDataParallel | nn.parallel.DistributedDataParallel):
             raise TypeError(

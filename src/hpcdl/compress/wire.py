@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.running.signature import preferred
+from hpcdl.runtime.signature import preferred
 from hpcdl.torch.calls import Calls, call, run
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.running.plan import Plan
+    from hpcdl.runtime.plan import Plan
 
 SHORT_TYPES = (torch.bfloat16, torch.float16)
 
@@ -37,7 +37,7 @@ class Wire:
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any] = "auto", dtype: torch.dtype | None = None
     ) -> None:
-        from hpcdl.running.relay import relayed  # starts MPI
+        from hpcdl.runtime.relay import relayed  # starts MPI
 
         if dtype not in (None, *SHORT_TYPES):
             raise ValueError(f"the wire's dtype must be torch.bfloat16, torch.float16 or None, got {dtype}")

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 import hpcdl
+from hpcdl.comm.errors import alike
+from hpcdl.comm.waits import waiting
 from hpcdl.horovod import ops
 from hpcdl.horovod.sets import WORLD, ProcessSet
-from hpcdl.ranks.verdict import alike
-from hpcdl.ranks.waits import waiting
 
 Average, Sum, Min, Max, Product, Adasum = "mean", "sum", "min", "max", "prod", "adasum"
 global_process_set, is_initialized = WORLD, WORLD.included
@@ -38,7 +38,7 @@ rank, size, local_rank, local_size, cross_rank, cross_size, is_homogeneous, comm
 
 def init(comm: Any = None, process_sets: Any = None) -> None:
     """Initialise on all ranks of an mpi4py communicator, COMM_WORLD by default."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     if _known:
         return
@@ -89,7 +89,7 @@ def barrier(process_set: ProcessSet = WORLD) -> None:
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
     """Write a trace from now on, as HPCDL_TRACE does; all ranks call it."""
-    from hpcdl.watching.watch import watch
+    from hpcdl.diagnostics.watch import watch
 
     watch().trace_to(str(file_path), barrier)
 

@@ -1,5 +1,5 @@
 /* The flight recorder's entries for calls that took the shortcut. One that has ended stays a struct until somebody asks:
-   making its list, an Operation of watching/record.py, takes as long as a small collective. */
+   making its list, an Operation of diagnostics/record.py, takes as long as a small collective. */
 #include "kernel.h"
 
 #include <frameobject.h>

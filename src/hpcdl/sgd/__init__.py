@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from hpcdl.sgd.diloco.streaming import DiLoCo
     from hpcdl.sgd.federated.exact import ExactFederatedAveraging
     from hpcdl.sgd.federated.rounds import FederatedAveraging, Round
-    from hpcdl.sgd.pipeline import Pipeline, cut, layers, mesh_of, split
     from hpcdl.sgd.server.remedies import DelayCompensation, staleness_aware
     from hpcdl.sgd.server.roles import backup_workers, parameter_server
     from hpcdl.sgd.server.serving import Passed, Report, Serving
+    from hpcdl.torch.pipeline.stages import Pipeline, cut, layers, mesh_of, split
 
 __all__ = [
     "Asynchronous",
@@ -53,16 +53,16 @@ __all__ = [
 ]
 
 _ABOUT_TORCH = {
-    "averaging.base": ("LocalSGD",),
-    "averaging.elastic": ("ElasticAveraging",),
-    "diloco.streaming": ("DiLoCo",),
-    "federated.exact": ("ExactFederatedAveraging",),
-    "federated.rounds": ("FederatedAveraging", "Round"),
-    "averaging.gossip": ("Gossip",),
-    "pipeline": ("Pipeline", "cut", "layers", "mesh_of", "split"),
-    "server.serving": ("Passed", "Serving", "Report"),
-    "server.remedies": ("DelayCompensation", "staleness_aware"),
-    "server.roles": ("backup_workers", "parameter_server"),
+    "sgd.averaging.base": ("LocalSGD",),
+    "sgd.averaging.elastic": ("ElasticAveraging",),
+    "sgd.diloco.streaming": ("DiLoCo",),
+    "sgd.federated.exact": ("ExactFederatedAveraging",),
+    "sgd.federated.rounds": ("FederatedAveraging", "Round"),
+    "sgd.averaging.gossip": ("Gossip",),
+    "torch.pipeline.stages": ("Pipeline", "cut", "layers", "mesh_of", "split"),
+    "sgd.server.serving": ("Passed", "Serving", "Report"),
+    "sgd.server.remedies": ("DelayCompensation", "staleness_aware"),
+    "sgd.server.roles": ("backup_workers", "parameter_server"),
 }
 """What each module is asked for."""
 
@@ -70,5 +70,5 @@ _ABOUT_TORCH = {
 def __getattr__(name: str) -> object:
     for module, names in _ABOUT_TORCH.items():
         if name in names:
-            return getattr(import_module(f"hpcdl.sgd.{module}"), name)
+            return getattr(import_module(f"hpcdl.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from hpcdl.arrays.torch import is_dtensor
-from hpcdl.ranks.verdict import together
+from hpcdl.comm.errors import together
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.local_shards import first_other_part, mesh_ranks, parts_of, reshard
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdl.ranks.pending import keep_alive
+from hpcdl.comm.pending import keep_alive
 from hpcdl.survive.raft import Node
 from hpcdl.survive.raft_messages import Outgoing
 

@@ -13,15 +13,15 @@ from mpi4py import MPI
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Nodes, Span
+from hpcdl.comm.channel import held as abandoned
+from hpcdl.comm.meeting import Queued
 from hpcdl.kernel import Port
-from hpcdl.ranks.channel import held as abandoned
-from hpcdl.ranks.meeting import Queued
-from hpcdl.running import host
-from hpcdl.running.by_node import is_streamed_by_node, write_streamed
-from hpcdl.running.messages import MESSAGE_BYTES, Route, Vectors, write
-from hpcdl.running.plan import Plan
-from hpcdl.running.script import Region, Script, X
-from hpcdl.running.signature import Signature
+from hpcdl.runtime import host
+from hpcdl.runtime.by_node import is_streamed_by_node, write_streamed
+from hpcdl.runtime.messages import MESSAGE_BYTES, Route, Vectors, write
+from hpcdl.runtime.plan import Plan
+from hpcdl.runtime.script import Region, Script, X
+from hpcdl.runtime.signature import Signature
 
 EXCHANGE_TAG, COPY_TAG = 1, 2
 

@@ -20,8 +20,8 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import numpy as np
 from mpi4py import MPI
 
+from hpcdl.comm.pending import keep_alive
 from hpcdl.errors import HpcdlError, RankFailedError
-from hpcdl.ranks.pending import keep_alive
 from hpcdl.survive import ending
 from hpcdl.survive.control import Arrival, Control, Letter
 from hpcdl.survive.exchange import Tested

@@ -44,12 +44,12 @@ from hpcdl import collectives, settings
 from hpcdl.arrays.host import HALVES, Array
 from hpcdl.arrays.vector import Given, Vector, check_op
 from hpcdl.collectives import Span
+from hpcdl.comm.nodes import group_by
 from hpcdl.errors import HpcdlError, MismatchError, RankFailedError, UnsupportedArrayError
 from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.logs import warn
-from hpcdl.ranks.nodes import group_by
-from hpcdl.running.native import op_name
-from hpcdl.running.plan import finish
+from hpcdl.runtime.native import op_name
+from hpcdl.runtime.plan import finish
 from hpcdl.survive import ending
 from hpcdl.survive.exchange import Exchange, Ground, placement
 from hpcdl.survive.faults import Fault, Messages

@@ -22,10 +22,10 @@ import pytest
 from _pytest.runner import runtestprotocol
 from mpi4py import MPI
 
-from hpcdl.ranks.pending import keep_alive
+from hpcdl.comm.pending import keep_alive
+from hpcdl.diagnostics.ends import wait_until_read
 from hpcdl.testing.asked import PYTESTS, counts, time_limit_s
 from hpcdl.testing.cases import Case, Missing, describe, reproduce
-from hpcdl.watching.ends import wait_until_read
 from hpcdl_pytest_marks import FOLDER, SIDE, START_LIMIT_S, ranks_mark, ranks_of
 
 END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too

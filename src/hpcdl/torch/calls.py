@@ -19,7 +19,7 @@ from hpcdl.errors import HpcdlError
 from hpcdl.torch.private import outside_modes
 
 if TYPE_CHECKING:
-    from hpcdl.running.plan import Work
+    from hpcdl.runtime.plan import Work
 
 T = TypeVar("T")
 
@@ -80,7 +80,7 @@ class CallQueue:
     """
 
     def __init__(self, ground: object) -> None:
-        from hpcdl.ranks import progress  # starts MPI
+        from hpcdl.comm import progress  # starts MPI
 
         self.waited_s = 0.0
         self._ground, self._progress = ground, progress

@@ -185,9 +185,9 @@ class _Linear(torch.autograd.Function):
 def refuse(error: ValueError | TypeError, comm: MPI.Comm | None) -> NoReturn:
     """Raise the error on all ranks: those that have started a collective get it in place of a result."""
     # Importing these starts MPI, which a data loader's worker must not.
-    from hpcdl.ranks.agreement import agree
-    from hpcdl.ranks.channel import channel
-    from hpcdl.running.plan import finish
+    from hpcdl.comm.agreement import agree
+    from hpcdl.comm.channel import channel
+    from hpcdl.runtime.plan import finish
 
     finish(agree(channel(comm), "", refusal=error))
     raise AssertionError("a refusal is always raised")

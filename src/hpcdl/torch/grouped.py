@@ -18,8 +18,8 @@ from hpcdl.torch.objects import batches, checked, compare_kinds, kinds_of, tenso
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.running.plan import Steps, Work
-    from hpcdl.watching.record import Operation
+    from hpcdl.diagnostics.record import Operation
+    from hpcdl.runtime.plan import Steps, Work
 
 _latest: weakref.WeakKeyDictionary[Any, weakref.ref[Work]] = weakref.WeakKeyDictionary()
 """The last grouped_iallreduce of each channel."""
@@ -35,7 +35,7 @@ def grouped_allreduce(
     else all ranks get the same `MismatchError` or TypeError. The default is the sum, whereas Horovod's is the mean.
     Of DTensors the local shards are reduced, so all ranks of `comm` must hold the same shards.
     """
-    from hpcdl.ranks.channel import channel  # starts MPI, which a data loader's worker must not
+    from hpcdl.comm.channel import channel  # starts MPI, which a data loader's worker must not
 
     own = channel(comm)
     named = checked(own, tensors, UnsupportedArrayError)
@@ -53,12 +53,12 @@ def grouped_iallreduce(
     tensors: Sequence[Tensor], comm: MPI.Comm | None = None, *, op: str | MPI.Op = "sum", algorithm: str = "auto"
 ) -> Work:
     """Start a `grouped_allreduce`. Do not touch the tensors until the work is complete; errors come from `wait()`."""
-    from hpcdl.ranks.agreement import agree
-    from hpcdl.ranks.channel import channel
-    from hpcdl.running.deferred import when_open
-    from hpcdl.running.plan import Work
-    from hpcdl.running.turn import Turn
-    from hpcdl.watching.record import About, begin
+    from hpcdl.comm.agreement import agree
+    from hpcdl.comm.channel import channel
+    from hpcdl.diagnostics.record import About, begin
+    from hpcdl.runtime.deferred import when_open
+    from hpcdl.runtime.plan import Work
+    from hpcdl.runtime.turn import Turn
 
     own, tensors = channel(comm, False), list(tensors)
     named = [(f"tensor {number}", each) for number, each in enumerate(tensors)]

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None, comm: MPI.Comm | None = None) -> torch.Tensor:
     """Return a CPU tensor in node-shared memory, like `hpcdl.empty`. The default type is torch's."""
     # Importing it starts MPI, which a data loader's worker must not.
-    from hpcdl.running.shared_arrays import room_for
+    from hpcdl.runtime.shared_arrays import room_for
 
     kind = torch.get_default_dtype() if dtype is None else dtype
     lengths, memory, place = room_for(shape, lambda: str(kind).removeprefix("torch."), comm)
@@ -33,7 +33,7 @@ def zeros(shape: int | Sequence[int], dtype: torch.dtype | None = None, comm: MP
 
 def of_all_ranks(vector: torch.Tensor, comm: MPI.Comm) -> list[torch.Tensor]:
     """Every rank's vector of one call of `empty`; none unless all ranks share their memory."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     place = channel(comm).find(vector.data_ptr(), vector.nbytes)
     if place is None or len(place.memory.ranks) < comm.size:

@@ -15,9 +15,9 @@ from torch.nn.parameter import is_lazy
 
 import hpcdl
 from hpcdl.arrays.torch import is_dtensor, lent
+from hpcdl.comm.errors import alike, any_problem, together
+from hpcdl.comm.waits import waiting
 from hpcdl.errors import MismatchError
-from hpcdl.ranks.verdict import alike, any_problem, together
-from hpcdl.ranks.waits import waiting
 from hpcdl.torch.local_shards import Detached, layout_of, local, part_of, reshard, same_parts
 from hpcdl.torch.nested import downloaded, mapped, uploaded
 from hpcdl.torch.optimizer_state import load_state, parameters_of
@@ -25,7 +25,7 @@ from hpcdl.torch.optimizer_state import load_state, parameters_of
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.ranks.channel import Channel
+    from hpcdl.comm.channel import Channel
 
 Named: TypeAlias = list[tuple[str, Tensor]]
 Parameters: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]] | Iterable[Tensor]
@@ -38,7 +38,7 @@ BATCH_BYTES = 32 << 20
 def _channel(comm: MPI.Comm | None, root: int = 0) -> Channel:
     """The communicator's channel, once all ranks agree on the root."""
     # Importing it starts MPI, which a data loader's worker must not.
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     own = channel(comm)
     alike(own.wire, "root", root)
@@ -228,7 +228,7 @@ def _first_difference(mine: list[tuple[str, str]], theirs: list[tuple[str, str]]
 @torch.no_grad()
 def copy_from_root(tensors: Iterable[Tensor], comm: MPI.Comm | None, root: int) -> None:
     """Give every rank the root's tensors, which have been compared."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     own = channel(comm)
     for batch in batches(tensors):

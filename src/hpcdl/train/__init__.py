@@ -7,18 +7,18 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from hpcdl.train.averaged import Elastic, Federated, Local, Pairs
     from hpcdl.train.callbacks import Callback
+    from hpcdl.train.classes.averaged import Elastic, Federated, Local, Pairs
+    from hpcdl.train.classes.pipelined import Pipelined
+    from hpcdl.train.classes.served import BackupWorkers, ParameterServer
+    from hpcdl.train.classes.synchronous import Synchronous
+    from hpcdl.train.classes.trainer import Trainer
     from hpcdl.train.config import ConfigError, TrainConfig
+    from hpcdl.train.config.recipe import Recipe
     from hpcdl.train.loop import Result, Run, fit
-    from hpcdl.train.pipelined import Pipelined
     from hpcdl.train.progress import StepResult
-    from hpcdl.train.recipe import Recipe
-    from hpcdl.train.served import BackupWorkers, ParameterServer
     from hpcdl.train.strategies.base import State, Strategy
-    from hpcdl.train.synchronous import Synchronous
-    from hpcdl.train.task import Task, read
-    from hpcdl.train.trainer import Trainer
+    from hpcdl.train.task.definition import Task, read
 
 __all__ = [
     "MODES",
@@ -58,15 +58,15 @@ MODES = {
 """The `Trainer` subclass of each mode that has one, by the name of --mode. `fit` runs all modes, also diloco."""
 
 _MODULES = {
-    **dict(where.split(".")[::-1] for where in MODES.values()),
+    **{name: f"classes.{module}" for module, name in (where.split(".") for where in MODES.values())},
     **dict.fromkeys(("ConfigError", "TrainConfig"), "config"),
     **dict.fromkeys(("Result", "Run", "fit"), "loop"),
     **dict.fromkeys(("Task", "read"), "task"),
     **dict.fromkeys(("State", "Strategy"), "strategies.base"),
     "Callback": "callbacks",
-    "Recipe": "recipe",
+    "Recipe": "config.recipe",
     "StepResult": "progress",
-    "Trainer": "trainer",
+    "Trainer": "classes.trainer",
 }
 
 

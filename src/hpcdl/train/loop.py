@@ -14,15 +14,20 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
+from hpcdl.comm.errors import together
 from hpcdl.logs import logger
-from hpcdl.ranks.verdict import together
-from hpcdl.train import state
 from hpcdl.train.callbacks import Callback, Output, built_in
+from hpcdl.train.checkpoint import state
+from hpcdl.train.checkpoint.description import describe_run
+from hpcdl.train.config.recipe import momentum_of
 from hpcdl.train.data.shards import unite_shards
-from hpcdl.train.description import describe_run
-from hpcdl.train.group import CommGroup
-from hpcdl.train.optimizers import hyperparameters
-from hpcdl.train.placement import (
+from hpcdl.train.evaluation.trial import check_evaluation
+from hpcdl.train.migrations.released import continued, resumes_released
+from hpcdl.train.optim.optimizers import hyperparameters
+from hpcdl.train.optim.schedulers import after_evaluation
+from hpcdl.train.progress import Figures, Meter, Progress, StepResult
+from hpcdl.train.ranks.group import CommGroup
+from hpcdl.train.ranks.placement import (
     AUTO,
     open_device,
     place_model,
@@ -30,14 +35,9 @@ from hpcdl.train.placement import (
     report_idle_gpus,
     use_deterministic_kernels,
 )
-from hpcdl.train.progress import Figures, Meter, Progress, StepResult
-from hpcdl.train.randomness import separate_streams
-from hpcdl.train.recipe import momentum_of
-from hpcdl.train.released import continued, resumes_released
-from hpcdl.train.schedulers import after_evaluation
-from hpcdl.train.task import Task, told
-from hpcdl.train.training_mode import frozen_modules
-from hpcdl.train.trial import check_evaluation
+from hpcdl.train.ranks.randomness import separate_streams
+from hpcdl.train.task.definition import Task, told
+from hpcdl.train.task.training_mode import frozen_modules
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -18,8 +18,6 @@ import numpy as np
 
 import hpcdl
 from hpcdl.arrays.host import INTEGERS
-from hpcdl.choosing.table import mpi
-from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, same, unwritable, versions
 from hpcdl.cli.arguments import OWN, count, duration, named, parse_bytes
 from hpcdl.cli.bench import routes
@@ -33,8 +31,10 @@ from hpcdl.cli.bench.report import as_json, label, lines, plot
 from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.plots import cannot_plot
+from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
-from hpcdl.ranks.waits import watched
+from hpcdl.tuning.table import mpi
+from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI

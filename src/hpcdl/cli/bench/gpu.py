@@ -13,11 +13,11 @@ import numpy as np
 import hpcdl
 from hpcdl.arrays.device import Device, device_of
 from hpcdl.arrays.host import Array
-from hpcdl.choosing.units import show_bytes
 from hpcdl.cli.agreed import Refused, in_a_line, refuse_if
-from hpcdl.ranks.cuda import awareness
-from hpcdl.ranks.verdict import any_problem
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.cuda import awareness
+from hpcdl.comm.errors import any_problem
+from hpcdl.comm.waits import watched
+from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -64,7 +64,7 @@ def has_driver(comm: MPI.Intracomm) -> bool:
 
 def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
     """Take a GPU by local rank, through the first library that works on all ranks. Else raise Refused on all."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     own, problems = channel(comm), []
     for library in allowed:
@@ -162,8 +162,8 @@ def uses_nccl(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
 
 def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
     """Make a call, and return whether such calls go by CUDA IPC: all ranks offer it, and it has passed its check."""
-    from hpcdl.ranks.channel import channel
-    from hpcdl.running import ipc
+    from hpcdl.comm.channel import channel
+    from hpcdl.runtime import ipc
 
     hpcdl.allreduce(gpu.empty(1, dtype), comm, algorithm="ring")
     return all(watched(comm).allgather(ipc.offer(channel(comm), gpu.device) is not None and ipc.works(comm)))

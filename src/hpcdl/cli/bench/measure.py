@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl.arrays.host import HALVES
-from hpcdl.ranks.waits import waiting, watched
+from hpcdl.comm.waits import waiting, watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -12,7 +12,7 @@ from hpcdl.arrays.host import Array
 from hpcdl.cli.agreed import Refused, in_a_line, refuse_if
 from hpcdl.cli.bench.gpu import Gpu, sharing
 from hpcdl.cli.bench.peer import TORCH_OPS, process_group
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI

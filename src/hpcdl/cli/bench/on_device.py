@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import hpcdl
 from hpcdl.arrays.vector import family
-from hpcdl.choosing.model import Shape, serves
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.bench.compete import NATIVE, OUT_OF_PLACE, Asked, Name, Row, our_call, rows
 from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
-from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.waits import watched
+from hpcdl.tuning.model import Shape, serves
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -46,7 +46,7 @@ def begin_on_device(
     comm: MPI.Intracomm, gpu: Gpu, asked: Asked, stack: ExitStack, *, needs_nccl: bool
 ) -> tuple[Row, Nccl | None]:
     """Connect NCCL if it is asked for and can be had. Return the lines for the header, and NCCL."""
-    from hpcdl.running import routes
+    from hpcdl.runtime import routes
 
     header, peer = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}, None
     hpcdl.allreduce(gpu.empty(1, asked.dtype), comm)  # which tries NCCL
@@ -87,7 +87,7 @@ class Mirrored:
 
 def compete_on_device(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, peer: Nccl | None = None) -> list[Row]:
     """Time all competitors at one size, in turns, on the same device arrays."""
-    from hpcdl.running import routes
+    from hpcdl.runtime import routes
 
     routes.stay_quiet()
     contents = Contents(comm, nbytes, asked.dtype, asked.op)

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcdl.cli.agreed import in_a_line, refuse_if
 from hpcdl.cli.bench.measure import NumPyArray
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -27,8 +27,8 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
     """Make torch.distributed's default process group of the same ranks, which meet at a store of rank 0."""
     from torch import distributed
 
-    from hpcdl.run.environment import reachable
-    from hpcdl.run.store import listening_descriptor
+    from hpcdl.launch.environment import reachable
+    from hpcdl.launch.store import listening_descriptor
 
     host, store = reachable(comm), None
     meet = distributed.TCPStore  # type: ignore[attr-defined]

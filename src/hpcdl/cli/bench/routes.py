@@ -12,7 +12,6 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import OPS, TYPES
-from hpcdl.choosing.units import columns, show_bytes
 from hpcdl.cli.agreed import Refused, rest
 from hpcdl.cli.arguments import named
 from hpcdl.cli.bench.compete import Asked, Name, Row, rows
@@ -20,14 +19,15 @@ from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
 from hpcdl.cli.bench.measure import Contents, timed
 from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
 from hpcdl.cli.bench.report import shown
-from hpcdl.ranks.cuda import awareness
-from hpcdl.ranks.verdict import any_problem
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.cuda import awareness
+from hpcdl.comm.errors import any_problem
+from hpcdl.comm.waits import watched
+from hpcdl.tuning.units import columns, show_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.running.plan import Plan
+    from hpcdl.runtime.plan import Plan
 
 ROUTES = ("staged", "device pointers", "CUDA IPC", "NCCL")
 BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
@@ -47,7 +47,7 @@ def gpus_of(comm: MPI.Intracomm, asked: Asked) -> tuple[list[Gpu], list[str]]:
 
 def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
     """Return the ranks that measure together, by what they show."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     nodes = channel(comm).nodes
     pair = next((node[:2] for node in nodes if len(node) > 1), None)
@@ -58,7 +58,7 @@ def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
 
 @contextmanager
 def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
-    from hpcdl.running import ipc, routes
+    from hpcdl.runtime import ipc, routes
 
     routes.stay_quiet()
     before = settings.CUDA_AWARE
@@ -72,8 +72,8 @@ def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
 
 def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:
     """Return a planned all-reduce that takes this route on all ranks, or why there is none."""
-    from hpcdl.ranks.channel import channel
-    from hpcdl.running import routes
+    from hpcdl.comm.channel import channel
+    from hpcdl.runtime import routes
 
     with _forced(comm, route):
         plan: Plan = hpcdl.plan_allreduce(x, comm, **options)  # type: ignore[arg-type]
@@ -92,7 +92,7 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
 
 def compete_on_routes(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, missing: dict[str, str]) -> list[Row]:
     """Time all routes at one size, in turns. `missing` gets the reason for each that cannot be had."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     contents = Contents(comm, nbytes, asked.dtype, asked.op)
     x = Mirrored(gpu, contents)

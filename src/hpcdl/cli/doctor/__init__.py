@@ -17,9 +17,9 @@ from hpcdl.cli.doctor import devices, launch, node, probe, routes, settings, sta
 from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, as_json, as_text, merged, several, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
-from hpcdl.ranks.launch import TORCHRUN, classify, contradiction
-from hpcdl.ranks.nodes import group_by, parse_nodes
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.launch import TORCHRUN, classify, contradiction
+from hpcdl.comm.nodes import group_by, parse_nodes
+from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -153,7 +153,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
 
 def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
     """What is gathered of this one."""
-    from hpcdl.ranks.memory import label
+    from hpcdl.comm.memory import label
 
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)]
     alike = {"MPI": mpi, **versions()} | {
@@ -164,7 +164,7 @@ def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
 
 def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) -> tuple[str, str] | None:
     """Why a node's ranks share no memory, and which ranks of a host cannot; None if it cannot be tried."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
     from hpcdl.settings import NODES
 
     wrong = False

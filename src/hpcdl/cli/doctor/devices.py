@@ -107,7 +107,7 @@ def with_cupy() -> dict[str, Any]:
 def with_nccl() -> dict[str, Any]:
     """The version of NCCL, or why it does not load and the remedy."""
     from hpcdl.arrays import nccl
-    from hpcdl.running.routes import remedy
+    from hpcdl.runtime.routes import remedy
 
     try:
         return {"version": nccl.version()}
@@ -125,7 +125,7 @@ def about_mpi() -> dict[str, Any]:
     # With MPI started: Open MPI looks for its accelerators then.
     from mpi4py import MPI
 
-    from hpcdl.ranks.cuda import Awareness, awareness
+    from hpcdl.comm.cuda import Awareness, awareness
 
     rocm = os.path.exists("/dev/kfd") and not os.path.exists("/dev/nvidiactl")
     return (awareness(rocm) if MPI.Is_initialized() else Awareness(False, "MPI has not started"))._asdict()

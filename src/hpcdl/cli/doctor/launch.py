@@ -13,7 +13,7 @@ from pathlib import Path
 
 from hpcdl.cli.agreed import versions
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
-from hpcdl.ranks.launch import (
+from hpcdl.comm.launch import (
     HYDRA,
     INTEL,
     LAUNCHERS,

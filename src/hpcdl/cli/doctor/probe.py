@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpcdl.choosing.units import show_seconds
 from hpcdl.cli.agreed import rest
 from hpcdl.cli.doctor.report import NOTE, OK, WARNING, Finding
-from hpcdl.ranks.waits import waiting_for
+from hpcdl.comm.waits import waiting_for
+from hpcdl.tuning.units import show_seconds
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcdl.cli.doctor.report import ERROR, OK, WARNING, Finding
 from hpcdl.cli.doctor.watch import Child
-from hpcdl.ranks.waits import watched
+from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -39,7 +39,7 @@ def about_routes(comm: MPI.Intracomm, library: str, own: Child) -> Iterator[Find
     from hpcdl.cli.bench.gpu import find_gpu
     from hpcdl.cli.bench.routes import plan_on
     from hpcdl.cli.selftest.cases import put, read
-    from hpcdl.running import routes
+    from hpcdl.runtime import routes
 
     own.tell(f"starting {library} on a GPU")
     gpu, findings = find_gpu(comm, (library,), "float32"), []

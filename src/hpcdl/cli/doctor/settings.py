@@ -22,7 +22,7 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
             name = str(error).partition("=")[0]
             yield Finding(ERROR, "settings", str(error), "hpcdl refuses to start with it", f"unset {name}")
             del os.environ[name]
-    from hpcdl.watching.addresses import addresses
+    from hpcdl.diagnostics.addresses import addresses
 
     try:
         addresses()
@@ -63,7 +63,7 @@ def about_torch(contradictions: Sequence[str | None]) -> Iterator[Finding]:
 
 def about_tuning() -> Iterator[Finding]:
     """Which table `auto` goes by."""
-    from hpcdl.choosing import table as tuning
+    from hpcdl.tuning import table as tuning
 
     none = "no table: auto uses built-in costs; mpiexec -n 4 hpcdl tune measures"
     yield Finding(OK, "tuning", str(tuning.known() or none))

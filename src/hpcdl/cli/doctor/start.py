@@ -15,7 +15,7 @@ from hpcdl.cli.doctor.launch import launcher_for
 from hpcdl.cli.doctor.node import MIB, MORE_SHM, SHM
 from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text
 from hpcdl.cli.doctor.watch import STARTED, Child, End
-from hpcdl.ranks.launch import LAUNCHERS, Launch, classify
+from hpcdl.comm.launch import LAUNCHERS, Launch, classify
 
 
 def start_mpi(own: Child) -> None:

@@ -17,7 +17,6 @@ import numpy as np
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import TYPES
-from hpcdl.choosing.units import columns
 from hpcdl.cli.agreed import Refused, begin, same
 from hpcdl.cli.arguments import duration
 from hpcdl.cli.bench import names, surroundings
@@ -25,9 +24,10 @@ from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.selftest import cases
 from hpcdl.cli.selftest.cases import Case, Finding, Here, Shelf
+from hpcdl.comm.pending import keep_alive
+from hpcdl.comm.waits import waiting, watched
 from hpcdl.logs import logger
-from hpcdl.ranks.pending import keep_alive
-from hpcdl.ranks.waits import waiting, watched
+from hpcdl.tuning.units import columns
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -130,7 +130,7 @@ def nbytes(case: Case) -> int:
 
 def what_is_here(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
     """The layouts that all ranks can try, and their nodes."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     every = watched(comm).allgather(cases.able(words))
     layouts = [each for each in every[0] if all(each in other for other in every)]
@@ -239,7 +239,7 @@ class Limit(threading.Thread):
                 line = f"hpcdl: {self.who}: {case}: {what}; the job is ended. To repeat it: hpcdl selftest --only "
                 sys.stderr.write(f"{line}{case.words()}\n")
                 sys.stderr.flush()
-                from hpcdl.watching.watch import end_job
+                from hpcdl.diagnostics.watch import end_job
 
                 end_job()
                 return

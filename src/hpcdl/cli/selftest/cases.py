@@ -20,8 +20,8 @@ from hpcdl.cli.agreed import in_a_line
 from hpcdl.cli.bench.measure import PERIOD, NumPyArray, combined, drawn
 from hpcdl.collectives import Span
 from hpcdl.collectives.catalogue import FLAT
+from hpcdl.comm.waits import watched
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.ranks.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -10,10 +10,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from hpcdl.choosing.choice import changes, choose_for
-from hpcdl.choosing.model import BUILT_IN, Shape, candidates
-from hpcdl.choosing.table import Table
-from hpcdl.choosing.units import columns, show_bytes, show_seconds
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused, unwritable
 from hpcdl.cli.arguments import OWN, SIZES, list_of, number, number_from_0, parse_bytes, parse_seconds, seed
@@ -21,6 +17,10 @@ from hpcdl.cli.plots import cannot_plot, panels
 from hpcdl.cli.simulate import timers, training
 from hpcdl.collectives import CALM, ScheduleError, TooManyMessages, Trouble
 from hpcdl.collectives.timing.topology import SWITCH
+from hpcdl.tuning.choice import changes, choose_for
+from hpcdl.tuning.model import BUILT_IN, Shape, candidates
+from hpcdl.tuning.table import Table
+from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
 CLUSTERS = [(1,) * 8, (8,) * 8, (1,) * 600, (8,) * 256]
 BYTES = [64 << 10, 25 << 20, 100 << 20]

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from hpcdl.choosing.model import Links, Shape, candidates, inside, predict
 from hpcdl.cli.arguments import named
 from hpcdl.collectives import CALM, Trouble, clock, predicted, proved, radix_schedule, schedule
 from hpcdl.collectives.timing.topology import SWITCH
-from hpcdl.scale import simgrid
+from hpcdl.simulate import simgrid
+from hpcdl.tuning.model import Links, Shape, candidates, inside, predict
 
 Timer: TypeAlias = Callable[[str], Callable[[int], float]]
 """timer(algorithm)(nbytes) is the seconds of an all-reduce."""

@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
-from hpcdl.choosing.units import columns, show_bytes, show_seconds
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, list_of, named, parse_bytes, rate
 from hpcdl.collectives import Link, Topology, clock, predicted
-from hpcdl.scale.architectures import MODELS
-from hpcdl.scale.headline import RUNS, SPEEDS, predict
-from hpcdl.scale.layers import Model, read
-from hpcdl.scale.training import USUAL, Fusion, quickest, train_step
+from hpcdl.simulate.architectures import MODELS
+from hpcdl.simulate.headline import RUNS, SPEEDS, predict
+from hpcdl.simulate.layers import Model, read
+from hpcdl.simulate.training import USUAL, Fusion, quickest, train_step
+from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
 GPUS, BATCH = 2048, 32
 MOST_BATCH, SLOWEST, FASTEST = 10**12, 1e-12, 1e18

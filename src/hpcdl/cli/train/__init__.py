@@ -13,12 +13,12 @@ from hpcdl.cli.train.launch import agreed_request, build, load
 from hpcdl.cli.train.parser import add_arguments
 from hpcdl.cli.train.resolve import provisional
 from hpcdl.cli.train.survive import fit_alone, has_parent, join, run_surviving
+from hpcdl.comm.waits import watched
 from hpcdl.errors import FaultyRankError
 from hpcdl.logs import logger
 from hpcdl.preemption import SIGNALS
-from hpcdl.ranks.waits import watched
 from hpcdl.train.config import SurviveConfig
-from hpcdl.train.fields import ConfigError
+from hpcdl.train.config.fields import ConfigError
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 from mpi4py import MPI
 
 from hpcdl.cli.agreed import rest
+from hpcdl.comm.waits import watched
 from hpcdl.errors import RankFailedError
 from hpcdl.logs import logger
-from hpcdl.ranks.waits import watched
 from hpcdl.torch.exact import ExactGradients
 from hpcdl.torch.learner import Learner
 from hpcdl.train.strategies.exact import ExactStrategy

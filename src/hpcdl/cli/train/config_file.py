@@ -6,7 +6,7 @@ import sys
 from typing import Any
 
 from hpcdl.textfiles import read_text
-from hpcdl.train.fields import ConfigError
+from hpcdl.train.config.fields import ConfigError
 
 MOST_BYTES = 16 << 20
 TASK = "task."

@@ -16,12 +16,12 @@ from hpcdl.cli.agreed import complain
 from hpcdl.cli.launch import terminal
 from hpcdl.logs import logger
 from hpcdl.train.callbacks import Callback
-from hpcdl.train.placement import describe
+from hpcdl.train.ranks.placement import describe
 
 if TYPE_CHECKING:
     from hpcdl.train.loop import Result, Run
     from hpcdl.train.progress import Figures, StepResult
-    from hpcdl.train.strategies.members import Change
+    from hpcdl.train.ranks.members import Change
 
 FORMATS = {
     "lr": ".3g",
@@ -177,7 +177,7 @@ def header(run: Run) -> str:
 
 def _sums(run: Run) -> str:
     """Say what adds up the ranks' numbers, and on GPUs how they travel."""
-    from hpcdl.running import routes
+    from hpcdl.runtime import routes
 
     if run.device.is_host:
         return f"sums by {kernel.describe()}"

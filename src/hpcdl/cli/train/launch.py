@@ -15,21 +15,21 @@ from hpcdl.cli.agreed import Refused, refuse_if
 from hpcdl.cli.train.parser import require_torch
 from hpcdl.cli.train.resolve import Request, provisional, resolve
 from hpcdl.cli.train.words import CommandLine, task_path
+from hpcdl.comm.errors import alike, together
+from hpcdl.comm.launch import cores_per_rank
+from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
-from hpcdl.ranks.launch import cores_per_rank
-from hpcdl.ranks.verdict import alike, together
-from hpcdl.ranks.waits import watched
 from hpcdl.train.config import ConfigError, CustomConfig, ModeConfig, SameResultConfig, TrainConfig
-from hpcdl.train.fields import flag
-from hpcdl.train.task_options import parameters_of, task_options
+from hpcdl.train.config.fields import flag
+from hpcdl.train.task.options import parameters_of, task_options
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.loop import Run
     from hpcdl.train.strategies.base import Strategy
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 MAY_DIFFER = ("log_dir", "data")
 """These may lie elsewhere on each rank. The data is compared by its content."""
@@ -65,8 +65,8 @@ def load(comm: MPI.Intracomm, line: CommandLine, early: Request, threads: int | 
     with together(comm, Refused):
         require_torch()
     from hpcdl.train.loop import prepared
-    from hpcdl.train.released import resumes_released
-    from hpcdl.train.task import load_functions, read
+    from hpcdl.train.migrations.released import resumes_released
+    from hpcdl.train.task.definition import load_functions, read
 
     while True:
         device = _prepare(comm, early.config, threads)
@@ -119,7 +119,7 @@ def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> s
     import torch
 
     from hpcdl.torch.memory import keep_freed_memory
-    from hpcdl.train.placement import open_device, use_deterministic_kernels
+    from hpcdl.train.ranks.placement import open_device, use_deterministic_kernels
 
     is_reproducible = isinstance(config.mode, SameResultConfig)
     cores = cores_per_rank(comm)  # on all ranks, also where the answer is not needed: it is a collective call

@@ -16,11 +16,11 @@ from hpcdl.cli.train.words import OPTIONS, YIELDING, CommandLine, split, task_pa
 from hpcdl.errors import HpcdlError
 from hpcdl.train.config import COMPRESSIONS, MODES, PaceConfig, TrainConfig
 from hpcdl.train.config.compression import PREFIX
+from hpcdl.train.config.fields import SECONDS, SWITCH, Option, flag, options_of
 from hpcdl.train.config.flat import OWNERS, SELECTORS, requirement
-from hpcdl.train.fields import SECONDS, SWITCH, Option, flag, options_of
-from hpcdl.train.recipe import Recipe
-from hpcdl.train.task_options import REQUIRED, TaskOption, task_options
-from hpcdl.train.values import describe
+from hpcdl.train.config.recipe import Recipe
+from hpcdl.train.config.values import describe
+from hpcdl.train.task.options import REQUIRED, TaskOption, task_options
 
 USAGE = "hpcdl train [TASK] [OPTIONS]"
 ABOUT = """\
@@ -159,7 +159,7 @@ def _task_help(line: CommandLine) -> str:
 def options_of_task(path: Path) -> dict[str, TaskOption]:
     """Run a task's file, and return its options. Raise HpcdlError if it is no task, or if torch is missing."""
     require_torch()
-    from hpcdl.train.task import load_functions
+    from hpcdl.train.task.definition import load_functions
 
     return task_options(load_functions(path))
 

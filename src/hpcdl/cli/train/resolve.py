@@ -16,12 +16,12 @@ from hpcdl.cli.train.words import BUILT_IN, OPTIONS, YIELDING, CommandLine
 from hpcdl.survive.faults import Fault
 from hpcdl.train.config import TrainConfig
 from hpcdl.train.config.combinations import check_combinations
+from hpcdl.train.config.fields import SECONDS, SWITCH, ConfigError, Option, TooLargeError, flag
 from hpcdl.train.config.flat import from_options
 from hpcdl.train.config.modes import FAULTS
-from hpcdl.train.fields import SECONDS, SWITCH, ConfigError, Option, TooLargeError, flag
-from hpcdl.train.recipe import DECAYS
-from hpcdl.train.task_options import REQUIRED, TaskOption, check_names
-from hpcdl.train.values import Words, convert, shown
+from hpcdl.train.config.recipe import DECAYS
+from hpcdl.train.config.values import Words, convert, shown
+from hpcdl.train.task.options import REQUIRED, TaskOption, check_names
 
 OURS = "hpcdl."
 """An option with this prefix is hpcdl's, even if the task has one of that name."""

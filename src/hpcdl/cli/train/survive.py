@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from hpcdl.cli.train.words import CommandLine
     from hpcdl.train.loop import Run
     from hpcdl.train.strategies.survive import AmongSurvivors
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 def has_parent() -> bool:

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import hpcdl
+from hpcdl.train.config.fields import FILE, SWITCH, Option
 from hpcdl.train.config.flat import OPTIONS as RUN_OPTIONS
-from hpcdl.train.fields import FILE, SWITCH, Option
-from hpcdl.train.values import BOOLEANS, Words
+from hpcdl.train.config.values import BOOLEANS, Words
 
 TASKS = Path(hpcdl.__file__).parent / "tasks"
 BUILT_IN = ("digits", "text")

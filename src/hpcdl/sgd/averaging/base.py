@@ -10,9 +10,9 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from hpcdl.comm.errors import alike, together
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.compress.wire import Wire
-from hpcdl.ranks.verdict import alike, together
 from hpcdl.sgd.models import check_shards, shards_state, whole_tensors_of
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.local_shards import local, require_same_parts, reshard
@@ -22,7 +22,7 @@ from hpcdl.torch.versions import VERSION, version_of
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.ranks.meeting import Awaited
+    from hpcdl.comm.meeting import Awaited
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
@@ -62,7 +62,7 @@ class Averaging:
     def __init__(
         self, model: nn.Module, comm: MPI.Intracomm | None, *, every: int, algorithm: str = "auto", **settings: Any
     ) -> None:
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         self._own = channel(comm)
         self.model, self.comm, self.every, self.algorithm = model, comm, every, algorithm
@@ -103,8 +103,8 @@ class Averaging:
 
     def _come(self, what: str) -> dict[str, Tensor]:
         """Have all ranks come for the same, with as many steps behind them and the same model; what is averaged."""
-        from hpcdl.ranks.agreement import agree
-        from hpcdl.running.plan import finish
+        from hpcdl.comm.agreement import agree
+        from hpcdl.runtime.plan import finish
 
         tensors, digest = self._averaged()
         call = f"{type(self).__name__}: {what} after {self.steps} steps, of {len(tensors)} tensors"
@@ -113,7 +113,7 @@ class Averaging:
 
     def _wait(self, awaited: Awaited) -> None:
         """Wait for the other ranks."""
-        from hpcdl.running.plan import wait
+        from hpcdl.runtime.plan import wait
 
         wait(awaited)
 
@@ -182,7 +182,7 @@ class CompressedAveraging(Averaging):
         wire_dtype: torch.dtype | None = None,
         **settings: Any,
     ) -> None:
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         with together(channel(comm).wire, ValueError):
             self.compression = UpdateCompression.of(compress, wire_dtype, settings.get("algorithm"))

@@ -11,16 +11,16 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
 from hpcdl.compress.updates import Compress
+from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import MismatchError, RankEndedError
 from hpcdl.sgd.averaging.base import CompressedAveraging, difference, parameters_in
 from hpcdl.sgd.averaging.pairs import matching
 from hpcdl.sgd.pace import until
-from hpcdl.watching.record import ENDED, About, begin, now
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.ranks.meeting import Awaited
+    from hpcdl.comm.meeting import Awaited
 
 PATIENT_S = 1.0
 """Then a partner that has not come is suspected to have ended."""
@@ -53,7 +53,7 @@ class Gossip(CompressedAveraging):
         compress: Compress = None,
         wire_dtype: torch.dtype | None = None,
     ) -> None:
-        from hpcdl.ranks.channel import PLAIN
+        from hpcdl.comm.channel import PLAIN
 
         self.seed, self._tag = seed, PLAIN + 4
         super().__init__(model, comm, every=every, seed=seed, compress=compress, wire_dtype=wire_dtype)

@@ -8,11 +8,11 @@ from typing import TypeVar
 
 from mpi4py import MPI
 
+from hpcdl.comm.channel import channel
+from hpcdl.comm.jobs import Jobs
+from hpcdl.comm.progress import engine, has_threads
+from hpcdl.comm.waits import watched
 from hpcdl.logs import warn
-from hpcdl.ranks.channel import channel
-from hpcdl.ranks.jobs import Jobs
-from hpcdl.ranks.progress import engine, has_threads
-from hpcdl.ranks.waits import watched
 
 T = TypeVar("T")
 

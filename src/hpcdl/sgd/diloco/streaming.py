@@ -79,7 +79,7 @@ class DiLoCo(Averaging):
         wire_dtype: torch.dtype | None = None,
         algorithm: str = "auto",
     ) -> None:
-        from hpcdl.ranks.verdict import together
+        from hpcdl.comm.errors import together
         from hpcdl.sgd.diloco.background import background_of
 
         self._background = background_of(comm)
@@ -164,8 +164,8 @@ class DiLoCo(Averaging):
         self, call: str, sent: dict[str, Tensor], trained: dict[str, torch.dtype], earlier: Future[None] | None
     ) -> None:
         """Update a fragment's outer state, which nobody else touches meanwhile. Remove from `sent` what is constant."""
-        from hpcdl.ranks.agreement import agree
-        from hpcdl.running.plan import finish
+        from hpcdl.comm.agreement import agree
+        from hpcdl.runtime.plan import finish
 
         if earlier is not None:
             earlier.result()  # after an error the other ranks may not come

@@ -12,8 +12,8 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from hpcdl.comm.errors import alike, together
 from hpcdl.errors import FaultyRankError, HpcdlError
-from hpcdl.ranks.verdict import alike, together
 from hpcdl.sgd.averaging.base import tensors_of
 from hpcdl.sgd.federated.clients import Numbers, play
 from hpcdl.sgd.federated.rounds import FederatedAveraging, Work, change_of

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.errors import alike, together
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
-from hpcdl.ranks.verdict import alike, together
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
 from hpcdl.sgd.federated.clients import Numbers, asked, batches, dropped, play
 from hpcdl.sgd.federated.uploads import Uploads
@@ -106,7 +106,7 @@ class FederatedAveraging:
         **learning: Any,
     ) -> None:
         """`learning` are further options of each client's `Learner`, such as `clip_norm`."""
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         own = channel(comm)
         with together(own.wire, ValueError):

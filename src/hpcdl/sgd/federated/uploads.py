@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.waits import waiting
 from hpcdl.compress.updates import UpdateCompression, on_host
 from hpcdl.compress.wire import Wire
-from hpcdl.ranks.waits import waiting
 from hpcdl.sgd.federated.clients import play
 from hpcdl.torch.grouped import grouped_allreduce
 

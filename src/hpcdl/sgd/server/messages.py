@@ -17,9 +17,9 @@ from mpi4py.util import pkl5
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.pending import keep_alive, release_completed
+from hpcdl.comm.waits import waiting, waiting_for
 from hpcdl.errors import RankFailedError
-from hpcdl.ranks.pending import keep_alive, release_completed
-from hpcdl.ranks.waits import waiting, waiting_for
 from hpcdl.sgd.pace import until
 from hpcdl.torch.objects import as_bytes
 

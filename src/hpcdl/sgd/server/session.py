@@ -11,9 +11,9 @@ import torch
 from mpi4py import MPI
 from torch import nn
 
+from hpcdl.comm.errors import alike, together
+from hpcdl.comm.waits import waiting
 from hpcdl.compress.updates import UpdateCompression
-from hpcdl.ranks.verdict import alike, together
-from hpcdl.ranks.waits import waiting
 from hpcdl.sgd.server.first import First
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import Header, Kind, Line, Parting, broadcast, server_lost

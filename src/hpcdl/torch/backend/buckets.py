@@ -17,11 +17,11 @@ from typing import Any
 from mpi4py import MPI
 from torch import Tensor
 
-from hpcdl.ranks.channel import Channel
-from hpcdl.ranks.memory import ANNOUNCED_BYTES, announced_by, exchange, first_problem, lent, mapped, opened, unsupported
-from hpcdl.running.plan import Steps
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.memory import ANNOUNCED_BYTES, announced_by, exchange, first_problem, lent, mapped, opened, unsupported
+from hpcdl.diagnostics.record import copied
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.private import moved
-from hpcdl.watching.record import copied
 
 MOVED_BYTES = 1 << 20
 """Shorter buckets stay: a file of each rank's would not pay."""

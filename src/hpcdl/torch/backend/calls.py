@@ -13,15 +13,15 @@ from torch import Tensor
 from torch.distributed import ReduceOp
 
 from hpcdl.arrays.host import TYPES
+from hpcdl.diagnostics.record import Operation
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.running.call import Asked, steps
-from hpcdl.running.plan import Steps
+from hpcdl.runtime.call import Asked, steps
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import moves
 from hpcdl.torch.backend.buckets import mover
 from hpcdl.torch.backend.flat import Flat, put
 from hpcdl.torch.backend.moves import kind_of
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.watching.record import Operation
 
 # Compared one by one: a ReduceOp is equal to one of its kinds, and is found neither in a tuple nor in a dictionary.
 OPS = [

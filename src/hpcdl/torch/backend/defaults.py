@@ -11,12 +11,12 @@ from mpi4py import MPI
 from torch.distributed import DistBackendError
 
 import hpcdl
+from hpcdl.comm.launch import started_alone
+from hpcdl.diagnostics.addresses import is_one_node
 from hpcdl.errors import HpcdlError
-from hpcdl.ranks.launch import started_alone
-from hpcdl.run.environment import master, rank_variables
-from hpcdl.run.store import confine
+from hpcdl.launch.environment import master, rank_variables
+from hpcdl.launch.store import confine
 from hpcdl.torch.backend.start import check_numbers
-from hpcdl.watching.addresses import is_one_node
 
 NAP_S = 1e-3
 

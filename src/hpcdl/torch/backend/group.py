@@ -18,8 +18,10 @@ from torch import Tensor
 from torch import distributed as dist
 from torch._C._distributed_c10d import AllgatherOptions
 
-from hpcdl.ranks.agreement import agree
-from hpcdl.running.plan import Steps
+from hpcdl.comm.agreement import agree
+from hpcdl.diagnostics import watch
+from hpcdl.diagnostics.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
 from hpcdl.torch.backend.named import NamedGroup
@@ -28,8 +30,6 @@ from hpcdl.torch.backend.progress import Health, Lane, MessageTask, Task
 from hpcdl.torch.backend.steps import Start, together
 from hpcdl.torch.backend.work import GroupWork, ReceiveWork, Together
 from hpcdl.torch.private import called_by_ddp, never_compiled, profiled
-from hpcdl.watching import watch
-from hpcdl.watching.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
 
 CLOSED = "this process group was destroyed"
 

@@ -9,8 +9,8 @@ from mpi4py import MPI
 
 from hpcdl.arrays.pinned import SLAB_BYTES, Pool
 from hpcdl.arrays.vector import TORCH
-from hpcdl.ranks.cuda import mpi_reads_devices
-from hpcdl.running.plan import Steps
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.steps import caught_up

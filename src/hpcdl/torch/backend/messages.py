@@ -11,12 +11,12 @@ from mpi4py import MPI
 from torch import Tensor
 from torch.distributed import DistBackendError
 
-from hpcdl.ranks.channel import held
-from hpcdl.running.plan import Steps
+from hpcdl.comm.channel import held
+from hpcdl.diagnostics.record import traffic
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat
 from hpcdl.torch.backend.mailbox import mailbox_of
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.watching.record import traffic
 
 MESSAGE_BYTES = 1 << 30
 """Longer ones are cut: MPI counts may be C ints."""

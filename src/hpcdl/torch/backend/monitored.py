@@ -11,11 +11,11 @@ import numpy as np
 from mpi4py import MPI
 from torch import distributed as dist
 
-from hpcdl.ranks.channel import PLAIN
-from hpcdl.ranks.pending import keep_alive
+from hpcdl.comm.channel import PLAIN
+from hpcdl.comm.pending import keep_alive
+from hpcdl.diagnostics import watch
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.progress import Pause
-from hpcdl.watching import watch
 
 CAME, VERDICT = PLAIN + 2, PLAIN + 3
 TEXT_BYTES = 1024

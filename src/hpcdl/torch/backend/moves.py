@@ -12,13 +12,13 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from hpcdl.comm.agreement import agree
+from hpcdl.diagnostics.record import ABOUT, About, Operation
 from hpcdl.kernel import overlap
-from hpcdl.ranks.agreement import agree
-from hpcdl.running import uneven
-from hpcdl.running.plan import Steps
+from hpcdl.runtime import uneven
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat, adjoining, put
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.watching.record import ABOUT, About, Operation
 
 
 def exchange(

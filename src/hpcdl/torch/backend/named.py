@@ -11,7 +11,7 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl import collectives
-from hpcdl.ranks.channel import Channel, channel
+from hpcdl.comm.channel import Channel, channel
 from hpcdl.torch.private import never_compiled
 
 if TYPE_CHECKING:

@@ -20,13 +20,13 @@ from typing import Any
 from torch.distributed import DistBackendError
 
 from hpcdl.arrays.device import Device
+from hpcdl.comm.meeting import NAP_S, PATIENCE_S, Awaited, Queued
+from hpcdl.comm.progress import drive_all, engine, in_flight
+from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NEEDED, WAITS, Operation, need, now
 from hpcdl.errors import MismatchError
-from hpcdl.ranks.meeting import NAP_S, PATIENCE_S, Awaited, Queued
-from hpcdl.ranks.progress import drive_all, engine, in_flight
-from hpcdl.running.plan import Steps, Work
+from hpcdl.runtime.plan import Steps, Work
 from hpcdl.torch.backend.steps import any_gpu_in_use, on_devices
 from hpcdl.torch.private import without_dispatch_modes
-from hpcdl.watching.record import ABOUT, BEGAN, ENDED, NEEDED, WAITS, Operation, need, now
 
 
 @dataclass

@@ -8,14 +8,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpcdl.diagnostics.record import Operation
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.running.plan import Steps
-from hpcdl.running.uneven import allgatherv
+from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.uneven import allgatherv
 from hpcdl.torch.backend.calls import op_of, run, scaled
 from hpcdl.torch.backend.flat import Flat
 from hpcdl.torch.backend.moves import agreed, name_of
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.watching.record import Operation
 
 
 def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation) -> Steps:

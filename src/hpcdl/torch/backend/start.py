@@ -8,14 +8,14 @@ from zlib import crc32
 
 from mpi4py import MPI
 
+from hpcdl.comm.launch import right_launcher, under_launcher
+from hpcdl.comm.waits import waiting_for
+from hpcdl.diagnostics.ends import take_others_along
 from hpcdl.errors import HpcdlError
-from hpcdl.ranks.launch import right_launcher, under_launcher
-from hpcdl.ranks.waits import waiting_for
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.backend.rendezvous import keep_serving, meet
 from hpcdl.torch.private import other_backends
-from hpcdl.watching.ends import take_others_along
 
 
 def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:

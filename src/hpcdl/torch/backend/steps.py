@@ -9,10 +9,10 @@ import torch
 
 from hpcdl.arrays.device import Device, Event
 from hpcdl.arrays.handoff import Handoff
-from hpcdl.ranks.agreement import agree
-from hpcdl.running.plan import Steps
+from hpcdl.comm.agreement import agree
+from hpcdl.diagnostics.record import NUMBER, Operation
+from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.watching.record import NUMBER, Operation
 
 Start: TypeAlias = Callable[[Operation], Steps]
 

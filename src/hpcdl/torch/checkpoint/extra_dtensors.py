@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from hpcdl.ranks.verdict import together
+from hpcdl.comm.errors import together
 from hpcdl.torch.checkpoint.dtensors import is_spread
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.lazy import Shard, allocated, read_into

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.ranks.verdict import together
+from hpcdl.comm.errors import together
 from hpcdl.torch.checkpoint.files import GATHERED, SHARED, CheckpointError, rank_file, read_manifest, verify
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
-from hpcdl.ranks.verdict import together
-from hpcdl.ranks.waits import waiting
+from hpcdl.comm.errors import together
+from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, spread
 from hpcdl.torch.checkpoint.files import SHARED, CheckpointError

@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.errors import alike, together
+from hpcdl.comm.waits import waiting
 from hpcdl.logs import warn
-from hpcdl.ranks.verdict import alike, together
-from hpcdl.ranks.waits import waiting
 from hpcdl.torch.checkpoint.dtensors import with_torch
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, with_dtensors
 from hpcdl.torch.checkpoint.files import GATHERED, MANIFEST, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
@@ -98,7 +98,7 @@ def load_checkpoint(
 
 def read_newest(folder: str | Path, per_rank: bool | None, comm: MPI.Comm | None) -> Content | None:
     """Read the newest complete checkpoint, or the named one, without loading it; None if there is none. Collective."""
-    from hpcdl.ranks.channel import channel  # starts MPI
+    from hpcdl.comm.channel import channel  # starts MPI
 
     wire, folder = channel(comm).wire, Path(folder)
     alike(wire, "per_rank", per_rank, CheckpointError)
@@ -115,7 +115,7 @@ def read_newest(folder: str | Path, per_rank: bool | None, comm: MPI.Comm | None
 
 def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None) -> Checkpoint:
     """Load what `read_newest` has read into the model, optimizer, scheduler and scaler. A collective call."""
-    from hpcdl.ranks.channel import channel  # starts MPI
+    from hpcdl.comm.channel import channel  # starts MPI
 
     wire, saved = channel(comm).wire, content.parts
     # The model is the last to change, as it alone cannot refuse its state any more.

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpcdl.ranks.verdict import together
+from hpcdl.comm.errors import together
 from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync
 from hpcdl.torch.checkpoint.folder import complete_in, folder_of, is_abandoned, numbered, numbers_in, remove
 from hpcdl.torch.checkpoint.integrity import is_intact

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.errors import alike, together
 from hpcdl.logs import warn
-from hpcdl.ranks.verdict import alike, together
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, with_torch
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
@@ -72,7 +72,7 @@ def save_checkpoint(
     ranks of its mesh must pass, is saved whole and comes back sharded, on any number of ranks. If a rank fails, all
     raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are as they were.
     """
-    from hpcdl.ranks.channel import channel  # starts MPI
+    from hpcdl.comm.channel import channel  # starts MPI
 
     wire, folder = channel(comm).wire, Path(folder)
     first = wire.rank == 0

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from hpcdl.arrays.device import HOST
 from hpcdl.arrays.torch import lent
-from hpcdl.ranks.verdict import together
-from hpcdl.ranks.waits import waiting
+from hpcdl.comm.errors import together
+from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import SHARED, CheckpointError, shard_file
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, Shard, chunks_of, mapped, open_tensors

@@ -26,7 +26,7 @@ from hpcdl.torch.memory import empty
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.running.plan import Work
+    from hpcdl.runtime.plan import Work
 
 STARTED, CHANGED = 1, 2
 MOST_MISSES = 3
@@ -55,7 +55,7 @@ class Ahead:
 
     def arrived(self, number: int) -> None:
         """Note a gradient. Send its bucket once all parameters have had as many as before the last step."""
-        from hpcdl.ranks.progress import engine, poll
+        from hpcdl.comm.progress import engine, poll
 
         self._overlap.count(number)
         if self._present is None and self._overlap.counts[number] == self._overlap.expected[number]:
@@ -87,7 +87,7 @@ class Ahead:
 
     def finish(self, *, keep: bool = True) -> list[Bucket]:
         """Give the buckets the results that still hold, and return the other buckets (a collective call)."""
-        from hpcdl.ranks.progress import engine
+        from hpcdl.comm.progress import engine
 
         said = np.zeros(len(self._buckets) + 1, np.uint8)
         states, said[-1] = said[:-1], self._present is not None

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from hpcdl.arrays.device import device_of
+from hpcdl.comm.errors import alike, together
+from hpcdl.comm.launch import under_launcher
 from hpcdl.errors import HpcdlError
-from hpcdl.ranks.launch import under_launcher
-from hpcdl.ranks.verdict import alike, together
 from hpcdl.torch.objects import Named
 from hpcdl.torch.optim.scaler import GradScaler
 
@@ -25,7 +25,7 @@ OF_TORCH = ("process_group", "device_mesh", "mixed_precision", "init_sync", "che
 
 def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], unknown: Mapping[str, Any]) -> None:
     """Raise the same error on all ranks if an argument is wrong on any."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     _check_launch()
     wire = channel(comm).wire

@@ -8,8 +8,8 @@ from zlib import crc32
 from torch import Tensor
 
 from hpcdl.arrays.handoff import stream_ordered
+from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.ranks.waits import watched
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.objects import copy_from_root, kinds_of, tensor_problem
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from hpcdl.comm.cores import usable_cores
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
-from hpcdl.ranks.cores import usable_cores
 
 if TYPE_CHECKING:
     from mpi4py import MPI

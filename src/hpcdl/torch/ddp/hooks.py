@@ -12,13 +12,13 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.collectives.catalogue import resolve
-from hpcdl.running.signature import preferred
+from hpcdl.runtime.signature import preferred
 from hpcdl.torch.ddp.buckets import Bucket
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.running.plan import Plan
+    from hpcdl.runtime.plan import Plan
 
 Hook: TypeAlias = Callable[[Bucket], object]
 """Replaces a bucket's gradients, in place, by their sum or mean over the ranks; called in the order of the buckets."""
@@ -142,8 +142,8 @@ def short(
 
     A named schedule runs among all ranks, or with by_node between the nodes, and rounds each partial sum that it sends.
     """
-    from hpcdl.ranks.channel import channel
-    from hpcdl.running.relay import UNSCHEDULED, relayed
+    from hpcdl.comm.channel import channel
+    from hpcdl.runtime.relay import UNSCHEDULED, relayed
 
     inside, between = lanes(comm)
     how: dict[str, Any] = {"op": "mean", "algorithm": preferred("direct", algorithm)}
@@ -194,7 +194,7 @@ def lanes(comm: Any) -> tuple[MPI.Intracomm, ...]:
 
     Where the nodes have unequal numbers of ranks, every rank is alone inside, and all speak with all.
     """
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     own = channel(comm)
     equal = len(set(map(len, own.nodes))) == 1
@@ -204,6 +204,6 @@ def lanes(comm: Any) -> tuple[MPI.Intracomm, ...]:
 
 def has_a_wire(comm: MPI.Intracomm) -> bool:
     """Are there several nodes?"""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     return len(channel(comm).nodes) > 1

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
 import hpcdl
-from hpcdl.ranks.verdict import alike, together
+from hpcdl.comm.errors import alike, together
 from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.culprit import places
 from hpcdl.torch.ddp.passes import StepReducer
@@ -67,7 +67,7 @@ def DistributedOptimizer(  # the name that people know
     Raises ValueError on all ranks for an invalid argument, and `MismatchError` if the ranks' parameters differ. After
     Sergeev and Del Balso 2018, Horovod, arXiv 1802.05799.
     """
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     wire, passes = channel(comm).wire, backward_passes_per_step
     with together(wire):
@@ -127,7 +127,7 @@ class Synchronizer:
         reduces_loss: bool = False,
         **options: Any,
     ) -> None:
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         groups = Groups(optimizer, named_parameters)
         self._optimizer, named = groups.optimizer, groups.named_parameters()

@@ -13,7 +13,7 @@ from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
 
 if TYPE_CHECKING:
-    from hpcdl.running.chain import Chain
+    from hpcdl.runtime.chain import Chain
 
 
 class InOrder:
@@ -24,8 +24,8 @@ class InOrder:
 
     def __init__(self, *, eager: bool = False) -> None:
         """`eager` is for a rank whose computation leaves a core free, on which MPI is polled more often."""
-        from hpcdl.ranks.jobs import Jobs  # starts MPI
-        from hpcdl.ranks.progress import FIRST_NAP_S, LAST_NAP_S
+        from hpcdl.comm.jobs import Jobs  # starts MPI
+        from hpcdl.comm.progress import FIRST_NAP_S, LAST_NAP_S
 
         self._jobs = Jobs(FIRST_NAP_S if eager else LAST_NAP_S)
         self._futures: list[Future[Any]] = []
@@ -100,7 +100,7 @@ class Overlap:
 
     def ready(self, hook: Hook) -> Iterator[Bucket]:
         """Yield the buckets that may start now. The caller starts each."""
-        from hpcdl.ranks.progress import has_threads
+        from hpcdl.comm.progress import has_threads
 
         if self.is_non_blocking(hook):
             while self._full:
@@ -117,7 +117,7 @@ class Overlap:
 
     def start(self, hook: Any, bucket: Bucket) -> None:
         """Start the reduction of a bucket."""
-        from hpcdl.running.chain import Chain
+        from hpcdl.runtime.chain import Chain
 
         self.started.add(bucket.index)
         if self.is_non_blocking(hook):
@@ -127,7 +127,7 @@ class Overlap:
 
     def poll(self) -> None:
         """Advance the calls in flight from a hook. Where hooks are far apart, the progress thread takes over."""
-        from hpcdl.ranks.progress import poll
+        from hpcdl.comm.progress import poll
 
         if self._calls:
             poll()

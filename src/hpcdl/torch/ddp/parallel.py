@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import register_multi_grad_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from hpcdl.comm.launch import cores_per_rank
 from hpcdl.errors import HpcdlError
-from hpcdl.ranks.launch import cores_per_rank
 from hpcdl.torch.ddp import arguments
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout

@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.comm.errors import alike
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.ranks.verdict import alike
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.agreement import FRESH, Agreement, Verdict
 from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, Slot, default_caps, fill
@@ -153,7 +153,7 @@ class Reducer:
         self._reset()
 
     def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         caps = default_caps(sum(each.nbytes for _, each in named), len(channel(self.comm).nodes))
         if self.bucket_cap_mb is not None:
@@ -182,7 +182,7 @@ class Reducer:
         """Take in parameters that were unfrozen, converted or added. Return whether any were: then it is collective."""
         if not (self.changes and (changed := self.changes.find())):
             return False
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         self._agree(raised=False, changed=changed)
         compare_kinds(channel(self.meeting), kinds_of(changed), 0)
@@ -437,6 +437,6 @@ def own_communicator(comm: MPI.Comm | None, name: str = "training") -> MPI.Intra
 
     What a thread calls must not come between what the main thread calls.
     """
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     return channel(comm).other(name)

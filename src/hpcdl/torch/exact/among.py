@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.comm.errors import together
 from hpcdl.errors import FaultyRankError, HpcdlError
-from hpcdl.ranks.verdict import together
 
 if TYPE_CHECKING:
     from mpi4py import MPI

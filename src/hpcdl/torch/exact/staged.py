@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from hpcdl.ranks.verdict import together
+from hpcdl.comm.errors import together
 from hpcdl.torch.exact.among import host_vector
 from hpcdl.torch.exact.gradients import FIELDS, ExactGradients
 from hpcdl.torch.exact.model_state import Summary

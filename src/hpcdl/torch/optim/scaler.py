@@ -16,9 +16,9 @@ from torch.optim import Optimizer
 
 import hpcdl
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import logger
-from hpcdl.ranks.waits import watched
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.culprit import Culprit as Culprit
 from hpcdl.torch.ddp.culprit import Witness, blame
@@ -188,7 +188,7 @@ class GradScaler(TorchGradScaler):
                 )
             )
         if says == 2:
-            from hpcdl.ranks.channel import channel
+            from hpcdl.comm.channel import channel
 
             evidence = None if overflowed is None else self._witness.evidence(overflowed)
             self.culprit, self._reason = blame(self._steps, channel(self._comm).wire.allgather(evidence))

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from hpcdl.comm.errors import together
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
-from hpcdl.ranks.verdict import together
 from hpcdl.torch.sharded.agreement import checksum_of_state
 from hpcdl.torch.sharded.block import Entry
 from hpcdl.torch.sharded.parameters import Parameters

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.comm.errors import any_problem, together
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.ranks.verdict import any_problem, together
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.memory import keep_freed_memory
 from hpcdl.torch.optimizer_state import parameters_of

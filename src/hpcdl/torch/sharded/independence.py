@@ -18,9 +18,9 @@ from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
 from hpcdl.arrays.torch import is_dtensor
+from hpcdl.comm.errors import any_problem
 from hpcdl.errors import in_step
 from hpcdl.logs import warn
-from hpcdl.ranks.verdict import any_problem
 from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.objects import tensor_problem
 from hpcdl.torch.optim.lars import LARS

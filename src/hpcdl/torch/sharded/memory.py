@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdl.ranks.verdict import together
+from hpcdl.comm.errors import together
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -81,7 +81,7 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, gradien
 
     The gradient buffers are yet to be reserved.
     """
-    from hpcdl.ranks.memory import announced_by, opened  # starts MPI
+    from hpcdl.comm.memory import announced_by, opened  # starts MPI
 
     pages, local = -(-nbytes // PAGE), node.index(wire.rank)
     stride, announced = pages * PAGE, ""

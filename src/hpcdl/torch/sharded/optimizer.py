@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 import hpcdl
+from hpcdl.comm.errors import alike, together
 from hpcdl.errors import in_step
-from hpcdl.ranks.verdict import alike, together
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
@@ -87,7 +87,7 @@ class ShardedOptimizer(Optimizer):
         overlap: bool = False,
         bucket_cap_mb: float | None = None,
     ) -> None:
-        from hpcdl.ranks.channel import channel  # starts MPI
+        from hpcdl.comm.channel import channel  # starts MPI
 
         self._comm, self._wire = comm, channel(comm).wire
         with together(self._wire):

@@ -24,7 +24,7 @@ from hpcdl.torch.sharded.incoming import Arrival, wait_for_all
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.ranks.channel import Channel
+    from hpcdl.comm.channel import Channel
 
 LEAST_CAP_BYTES = 4 * MIB
 """Over TCP a bucket's two calls take about 3 ms of the core that computes, whatever their length."""
@@ -39,7 +39,7 @@ class Overlap:
     """The buckets of one optimiser, and the queue on which they are exchanged. The constructor is a collective call."""
 
     def __init__(self, channel: Channel, model: nn.Module | None, bucket_cap_mb: float | None) -> None:
-        from hpcdl.ranks.progress import has_threads  # starts MPI
+        from hpcdl.comm.progress import has_threads  # starts MPI
 
         self.queue, self._channel, self._model, self._cap_mb = CallQueue(channel), channel, model, bucket_cap_mb
         self.early = EarlyReduction(self.queue, channel.wire)
@@ -114,7 +114,7 @@ def _wait_quietly() -> None:
 @cache
 def _finish_at_the_end() -> None:
     """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait."""
-    from hpcdl.ranks.progress import engine
+    from hpcdl.comm.progress import engine
 
     def finish() -> None:
         _wait_quietly()

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.arrays.torch import is_dtensor
+from hpcdl.comm.errors import together
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
-from hpcdl.ranks.verdict import together
 from hpcdl.torch.objects import as_bytes, broadcast_parameters
 from hpcdl.torch.private import storage_users, version
 from hpcdl.torch.sharded import heap, layout, memory
@@ -49,7 +49,7 @@ class Parameters:
         wire_dtype: torch.dtype | None = None,
         overlap: Overlap | None = None,
     ) -> None:
-        from hpcdl.ranks.channel import channel  # starts MPI
+        from hpcdl.comm.channel import channel  # starts MPI
 
         self.entries: dict[Tensor, Entry] = {}
         self.blocks: list[Block] = []

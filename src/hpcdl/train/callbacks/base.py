@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from hpcdl.train.loop import Result, Run
     from hpcdl.train.progress import Figures, StepResult
-    from hpcdl.train.strategies.members import Change
+    from hpcdl.train.ranks.members import Change
 
 
 class Callback:

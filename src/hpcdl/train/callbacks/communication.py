@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpcdl.choosing.model import BUILT_IN
 from hpcdl.collectives import Link
-from hpcdl.ranks.waits import waiting
-from hpcdl.train.advice import FACTOR, MUCH, Observed, Step, Times, advice, overlap_line, times_of
+from hpcdl.comm.waits import waiting
+from hpcdl.diagnostics import spared
+from hpcdl.diagnostics.exposure import Meter
+from hpcdl.train.callbacks.advice import FACTOR, MUCH, Observed, Step, Times, advice, overlap_line, times_of
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.config import PipelineConfig, SyncConfig
 from hpcdl.train.config.modes import ServedConfig
-from hpcdl.watching import spared
-from hpcdl.watching.exposure import Meter
+from hpcdl.tuning.model import BUILT_IN
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -34,7 +34,7 @@ PROBE_BYTES = 256 << 10
 
 
 class Communication(Callback):
-    """Compares the ranks' last steps at the end of a run. `hpcdl.train.advice` decides what to say."""
+    """Compares the ranks' last steps at the end of a run. `hpcdl.train.callbacks.advice` decides what to say."""
 
     def __init__(self) -> None:
         self._steps: deque[tuple[int, Step]] = deque(maxlen=KEPT_STEPS)
@@ -45,7 +45,7 @@ class Communication(Callback):
 
     def on_setup(self, run: Run) -> None:
         """Note the nodes. Where not all ranks will be there at the end, measure the link now."""
-        from hpcdl.ranks.channel import channel
+        from hpcdl.comm.channel import channel
 
         comm = run.strategy.start_comm
         self._nodes, self._spared_before = channel(comm).shape, spared.calls.copy()
@@ -128,7 +128,7 @@ def _is_unmeasured(run: Run) -> bool:
 
 def measure_link(comm: MPI.Intracomm) -> Link:
     """Return the latency and bandwidth between the first two nodes, by a few messages (a collective call)."""
-    from hpcdl.ranks.channel import channel
+    from hpcdl.comm.channel import channel
 
     own = channel(comm)
     if len(own.nodes) == 1:

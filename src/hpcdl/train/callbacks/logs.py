@@ -11,17 +11,17 @@ from dataclasses import is_dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from hpcdl.comm.errors import any_problem
 from hpcdl.logs import logger
-from hpcdl.ranks.verdict import any_problem
 from hpcdl.train.callbacks.base import Callback
+from hpcdl.train.checkpoint.state import unusable
 from hpcdl.train.config.flat import OPTIONS
-from hpcdl.train.state import unusable
 
 if TYPE_CHECKING:
     from hpcdl.train.loop import Result, Run
     from hpcdl.train.progress import Figures
-    from hpcdl.train.strategies.members import Change
-    from hpcdl.train.task import Task
+    from hpcdl.train.ranks.members import Change
+    from hpcdl.train.task.definition import Task
 
 
 class _Records(Callback):

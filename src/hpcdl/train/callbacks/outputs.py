@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from hpcdl.comm.errors import together
+from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
-from hpcdl.ranks.verdict import together
-from hpcdl.ranks.waits import watched
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.callbacks.evaluation import Best, require_test_set
-from hpcdl.train.output import OutputError, check_output, promote_candidate
-from hpcdl.train.staging import CANDIDATE, Replacement, earlier_of, has_model, is_candidate, mark_candidate
+from hpcdl.train.export.output import OutputError, check_output, promote_candidate
+from hpcdl.train.export.staging import CANDIDATE, Replacement, earlier_of, has_model, is_candidate, mark_candidate
 
 if TYPE_CHECKING:
     from mpi4py import MPI

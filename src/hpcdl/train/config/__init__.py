@@ -15,6 +15,7 @@ from hpcdl.train.config.compression import (
     TernGradConfig,
     TopKConfig,
 )
+from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.config.modes import (
     MICRO_BATCHES,
     MODES,
@@ -37,7 +38,6 @@ from hpcdl.train.config.modes import (
     SyncConfig,
 )
 from hpcdl.train.config.run import PaceConfig, TrainConfig
-from hpcdl.train.fields import ConfigError
 
 __all__ = [
     "COMPRESSIONS",

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hpcdl.train.fields import ConfigError
+from hpcdl.train.config.fields import ConfigError
 
 PACKED = ("dgc", "topk", "chunked", "onebit", "qsgd", "signsgd")
 ADAPTIVE = ("adam", "rmsprop", "adagrad")

@@ -9,7 +9,7 @@ from inspect import signature
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from hpcdl.compress.catalogue import LARGEST_BLOCK, defaults, make, maker
-from hpcdl.train.fields import (
+from hpcdl.train.config.fields import (
     FRACTION,
     NATURAL,
     POSITIVE,

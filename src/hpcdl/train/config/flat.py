@@ -7,10 +7,10 @@ from typing import Any
 
 from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.compression import COMPRESSIONS, PREFIX
+from hpcdl.train.config.fields import SWITCH, ConfigError, Option, Rule, flag, listed, one_of, options_of
 from hpcdl.train.config.modes import ALIASES, MODE_VARIANTS, MODES, VARIANTS, CustomConfig, ModeConfig, SameResultConfig
+from hpcdl.train.config.recipe import Recipe
 from hpcdl.train.config.run import PaceConfig, TrainConfig
-from hpcdl.train.fields import SWITCH, ConfigError, Option, Rule, flag, listed, one_of, options_of
-from hpcdl.train.recipe import Recipe
 
 
 def _as_help(kind: type) -> str:

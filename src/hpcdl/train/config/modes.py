@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from hpcdl.sgd.diloco import defaults as diloco
 from hpcdl.survive.faults import Fault
 from hpcdl.train.config.compression import COMPRESSIONS, CompressionConfig
-from hpcdl.train.fields import (
+from hpcdl.train.config.fields import (
     BELOW_ONE,
     FILE,
     FRACTION,

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any
 from hpcdl.arrays.device import DEVICE_NAME
 from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.compression import PREFIX, CompressionConfig, changed_switches, with_run_options
-from hpcdl.train.config.modes import VARIANTS, CustomConfig, ModeConfig, SyncConfig
-from hpcdl.train.fields import (
+from hpcdl.train.config.fields import (
     DIRECTORY,
     FRACTION,
     NATURAL,
@@ -31,12 +30,13 @@ from hpcdl.train.fields import (
     option,
     require,
 )
-from hpcdl.train.recipe import Recipe
+from hpcdl.train.config.modes import VARIANTS, CustomConfig, ModeConfig, SyncConfig
+from hpcdl.train.config.recipe import Recipe
 
 if TYPE_CHECKING:
     from hpcdl.compress import Method
     from hpcdl.sgd import Pace
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 DATA, COMPUTE, EVALUATION, OUTPUT = "data", "device and precision", "evaluation", "checkpoints, logs and output"
 DEVICE = Rule("cpu, cuda, cuda:N or auto", DEVICE_NAME.fullmatch, "DEVICE")

@@ -10,12 +10,12 @@ from torch.utils.data import DataLoader
 from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.train.data.batches import Batches, GlobalBatch, Loading, MicroBatch
+from hpcdl.train.data.fingerprint import fingerprint
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.order import is_bare
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.streamed import StreamedBatches
-from hpcdl.train.fingerprint import fingerprint
-from hpcdl.train.group import Alone, Group
+from hpcdl.train.ranks.group import Alone, Group
 
 __all__ = ["Batches", "GlobalBatch", "Loading", "MicroBatch", "Samples", "make_batches", "open_batches"]
 

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
 
+from hpcdl.train.data.fingerprint import byte_chunks, fingerprint
 from hpcdl.train.data.order import Epoch, Indices, SamplerOrder, has_plain_batches, sampler_order
 from hpcdl.train.data.randomness import own_generators, preserved, reseed, seed_of
-from hpcdl.train.fingerprint import byte_chunks, fingerprint
 
 READY_BATCHES = (
     "a DataLoader with batch_size=None yields ready batches, which cannot be split among ranks: "

@@ -6,10 +6,10 @@ import numpy as np
 from torch.utils.data import SubsetRandomSampler
 
 from hpcdl.logs import logger
+from hpcdl.train.data.fingerprint import fingerprint
 from hpcdl.train.data.order import Indices, SamplerOrder
 from hpcdl.train.data.samples import Samples
-from hpcdl.train.fingerprint import fingerprint
-from hpcdl.train.group import Group
+from hpcdl.train.ranks.group import Group
 
 
 def unite_shards(samples: Samples | None, group: Group) -> None:

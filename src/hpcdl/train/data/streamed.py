@@ -14,11 +14,11 @@ from torch.utils.data import get_worker_info
 from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.train.data.batches import PROBE_SAMPLES, Batches, GlobalBatch, Loading, Probe, probe_spans, share, split
+from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.randomness import IterationState, PrivateRandomness, own_generators, preserved, reseed, seed_of
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.workers import make_loader
-from hpcdl.train.fingerprint import digest
-from hpcdl.train.group import Group
+from hpcdl.train.ranks.group import Group
 
 
 class _Read(NamedTuple):

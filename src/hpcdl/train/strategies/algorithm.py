@@ -10,7 +10,7 @@ import numpy as np
 import hpcdl
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
-from hpcdl.train.released import of_resumed_run
+from hpcdl.train.migrations.released import of_resumed_run
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 STEPS_BETWEEN_STOPS = 8
 """The fewest steps between two checks whether to stop, at which ranks wait for each other."""

@@ -18,24 +18,24 @@ from torch import Tensor, nn
 from hpcdl.arrays.device import Device
 from hpcdl.preemption import preemption
 from hpcdl.torch.learner import Learner, Scheduler
-from hpcdl.train.checks import check_task
-from hpcdl.train.consistency import spread
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
-from hpcdl.train.evaluate import eval_batch_size, evaluate
-from hpcdl.train.group import CommGroup, Group
-from hpcdl.train.loss import Loss
-from hpcdl.train.output import save_output
-from hpcdl.train.placement import moved
+from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate
+from hpcdl.train.export.output import save_output
 from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.ranks.consistency import spread
+from hpcdl.train.ranks.group import CommGroup, Group
+from hpcdl.train.ranks.placement import moved
 from hpcdl.train.strategies.algorithm import require_algorithm
 from hpcdl.train.strategies.rules import learner_options
+from hpcdl.train.task.checks import check_task
+from hpcdl.train.task.loss import Loss
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.loop import Result, Run
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 T = TypeVar("T")
 
@@ -265,7 +265,7 @@ class Strategy:
         return eval_batch_size(self.task, self.config, self.batches)
 
     def evaluate_among(self, group: Group, **options: Any) -> dict[str, float]:
-        """Evaluate the model on these ranks. The options replace those of `hpcdl.train.evaluate.evaluate`."""
+        """Evaluate the model on these ranks. The options replace those of the function `evaluate`."""
         usual: dict[str, Any] = {"batch_size": self.eval_batch_size, "loss": self.loss}
         usual |= {"within": self.learner.autocast, "workers": self.config.workers}
         if not self.run.device.is_host:

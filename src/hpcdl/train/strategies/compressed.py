@@ -7,10 +7,10 @@ from math import isfinite, isnan, nan
 from statistics import median
 from typing import TYPE_CHECKING, Any, cast
 
+from hpcdl.comm.errors import together
 from hpcdl.compress import Compression, Method
 from hpcdl.compress.catalogue import defaults, storable
 from hpcdl.logs import logger
-from hpcdl.ranks.verdict import together
 from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.train.strategies.compression_rules import steps_without_momentum
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpcdl.compress import DGC, UpdateCompression
+from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.config.modes import CompressedConfig
-from hpcdl.train.fields import ConfigError
 from hpcdl.train.strategies import compression_rules
 from hpcdl.train.strategies.rules import torch_dtype
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.recipe import Recipe
+    from hpcdl.train.config.recipe import Recipe
 
 
 def update_compression(

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.logs import logger
-from hpcdl.train.released import of_resumed_run
+from hpcdl.train.migrations.released import of_resumed_run
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from hpcdl.compress import Method
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.recipe import Recipe
+    from hpcdl.train.config.recipe import Recipe
 
 SIGN_RATE = 0.001
 """Of the default learning rate, as a sign is 1 or -1 everywhere. In 5 epochs of MNIST-5k it gave 88 %, 0.006 75 %."""

@@ -12,22 +12,22 @@ from hpcdl.arrays.device import Device
 from hpcdl.torch.exact import Among, ExactGradients
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.objects import broadcast_parameters
-from hpcdl.train.checks import check_task
 from hpcdl.train.config import MICRO_BATCHES
-from hpcdl.train.consistency import hash_line
 from hpcdl.train.data import Batches, GlobalBatch, make_batches
-from hpcdl.train.loss import Loss
-from hpcdl.train.placement import total_of
 from hpcdl.train.progress import StepResult
+from hpcdl.train.ranks.consistency import hash_line
+from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.algorithm import algorithm_state, allreduce_to_build
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.rules import loss_scaler
+from hpcdl.train.task.checks import check_task
+from hpcdl.train.task.loss import Loss
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 class ExactStrategy(Strategy):

@@ -26,7 +26,7 @@ from hpcdl.train.config import ConfigError, FederatedConfig, TrainConfig
 from hpcdl.train.data import Batches, MicroBatch, Samples, make_batches
 from hpcdl.train.data.batches import split
 from hpcdl.train.data.randomness import seed_of
-from hpcdl.train.optimizers import hyperparameters, newly_chosen
+from hpcdl.train.optim.optimizers import hyperparameters, newly_chosen
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_allreduce
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
@@ -44,7 +44,7 @@ from hpcdl.train.strategies.own_steps import accumulate, correct, own_scaler
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 BATCH_SIZE = 32
 """A client's default batch size."""

@@ -10,10 +10,10 @@ from hpcdl.sgd import ExactFederatedAveraging
 from hpcdl.sgd.federated.clients import Numbers
 from hpcdl.torch.exact import Among
 from hpcdl.torch.objects import broadcast_parameters
-from hpcdl.train.checks import check_task
-from hpcdl.train.consistency import hash_line
-from hpcdl.train.loss import Loss
+from hpcdl.train.ranks.consistency import hash_line
 from hpcdl.train.strategies.federated import FederatedStrategy, Schedule
+from hpcdl.train.task.checks import check_task
+from hpcdl.train.task.loss import Loss
 
 
 class ExactFederatedStrategy(FederatedStrategy):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from hpcdl.torch.exact.replay import seed_all
 from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.data import Batches, MicroBatch, make_batches
-from hpcdl.train.placement import total_of
+from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.rules import loss_scaler
 
 if TYPE_CHECKING:

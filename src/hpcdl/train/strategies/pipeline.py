@@ -21,28 +21,34 @@ from torch.distributed.tensor.experimental import implicit_replication
 
 import hpcdl.torch
 from hpcdl.arrays.device import Device
+from hpcdl.comm.channel import channel
+from hpcdl.comm.errors import together
+from hpcdl.comm.launch import cores_per_rank
+from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
-from hpcdl.ranks.channel import channel
-from hpcdl.ranks.launch import cores_per_rank
-from hpcdl.ranks.verdict import together
-from hpcdl.ranks.waits import watched
-from hpcdl.sgd.pipeline import Mesh, Pipeline, mesh_of, own
-from hpcdl.sgd.stage_link import pack
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.exact.replay import keeping_random_states, seed_all
 from hpcdl.torch.learner import Learner, autocast
-from hpcdl.train.checks import check_task
+from hpcdl.torch.pipeline.link import pack
+from hpcdl.torch.pipeline.stages import Mesh, Pipeline, mesh_of, own
 from hpcdl.train.config import PipelineConfig
-from hpcdl.train.consistency import spread
+from hpcdl.train.config.fields import changed, flag
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
-from hpcdl.train.evaluate import TrialError
-from hpcdl.train.fields import changed, flag
-from hpcdl.train.loss import Loss, cross_entropy
-from hpcdl.train.output import Streamed, save_output
-from hpcdl.train.placement import total_of
-from hpcdl.train.process_group import start_process_group
+from hpcdl.train.evaluation.evaluate import TrialError
+from hpcdl.train.export.output import Streamed, save_output
+from hpcdl.train.layouts.pipeline import calls
+from hpcdl.train.layouts.pipeline.sharded import ShardedStageOptimizer
+from hpcdl.train.layouts.pipeline.state import (
+    StagedModel,
+    StagedOptimizer,
+    gathered,
+    load_stage_optimizer,
+    skeleton,
+)
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.strategies import pipeline_calls as calls
+from hpcdl.train.ranks.consistency import spread
+from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.algorithm import RELEASED, algorithm_of, algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.strategies.compressed_updates import (
@@ -54,21 +60,15 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.pipeline_sharded import ShardedStageOptimizer
-from hpcdl.train.strategies.pipeline_state import (
-    StagedModel,
-    StagedOptimizer,
-    gathered,
-    load_stage_optimizer,
-    skeleton,
-)
 from hpcdl.train.strategies.rules import gradient_rounding, independence, learner_options, loss_scaler
+from hpcdl.train.task.checks import check_task
+from hpcdl.train.task.loss import Loss, cross_entropy
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 T = TypeVar("T")
 

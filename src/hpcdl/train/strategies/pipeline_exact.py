@@ -14,30 +14,30 @@ import torch
 from torch import Tensor, nn
 
 import hpcdl
-from hpcdl.ranks.verdict import together
-from hpcdl.ranks.waits import watched
-from hpcdl.sgd.pipeline import PassHooks, shared
+from hpcdl.comm.errors import together
+from hpcdl.comm.waits import watched
 from hpcdl.torch.exact.replay import seed_all
 from hpcdl.torch.exact.staged import StageGradients
 from hpcdl.torch.exact.sums import dense
 from hpcdl.torch.learner import Learner
+from hpcdl.torch.pipeline.stages import PassHooks, shared
 from hpcdl.torch.random_states import random_states, restore_random
 from hpcdl.torch.versions import VERSION
 from hpcdl.train.config import MICRO_BATCHES
-from hpcdl.train.consistency import sha256_of_tensors
 from hpcdl.train.data import GlobalBatch, MicroBatch
-from hpcdl.train.placement import total_of
-from hpcdl.train.strategies import pipeline_calls as calls
+from hpcdl.train.layouts.pipeline import calls
+from hpcdl.train.layouts.pipeline.state import gathered
+from hpcdl.train.ranks.consistency import sha256_of_tensors
+from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.algorithm import algorithm_state, allreduce_to_build
 from hpcdl.train.strategies.base import State
 from hpcdl.train.strategies.pipeline import PipelineStrategy, StageLearner
-from hpcdl.train.strategies.pipeline_state import gathered
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 class ExactPipelineStrategy(PipelineStrategy):

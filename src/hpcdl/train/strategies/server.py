@@ -18,9 +18,10 @@ from mpi4py import MPI
 from mpi4py.util import pkl5
 from torch import nn
 
+from hpcdl.comm.waits import waiting
+from hpcdl.diagnostics.ends import wait_until_read
 from hpcdl.errors import HpcdlError, RankFailedError
 from hpcdl.logs import logger
-from hpcdl.ranks.waits import waiting
 from hpcdl.sgd import Report, Serving
 from hpcdl.sgd.server.first import First, Updates
 from hpcdl.sgd.server.flat import Flat
@@ -33,9 +34,9 @@ from hpcdl.torch.optim.lars import LARS
 from hpcdl.train.config import ConfigError, TrainConfig
 from hpcdl.train.config.modes import ServedConfig
 from hpcdl.train.data import Batches
-from hpcdl.train.group import Alone
+from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.schedulers import OnPlateau
+from hpcdl.train.ranks.group import Alone
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
 from hpcdl.train.strategies.compressed_updates import (
     adjusted,
@@ -49,11 +50,10 @@ from hpcdl.train.strategies.own_steps import even_batches, own_scaler
 from hpcdl.train.strategies.rules import gradient_rounding
 from hpcdl.train.strategies.server_epochs import Epochs
 from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, states_for
-from hpcdl.watching.ends import wait_until_read
 
 if TYPE_CHECKING:
     from hpcdl.train.loop import Result
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from hpcdl.train.strategies.own_steps import has_users_optimizer
 from hpcdl.train.strategies.server import ServedStrategy
 
 if TYPE_CHECKING:
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 STRENGTHS = {"constant": 0.04, "adaptive": 2.0}
 """Of delay compensation: Zheng et al. 2016, arXiv 1609.08326, section 6."""

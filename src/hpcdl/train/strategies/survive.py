@@ -24,21 +24,21 @@ from hpcdl.torch.exact import Among
 from hpcdl.torch.nested import moved
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.versions import VERSION, version_of
-from hpcdl.train.consistency import apart
+from hpcdl.train.checkpoint.description import require_same
+from hpcdl.train.checkpoint.state import go_to, position_of
 from hpcdl.train.data import GlobalBatch
-from hpcdl.train.description import require_same
-from hpcdl.train.group import Alone, Group
-from hpcdl.train.output import OutputError
+from hpcdl.train.export.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.state import go_to, position_of
+from hpcdl.train.ranks.consistency import apart
+from hpcdl.train.ranks.group import Alone, Group
+from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, handed_over, listed
 from hpcdl.train.strategies.base import StopFlag, Strategy, T
 from hpcdl.train.strategies.exact import ExactStrategy
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
-from hpcdl.train.strategies.members import Change, MemberGroup, Members, UnchangedGroup, handed_over, listed
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 __all__ = ["AmongSurvivors", "Change", "SurviveFederatedStrategy", "SurviveStrategy", "handed_over", "make_survivors"]
 

@@ -20,8 +20,8 @@ from hpcdl.torch.learner import Learner
 from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch
-from hpcdl.train.placement import total_of
 from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies import compression_rules
 from hpcdl.train.strategies.algorithm import RELEASED, algorithm_of, algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 class SyncStrategy(Strategy):

@@ -12,19 +12,19 @@ from hpcdl.arrays.device import Device
 from hpcdl.torch.exact.shards import ShardGradients
 from hpcdl.torch.learner import Learner
 from hpcdl.train.config import SyncConfig, TrainConfig
-from hpcdl.train.consistency import hash_line
 from hpcdl.train.data import MicroBatch
-from hpcdl.train.loss import Loss
+from hpcdl.train.layouts.sharded_model.exact_update import ExactShardLearner, whole
+from hpcdl.train.ranks.consistency import hash_line
 from hpcdl.train.strategies.base import MakeModel
 from hpcdl.train.strategies.exact import ExactStrategy
 from hpcdl.train.strategies.rules import learner_options
-from hpcdl.train.strategies.sharded.exact_update import ExactShardLearner, whole
 from hpcdl.train.strategies.sharded.model import ShardedModelStrategy
+from hpcdl.train.task.loss import Loss
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 class ExactShardedModelStrategy(ExactStrategy, ShardedModelStrategy):

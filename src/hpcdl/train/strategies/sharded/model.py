@@ -18,11 +18,11 @@ from torch.distributed.tensor.experimental import implicit_replication
 
 import hpcdl
 from hpcdl.arrays.device import Device
+from hpcdl.comm.waits import watched
 from hpcdl.compress.half import Half
 from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
 from hpcdl.logs import logger
-from hpcdl.ranks.waits import watched
 from hpcdl.torch import backend
 from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.torch.ddp.parallel import overlap_options
@@ -34,33 +34,33 @@ from hpcdl.torch.optim.scaler import GradScaler, is_finite
 from hpcdl.torch.sharded.heap import release_freed_memory
 from hpcdl.torch.sharded.wrapped import restricted
 from hpcdl.train.config import ConfigError, TrainConfig
-from hpcdl.train.consistency import spread
 from hpcdl.train.data import GlobalBatch, MicroBatch
-from hpcdl.train.loss import Loss
-from hpcdl.train.output import Streamed, save_output, unwrapped
-from hpcdl.train.process_group import start_process_group
-from hpcdl.train.progress import StepResult
-from hpcdl.train.strategies.base import MakeModel
-from hpcdl.train.strategies.compressed import IN_MEMORY, settings_of
-from hpcdl.train.strategies.pipeline_state import StagedOptimizer
-from hpcdl.train.strategies.rules import learner_options, loss_scaler
-from hpcdl.train.strategies.sharded.building import build
-from hpcdl.train.strategies.sharded.module import ShardedModel
-from hpcdl.train.strategies.sharded.narrow import NarrowReduceScatter
-from hpcdl.train.strategies.sharded.overlap import (
+from hpcdl.train.export.output import Streamed, save_output, unwrapped
+from hpcdl.train.layouts.pipeline.state import StagedOptimizer
+from hpcdl.train.layouts.sharded_model.building import build
+from hpcdl.train.layouts.sharded_model.module import ShardedModel
+from hpcdl.train.layouts.sharded_model.narrow import NarrowReduceScatter
+from hpcdl.train.layouts.sharded_model.overlap import (
     Overlap,
     OverlappedReduceScatter,
     PlainReduceScatter,
     plain_reduce_scatter,
 )
-from hpcdl.train.strategies.sharded.quantised import QuantisedReduceScatter
-from hpcdl.train.strategies.sharded.shards import SavedModel, gathered, local
+from hpcdl.train.layouts.sharded_model.quantised import QuantisedReduceScatter
+from hpcdl.train.layouts.sharded_model.shards import SavedModel, gathered, local
+from hpcdl.train.progress import StepResult
+from hpcdl.train.ranks.consistency import spread
+from hpcdl.train.ranks.process_group import start_process_group
+from hpcdl.train.strategies.base import MakeModel
+from hpcdl.train.strategies.compressed import IN_MEMORY, settings_of
+from hpcdl.train.strategies.rules import learner_options, loss_scaler
 from hpcdl.train.strategies.sharded.step import ShardedStrategy, wants_overlap
+from hpcdl.train.task.loss import Loss
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 class ShardScaler(GradScaler):
@@ -158,7 +158,7 @@ class ShardedModelStrategy(ShardedStrategy):
 
     def _overlaps(self) -> bool:
         """Return whether blocks are gathered and reduced while others compute (a collective call)."""
-        from hpcdl.ranks.progress import has_threads  # starts MPI
+        from hpcdl.comm.progress import has_threads  # starts MPI
 
         if self.mode.overlap in ("on", True):
             overlap_options(True, self.comm)  # raises without threads

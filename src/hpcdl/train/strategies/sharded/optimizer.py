@@ -17,8 +17,8 @@ from hpcdl.torch.learner import Learner
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.sharded import ShardedOptimizer
 from hpcdl.train.data import GlobalBatch
+from hpcdl.train.migrations.released import of_resumed_run
 from hpcdl.train.progress import StepResult
-from hpcdl.train.released import of_resumed_run
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
 from hpcdl.train.strategies.exact import ExactStrategy
 from hpcdl.train.strategies.rules import independence, learner_options, torch_dtype
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 class ShardedLearner(Learner):

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import hpcdl
-from hpcdl.ranks.channel import channel
+from hpcdl.comm.channel import channel
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.ddp.hooks import has_a_wire
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch, MicroBatch
-from hpcdl.train.placement import total_of
 from hpcdl.train.progress import StepResult
+from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_algorithm
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.strategies.rules import gradient_dtype, loss_scaler, report_idle_ranks
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.task import Task
+    from hpcdl.train.task.definition import Task
 
 
 def wants_overlap(mode: SyncConfig, comm: MPI.Intracomm) -> bool:

@@ -1,0 +1,175 @@
+"""Do the ranks agree? Asked ahead of every collective, so that all get the same error before any data moves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, NoReturn, TypeVar
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdl.collectives.schedule import bits
+from hpcdl.comm.channel import Channel, held
+from hpcdl.comm.meeting import WHERE_BITS, Message, Started, ask, code_of
+from hpcdl.comm.memory import ROW_BYTES
+from hpcdl.diagnostics.record import CAME, ENDED, NUMBER, About, Operation, begin, now
+from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown
+from hpcdl.kernel.instructions import PENDING
+
+Result = TypeVar("Result")
+
+
+def agree(
+    channel: Channel, call: str, refusal: Exception | None = None, operation: Operation | None = None
+) -> Generator[Any, None, int]:
+    """Go on only if all ranks say the same: gives the operation's number.
+
+    If it is part of an operation in the record, that one gets the number, else it is one of its own.
+
+    A rank that must refuse its arguments takes part with its refusal. Where the hashes differ, the ranks exchange what
+    they called, and all raise the same error; nothing else is in flight, and the communicator can be used afterwards.
+    """
+    if refusal is not None:
+        refusal = refused(refusal)
+        call = _said(refusal)
+    mine = operation or begin(About(call, channel.key), 0, 0, None)
+    question = None
+    try:
+        question = ask(channel, mine, code_of(call))
+        yield from answered(channel, mine, call, question)
+        if refusal is not None:
+            raise in_step(refusal)
+        return int(mine[NUMBER])
+    except BaseException as error:
+        channel.interrupt(error, question)
+        raise
+    finally:
+        if mine is not operation:
+            mine[ENDED] = now()
+
+
+def answered(
+    channel: Channel, operation: Operation, call: str, question: Started
+) -> Generator[Any, None, tuple[int, int]]:
+    """Wait for a call, and return the lowest and the highest code. Raise on all ranks if their calls differ."""
+    if question.state == PENDING:
+        yield channel.waiting(channel.port, question)
+    lowest, highest, operation[CAME] = question.lowest, question.highest, question.met_ns
+    if (lowest ^ highest) >> WHERE_BITS:
+        yield from _disagree(channel, operation[NUMBER], call)
+    return lowest, highest
+
+
+def refused(error: Exception) -> ValueError | TypeError:
+    """Why this rank cannot take part, so that it can say so: it may lack the memory, which the others do not know."""
+    if isinstance(error, ValueError | TypeError):
+        return error
+    refusal = UnsupportedArrayError(f"{type(error).__name__}: {error}")
+    refusal.__cause__ = error
+    return refusal
+
+
+def _said(refusal: Exception) -> str:
+    return f"{'unsupported' if isinstance(refusal, TypeError) else 'invalid'}: {refusal}"
+
+
+def _disagree(channel: Channel, number: int, call: str) -> Generator[Any, None, NoReturn]:
+    """Exchange what every rank has called, and raise."""
+    table = yield from texts_of_all(channel, channel.tag(number), call)
+    _refuse(table)
+    raise in_step(MismatchError(f"the ranks do not call the same collective:\n{shown(table)}", table))
+
+
+def together(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:
+    """What `make` gives, if every rank's gives something: else all raise, and can go on together. For what may fail on
+    one rank alone when the ranks have agreed on the operation already, as to get memory."""
+    return (yield from together_alike(channel, number, make, lambda _: False))[0]
+
+
+def together_alike(
+    channel: Channel, number: int, make: Callable[[], Result], is_so: Callable[[Result], bool]
+) -> Generator[Any, None, tuple[Result, bool]]:
+    """As `together`, and return also whether `is_so` says the same of what each rank has made."""
+    problem, (failed, yes, no) = "", (1, 2, 4)
+    try:
+        mine = yes if is_so(made := make()) else no
+    except Exception as error:
+        problem, mine = _said(refused(error)), failed
+    found = yield from _flags_of_all(channel, channel.tag(number), mine)
+    if found & failed:
+        _refuse((yield from texts_of_all(channel, channel.tag(number), problem or "is ready")))
+    return made, found == mine
+
+
+def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, bool]:
+    """Return whether any rank's flag is set, after log2(size) rounds of point-to-point messages."""
+    return bool((yield from _flags_of_all(channel, tag, flag)))
+
+
+def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
+    rank, size, theirs = channel.rank, channel.size, bytearray(1)
+    for distance in bits(size):
+        requests = (
+            channel.wire.Irecv(theirs, (rank - distance) % size, tag),
+            channel.wire.Isend(bytes([flags]), (rank + distance) % size, tag),
+        )
+        try:
+            yield from [Message(request, channel.look) for request in requests]
+        except BaseException:
+            held.append(requests)
+            raise
+        flags |= theirs[0]
+    return flags
+
+
+def highest(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any, None, list[int]]:
+    """Return the ranks' maximum of each value, after log4(size) rounds of point-to-point messages."""
+    rank, size, wire, distance = channel.rank, channel.size, channel.wire, 1
+    rows = np.empty((4, len(values)), np.int64)
+    rows[:] = values
+    while distance < size:
+        requests = _Requests()
+        for row, offset in enumerate(range(distance, min(size, 4 * distance), distance), 1):
+            requests += (
+                wire.Irecv(rows[row], (rank - offset) % size, tag),
+                wire.Isend(rows[0], (rank + offset) % size, tag),
+            )
+        try:
+            yield Message(requests, channel.look)
+        except BaseException:
+            held.append(requests)
+            raise
+        rows[0], distance = np.maximum.reduce(rows), 4 * distance
+    return rows[0].tolist()  # type: ignore[no-any-return]
+
+
+class _Requests(list[MPI.Request]):
+    def Test(self) -> bool:
+        return MPI.Request.Testall(self)
+
+
+def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, list[str]]:
+    """What every rank says, after log2(size) rounds (Bruck's all-gather)."""
+    rank, size = channel.rank, channel.size
+    rows = np.zeros(size, f"S{ROW_BYTES}")  # from this rank's on
+    rows[0] = text.encode()
+    # Not by a collective of MPI's: several operations may be in flight, and ranks may come to this in any order.
+    for distance in bits(size):
+        count = min(distance, size - distance)
+        requests = (
+            channel.wire.Irecv(rows[distance : distance + count].view(np.uint8), (rank + distance) % size, tag),
+            channel.wire.Isend(rows[:count].view(np.uint8), (rank - distance) % size, tag),
+        )
+        try:
+            yield from [Message(request, channel.look) for request in requests]
+        except BaseException:
+            held.append(requests)
+            raise
+    return [row.decode(errors="replace") for row in np.roll(rows, rank).tolist()]
+
+
+def _refuse(table: Sequence[str]) -> None:
+    """Raise if a rank cannot take part."""
+    for kind, error in (("unsupported: ", UnsupportedArrayError), ("invalid: ", ValueError)):
+        if any(row.startswith(kind) for row in table):
+            raise in_step(error(f"a rank cannot take part in this collective, so none does:\n{shown(table)}"))

@@ -1,0 +1,138 @@
+"""The lines with which every call begins, whatever its collective: the ranks compare their codes.
+
+On one node they do so in shared memory. Otherwise a node's ranks hand theirs to its first rank, the first ranks make
+the exchanges of `radix`, and each hands the verdict back. Every message has a header with the lowest and the highest
+code so far, and every receive has room for the data of any short call, which rides behind the header.
+
+Calls in flight overlap. Gates keep them in one order wherever the other side matches by order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from typing import NamedTuple
+
+from hpcdl.collectives import Nodes, Span
+from hpcdl.collectives.radix import MAX_RADIX, exchanges
+from hpcdl.kernel import Routine
+from hpcdl.kernel.instructions import (
+    ENTER,
+    HEADER_BYTES,
+    INWARD,
+    JOIN,
+    LEAVE,
+    MERGE,
+    NODE,
+    OUTWARD,
+    RECEIVE,
+    SCRATCH,
+    SEND,
+    STAMP,
+    VERDICT,
+    WAIT,
+    Line,
+)
+from hpcdl.tuning.short import room_bytes
+
+MARGIN_BYTES = 64
+"""Left free for the header before a message's data, which so begins on a cache line."""
+
+
+class Leg(NamedTuple):
+    """The data of one exchange: what fills the messages, and their bytes in the scratch, by peer."""
+
+    packing: Sequence[Line]
+    sent: Mapping[int, Span]
+    received: Mapping[int, Span]
+
+
+class Cargo(NamedTuple):
+    """The data of a short call. Only `outward`, after its barrier, and `unpacking` write to the caller's arrays."""
+
+    inward: Routine | None = None
+    legs: Sequence[Leg] = ()
+    outward: Routine | None = None
+    unpacking: Sequence[Line] = ()
+
+
+def line(kind: int, what: object = 0, lo: int = 0, hi: int = 0, peer: int = 0) -> Line:
+    """Return a line of a program."""
+    return kind, what, lo, hi, peer
+
+
+class Check:
+    """One rank's part in the check. The `nodes` are those whose ranks share memory."""
+
+    def __init__(self, nodes: Nodes, rank: int) -> None:
+        self.nodes, self.sizes = nodes, tuple(map(len, nodes))
+        number, node = next((number, node) for number, node in enumerate(nodes) if rank in node)
+        self._has_company, self._room = len(node) > 1, room_bytes(len(nodes))
+        self._rounds = [
+            ([nodes[source][0] for source, _ in each.sources], [nodes[target][0] for target in each.targets])
+            for each in (exchanges(len(nodes), number) if rank == node[0] else ())
+        ]
+        sources = [source for sources, _ in self._rounds for source in sources]
+        self.inboxes = {peer: MARGIN_BYTES + at * (MARGIN_BYTES + self._room) for at, peer in enumerate(sources)}
+        """Where the data of each peer's message arrives in the scratch."""
+        self.scratch_bytes = len(sources) * (MARGIN_BYTES + self._room) + MARGIN_BYTES * bool(sources)
+        self.messages = len(sources) + sum(len(targets) for _, targets in self._rounds)
+
+    def lines(self, cargo: Cargo = Cargo(), *, holds_node: bool = False) -> list[Line]:  # noqa: B008
+        """Return the lines. With `holds_node`, later calls stay out of the OUTWARD queue until this one has ended."""
+        if len(self.nodes) == 1:
+            return [line(NODE, None, INWARD), line(JOIN), line(VERDICT)]
+        lines: list[Line] = []
+        posted: dict[tuple[int, int], int] = {}
+
+        def post(kind: int, peer: int, lo: int, hi: int) -> None:
+            posted[kind, peer] = len(posted)
+            lines.append(line(kind, SCRATCH, lo - HEADER_BYTES, hi, peer))
+
+        def receive_all() -> None:
+            for peer, lo in self.inboxes.items():
+                post(RECEIVE, peer, lo, lo + self._room)
+
+        # A call's lines up to its first wait run when it is started, so they need no gate.
+        if self._has_company:
+            lines.append(line(NODE, cargo.inward, INWARD))
+            receive_all()
+            lines += [line(JOIN)] if self._rounds else []
+        sending: list[Line] = []
+        empty = Span(self.scratch_bytes, self.scratch_bytes)
+        for gate, (sources, targets) in enumerate(self._rounds):
+            packing, sent, _ = cargo.legs[gate] if cargo.legs else Leg((), {}, {})
+            spans = {peer: sent.get(peer, empty) for peer in targets}
+            lines += [*sending, *packing]
+            lines += [line(STAMP, SCRATCH, lo - HEADER_BYTES) for lo in {lo for lo, _ in spans.values()}]
+            lines.append(line(ENTER, gate))
+            for peer, span in spans.items():
+                post(SEND, peer, *span)
+            lines.append(line(LEAVE))
+            if not gate and not self._has_company:
+                receive_all()
+            for peer in sources:
+                lines += [line(WAIT, posted[RECEIVE, peer]), line(MERGE, SCRATCH, self.inboxes[peer] - HEADER_BYTES)]
+            sending = [line(WAIT, posted[SEND, peer]) for peer in targets]
+        if self._has_company:
+            lines += [line(ENTER, len(self._rounds)), line(NODE, cargo.outward, OUTWARD)]
+            lines += [line(JOIN)] if holds_node else [line(LEAVE), line(JOIN)]
+        return [*lines, *sending, line(VERDICT), *cargo.unpacking]
+
+    def is_direct(self, group: Sequence[int]) -> bool:
+        """Return whether the ranks of this group are all there are, and each hears from all others directly."""
+        return len(group) == sum(self.sizes) == len(self.nodes) <= MAX_RADIX
+
+    def in_parts(self, first: Container[int]) -> tuple[list[Line], dict[int, int], list[Line], list[Line]]:
+        """Split a direct check: its lines up to the first wait; the number of each peer's message; the lines that wait
+        for the `first` peers' codes; and the rest."""
+        lines, count = self.lines(), len(self.inboxes)
+        at = next(number for number, each in enumerate(lines) if each[0] == WAIT)
+        heard = {peer: lines[at + 2 * number : at + 2 * number + 2] for number, peer in enumerate(self.inboxes)}
+        sooner, later = ([each for peer in heard if (peer in first) == side for each in heard[peer]] for side in (1, 0))
+        return lines[:at], {peer: heard[peer][0][1] for peer in heard}, sooner, later + lines[at + 2 * count :]
+
+    def skipped(self, *, holds_node: bool = False) -> list[Line]:
+        """Return the lines of a call that is not checked: it only passes the gates."""
+        gates = range(len(self._rounds) + self._has_company)
+        lines = [each for gate in gates for each in (line(ENTER, gate), line(LEAVE))]
+        return [*(lines[:-1] if holds_node and self._has_company else lines), line(VERDICT)]

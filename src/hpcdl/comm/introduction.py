@@ -1,0 +1,103 @@
+"""What the ranks of a new communicator tell each other: who and where they are, and what they bring."""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Generator
+from typing import Any, NamedTuple
+
+from mpi4py import MPI
+
+from hpcdl import kernel, settings
+from hpcdl.collectives import Nodes
+from hpcdl.comm import queues, racks
+from hpcdl.comm.memory import ROW_BYTES, exchange, label
+from hpcdl.comm.nodes import group_by, parse_nodes
+from hpcdl.comm.pending import keep_alive
+from hpcdl.comm.progress import without_blocking
+from hpcdl.comm.queues import Queues
+from hpcdl.diagnostics import watch
+from hpcdl.tuning import table
+
+CARD_BYTES = ROW_BYTES + 128
+"""Room for what a rank says."""
+
+ALONE = '[0,"",0,0,"",[]]'
+"""What a rank that has nobody to be asked by says of itself."""
+
+
+class Introduction(NamedTuple):
+    """What all ranks know afterwards."""
+
+    members: tuple[str, ...]
+    """The processes, by rank."""
+    peers: list[watch.Peer]
+    has_kernel: list[bool]
+    nodes: Nodes
+    can_share: bool
+    """Whether the ranks of each node see the same /dev/shm and processes."""
+    table: table.Table | None
+    """Rank 0's tuning table, with the topology of HPCDL_TOPOLOGY."""
+    queues: Queues | None
+    """Those of a freed communicator of the same members, if all ranks have kept them."""
+    order: tuple[int, ...] | None
+    """The ranks in the order of their switches, if HPCDL_TOPOLOGY asks for it and they are scattered."""
+
+
+def own_card() -> str:
+    """Return what this process says of itself."""
+    own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
+    return f"{os.getpid()} {_node()}\n{kernel.NATIVE:d}\n{own.card() if own else ALONE}"
+
+
+def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
+    """The steps of exchanging the cards, with the length of the tuning table and the names of the spare queues."""
+    tuned = table.known() if wire.rank == 0 else None
+    pickled = pickle.dumps(tuned.of_size(wire.size)) if tuned else b""
+    spares = queues.offer()
+    try:
+        card += f"\n{len(pickled)}\n{bool(settings.TOPOLOGY):d}\n{' '.join(spare.name for spare in spares)}"
+        rows = [row.split("\n") for row in (yield from exchange(wire, card, CARD_BYTES))]
+        members, kernels, cards, lengths, topologies, offers = zip(*rows, strict=True)
+        found = queues.choose(spares, offers, members) if wants_queues else None
+    finally:
+        queues.keep(spares)
+    if nbytes := int(lengths[0]):
+        received = bytearray(pickled or nbytes)
+        yield keep_alive(wire.Ibcast(received), received)
+        tuned = pickle.loads(received)
+    labels = [member.partition(" ")[2] for member in members]
+    nodes = yield from _nodes(wire, labels)
+    order = None
+    if "1" in topologies:
+        addresses = yield from exchange(wire, racks.own_row())
+        topology, order = racks.network(addresses, nodes, tuned.topology if tuned else None)
+        tuned = table.with_topology(tuned, topology)
+    can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
+    peers, has_kernel = [*map(watch.parse, cards)], [each == "1" for each in kernels]
+    return Introduction(members, peers, has_kernel, nodes, can_share, tuned, found, order)
+
+
+def _node() -> str:
+    """What is equal on the ranks of one node, whether it is a real one or pretended."""
+    pretended = parse_nodes(settings.NODES, MPI.COMM_WORLD.size) if settings.NODES else ()
+    number = next((number for number, ranks in enumerate(pretended) if MPI.COMM_WORLD.rank in ranks), "")
+    return f"{label()} {number}"
+
+
+def _nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, Nodes]:
+    """The ranks of each node, from what `_node` says on each rank. A collective call."""
+    containers = {label.rpartition(" ")[0] for label in set(labels)}
+    if len({label.partition(" ")[0] for label in containers}) == len(containers):
+        return group_by(labels)
+
+    # Several containers run on one kernel. The launcher knows whether each is a node, or holds a rank of one node.
+    def first_ranks() -> list[int]:
+        local = wire.Split_type(MPI.COMM_TYPE_SHARED)
+        first = local.bcast(wire.rank)
+        local.Free()
+        return wire.allgather(first)
+
+    firsts = yield from without_blocking(first_ranks, lambda: None)
+    return group_by(zip(firsts, (label.rpartition(" ")[2] for label in labels), strict=True))

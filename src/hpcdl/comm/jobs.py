@@ -1,0 +1,91 @@
+"""Functions with blocking collectives, such as compressors and users' hooks, that run while the rank computes."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import Any, TypeVar
+
+from hpcdl.comm.progress import LAST_NAP_S, background, engine, has_threads
+from hpcdl.diagnostics.record import BEGAN, NEEDED, THREAD, copied, now, operations
+
+T = TypeVar("T")
+
+
+class Jobs:
+    """A queue of functions that the progress engine calls one after the other.
+
+    Their collectives need a communicator that nothing else uses meanwhile. They sleep for up to `nap_s` between their
+    looks at MPI, to leave the core to the computation, unless somebody waits for the queue.
+    """
+
+    def __init__(self, nap_s: float = LAST_NAP_S, *, never_inline: bool = False) -> None:
+        """With `never_inline` jobs get a thread at any level of MPI: the caller then makes no MPI call meanwhile."""
+        self._never_inline = never_inline
+        self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
+        self._lock, self._is_running = threading.Lock(), False
+        self._last: Future[Any] | None = None
+        self._nap_s, self._awaited_at = nap_s, 0
+
+    def submit(self, job: Callable[[], T]) -> Future[T]:
+        """Start a job after the earlier ones, and return its future. If MPI allows no second thread, run it now."""
+        future: Future[T] = Future()
+        self._last = future
+        if not (has_threads() or self._never_inline):
+            future.set_result(job())
+            return future
+        with self._lock:
+            self._queue.append((job, future))
+            starts, self._is_running = not self._is_running, True
+        if starts and has_threads():
+            engine.run(self._work)
+        elif starts:
+            threading.Thread(target=self._work, name="hpcdl jobs", daemon=True).start()
+        return future
+
+    def wait(self, future: Future[Any]) -> None:
+        """Wait until a job has returned or raised."""
+        self._awaited_at = now()
+        try:
+            wait([future])
+        finally:
+            self._awaited_at = 0
+
+    def drain(self) -> None:
+        """Wait until all jobs have returned or raised."""
+        if self._last is not None:
+            self.wait(self._last)
+
+    def _work(self) -> None:
+        background.nap_s = lambda: 0 if self._awaited_at else self._nap_s
+        while self._run_next():
+            pass
+        background.nap_s = None
+
+    def _run_next(self) -> bool:
+        with self._lock:
+            if not self._queue:
+                self._is_running = False
+                return False
+            job, future = self._queue.popleft()
+        end: Callable[[Any], None] = future.set_result
+        began = now()
+        try:
+            outcome = job()
+        except BaseException as error:
+            end, outcome = future.set_exception, error
+        del job  # the waiter may count on its arguments being free
+        self._note_exposure(began)
+        end(outcome)
+        return True
+
+    def _note_exposure(self, began: int) -> None:
+        """Record for the operations of the job that began then since when the rank has waited for them."""
+        thread = threading.get_ident()
+        for operation in reversed(copied(operations)):
+            if operation[BEGAN] < began:
+                break
+            if operation[THREAD] == thread:
+                operation[NEEDED:] = [self._awaited_at]

@@ -1,0 +1,168 @@
+"""How this process was launched: the ranks that the launcher speaks of, the cores of the node.
+
+Floor 1. Nothing here starts MPI but what is given a communicator. HPCDL_DETECT=0 has the environment left alone.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from hpcdl.comm.cores import allowed_cores, cpu_quota
+from hpcdl.comm.waits import watched
+from hpcdl.switches import truth
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+# Set for every process of a job, by MPICH's mpiexec and SLURM's pmi2, by Open MPI, and by srun. SLURM_NTASKS
+# stands in a batch script too, where a forgotten mpiexec or srun is as wrong. Under an mpiexec inside SLURM it counts
+# the nodes: there it comes last.
+SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
+RANKS = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_STEP_ID")
+YIELD = "OMPI_MCA_mpi_yield_when_idle"
+OWN_RUN_ID = "_HPCDL_RUN_ID"
+"""hpcdl run repeats its TORCHELASTIC_RUN_ID here, so that it is not mistaken for torchrun."""
+
+HYDRA, INTEL, OPEN_MPI, SRUN = "MPICH's mpiexec", "Intel MPI's mpiexec", "Open MPI's mpiexec", "srun"
+LAUNCHERS = (HYDRA, INTEL, OPEN_MPI, SRUN)
+TORCHRUN, BATCH, SHELL, NOBODY = "torchrun", "a SLURM batch script", "a shell in a SLURM allocation", "nobody"
+UNKNOWN = "HPCDL_DETECT=0"
+
+NO_STEPS = range(0xFFFFFFF0, 1 << 32)
+"""Numbers that SLURM gives to what is no srun of a user's: the batch script, the shell of salloc."""
+
+
+class Launch(NamedTuple):
+    """Who has started this process, as far as the environment tells."""
+
+    by: str
+    size: int | None = None
+    """How many processes; in a batch script or a shell, how many srun would start."""
+    rank: int | None = None
+    pmi: str = ""
+    """What the processes find each other by: pmi1, pmi2, pmix; or nothing."""
+
+
+def classify(environ: Mapping[str, str] = os.environ) -> Launch:
+    """Who has started this process. The name of a SLURM job says nothing: people call theirs bash or interactive."""
+    if not _detect(environ):
+        return Launch(UNKNOWN)
+
+    def number(*names: str) -> int | None:
+        return next((int(environ[name]) for name in names if environ.get(name, "").isdecimal()), None)
+
+    # First: what is around it, srun or mpiexec, has started torchrun itself.
+    if environ.get("TORCHELASTIC_RUN_ID") not in (None, environ.get(OWN_RUN_ID)):
+        return Launch(TORCHRUN, number("WORLD_SIZE"), number("RANK"))
+    if "OMPI_COMM_WORLD_RANK" in environ:
+        return Launch(OPEN_MPI, number("OMPI_COMM_WORLD_SIZE"), number("OMPI_COMM_WORLD_RANK"), "pmix")
+    if "PMI_RANK" in environ:
+        size, rank = number("PMI_SIZE"), number("PMI_RANK")
+        if "PMI_JOBID" in environ and "MPI_LOCALNRANKS" not in environ:
+            return Launch(SRUN, size, rank, "pmi2")
+        intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
+        return Launch(INTEL if intel else HYDRA, size, rank, "pmi1")
+    step, size = number("SLURM_STEP_ID"), number("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
+    if step is not None and step not in NO_STEPS:
+        return Launch(SRUN, size, number("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
+    if "PMIX_RANK" in environ:  # PRRTE, which Open MPI's mpiexec is made of
+        return Launch(OPEN_MPI, None, number("PMIX_RANK"), "pmix")
+    if "SLURM_JOB_ID" in environ:
+        batch = "SLURM_TASK_PID" in environ and step not in NO_STEPS
+        return Launch(BATCH if batch else SHELL, number("SLURM_NTASKS"))
+    return Launch(NOBODY)
+
+
+def under_launcher(environ: Mapping[str, str] = os.environ) -> bool:
+    """Is this process one of an MPI job, as far as one can tell without starting MPI?"""
+    return classify(environ).by in LAUNCHERS
+
+
+def wrong_size(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
+    """A warning if MPI knows of this process alone where the launcher has started several, else None."""
+    name = next((name for name in SIZES if environ.get(name, "").isdecimal()), None)
+    if not _detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
+        return None
+    says = f"{name} says {environ[name]} processes, but MPI says this is rank 0 of 1"
+    by = classify(environ).by
+    if by in (BATCH, SHELL):
+        return f"{says}: {by} is one process. {right_launcher(vendor)}"
+    return f"{says}: if they were started together, each now trains alone. {right_launcher(vendor)}"
+
+
+def started_alone(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
+    """Return an error if a launcher has started several processes and MPI knows of this one alone, else None."""
+    wrong = wrong_size(size, environ, vendor) if under_launcher(environ) else None
+    return wrong and f"{wrong}. If they are meant to be independent, set HPCDL_DETECT=0"
+
+
+def right_launcher(vendor: str = "") -> str:
+    """What starts the ranks of an MPI library, named as in MPI.get_vendor()."""
+    if vendor == "Open MPI":
+        return (
+            "Start the ranks by Open MPI's own mpiexec, or by srun --mpi=pmix where srun --mpi=list names it; "
+            "srun --mpi=pmi2 leaves each alone"
+        )
+    if vendor:
+        return (
+            f"Start the ranks by {vendor}'s own mpiexec, or by srun with the plugin that it was built for: no --mpi on "
+            "a Cray or with ParaStation MPI, elsewhere mostly srun --mpi=pmi2 (in a job of hpcdl: LAUNCH=...)"
+        )
+    return "Use the mpiexec of the MPI that mpi4py loads, or srun with the --mpi that it needs"
+
+
+def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ) -> str | None:
+    """A warning if RANK and WORLD_SIZE, which torch goes by, say other than MPI does, else None."""
+    true = {"RANK": rank, "WORLD_SIZE": size}
+    wrong = [
+        f"{name}={environ[name]}" for name, value in true.items() if name in environ and environ[name] != str(value)
+    ]
+    if not _detect(environ) or not wrong:
+        return None
+    return f"{' and '.join(wrong)} contradict MPI, for which this is rank {rank} of {size}: MPI's ranks count here"
+
+
+def cores_per_rank(comm: MPI.Comm) -> int:
+    """How many cores each rank of this node may use, whether the launcher binds the ranks to cores or not."""
+    ranks, cores, mine = _node(comm)
+    return max(1, min(mine, cores // ranks))
+
+
+def crowding(comm: MPI.Comm) -> str | None:
+    """A hint if the ranks of some node outnumber its cores, else None; the same on all ranks."""
+    from mpi4py import MPI
+
+    nodes = [(ranks, cores) for ranks, cores, _ in watched(comm).allgather(_node(comm))]
+    ranks, cores = max(nodes, key=lambda node: node[0] / node[1])
+    return crowded(ranks, cores, MPI.get_vendor()[0])
+
+
+def crowded(ranks: int, cores: int, vendor: str, environ: Mapping[str, str] = os.environ) -> str | None:
+    """A hint if so many ranks outnumber the cores that they may use, else None."""
+    if ranks <= cores:
+        return None
+    hint = f"{ranks} ranks share {cores} core{'s' if cores > 1 else ''} of a node, so they wait for each other"
+    if vendor == "Open MPI" and environ.get(YIELD) != "1":
+        hint += f"; {YIELD}=1 makes waiting ranks yield their core"
+    return hint
+
+
+def _detect(environ: Mapping[str, str]) -> bool:
+    return truth(environ.get("HPCDL_DETECT", "")) is not False  # settings.py refuses an unknown word
+
+
+def _node(comm: MPI.Comm) -> tuple[int, int, int]:
+    """How many ranks this node has, how many cores they may use together, and how many this one."""
+    from mpi4py import MPI
+
+    mine, quota = allowed_cores(), cpu_quota()
+    node = watched(comm).Split_type(MPI.COMM_TYPE_SHARED)
+    every = node.allgather((mine, quota))
+    node.Free()
+    cores = len(set[int]().union(*(cores for cores, _ in every)))
+    quotas = {quota for _, quota in every}  # ranks of one control group share one
+    if None not in quotas:
+        cores = min(cores, sum(each.cores for each in quotas))
+    return len(every), cores, min(len(mine), quota.cores) if quota else len(mine)

@@ -1,0 +1,356 @@
+"""The progress engine: a call that has been started completes, whatever its rank does next.
+
+Whoever waits in hpcdl drives all calls in flight. What nobody drives, one thread does, if MPI allows a second thread.
+It sleeps while there are no calls, and makes no MPI call while none is neglected. It also runs `comm/jobs.py`'s jobs.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from itertools import count
+from typing import Any, Literal, Protocol, TypeVar
+
+from mpi4py import MPI
+
+from hpcdl.comm.meeting import Awaited, Message
+from hpcdl.comm.pending import keep_past_exit
+from hpcdl.comm.pump import pump
+from hpcdl.diagnostics.record import now
+
+Result = TypeVar("Result")
+
+NEGLECTED_NS = 1_000_000
+"""A call is neglected if nobody waits for it so long after its start."""
+FIRST_LOOK_S, LAST_LOOK_S = 1e-3, 16e-3
+"""The time between two looks for neglected calls doubles while there is none, as each look takes the GIL."""
+POLL_NS, POLLED_NS, TURNS = 1_000_000, 12_000_000, 4
+"""The least time between two polls; for how long one keeps the thread away; the most turns of one."""
+FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
+"""The time between two turns of a thread doubles while nothing moves."""
+PATIENT_S = 2e-3
+"""For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
+WINDOW = 16
+"""Calls mostly wait for older ones, so driving thousands at each turn would take time in the square of their number."""
+STANDING_AFTER_S, STANDING_NAP_S = 1.0, 5e-3
+"""The same for calls that wait for a rank which is far behind."""
+
+
+class Driven(Protocol):
+    """What can be in flight."""
+
+    def drive(self) -> bool:
+        """Go as far as is possible without waiting, and return whether anything moved. Raises only Ctrl-C."""
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether it began before that time, and nobody waits for it."""
+
+
+in_flight: dict[Any, object] = {}
+"""All that is `Driven`, the oldest first, each with its channel."""
+keep_past_exit(in_flight)
+
+
+_turns = count(0, WINDOW)
+
+
+def drive_all(but: object = None) -> bool:
+    """Drive what is in flight, and return whether anything moved. Of very many: the oldest, and the others in turns."""
+    moved, things = False, list(in_flight)
+    if len(things) > 2 * WINDOW:
+        first = WINDOW + next(_turns) % (-(-len(things) // WINDOW) * WINDOW - WINDOW)
+        things = things[:WINDOW] + things[first : first + WINDOW]
+    for each in things:
+        if each is not but:
+            moved |= each.drive()
+    return moved
+
+
+def poll() -> bool:
+    """Advance what is in flight between two pieces of computation, as from a gradient's hook. Return whether it moved.
+
+    On a busy core that costs less than to wake the thread, which therefore stands back for as long as the polls keep
+    coming. A caller that mostly waits, as for data or a device, leaves the work to the thread, which does not delay it.
+    """
+    moves = 0
+    if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
+        while moves < TURNS and turn():
+            moves += 1
+        engine.polled_ns = now()
+    return moves > 0
+
+
+class _Caller(threading.local):
+    _wall_ns = _cpu_ns = 0
+    _is_computing = True
+
+    def is_computing(self) -> bool:
+        """Return whether this thread has used the processor for most of the recent time."""
+        if (wall_ns := now() - self._wall_ns) > POLLED_NS:
+            cpu_ns = time.thread_time_ns() - self._cpu_ns
+            self._is_computing = 2 * cpu_ns > wall_ns
+            self._wall_ns += wall_ns
+            self._cpu_ns += cpu_ns
+        return self._is_computing
+
+
+_caller = _Caller()
+
+
+def turn() -> bool:
+    """Let MPI move what it can, then drive what is in flight. Return whether there may be more to do at once."""
+    return pump() | drive_all()
+
+
+def wait(awaited: Awaited, me: object = None) -> Literal[True]:
+    """Wait for one thing.
+
+    What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
+    """
+    if background.nap_s is not None:
+        pace = Pace()
+        while nap_s := background.nap_s():
+            is_busy = pump()
+            if awaited.Test():
+                return True
+            pace(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
+    while in_flight and (len(in_flight) > 1 or me not in in_flight):
+        if awaited.Test():
+            return True
+        engine.attended = True
+        if not drive_all(me):
+            os.sched_yield()  # the rank waited for may need this core
+    awaited.Wait()
+    return True
+
+
+class _Background(threading.local):
+    nap_s: Callable[[], float] | None = None
+    """Set while this thread runs a job: returns its longest nap between looks at MPI, or 0 to wait as any caller."""
+
+
+background = _Background()
+
+
+class Pace:
+    """How a thread spends the time between two looks at MPI while the rank's main thread may want the core."""
+
+    def __init__(self, nap: Callable[[float], object] = time.sleep) -> None:
+        self._nap, self._nap_s, self._moved_at = nap, FIRST_NAP_S, time.monotonic()
+
+    def __call__(self, moved: bool, longest_s: float) -> None:
+        """Go on at once after a move, else nap: longer each time, up to `longest_s`. With 0, yield at first."""
+        if moved:
+            self._nap_s, self._moved_at = FIRST_NAP_S, time.monotonic()
+            return
+        quiet_s = time.monotonic() - self._moved_at
+        if longest_s:
+            self._nap(self._nap_s if quiet_s < STANDING_AFTER_S else STANDING_NAP_S)
+            self._nap_s = min(2 * self._nap_s, longest_s)
+        elif quiet_s < PATIENT_S:
+            os.sched_yield()
+        else:
+            self._nap(FIRST_NAP_S if quiet_s < STANDING_AFTER_S else LAST_NAP_S)
+
+
+class Engine:
+    """The thread. Whoever puts something in flight calls `wake` if `idle` is set."""
+
+    def __init__(self) -> None:
+        self.idle = True
+        self.attended = False
+        """Set by whoever else drives all calls, so that the thread stands back."""
+        self.polled_ns = 0
+        self.unfinished: dict[object, Callable[[], object]] = {}
+        """By owner, what completes communication that the program does not know of, before MPI is finalised."""
+        self._asleep, self._stopped = False, False
+        self._lock, self._bell = threading.Lock(), threading.Lock()
+        self._bell.acquire()  # the thread sleeps on it, which costs half of what an Event does
+        self._thread: threading.Thread | None = None
+        self._urgent: set[object] = set()
+        self._jobs: deque[Callable[[], object]] = deque()
+
+    def wake(self) -> None:
+        """Have the thread look out for neglected calls."""
+        self.idle = False
+        if self._asleep:
+            self._ring()
+        elif self._thread is None and has_threads():
+            with self._lock:
+                if self._thread is None and not self._stopped:
+                    # A daemon: a rank that ends on an error must not wait for it.
+                    self._thread = threading.Thread(target=self._run, name="hpcdl engine", daemon=True)
+                    self._thread.start()
+
+    def alert(self) -> None:
+        """Have the thread look now."""
+        self.wake()
+        self._ring()
+
+    def hurry(self, thing: object) -> None:
+        """Drive something without naps until it is no longer in flight: the rank is blocked on it, but cannot drive."""
+        if thing not in self._urgent:
+            self._urgent.add(thing)
+            self.alert()
+
+    def run(self, job: Callable[[], object]) -> None:
+        """Have the thread call a function that may block, and raises nothing. Needs `has_threads`.
+
+        A blocked job must hold up nothing else, as the ranks may need things in different orders. So if there is other
+        work meanwhile, a second thread takes over.
+        """
+        self._jobs.append(job)
+        self.alert()
+
+    def is_current(self) -> bool:
+        """Return whether this is the engine's thread, outside a job."""
+        return self._thread is threading.current_thread()
+
+    def stop(self) -> None:
+        """End the thread, which must not be inside MPI when that is finalised."""
+        while self.unfinished:
+            self.unfinished.popitem()[1]()
+        with self._lock:
+            self._stopped, thread = True, self._thread
+        self._ring()
+        if thread is not None:
+            thread.join(5.0)
+
+    def _ring(self) -> None:
+        with suppress(RuntimeError):  # it has been rung already
+            self._bell.release()
+
+    def _nap(self, seconds: float) -> None:
+        self._bell.acquire(timeout=seconds)
+
+    def _run(self) -> None:
+        look_s = FIRST_LOOK_S
+        while self._jobs or not self._stopped:
+            if self._jobs:
+                if not self._run_job():
+                    return
+                continue
+            self.idle, self.attended = not in_flight, False
+            if not self._is_urgent():
+                self._nap(look_s)
+            look_s = min(2 * look_s, LAST_LOOK_S)
+            if self._has_work():
+                self._drive()
+                look_s = LAST_LOOK_S if self.is_polled() else FIRST_LOOK_S
+            elif self.idle:
+                self._asleep = True
+                # `wake` may not have seen it asleep.
+                if self.idle and not (in_flight or self._jobs or self._stopped):
+                    self._bell.acquire()
+                self._asleep, look_s = False, FIRST_LOOK_S
+
+    def _run_job(self) -> bool:
+        """Run the next job, and return whether this is still the engine's thread."""
+        job = self._jobs.popleft()
+        self._thread, self.idle = None, True
+        if in_flight or self._jobs:
+            self.wake()
+        job()
+        del job
+        with self._lock:
+            self._thread = self._thread or threading.current_thread()
+            return self.is_current()
+
+    def _is_urgent(self) -> bool:
+        if self._urgent:
+            self._urgent.difference_update([each for each in self._urgent.copy() if each not in in_flight])
+        return bool(self._urgent)
+
+    def _has_work(self) -> bool:
+        if self._stopped or self._jobs:
+            return False
+        if self._is_urgent():
+            return True
+        if self.attended or self.is_polled():
+            return False
+        before_ns = now() - NEGLECTED_NS
+        return any(each.is_neglected(before_ns) for each in list(in_flight))
+
+    def is_polled(self) -> bool:
+        """Return whether a caller of `poll` drives what is in flight."""
+        return now() < self.polled_ns + POLLED_NS
+
+    def _drive(self) -> None:
+        pace, was_urgent = Pace(self._nap), False
+        while self._has_work():
+            moved, is_urgent = turn(), self._is_urgent()
+            pace(moved or is_urgent > was_urgent, 0 if is_urgent else LAST_NAP_S)
+            was_urgent = is_urgent
+
+
+engine = Engine()
+
+
+def has_threads() -> bool:
+    """Return whether MPI may be called from several threads at once."""
+    return MPI.Query_thread() == MPI.THREAD_MULTIPLE
+
+
+class Sequel:
+    """An action that is taken once some things are no longer in flight."""
+
+    def __init__(self, things: Collection[object], action: Callable[[], object]) -> None:
+        self._things, self._action = things, [action]
+        in_flight[self] = None
+        engine.wake()
+
+    def drive(self) -> bool:
+        """Take the action if its time has come."""
+        if any(each in in_flight for each in self._things):
+            return False
+        try:
+            action = self._action.pop()  # one thread gets it
+        except IndexError:
+            return False
+        del in_flight[self]
+        action()
+        return True
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Nobody ever waits for it."""
+        return not any(each in in_flight for each in self._things)
+
+
+class Polled:
+    """A condition as a request."""
+
+    def __init__(self, condition: Callable[[], object]) -> None:
+        self.Test = condition
+
+
+def until(condition: Callable[[], object], look: Callable[[], object]) -> Generator[Any, None, None]:
+    """The steps of waiting for a condition, which whoever drives them polls."""
+    if not condition():
+        yield Message(Polled(condition), look)
+
+
+def without_blocking(call: Callable[[], Result], look: Callable[[], object]) -> Generator[Any, None, Result]:
+    """The steps of an MPI call that has no non-blocking form: it gets a thread, if MPI allows one."""
+    if not has_threads():
+        return call()
+    future: Future[Result] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:
+            future.set_exception(error)
+
+    def is_done() -> bool:
+        thread.join(FIRST_NAP_S)  # which lets it have the GIL
+        return future.done()
+
+    thread = threading.Thread(target=run, name="hpcdl set-up", daemon=True)
+    thread.start()
+    yield from until(is_done, look)
+    return future.result()

@@ -1,0 +1,146 @@
+"""Blocking mpi4py calls that the watchdog sees: hpcdl makes none without one of these.
+
+    values = watched(comm).allgather(value)
+    with waiting(comm, "Bcast"):
+        comm.Bcast(array)
+    with waiting_for(comm, [0], "a server"):
+        comm.Recv(array, 0)
+
+They send no extra message. Collectives are recorded and counted, so all ranks must make them in the watched form.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.diagnostics.counts import Counted
+    from hpcdl.diagnostics.peers import PeerWait
+    from hpcdl.diagnostics.server import Peer
+
+Comm = TypeVar("Comm", bound="MPI.Comm")
+
+COLLECTIVES = ("allgather", "allreduce", "alltoall", "bcast", "gather", "scatter", "barrier", "Barrier")
+CONSTRUCTORS = ("Dup", "Split", "Split_type")
+_HELPERS = (__name__, "hpcdl.comm.errors", "hpcdl.train.ranks.group", "contextlib")
+
+
+def watched(comm: Comm) -> Comm:
+    """Return the same communicator with its `COLLECTIVES` and `CONSTRUCTORS` watched, also on what those return."""
+    from mpi4py import MPI
+
+    return cast(Comm, _watched_class()(comm)) if type(comm) is MPI.Intracomm else comm
+
+
+@contextmanager
+def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[None]:
+    """Have the watchdog report a stall inside, and who is missing.
+
+    Unless it is `collective`, only some ranks come here, as for a message. A watched collective must then follow.
+    """
+    from hpcdl.diagnostics import record, watch
+
+    if comm.size == 1:
+        yield
+        return
+    counts = counts_of(comm)
+    if not counts.key:
+        watch.watch()  # no channel has started it yet
+    number = counts.begun + 1
+    if collective:
+        counts.begun = number
+    operation = record.begin(record.About(f"{call} in {_caller()}", counts.key), number, 0, None)
+    try:
+        yield
+    finally:
+        operation[record.ENDED] = record.now()
+
+
+@contextmanager
+def waiting_for(comm: MPI.Comm, ranks: Sequence[int], what: str) -> Iterator[PeerWait]:
+    """Have the watchdog report a stall inside, and what these ranks do. For messages and polling: nothing is counted.
+
+    `what` follows the ranks in the report, as in "for rank 0, a server".
+    """
+    from hpcdl.diagnostics import peers, watch
+
+    wait = peers.PeerWait(counts_of(comm), ranks, what)
+    if comm.size > 1:
+        watch.watch()
+    peers.waits.add(wait)
+    try:
+        yield wait
+    finally:
+        peers.waits.discard(wait)
+
+
+def counts_of(comm: MPI.Comm) -> Counted:
+    """Return the count of a communicator's watched calls, which is freed with it."""
+    from hpcdl.diagnostics.counts import Counted
+
+    counts = cast("Counted | None", comm.Get_attr(_keyval()))
+    if counts is None:
+        counts = Counted()
+        counts.key, counts.rank = "", comm.rank
+        comm.Set_attr(_keyval(), counts)
+    return counts
+
+
+def identify(counts: Counted, key: str, peers: Sequence[Peer]) -> None:
+    """Let the watchdog query the other ranks about these calls. Until then it can only report that this one waits."""
+    from hpcdl.diagnostics import watch
+
+    if not counts.key and len(peers) > 1:
+        counts.peers, counts.key = peers, key
+        watch.follow(counts)
+
+
+@cache
+def _keyval() -> int:
+    from mpi4py import MPI
+
+    return MPI.Comm.Create_keyval()
+
+
+def _caller() -> str:
+    """Return the name of the nearest public function that waits, such as save_checkpoint."""
+    frame: FrameType = sys._getframe(1)
+    while frame.f_back and (frame.f_globals.get("__name__") in _HELPERS or frame.f_code.co_name[0] in "_<"):
+        frame = frame.f_back
+    return frame.f_code.co_name
+
+
+@cache
+def _watched_class() -> type[Any]:
+    """The class is made on first use, as importing mpi4py starts MPI."""
+    from mpi4py import MPI
+
+    def method(name: str) -> Callable[..., Any]:
+        unwatched = getattr(MPI.Intracomm, name)
+
+        def call(self: MPI.Intracomm, *arguments: Any, **keywords: Any) -> Any:
+            with waiting(self, name):
+                result = unwatched(self, *arguments, **keywords)
+            return _derived(result, self) if name in CONSTRUCTORS and result else result
+
+        return call
+
+    return type("Watched", (MPI.Intracomm,), {name: method(name) for name in COLLECTIVES + CONSTRUCTORS})
+
+
+def _derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:
+    """Return a communicator that was just made from another, with the peers that are known there."""
+    if (known := counts_of(parent)).key:
+        own, whole = comm.Get_group(), parent.Get_group()
+        ranks = own.Translate_ranks(None, whole)
+        own.Free()
+        whole.Free()
+        identify(counts_of(comm), f"{known.key}/{known.begun}.{ranks[0]}", [known.peers[rank] for rank in ranks])
+    return watched(comm)

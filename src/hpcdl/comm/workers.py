@@ -1,0 +1,41 @@
+"""A rank's workers never start MPI. Those of spawn and forkserver import the program anew, and with it mpi4py."""
+
+import sys
+from collections.abc import Sequence
+from multiprocessing import forkserver, spawn
+from typing import Any
+
+from hpcdl.comm.launch import under_launcher
+
+# Launchers pass a job's warning of its time limit on to a rank's children too.
+_SETUP = "import mpi4py, signal; mpi4py.rc.initialize = False; signal.signal(signal.SIGUSR1, signal.SIG_IGN)"
+
+
+class _WithoutMPI:
+    """Is unpickled in a worker ahead of the program."""
+
+    def __reduce__(self) -> Any:
+        return exec, (_SETUP, {})
+
+
+def keep_from_mpi() -> None:
+    """Not by MPI4PY_RC_INITIALIZE, which would also reach the programs that a rank starts."""
+    if under_launcher():
+        prepared = spawn.get_preparation_data
+        spawn.get_preparation_data = lambda name: prepared(name) | {"hpcdl": _WithoutMPI()}
+        _guard_forkserver()
+
+
+def _guard_forkserver() -> None:
+    """Keep the program's preloaded modules, whether it names them before or after this, but not their start of MPI."""
+    if any(word.startswith("from multiprocessing.forkserver import main") for word in sys.orig_argv):
+        exec(_SETUP, {})  # this process is the server
+    server: Any = vars(forkserver)["_forkserver"]
+
+    def set_preload(module_names: Sequence[str]) -> None:
+        # With __main__ the server would import the program before anything is unpickled.
+        names = [name for name in module_names if name not in ("__main__", "hpcdl")]
+        server.set_forkserver_preload(["hpcdl", *names] if names or "hpcdl" in module_names else [])
+
+    vars(forkserver)["set_forkserver_preload"] = set_preload
+    set_preload(server._preload_modules)

@@ -1,0 +1,58 @@
+"""Waits for particular ranks outside a collective, as of a worker for its server. A long one is reported."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from hpcdl import settings
+from hpcdl.diagnostics.record import copied
+
+if TYPE_CHECKING:
+    from hpcdl.diagnostics.counts import Counted
+
+MOST_NAMED = 8
+
+
+class Watch(Protocol):
+    """What a report needs of the watchdog."""
+
+    rank: int
+    host: str
+
+    def teller(self, text: str) -> int: ...
+
+    def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]: ...
+
+
+class PeerWait:
+    """One such wait. It never ends the job because a rank is gone: its caller may be able to go on without that."""
+
+    def __init__(self, counts: Counted, ranks: Sequence[int], what: str) -> None:
+        self.counts, self.ranks, self.what = counts, ranks, what
+        self.restart()
+
+    def restart(self) -> None:
+        """Count the time from now, as something has happened."""
+        self.since, self.is_reported = time.monotonic(), False
+
+
+waits: set[PeerWait] = set()
+
+
+def stalls(watch: Watch) -> list[str]:
+    """Return a report for each wait that has newly stalled, unless another rank reports the same."""
+    reports = []
+    for wait in copied(waits):
+        if wait.is_reported or not time.monotonic() - wait.since >= settings.STALL_S > 0:
+            continue
+        wait.is_reported, ranks = True, wait.ranks
+        named = ", ".join(map(str, ranks[:MOST_NAMED])) + ", ..." * (len(ranks) > MOST_NAMED)
+        whom = f"for rank{'s' * (len(ranks) > 1)} {named}, {wait.what}"
+        if watch.teller(f"{wait.counts.key} {whom}") == watch.rank or settings.STALL_ABORT:
+            then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "it keeps waiting"
+            lines = watch.doing(wait.counts, ranks[:MOST_NAMED]) if wait.counts.key else []
+            first = f"rank {wait.counts.rank} ({watch.host}) has waited {settings.STALL_S:g} s {whom}; {then}"
+            reports.append("\n".join([first + ":" * bool(lines), *lines]))
+    return reports

@@ -1,0 +1,183 @@
+"""The watchdog's TCP server: one JSON question and one JSON answer on each connection."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
+
+from hpcdl.diagnostics.listeners import bind, bind_all, listen, port_of
+
+Answer: TypeAlias = dict[str, Any]
+
+READ_S = 2.0
+"""A connection that is silent for this long is closed."""
+MOST_BYTES = 64 << 20
+"""The longest question, such as 5,000 lines of a trace."""
+MOST_STRANGERS = 16
+"""Open connections that have not sent the token yet. One more closes the oldest."""
+PAUSE_S = 0.005
+"""After every MOST_STRANGERS rejected connections, so that a flood does not take the GIL from the program."""
+
+
+class Peer(NamedTuple):
+    """How to reach a process."""
+
+    rank: int
+    """In COMM_WORLD."""
+    host: str
+    serial: int
+    """The number of the communicator, as this process counts them."""
+    port: int
+    token: str
+    addresses: Sequence[str]
+
+
+def encode(message: Answer) -> bytes:
+    """Return a message as one line of JSON."""
+    return json.dumps(message, separators=(",", ":")).encode() + b"\n"
+
+
+def decode(line: bytes | bytearray) -> Answer:
+    """Return the message in a line; raise ValueError if it holds none."""
+    message = json.loads(line)
+    if not isinstance(message, dict):
+        raise ValueError("expected a JSON object")
+    return message
+
+
+class Server:
+    """Answers the questions of those who know its token. Without a free port it is silent, and `port` is 0."""
+
+    def __init__(self, answer: Callable[[Answer], Answer], addresses: Sequence[str]) -> None:
+        """Listen on these addresses, with one port."""
+        self.token = secrets.token_hex(8)
+        self._answer, self._pid = answer, os.getpid()
+        bound = bind_all(addresses)
+        self.port, self._addresses = port_of(bound), {*addresses}
+        self._sockets: list[socket.socket] = []
+        self._start([*bound.values()])
+
+    def add(self, addresses: Sequence[str]) -> None:
+        """Listen on these addresses too, where the port is free."""
+        bound = []
+        for address in {*addresses} - self._addresses if self._sockets else ():
+            self._addresses.add(address)
+            with suppress(OSError):
+                bound.append(bind(address, self.port))
+        self._start(bound)
+
+    def _start(self, listeners: Sequence[socket.socket]) -> None:
+        for listener in listeners:
+            listener.setblocking(False)
+            listen(listener, READ_S)
+        self._sockets += listeners
+        if listeners:
+            threading.Thread(target=self._serve, args=(listeners,), name="hpcdl watch", daemon=True).start()
+
+    def close(self) -> None:
+        """Refuse connections from now on. In a forked child this leaves the parent's port open."""
+        sockets, self._sockets = self._sockets, []
+        for each in sockets:
+            with suppress(OSError):
+                if os.getpid() == self._pid:
+                    each.shutdown(socket.SHUT_RDWR)  # poll() does not return for a close alone
+            each.close()
+
+    def _serve(self, listeners: Sequence[socket.socket]) -> None:
+        with selectors.PollSelector() as selector:
+            strangers = _Strangers(selector, self.token.encode(), self._start_handler)
+            with suppress(ValueError):  # closed already
+                for listener in listeners:
+                    selector.register(listener, selectors.EVENT_READ, listener)
+            while self._sockets:
+                ready = [key.data for key, _ in selector.select(strangers.seconds_left())]
+                for each in ready:
+                    if each not in listeners:
+                        strangers.read(each)
+                strangers.close_expired()
+                for each in ready:
+                    if each in listeners:
+                        strangers.accept(each)
+            strangers.close_all()
+
+    def _start_handler(self, connection: socket.socket) -> None:
+        try:
+            # A thread each, since some questions take seconds.
+            threading.Thread(target=self._handle, args=(connection,), daemon=True).start()
+        except RuntimeError:  # Python 3.12.1 starts no thread at exit
+            self._handle(connection)
+
+    def _handle(self, connection: socket.socket) -> None:
+        with connection, suppress(Exception):  # whatever comes over a socket
+            connection.settimeout(READ_S)
+            with connection.makefile("rb") as file:
+                question = decode(file.readline(MOST_BYTES))
+            connection.sendall(encode(self._answer(question)))
+
+
+class _Strangers:
+    """The connections that have not sent the token. They get no thread, and no more than its length is read."""
+
+    def __init__(self, selector: selectors.BaseSelector, token: bytes, admit: Callable[[socket.socket], None]) -> None:
+        self._selector, self._token, self._admit = selector, token, admit
+        self._waiting: dict[socket.socket, tuple[float, bytearray]] = {}  # the deadline and the bytes; oldest first
+        self._rejected = 0
+
+    def seconds_left(self) -> float | None:
+        return next((deadline - time.monotonic() for deadline, _ in self._waiting.values()), None)
+
+    def accept(self, listener: socket.socket) -> None:
+        try:
+            connection, _ = listener.accept()
+        except OSError:  # this process ends, or has no descriptor left for now
+            time.sleep(0.01)
+            return
+        connection.setblocking(False)
+        self._selector.register(connection, selectors.EVENT_READ, connection)
+        self._waiting[connection] = time.monotonic() + READ_S, bytearray()
+        self.read(connection)
+        if len(self._waiting) > MOST_STRANGERS:
+            self._reject(next(iter(self._waiting)))
+
+    def read(self, connection: socket.socket) -> None:
+        received = self._waiting[connection][1]
+        try:
+            more = connection.recv(len(self._token) - len(received))
+        except BlockingIOError:
+            return
+        except OSError:
+            more = b""
+        received += more
+        if secrets.compare_digest(received, self._token):
+            self._admit(self._remove(connection))
+        elif not more or len(received) == len(self._token):
+            self._reject(connection)
+
+    def close_expired(self) -> None:
+        for connection in [each for each, (deadline, _) in self._waiting.items() if deadline <= time.monotonic()]:
+            self.read(connection)  # on a busy node, a token that has arrived is never late
+            if connection in self._waiting:
+                self._reject(connection)
+
+    def close_all(self) -> None:
+        for connection in self._waiting:
+            connection.close()
+
+    def _remove(self, connection: socket.socket) -> socket.socket:
+        self._selector.unregister(connection)
+        del self._waiting[connection]
+        return connection
+
+    def _reject(self, connection: socket.socket) -> None:
+        self._remove(connection).close()
+        self._rejected += 1
+        if self._rejected % MOST_STRANGERS == 0:
+            time.sleep(PAUSE_S)

@@ -1,0 +1,356 @@
+"""The watchdog: finds out who is missing when a collective does not complete.
+
+Each process has two threads that mostly sleep: one answers the other ranks' questions, the other checks once a second
+what this rank waits for. They use sockets and no MPI, so they work while the ranks are stuck in MPI.
+The addresses travel with the first collective on a communicator.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+import threading
+import time
+import traceback
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from zlib import crc32
+
+from mpi4py import MPI
+
+from hpcdl import settings
+from hpcdl.diagnostics import client, deadlock, record
+from hpcdl.diagnostics.addresses import LOOPBACK, addresses, spans_nodes
+from hpcdl.diagnostics.counts import Counted, cross, has_entered, name_of, steady_order
+from hpcdl.diagnostics.ends import report, wait_until_read
+from hpcdl.diagnostics.exits import NOTIFIED, Exits
+from hpcdl.diagnostics.peers import stalls
+from hpcdl.diagnostics.record import (
+    ABOUT,
+    ENDED,
+    NUMBER,
+    RUN,
+    WAITS,
+    Operation,
+    copied,
+    describe,
+    in_flight,
+    now,
+    snapshot,
+    whereabouts,
+)
+from hpcdl.diagnostics.relay import Relay
+from hpcdl.diagnostics.server import Answer, Peer, Server
+from hpcdl.diagnostics.survey import JOB, RANK, Identity, Surveys, delegate
+from hpcdl.diagnostics.trace import Tracer
+
+__all__ = ["Counted", "Peer", "Watch", "end_job", "flush", "follow", "has_left", "leave", "parse", "watch"]
+
+TICK_S = min(1.0, settings.STALL_S / 4) if settings.STALL_S > 0 else 1.0
+MOST_IN_TURN = 10
+NEVER = 1 << 62
+"""The number of an operation that no rank ever enters."""
+
+
+class Watch:
+    """The watchdog of one process, which has this rank among `ranks`."""
+
+    def __init__(self, rank: int, ranks: int = 1) -> None:
+        self.rank, self.pid, self.serial = rank, os.getpid(), 0
+        self.host, self.addresses = socket.gethostname().partition(".")[0][:40], addresses()
+        if not (several := spans_nodes(ranks)):
+            self.addresses = [*dict.fromkeys([LOOPBACK[":" in self.addresses[0]], *self.addresses])]
+        self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of Counted
+        self.client = client.Client((self.host, *self.addresses))
+        self.exits = Exits(rank, self.client)
+        self.surveys = Surveys(self.client, self.exits.notices.__contains__)
+        tracer = Tracer(settings.TRACE, rank, self.host) if settings.TRACE else None
+        self.relay = Relay(self.client, self._peers, tracer, ranks)
+        self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
+        self._telling: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
+        self._stop, self._reporting = threading.Event(), threading.Lock()
+        listening = self.addresses if several else self.addresses[:1]
+        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening)
+        os.register_at_fork(after_in_child=self._forget)
+        # A daemon: a rank that ends must not wait for it.
+        threading.Thread(target=self._look, name="hpcdl watch", daemon=True).start()
+
+    def card(self) -> str:
+        """Return what the other ranks must know to ask this one, for one more communicator."""
+        self.serial += 1
+        peer = Peer(self.rank, self.host, self.serial, self.server.port, self.server.token, self.addresses)
+        return json.dumps(peer, separators=(",", ":"))
+
+    def follow(self, channel: Counted) -> None:
+        """Watch this communicator too."""
+        if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
+            self.server.add(self.addresses)  # not every launcher says so, nor knows of containers
+        self.channels.add(channel)
+        self.exits.follow(channel)
+
+    # ---- answering -----------------------------------------------------------------------------------------------
+
+    def _answer(self, question: Answer) -> Answer:
+        self.exits.callers.add(tuple(question.get("host", ())))
+        tracer = self.relay.tracer
+        match question["ask"]:
+            case "time":
+                return tracer.clock() if tracer else {}
+            case "trace" if tracer:
+                tracer.write(question["lines"], question["rank"], question["last"])
+            case "state":
+                return self._state(*question["operation"])
+            case "member":
+                return {"is": self._channel(question["comm"]) is not None and not self._stop.is_set()}
+            case "order":
+                channel = self._channel(question["comm"])
+                return {"order": steady_order(channel) if channel else {}}
+            case "fail" if channel := self._channel(question["comm"]):
+                deadlock.fail(channel, question["reason"])
+            case "survey" if channel := self._channel(question["operation"][0]):
+                return {"lines": self.surveys.shared(channel, tuple(question["operation"]), question["level"])}
+            case "report":
+                # On another thread: a survey takes longer than the asker waits.
+                threading.Thread(
+                    target=self._report, args=(question["request"], question["level"]), daemon=True
+                ).start()
+            case "teller":
+                return {"rank": self._telling.setdefault(question["text"], question["for"])}
+            case "left":
+                self.exits.take(question["notices"])
+            case "notice":
+                rank, notices = question["of"], self.exits.notices
+                return {"notices": {rank: notices[rank]} if rank in notices else {}}
+        return {}
+
+    def _state(self, key: str, number: int, run: int) -> Answer:
+        """How far this rank has come in an operation, and what it does now."""
+        channel = self._channel(key)
+        came = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
+        mine = [each for each in snapshot() if each[ABOUT].comm == key]
+        same = [each for each in mine if each[NUMBER] == number and each[RUN] == run]
+        main = sys._current_frames().get(threading.main_thread().ident or 0)
+        return {
+            "came": came,
+            "done": came and bool(same and same[-1][ENDED]),
+            "last": describe(mine[-1]) if mine else "",
+            "now": whereabouts(main) if main and threading.main_thread().is_alive() else "",
+        }
+
+    def _channel(self, key: str) -> Counted | None:
+        return next((each for each in copied(self.channels) if each.key == key), None)
+
+    def _peers(self) -> Iterator[Peer]:
+        """All that this rank has met."""
+        return (peer for channel in copied(self.channels) for peer in channel.peers)
+
+    # ---- checking this rank's operations -------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        try:
+            while not self._stop.wait(TICK_S):
+                self._tick()
+        except Exception:
+            if not self._stop.is_set():
+                self._say(f"the watchdog of rank {self.rank} has failed, and has stopped:\n{traceback.format_exc()}")
+
+    def _tick(self) -> None:
+        waiting: dict[str, tuple[Operation, float]] = {}
+        time_ns = now()
+        for operation in in_flight():
+            waited_s = (time_ns - operation[WAITS]) / 1e9 if operation[WAITS] else 0.0
+            if waited_s >= TICK_S:
+                waiting.setdefault(operation[ABOUT].comm, (operation, waited_s))
+        # Stalls first: each of the other questions may take a time-out where a host is down.
+        for key, (operation, waited_s) in waiting.items():
+            if waited_s >= settings.STALL_S > 0:
+                self._stalled(self._channel(key), operation)
+        for text in stalls(self):
+            self._say(text)
+            if settings.STALL_ABORT:
+                end_job()
+        self.relay.tick()
+        for channel in copied(self.channels):
+            self.exits.greet(channel)
+            deadlock.report_interruption(self.client, channel)
+            if channel.key in waiting:
+                self._find_the_lost(channel, waiting[channel.key][0])
+
+    def _find_the_lost(self, channel: Counted, operation: Operation) -> None:
+        """End the job if a rank that is waited for can never arrive."""
+        if (ended := self.exits.ended_before(channel, operation[NUMBER], operation[RUN])) is not None:
+            self._alarm(channel, ended, "has ended its program, and will not enter", operation)
+        if (before := self.exits.predecessor(channel)) is None:
+            return
+        answer = self.client.ask(channel.peers[before], "order", comm=channel.key)
+        if self.exits.has_died(channel, before, answer):
+            self._alarm(channel, before, "is gone (killed, or exited abruptly), and is awaited in", operation)
+        elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
+            deadlock.report_crossed(self.client, channel, (channel.key, operation[NUMBER], operation[RUN]))
+
+    def _alarm(self, channel: Counted, rank: int, what: str, operation: Operation) -> None:
+        # Many ranks may notice it. The first to print it ends the others.
+        time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
+        if operation[ENDED]:
+            return  # the rank was lost after it
+        main = sys._current_frames().get(threading.main_thread().ident or 0)
+        stack = "".join(traceback.format_stack(main)) if main else ""
+        self._say(
+            f"{name_of(channel, rank)} {what} {describe(operation)}: all ranks must call the same collectives equally "
+            f"often. {name_of(channel, channel.rank)} waits for it here, and ends the job:\n{stack.rstrip()}"
+        )
+        end_job()
+
+    def _stalled(self, channel: Counted | None, operation: Operation) -> None:
+        """Have one rank report who is missing."""
+        identity, what = (operation[ABOUT].comm, operation[NUMBER], operation[RUN]), describe(operation)
+        if channel is not None:
+            self._report({"operation": identity, "what": what, "waited_s": settings.STALL_S}, RANK)
+        elif self._is_new(RANK, identity):  # the ranks have not exchanged their addresses yet
+            ends = ", and ends the job" if settings.STALL_ABORT else ""
+            self._say(
+                f"rank {self.rank} ({self.host}) has waited {settings.STALL_S:g} s for the other ranks to enter "
+                f"{what}; before that they cannot be asked{ends}"
+            )
+            if settings.STALL_ABORT:
+                end_job()
+
+    def _is_new(self, level: int, identity: Identity) -> bool:
+        with self._reporting:
+            is_new = (level, identity) not in self._reported
+            self._reported.add((level, identity))
+        return is_new
+
+    def _report(self, request: Answer, level: int) -> None:
+        """Pass a request for a stall report on to the next level, or at the last one print the report; once."""
+        identity = tuple(request["operation"])
+        channel = self._channel(identity[0])
+        if channel is None or not self._is_new(level, identity):
+            return
+        if level < JOB:
+            other = delegate(self.client, channel, level)
+            ask = partial(self.client.ask, channel.peers[other], "report", request=request, level=level + 1)
+            if other == channel.rank or not isinstance(ask(), dict):
+                self._report(request, level + 1)
+            return
+        lines = self.surveys.of(channel, range(len(channel.peers)), identity)
+        then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "the ranks keep waiting"
+        waited = f"after {request['waited_s']:g} s of waiting in {request['what']}, of {len(channel.peers)} ranks"
+        self._say(f"{waited}; {then}:\n" + "\n".join(lines))
+        if settings.STALL_ABORT:
+            end_job()
+
+    def survey(self, channel: Counted, identity: Identity) -> list[str]:
+        """Return how far all ranks have come in an operation, in lines. All may ask at once; it takes seconds."""
+        if len(channel.peers) > NOTIFIED:
+            return self.surveys.shared(channel, identity)
+        return self.surveys.of(channel, range(len(channel.peers)), identity)
+
+    def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
+        """Return what these ranks do, or all others, where they are waited for outside a collective; takes seconds."""
+        if ranks is None and len(channel.peers) > NOTIFIED:
+            return self.surveys.shared(channel, (channel.key, NEVER, 0))
+        others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
+        return self.surveys.of(channel, others if ranks is None else ranks, (channel.key, NEVER, 0))
+
+    @staticmethod
+    def _say(text: str) -> None:
+        report(f"hpcdl: {text}\n")
+
+    def teller(self, text: str) -> int:
+        """Which rank tells this error, that several may raise? The lowest one that answers keeps the list."""
+        question = {"text": crc32(text.encode(errors="replace")), "for": self.rank}
+        peers = {peer.rank: peer for peer in self._peers()}
+        until = time.monotonic() + client.ASK_S
+        for rank in sorted(peers):
+            if rank == self.rank or time.monotonic() > until:
+                break
+            answer = self.client.ask(peers[rank], "teller", **question)
+            if isinstance(answer, dict):
+                return int(answer["rank"])
+        return int(self._answer({"ask": "teller", **question})["rank"])
+
+    def trace_to(self, file: str, barrier: Callable[[], object]) -> None:
+        """End the trace, and begin another if a file is named; on all ranks."""
+        self.relay.flush(last=True)
+        barrier()
+        record.copy_to(deque(maxlen=0))
+        self.relay.tracer = Tracer(file, self.rank, self.host) if file else None
+        barrier()
+
+    def leave(self) -> None:
+        """The program ends: tell others how far it has come, while this process can still be asked."""
+        self._stop.set()
+        self.exits.announce(copied(self.channels))
+        self.relay.finish()
+        self._forget()
+
+    def _forget(self) -> None:
+        """Answer no more questions. A forked child is not the process that they are meant for."""
+        self.server.close()
+        self.channels.clear()
+
+
+_watch: Watch | None = None
+
+
+def watch() -> Watch:
+    """This process's watch, which the first communicator of several ranks starts."""
+    global _watch
+    if _watch is None:
+        _watch = Watch(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
+    return _watch
+
+
+def follow(channel: Counted) -> None:
+    """Look after what is waited for on this communicator, too."""
+    if _watch is not None:
+        _watch.follow(channel)
+
+
+def flush() -> None:
+    """Bring the trace to its file before the job is ended."""
+    if _watch is not None:
+        with suppress(Exception):
+            _watch.relay.flush(last=True)
+
+
+def told_elsewhere(text: str) -> bool:
+    """Does another rank tell this error, and end the job? If in doubt, none does."""
+    with suppress(Exception):
+        return _watch is not None and _watch.teller(text) != _watch.rank
+    return False
+
+
+def has_left(rank: int) -> bool:
+    """Has that rank of the job told this one that its program ends?"""
+    return _watch is not None and rank in _watch.exits.notices
+
+
+def leave() -> None:
+    """The program ends."""
+    if _watch is not None and _watch.pid == os.getpid():
+        _watch.leave()
+
+
+def end_job(status: int = 1) -> None:
+    """End all ranks, from whatever thread."""
+    flush()
+    wait_until_read()
+    # Should MPI not manage: the launcher ends the job of a process that ends so.
+    with suppress(RuntimeError):  # no thread can be started
+        threading.Timer(3, os._exit, [status]).start()
+    if MPI.Query_thread() == MPI.THREAD_MULTIPLE and MPI.Is_initialized() and not MPI.Is_finalized():
+        MPI.COMM_WORLD.Abort(status)
+    os._exit(status)
+
+
+def parse(text: str) -> Peer:
+    """A peer from its card."""
+    return Peer(*json.loads(text))

@@ -1,0 +1,136 @@
+"""Run an unchanged PyTorch or Horovod program on MPI ranks: mpiexec -n 4 python -m hpcdl.run SCRIPT ARGUMENTS
+
+    mpiexec -n 4 hpcdl run train.py --epochs 10         on the ranks of mpiexec or srun, on any number of nodes
+    hpcdl run --nproc-per-node 4 train.py --epochs 10   in place of torchrun: starts 4 ranks on this machine
+    srun hpcdl run --nnodes 4 --nproc-per-node 8 --rdzv-endpoint HOST:29500 train.py
+                                                        in place of torchrun: once on each node, also without srun
+    hpcdl run -np 4 python train.py --epochs 10         in place of horovodrun: the same
+
+SCRIPT is what python accepts: a file, a directory, a zip file, -m MODULE, -c CODE, or - for standard input. It runs as
+__main__ and finds torchrun's environment variables. A rank that raises, or exits with a status other than 0, ends the
+job. `import horovod.torch` gives hpcdl.horovod where Horovod is not installed. As under torchrun, one `--` right
+after SCRIPT is dropped.
+
+Options, before SCRIPT:
+  --backend hpcdl|gloo      what runs collectives on CPU tensors, whatever backend the program names (default: hpcdl)
+  --nproc-per-node N        ranks per node: a number, cpu, gpu, xpu or auto
+  -np N                     ranks in total
+  --nnodes N, --node-rank R, --standalone, -H localhost:N
+                            where mpiexec or srun has started every rank, these and the two above must match them
+  --master-addr HOST, --master-port PORT, --rdzv-endpoint HOST:PORT
+                            where rank 0 hosts torch's store (default: MASTER_ADDR and MASTER_PORT, else a free port),
+                            and where the launchers of several nodes meet
+  --rdzv-conf join_timeout=S,last_call_timeout=S
+                            how long they wait for all nodes (600), and for more than the least of --nnodes MIN:MAX (30)
+  --rdzv-id ID, --role NAME the values of TORCHELASTIC_RUN_ID and ROLE_NAME
+  --max-restarts N          start the ranks again after a failure, up to N times
+  --tee N, --redirects N    copy or move stdout (1), stderr (2) or both (3) to a file for each rank; or by local rank,
+                            as in 0:3,1:2. With --tee the console's lines begin with [ROLE and local rank]:
+  --log-dir DIR             where those files go (default: a temporary directory)
+  --local-ranks-filter R,S  show only these local ranks' output; the error that ends the job is always shown
+  --duplicate-stdout-filters WORDS, --duplicate-stderr-filters WORDS
+                            copy the lines of --tee that contain one of these words to one more file
+  --mpi-args WORDS          more arguments for mpiexec; --verbose prints its command line
+  --no-python               SCRIPT is an executable
+  --pass-local-rank         pass --local-rank=R to the script, as torch.distributed.launch does without --use-env
+  --spawn once|each         once (default): a program that starts its own workers does so once per node, and the ranks
+                            run the workers of torch.multiprocessing.spawn; each: every rank starts its own
+PET_NNODES and torchrun's other variables are defaults for its options. Other options of torchrun and horovodrun are
+refused with their equivalent.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from functools import partial
+from importlib.util import find_spec
+from io import TextIOWrapper
+from typing import TYPE_CHECKING, NoReturn
+
+from hpcdl.comm.launch import started_alone
+from hpcdl.comm.waits import watched
+from hpcdl.launch import children, launcher, logs, script
+from hpcdl.launch.ending import Ending
+from hpcdl.launch.environment import master, prepare
+from hpcdl.launch.node import Copy, Parent, connect
+from hpcdl.launch.options import Options, UsageError, disagreement, parse
+from hpcdl.launch.patching import after_import
+from hpcdl.preemption import keep_for_later
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+__all__ = ["main", "master"]
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the command line: start the ranks, or run the program on this one."""
+    problem = None
+    try:
+        options = parse(sys.argv[1:] if arguments is None else arguments)
+        if options.program and not options.help:
+            launcher.launch_if_asked(options)
+    except UsageError as error:
+        options, problem = Options(), str(error)
+        if not launcher.is_rank():
+            _refuse(problem, 0)
+    from mpi4py import MPI
+
+    from hpcdl.comm.channel import channel
+
+    world = MPI.COMM_WORLD
+    if not problem and (options.help or not options.program):
+        if world.rank == 0:
+            print(__doc__.strip(), file=sys.stdout if options.help else sys.stderr)
+        sys.exit(0 if options.help else 2)
+    if "HPCDL_STOPPED" in os.environ:  # the job's warning is not to kill a program that does not listen for it
+        signal.signal(signal.SIGUSR1, keep_for_later)
+    if alone := started_alone(world.size, vendor=MPI.get_vendor()[0]):
+        _refuse(alone, 0)
+    own = channel(world)
+    problem = problem or disagreement(options, own.nodes, world.rank) or script.missing(options)
+    if problem := next(filter(None, watched(world).allgather(problem)), None):
+        _refuse(problem, world.rank)
+    try:
+        log_folder = logs.attempt_folder(world, own.node, options)
+    except UsageError as error:
+        _refuse(str(error), world.rank)
+    _run(world, own.node, options, log_folder)
+
+
+def _refuse(problem: str, rank: int) -> NoReturn:
+    if rank == 0:
+        print(f"hpcdl run: {problem}", file=sys.stderr, flush=True)
+    sys.exit(2)
+
+
+def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_folder: str) -> None:
+    """Run the program on this rank; `members` are the ranks of its node."""
+    if isinstance(sys.stdout, TextIOWrapper):  # logs are up to date, and ranks do not mix in a line
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
+    prepare(world, options)
+    logs.redirect(options, log_folder, world.rank, members.index(world.rank))
+    ending, node = Ending(world), None
+    if world.size > 1 and options.spawn == "once":
+        node = connect(world, members, ending)
+    children.track(world.rank, node)
+    if find_spec("torch"):
+        # Not sooner, since scripts set variables such as OMP_NUM_THREADS before they import torch.
+        after_import("torch", partial(_take_seat, options.backend, world.rank, node))
+        sys.path.append(os.path.join(os.path.dirname(os.path.dirname(__file__)), "horovod", "path"))
+    if options.pass_local_rank:
+        options.program.insert(1, f"--local-rank={members.index(world.rank)}")
+    if options.kind == "stdin":  # which launchers connect to rank 0 only
+        options.source = watched(world).bcast(sys.stdin.buffer.read() if world.rank == 0 else None)
+        watched(world).Barrier()  # as in master(): the program may never call MPI
+    with ending:
+        script.run(options)
+
+
+def _take_seat(backend: str, rank: int, node: Parent | Copy | None) -> None:
+    from hpcdl.launch.torch_patches import take
+
+    take(backend, rank, node)

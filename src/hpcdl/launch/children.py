@@ -1,0 +1,145 @@
+"""Child processes of a rank that call init_process_group, such as workers started with multiprocessing.Process.
+
+They are no MPI ranks, so their groups are gloo's. If every copy of the program starts a whole group of them, only the
+parent's group runs (see node.py): the others would repeat its training, or join its rendezvous.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from multiprocessing import process, spawn
+from typing import Any, NamedTuple
+
+from hpcdl.launch.node import Copy, Parent
+from hpcdl.launch.patching import after_import, around, replace
+
+SUPERFLUOUS = signal.SIGRTMIN + 6 if hasattr(signal, "SIGRTMIN") else signal.SIGXCPU
+"""By this signal a child tells a copy that it repeats the parent's work."""
+
+
+class Origin(NamedTuple):
+    """What a child knows of its rank, as of the moment that it was started."""
+
+    pid: int
+    rank: int
+    suspect: bool = False
+    """Whether the rank is a copy that runs the parent's code."""
+    siblings: bool = False
+
+
+_origin = Origin(0, 0)
+_own_work: list[None] = []
+
+
+@contextmanager
+def own_work() -> Iterator[None]:
+    """Mark children that start in this block as this rank's own helpers."""
+    _own_work.append(None)
+    try:
+        yield
+    finally:
+        _own_work.pop()
+
+
+def in_child() -> bool:
+    """Return whether this process descends from a rank."""
+    return os.getpid() != _origin.pid
+
+
+def track(rank: int, node: Parent | Copy | None) -> None:
+    """Tell every multiprocessing child of this rank where it comes from."""
+    global _origin
+    _origin = Origin(os.getpid(), rank)
+    copy = node if isinstance(node, Copy) and node.connected else None
+
+    def note() -> None:
+        global _origin
+        if copy and not in_child():
+            dist: Any = sys.modules.get("torch.distributed")
+            independent = _own_work or copy.resumed or (hasattr(dist, "is_initialized") and dist.is_initialized())
+            others = [each for each in [*vars(process)["_children"]] if "Manager" not in each.name and each.is_alive()]
+            _origin = _origin._replace(suspect=not independent, siblings=any(not each.daemon for each in others))
+
+    def preparation(name: str) -> dict[str, Any]:
+        note()
+        return prepared(name) | {"hpcdl.run": _Entry()}
+
+    os.register_at_fork(before=note)
+    if node:
+        prepared = spawn.get_preparation_data
+        spawn.get_preparation_data = preparation
+    if copy:
+        signal.signal(SUPERFLUOUS, lambda *_: _stand_by(copy))
+
+
+class _Entry:
+    """Is unpickled in a new interpreter, before sys.path is set and the program is imported."""
+
+    def __reduce__(self) -> Any:
+        home = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+        code = "import sys; sys.path.append(home); from hpcdl.launch.children import enter; enter(*origin)"
+        return exec, (code, {"home": home, "origin": tuple(_origin)})
+
+
+def enter(*origin: Any) -> None:
+    """Set up a child that is a new interpreter."""
+    global _origin
+    _origin = Origin(*origin)
+
+    def patch() -> None:
+        original = sys.modules["torch.distributed"].init_process_group
+        replace("torch.distributed", "init_process_group", around(original, init_process_group))
+
+    after_import("torch", patch)
+
+
+def asked_numbers(given: dict[str, Any]) -> tuple[int, int]:
+    """Return the rank and world size that the arguments of init_process_group ask for; -1 where they do not say."""
+    query = dict(pair.partition("=")[::2] for pair in str(given.get("init_method")).partition("?")[2].split("&"))
+    numbers = []
+    for name in ("rank", "world_size"):
+        number = given.get(name, -1)
+        if not isinstance(number, int) or number < 0:
+            text = query.get(name) or os.environ.get(name.upper(), "")
+            number = int(text) if text.isdecimal() else -1
+        numbers.append(number)
+    return numbers[0], numbers[1]
+
+
+def without_mpi(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of init_process_group with gloo in place of a backend that needs the MPI ranks."""
+    needs_mpi = str(given.get("backend")).lower().removeprefix("cpu:") in ("mpi", "ccl", "hpcdl")
+    return given | {"backend": "gloo", "pg_options": None} if needs_mpi else given
+
+
+def init_process_group(original: Any, given: dict[str, Any]) -> Any:
+    """Make a child's process group, unless the parent's children make the same one."""
+    rank, size = asked_numbers(given)
+    # A rank's only child may take the rank's place in a group, as under torchrun.
+    if _origin.suspect and size != 1 and (rank != _origin.rank or _origin.siblings):
+        with suppress(ProcessLookupError):
+            while True:  # a signal that another thread of the copy takes does not wake its main thread
+                os.kill(_origin.pid, SUPERFLUOUS)
+                time.sleep(0.5)
+        os._exit(0)
+    return original(**without_mpi(given))
+
+
+def _stand_by(copy: Copy) -> None:
+    """Stop running the program here, wherever it is."""
+    signal.signal(SUPERFLUOUS, signal.SIG_IGN)
+    if copy.index == 1:
+        sys.stderr.write(
+            "hpcdl: the program starts its own workers, so only the first rank of each node continues, and the workers "
+            "use gloo. With torch.multiprocessing.spawn they use hpcdl; with --spawn each, every rank continues.\n"
+        )
+    copy.wait(superfluous=True)
+    copy.ending.abort(
+        "hpcdl run: the program communicates between ranks after each of them has started a process group of child "
+        "processes. Start those on one rank only, or pass --spawn each if every rank is meant to have its own."
+    )

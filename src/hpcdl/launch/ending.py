@@ -1,0 +1,105 @@
+"""How a rank of hpcdl run ends: a failure of one ends the job, since the others would wait for it."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from hpcdl.comm.waits import watched
+from hpcdl.diagnostics.ends import report, report_to_console, wait_until_read
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+MOST_IN_TURN = 10
+STOPPED = 75
+"""The status of a program that has saved its state and asks to be queued again."""
+STOPPING_S = 30.0
+"""How long the other ranks may take to exit with that status too."""
+
+
+class Ending(AbstractContextManager[None]):
+    """A context around the program that passes its failure on to the job. Making one is a collective call."""
+
+    def __init__(self, world: MPI.Intracomm) -> None:
+        self.world, self._leaving, self._pid = world, watched(world).Dup(), os.getpid()
+        self._rank = world.rank
+        self.before_failure: Callable[[Any], None] = lambda code: None
+        """Is called with the exit code before this rank waits for the others to exit."""
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if isinstance(error, SystemExit):
+            self.exit_with(error.code)
+        elif type(error).__name__ == "ProcessExitedException" and getattr(error, "exit_code", 0) == STOPPED:
+            self.exit_with(STOPPED)  # spawned workers have stopped in time, and the job script must learn of it
+            raise SystemExit(STOPPED)
+        elif error is not None:
+            self._report_at_top(trace)
+
+    def exit_with(self, code: Any) -> None:
+        """Return if this rank may exit with the code of a SystemExit; else abort the job."""
+        if code in (None, 0) or os.getpid() != self._pid:
+            return
+        self.before_failure(code)
+        if self._has_peers() and not self._all_exit(code):
+            with suppress(OSError, ValueError):
+                sys.stdout.flush()
+            time.sleep(0.1 * min(self.world.rank, MOST_IN_TURN))  # often all do: then one of them says it
+            status = code if isinstance(code, int) else 1
+            reason = "" if isinstance(code, int) else f"{code}\n"
+            who = f"rank {self.world.rank} of {self.world.size}"
+            self.abort(f"{reason}{who} exited with status {status}, and ends the job", status)
+        if code != STOPPED:
+            report_to_console(f"rank {self._rank} exited with {code!r}\n")
+        elif file := os.environ.get("HPCDL_STOPPED"):
+            with suppress(OSError):
+                open(file, "w").close()
+
+    def abort(self, message: str, status: int = 1) -> None:
+        """Print the message and end all ranks."""
+        report(f"{message}\n")
+        wait_until_read()
+        self.world.Abort(status)
+
+    def _has_peers(self) -> bool:
+        from mpi4py import MPI
+
+        return os.getpid() == self._pid and not MPI.Is_finalized() and self.world.size > 1  # a fork is no rank
+
+    def _all_exit(self, code: Any) -> bool:
+        """Do the others exit with a status too, and soon? Then none is aborted, whose files may be open."""
+        if not isinstance(code, int):
+            return False
+        request, until = self._leaving.Ibarrier(), time.monotonic() + (STOPPING_S if code == STOPPED else 1)
+        while not request.Test():
+            if time.monotonic() > until:
+                return False
+            time.sleep(0.01)
+        return True
+
+    def _report_at_top(self, trace: TracebackType | None) -> None:
+        """Have python report the exception without our frames, and end the job even if the program has its own hook."""
+        while trace and trace.tb_frame.f_globals.get("__package__") == __package__:
+            trace = trace.tb_next
+        hook = sys.excepthook
+
+        def show(kind: type[BaseException], error: BaseException, _: object) -> None:
+            sys.excepthook = hook
+            if isinstance(error, FileExistsError) and self._has_peers():
+                sys.stderr.write(
+                    "hpcdl run: every rank runs the script, including its code before torch.multiprocessing.spawn, so "
+                    "another rank may have created this: pass exist_ok=True, or create it on rank 0 only\n"
+                )
+            try:
+                hook(kind, error.with_traceback(trace), trace)
+            finally:
+                if self._has_peers():
+                    self.abort(f"rank {self.world.rank} of {self.world.size} raised {kind.__name__}, and ends the job")
+                report_to_console(f"rank {self._rank} raised {kind.__name__}: {error}\n")
+
+        sys.excepthook = show

@@ -1,0 +1,138 @@
+"""The environment variables that torchrun would set, from MPI's ranks."""
+
+from __future__ import annotations
+
+import os
+import socket
+import uuid
+import warnings
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING
+
+import hpcdl
+from hpcdl.comm.launch import OWN_RUN_ID, SRUN, TORCHRUN, classify, contradiction, cores_per_rank, wrong_size
+from hpcdl.comm.waits import watched
+from hpcdl.diagnostics.addresses import addresses
+from hpcdl.diagnostics.listeners import bind, bind_all, port_of
+from hpcdl.launch.store import confine
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.launch.options import Options
+
+CONNECT_S = 2.0
+
+_reserved: list[socket.socket] = []
+
+
+def prepare(world: MPI.Intracomm, options: Options) -> None:
+    """Set the variables. A collective call."""
+    from mpi4py import MPI
+
+    from hpcdl.comm.channel import channel
+
+    for warning in (contradiction(world.rank, world.size), wrong_size(world.size, vendor=MPI.get_vendor()[0])):
+        if warning:
+            warnings.warn(warning, RuntimeWarning, stacklevel=3)
+    # Else each rank's torch takes all cores of the node. What the user has set stays.
+    os.environ.setdefault("OMP_NUM_THREADS", str(cores_per_rank(world)))
+    for name, value in (("MASTER_ADDR", options.master_addr), ("MASTER_PORT", options.master_port)):
+        if value is not None:
+            os.environ[name] = value
+    address, port = master(world)
+    launcher, own = classify().by, channel(world)
+    run_id = watched(world).bcast(options.run_id or str(uuid.uuid4()))
+    os.environ.update(
+        rank_variables(world),
+        GROUP_RANK=str(own.nodes.index(own.node)),
+        GROUP_WORLD_SIZE=str(len(own.nodes)),
+        ROLE_NAME=options.role,
+        ROLE_RANK=str(world.rank),
+        ROLE_WORLD_SIZE=str(world.size),
+        MASTER_ADDR=address,
+        MASTER_PORT=port,
+        TORCHELASTIC_RUN_ID=run_id,
+        TORCHELASTIC_RESTART_COUNT=str(options.attempt or 0),
+        TORCHELASTIC_MAX_RESTARTS=str(options.max_restarts),
+        TORCHELASTIC_USE_AGENT_STORE="False",  # there is no agent, so rank 0 hosts the store
+    )
+    os.environ.setdefault("TORCHELASTIC_ERROR_FILE", "")  # torchrun's value where it keeps no logs
+    os.environ.setdefault("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT")
+    os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+    if launcher != TORCHRUN:
+        os.environ[OWN_RUN_ID] = run_id
+    if "SLURM_JOB_ID" in os.environ and launcher != SRUN:
+        # Lightning and Ignite trust these, which under mpiexec tell of its daemons.
+        true = {"PROCID": world.rank, "NTASKS": world.size, "LOCALID": hpcdl.local_rank(), "NNODES": len(own.nodes)}
+        true |= {"NTASKS_PER_NODE": hpcdl.local_size(), "NODEID": own.nodes.index(own.node)}
+        os.environ.update({f"SLURM_{name}": str(value) for name, value in true.items()})
+
+
+def rank_variables(world: MPI.Intracomm) -> dict[str, str]:
+    """Return torchrun's variables for this rank's place in the job and on its node."""
+    numbers = {"RANK": world.rank, "WORLD_SIZE": world.size}
+    numbers |= {"LOCAL_RANK": hpcdl.local_rank(world), "LOCAL_WORLD_SIZE": hpcdl.local_size(world)}
+    return {name: str(number) for name, number in numbers.items()}
+
+
+def master(world: MPI.Intracomm) -> tuple[str, str]:
+    """Where rank 0 will listen: as the user has it on rank 0, else at a free port of an address that all can reach."""
+    own = [os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT")]
+    address, port = watched(world).bcast(own)
+    if world.rank == 0 and not port:
+        # Bound, so that nobody else is given it, but not listening, so that torch's store may, once or several times.
+        _reserved.append(bind("", reuse=True))
+        port = str(_reserved[-1].getsockname()[1])
+    one_node = hpcdl.local_size(world) == world.size
+    address = address or reachable(world)
+    numeric = _resolved(world, address)
+    if world.rank == 0:
+        confine(address, numeric, one_node=one_node)
+    port = watched(world).bcast(port)
+    # Over libfabric's TCP, a broadcast's root may return with data unsent, and torch will not call MPI.
+    watched(world).Barrier()
+    return address, port
+
+
+def _resolved(world: MPI.Intracomm, host: str) -> str | None:
+    """Return the one address that a host has for all nodes; None if they know it by several. A collective call."""
+    if ":" in host or host.replace(".", "").isdecimal():
+        return host
+    own: set[str] = set()
+    with suppress(OSError, UnicodeError):
+        if hpcdl.local_rank(world) == 0:
+            own = {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    found = set[str]().union(*watched(world).allgather(own))
+    return found.pop() if len(found) == 1 else None
+
+
+def reachable(world: MPI.Intracomm) -> str:
+    """Return an address of rank 0's host that all other hosts reach. A collective call."""
+    if hpcdl.local_size(world) == world.size:
+        return "127.0.0.1"
+    with ExitStack() as stack:
+        own = addresses(ipv6=False)
+        servers = bind_all(own) if world.rank == 0 else {}
+        for server in servers.values():
+            stack.enter_context(server).listen(1024)  # it accepts nobody, so it holds no connection
+        known: list[str]
+        known, port = watched(world).bcast((own, port_of(servers)))
+        reached = set(known)
+        if hpcdl.local_rank(world) == 0:  # one of each host does
+            reached = {address for address in known if _answers(address, port)}
+        everybody = watched(world).allgather(reached)
+    good = [address for address in known if all(address in each for each in everybody)]
+    if not good:
+        tried, host = ", ".join(known), watched(world).bcast(socket.gethostname())
+        raise OSError(
+            f"not all hosts reach rank 0's host {host} at one of its addresses ({tried}): "
+            "set MASTER_ADDR to one that they reach"
+        )
+    return good[0]
+
+
+def _answers(address: str, port: int) -> bool:
+    with suppress(OSError), socket.create_connection((address, port), CONNECT_S):
+        return True
+    return False

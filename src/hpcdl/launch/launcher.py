@@ -1,0 +1,129 @@
+"""Start the ranks through mpiexec, as --nproc-per-node and -np ask. Nothing here initialises MPI."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from typing import NoReturn
+
+from hpcdl.comm.launch import classify, under_launcher
+from hpcdl.errors import VariableError
+from hpcdl.launch import nodes, supervisor
+from hpcdl.launch.ending import STOPPED
+from hpcdl.launch.logs import new_run_folder
+from hpcdl.launch.options import MOST_RANKS, Options, UsageError, escape
+from hpcdl.launch.rendezvous import Node, Rendezvous
+from hpcdl.launch.script import missing
+
+
+def is_rank() -> bool:
+    """Return whether a launcher has started this process, even if HPCDL_DETECT is off."""
+    return under_launcher({name: value for name, value in os.environ.items() if name != "HPCDL_DETECT"})
+
+
+def launch_if_asked(options: Options) -> None:
+    """Return only if this process is to run the program itself. Raise UsageError if the ranks cannot be started."""
+    python = [_interpreter(options), *options.python[1:], "-m", "hpcdl.run"]
+    is_new, on_several = options.attempt is None, options.nodes and options.nodes[-1] > 1 and options.master_addr
+    tasks = nodes.tasks_as_launchers(options) if is_new else None
+    asked = options.per_node or options.total or options.max_restarts or options.mpi_args
+    if not tasks and (not is_new or is_rank() or not (asked or (options.nodes and options.nodes[0] > 1))):
+        if options.python:
+            _become([*python, *options.words()])
+        return
+    if tasks or options.node_rank or on_several or (options.nodes and options.nodes[0] > 1):
+        sys.exit(_launch_with_others(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
+    count = _ranks_here(options)
+    words, vendor = supervisor.mpiexec()
+    if not os.environ.get("MPIEXEC"):  # torchrun starts more ranks than cores; under SLURM, Hydra would use all nodes
+        words += ["--oversubscribe"] if vendor == supervisor.OPEN_MPI else ["-ppn", str(count)] * bool(vendor)
+    start = [*words, *options.mpi_args, "-n", str(count), *python]
+    sys.exit(_attempts(options, lambda attempt: [*start, f"--attempt={attempt}", *escape(options.words())]))
+
+
+def _ranks_here(options: Options) -> int:
+    """Return how many ranks this node is to have, and make the folder for their logs."""
+    count = options.per_node or options.total or 1
+    if options.total not in (None, count):
+        raise UsageError(f"-np {options.total} contradicts --nproc-per-node {count} on one node")
+    if count > (options.slots or MOST_RANKS):
+        raise UsageError(f"at most {options.slots or MOST_RANKS} ranks can be started on this machine, got {count}")
+    if problem := missing(options):
+        raise UsageError(problem)
+    if folder := new_run_folder(options):
+        options.flags.append(f"--log-run-folder={folder}")
+    return count
+
+
+def _attempts(options: Options, command: Callable[[int], list[str]]) -> int:
+    """Run mpiexec until the ranks succeed or may not be restarted, and return its last status."""
+    attempt = 0
+    while True:
+        if options.verbose:
+            print(shlex.join(command(attempt)), file=sys.stderr, flush=True)
+        status, interrupted = supervisor.supervise(command(attempt))
+        if status in (0, STOPPED) or interrupted or attempt == options.max_restarts:
+            return status
+        attempt += 1
+        restart = f"restart {attempt} of {options.max_restarts}"
+        print(f"hpcdl run: the ranks ended with status {status}; {restart}", file=sys.stderr, flush=True)
+
+
+def _launch_with_others(options: Options, python: list[str], count: range | None) -> int:
+    """Be one of the launchers of so many nodes, and return the job's status."""
+    try:
+        if count is None or (options.node_rank or 0) >= count[-1]:
+            raise UsageError(f"--node-rank {options.node_rank} needs --nnodes {(options.node_rank or 0) + 1} or more")
+        if options.total:
+            raise UsageError("-np counts the ranks of one mpiexec: with --nnodes, pass --nproc-per-node")
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # while the others are awaited
+        return _with_others(options, python, count)
+    except (UsageError, VariableError) as error:  # under srun too, this process is no rank that could agree on it
+        print(f"hpcdl run: {error}", file=sys.stderr, flush=True)
+        return 2
+
+
+def _with_others(options: Options, python: list[str], count: range) -> int:
+    ranks, problem = 0, None
+    try:
+        ranks = _ranks_here(options)
+    except UsageError as error:
+        if count[-1] == 1:
+            raise
+        problem = str(error)  # which all launchers are to report
+    order = classify().rank if options.node_rank is None else options.node_rank
+    node, members = Node(socket.gethostname(), ranks, order, [count[0], count[-1]], problem), []
+    nodes.prepare_environment(python, escape(options.words()))
+    if count[-1] > 1:
+        rendezvous = Rendezvous(options, node)
+        if not (listeners := rendezvous.listeners()):
+            return nodes.follow(rendezvous.join())
+        members = rendezvous.gather(listeners, count)
+    first = nodes.First(ranks, members)
+    try:
+        with first.serving() as mpiexec:
+            start = [*mpiexec, *options.mpi_args, *nodes.AGENT, "rank"]
+            status = _attempts(options, lambda attempt: [*start, str(attempt)])
+    except UsageError as error:
+        first.end(refused=str(error))
+        raise
+    status = 1 if first.lost else status
+    first.end(status=status)
+    return status
+
+
+def _interpreter(options: Options) -> str:
+    name = options.python[0] if options.python else ""
+    if name and not shutil.which(name):
+        raise UsageError(f"the interpreter {name} was not found")
+    return name or sys.executable
+
+
+def _become(command: list[str]) -> NoReturn:
+    sys.stdout.flush()
+    os.execvp(command[0], command)

@@ -1,0 +1,164 @@
+"""A job with one launcher a node, as under torchrun. The first launcher runs mpiexec for all nodes.
+
+In place of ssh, mpiexec gets an agent that hands MPI's daemon for a node to that node's launcher. So the ranks inherit
+their own launcher's environment, directory, arguments, cores and GPUs, and all launchers exit with the job's status.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+from hpcdl.comm.launch import LAUNCHERS, SRUN, classify
+from hpcdl.launch import agent, supervisor
+from hpcdl.launch.options import Options, UsageError
+from hpcdl.launch.rendezvous import SECRET, Link, Member
+
+OF_A_RANK = re.compile(r"(PMI|PMIX|OMPI|PRTE|ORTE|MPI_LOCAL|HYDRA_PROXY|HYDI)(?!_MCA_|_ALLOW_RUN)[_A-Z]")
+"""The variables by which an outer srun or mpiexec has made this process a rank of its own."""
+REPEATED_S = 2.0
+"""srun sends a signal to every launcher. Within this time, one from another node is taken for the same."""
+AGENT = (sys.executable, "-I", "-S", agent.__file__)
+
+
+def tasks_as_launchers(options: Options, environ: Mapping[str, str] = os.environ) -> int | None:
+    """Return how many tasks srun or mpiexec has started, if they are one a node and are to start the ranks."""
+    launch = classify(environ)
+    if launch.by not in LAUNCHERS or not launch.size or not options.per_node or options.total:
+        return None
+    if launch.by == SRUN:
+        is_alone = environ.get("SLURM_STEP_NUM_NODES", "1") == str(launch.size)
+    else:
+        is_alone = "1" in (environ.get("OMPI_COMM_WORLD_LOCAL_SIZE"), environ.get("MPI_LOCALNRANKS"))
+    # With one rank a node they are the ranks, unless srun has not connected them.
+    has_more_to_do = options.per_node > 1 or options.max_restarts or (launch.size > 1 and not launch.pmi)
+    return launch.size if is_alone and has_more_to_do and launch.size in (options.nodes or (1,)) else None
+
+
+def prepare_environment(python: Sequence[str], words: Sequence[str]) -> None:
+    """Make this process's environment the one for MPI's launcher or daemon, and so for this node's ranks."""
+    for name in [*filter(OF_A_RANK.match, os.environ)]:
+        del os.environ[name]
+    os.environ[agent.RANK_COMMAND] = json.dumps([os.getcwd(), python, words])
+
+
+class First:
+    """The launcher that runs mpiexec."""
+
+    def __init__(self, ranks: int, members: Sequence[Member]) -> None:
+        self._ranks, self._members = ranks, {each.address: each for each in members}
+        self._address = members[0].link.connection.getsockname()[0] if members else "localhost"
+        self._agents: dict[str, Link] = {}
+        self.lost: list[str] = []
+        """The hosts whose launchers have gone."""
+
+    @contextmanager
+    def serving(self) -> Iterator[list[str]]:
+        """Yield mpiexec with its options, to which the ranks' attempt is to be appended."""
+        os.environ.pop(SECRET, None)
+        with tempfile.TemporaryDirectory(prefix="hpcdl-") as folder, socket.socket(socket.AF_UNIX) as listener:
+            path, script = os.path.join(folder, "socket"), Path(folder, "ssh")
+            if self._members:
+                script.write_text(f'#!/bin/sh\nexec {shlex.join([*AGENT, "ssh", path])} "$@"\n')
+                script.chmod(0o700)
+                if len(path) > 100 or not os.access(script, os.X_OK) or re.search(r"[\s:]", folder):
+                    raise UsageError(f"mpiexec's agent cannot run in {folder}: set TMPDIR to a short, plain path")
+                listener.bind(path)
+                listener.listen(socket.SOMAXCONN)
+                threading.Thread(target=self._serve_agents, args=(listener,), daemon=True).start()
+            for member in self._members.values():
+                threading.Thread(target=self._listen, args=(member,), daemon=True).start()
+            yield self._mpiexec(str(script))
+
+    def _mpiexec(self, ssh: str) -> list[str]:
+        counts = {self._address: self._ranks} | {name: each.node.ranks for name, each in self._members.items()}
+        hosts = ",".join(f"{name}:{count}" for name, count in counts.items())
+        words, vendor = supervisor.mpiexec()
+        if vendor == supervisor.OPEN_MPI:
+            # Each setting under its name in Open MPI 5, and in 4.
+            for prefix, plm, own in ("PRTE", "ssh", "prte"), ("OMPI", "rsh", "orte"):
+                settings = {"plm": plm, f"plm_{plm}_agent": ssh, f"plm_{plm}_no_tree_spawn": "1", "ras": "^slurm"}
+                settings[f"{own}_leave_session_attached"] = "1"
+                os.environ.update({f"{prefix}_MCA_{name}": value for name, value in settings.items()})
+            words += ["--host", hosts, "--map-by", "slot:OVERSUBSCRIBE", "--wdir", "/"]
+        elif vendor in (supervisor.HYDRA, supervisor.INTEL):
+            launcher = "-bootstrap" if vendor == supervisor.INTEL else "-launcher"
+            words += [launcher, "ssh", f"{launcher}-exec", ssh, "-localhost", self._address, "-hosts", hosts]
+            words += ["-genvnone", "-wdir", "/", *["-rmk", "user"] * (vendor == supervisor.HYDRA)]
+        else:
+            raise UsageError(f"one launcher a node needs the mpiexec of MPICH, Intel MPI or Open MPI, got {words[0]}")
+        return [*words, "-n", str(sum(counts.values()))]
+
+    def _serve_agents(self, listener: socket.socket) -> None:
+        with suppress(OSError):
+            while True:
+                link = Link(listener.accept()[0])
+                request = link.receive()
+                member = self._members.get(request.get("host", ""))
+                if member is None or member.node.host in self.lost:
+                    link.connection.close()
+                else:
+                    self._agents[member.address] = link
+                    member.link.send(run=request["run"])
+
+    def _listen(self, member: Member) -> None:
+        while message := member.link.receive():
+            if "exit" in message:
+                self._agents[member.address].send(**message)
+            elif time.monotonic() - supervisor.signalled.get(message["signal"], -REPEATED_S) > REPEATED_S:
+                supervisor.signalled[message["signal"]] = time.monotonic()
+                os.kill(os.getpid(), message["signal"])
+        if member.link.connection.fileno() >= 0:
+            self.lost.append(member.node.host)
+            print(f"hpcdl run: the launcher on {member.node.host} is gone, which ends the job", file=sys.stderr)
+            if link := self._agents.get(member.address):
+                link.send(exit=agent.LOST)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def end(self, **message: Any) -> None:
+        """Tell the other launchers the job's `status`, or why it was `refused`."""
+        for member in self._members.values():
+            member.link.send(**message)
+            member.link.connection.close()
+
+
+def follow(link: Link) -> int:
+    """Run MPI's daemon whenever the first launcher says so, pass signals on to that, and return the job's status."""
+    os.environ.pop(SECRET, None)
+    signals, daemon = SimpleQueue[int](), None
+
+    def report(process: subprocess.Popen[bytes]) -> None:
+        status = process.wait()
+        if process is daemon:  # and not that of an earlier attempt
+            link.send(exit=128 - status if status < 0 else status)
+
+    def pass_on() -> None:
+        while True:
+            link.send(signal=signals.get())
+
+    threading.Thread(target=pass_on, daemon=True).start()
+    while "run" in (message := link.receive()):
+        supervisor.handle_signals(lambda number, _: signals.put(number))
+        daemon = supervisor.start(["/bin/sh", "-c", message["run"]], stdin=subprocess.DEVNULL)
+        threading.Thread(target=report, args=(daemon,), daemon=True).start()
+    if daemon:
+        supervisor.stop(daemon, patience_s=5.0 if message else 0.0)
+    if "refused" in message:
+        raise UsageError(message["refused"])
+    if not message:
+        print(f"hpcdl run: the first launcher is gone, which ends the job on {socket.gethostname()}", file=sys.stderr)
+    return int(message.get("status", 1))

@@ -1,0 +1,109 @@
+"""Run a program as `__main__`, the way python does."""
+
+from __future__ import annotations
+
+import builtins
+import os
+import pkgutil
+import runpy
+import shutil
+import signal
+import subprocess
+import sys
+from importlib.machinery import BuiltinImporter, SourceFileLoader, SourcelessFileLoader
+from importlib.util import MAGIC_NUMBER
+from types import ModuleType
+
+from hpcdl.launch.options import Options
+
+_replaced: list[ModuleType] = []
+"""The earlier __main__, whose code is still running."""
+
+
+def missing(options: Options) -> str | None:
+    """Say that this host lacks the program's file, or return None."""
+    host = os.uname().nodename
+    if options.kind == "executable" and not shutil.which(options.program[0]):
+        return f"{host} has no executable {options.program[0]}"
+    if options.kind == "path" and not os.path.exists(path := options.program[0]) and not pkgutil.get_importer(path):
+        return f"{host} has no file {os.path.abspath(path)}"
+    return None
+
+
+def run(options: Options) -> None:
+    """Run the program. Its module remains `__main__` afterwards, for its threads and atexit handlers."""
+    kind, (target, *arguments) = options.kind, options.program
+    if kind == "executable":
+        target = shutil.which(target) or target
+        if not _is_python_script(target):
+            _execute([target, *arguments])
+            return
+    main = ModuleType("__main__")
+    vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter)
+    if sys.version_info < (3, 14):
+        main.__annotations__ = {}
+    _replaced.append(sys.modules["__main__"])
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = main  # multiprocessing has made the alias for the old one
+    flag = {"module": "-m", "code": "-c"}.get(kind)
+    sys.argv = [flag or target, *arguments]
+    interpreter = sys.orig_argv[: sys.orig_argv.index("-m")] if _replaced[0].__spec__ and "-m" in sys.orig_argv else []
+    sys.orig_argv = [*(interpreter or [sys.executable]), *filter(None, [flag]), target, *arguments]
+    as_main = vars(runpy)["_run_module_as_main"]  # what python calls; the public functions restore __main__
+    if kind == "module":
+        _search_first(os.getcwd())
+        as_main(target)
+    elif kind in ("code", "stdin"):
+        _search_first("")
+        if kind == "stdin":
+            vars(main).update(__file__="<stdin>", __cached__=None)
+        source, name = (target, "<string>") if kind == "code" else (options.source, "<stdin>")
+        exec(compile(source, name, "exec", dont_inherit=True), vars(main))
+    else:
+        path = os.getcwd() if target == "." else os.path.join(os.getcwd(), target)  # python does not normalise it
+        if pkgutil.get_importer(path):  # a directory or a zip file
+            _search_first(path, always=True)
+            as_main("__main__", False)
+        else:
+            _search_first(os.path.dirname(os.path.realpath(path)))
+            _run_file(path, main)
+
+
+def _search_first(folder: str, always: bool = False) -> None:
+    """Replace the entry of sys.path that python has added for hpcdl run itself."""
+    if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):
+        sys.path[0] = folder
+    elif always:
+        sys.path.insert(0, folder)
+
+
+def _run_file(path: str, main: ModuleType) -> None:
+    with open(path, "rb") as file:
+        source = file.read()
+    compiled = path.endswith(".pyc") or source.startswith(MAGIC_NUMBER)
+    loader = (SourcelessFileLoader if compiled else SourceFileLoader)("__main__", path)
+    vars(main).update(__file__=path, __cached__=None, __loader__=loader)
+    code = loader.get_code("__main__") if compiled else compile(source, path, "exec", dont_inherit=True)
+    assert code is not None
+    exec(code, vars(main))
+
+
+def _is_python_script(path: str) -> bool:
+    """Return whether an executable is a script for this interpreter, such as a console script of this environment."""
+    with open(path, "rb") as file:
+        line = os.fsdecode(file.readline(4096))
+    words = line[2:].split() if line.startswith("#!") else []
+    if len(words) == 2 and os.path.basename(words[0]) == "env":
+        return words[1] in ("python", "python3")
+    folder, name = os.path.split(words[0]) if len(words) == 1 else ("", "")
+    return name.startswith("python") and folder == os.path.dirname(sys.executable)
+
+
+def _execute(command: list[str]) -> None:
+    """Run another executable as a child process, and exit with its status."""
+    if os.environ["RANK"] == "0":
+        print(f"hpcdl: {command[0]} gets torchrun's variables, but its collectives are torch's own", file=sys.stderr)
+    process = subprocess.Popen(command)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, lambda *_: None)  # launchers signal the whole process group of a rank
+    status = process.wait()
+    sys.exit(128 - status if status < 0 else status)

@@ -1,0 +1,51 @@
+"""Fail the collectives that wait for a worker that has ended, as gloo does when a peer's process exits."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from typing import Any
+
+from mpi4py import MPI
+from torch.distributed import distributed_c10d as c10d
+
+from hpcdl.diagnostics.record import WAITS
+
+STUCK_S = 3.0
+"""A worker may end before its peers have finished their last collective, but not so long before they make progress."""
+
+
+class Departed:
+    """Samples this rank's process groups."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[object, int], float] = {}
+
+    def check(self, ranks: Collection[int]) -> None:
+        """Abort what has waited too long for these ranks of COMM_WORLD, whose workers have ended."""
+        earlier, self._since, now = self._since, {}, time.monotonic()
+        groups: list[Any] = [group for group in [*c10d._world.pg_map] if group.name() == "hpcdl"]
+        for group in groups:
+            for lane in (group._lane, *group._messages):
+                task = next(iter(lane.tasks.copy()), None)
+                if task is None or not task.operation[WAITS]:
+                    continue
+                self._since[task, lane.moves] = since = earlier.get((task, lane.moves), now)
+                if now - since < STUCK_S:
+                    continue
+                gone = _members(group.comm, ranks)
+                # A collective needs every member; a message may be for any one that is left.
+                if gone and (lane is group._lane or len(gone) == group.size() - 1):
+                    lane.abort(
+                        f"the spawned worker that was rank {gone[0]} of this process group has ended, but this one "
+                        "still waits for it: all workers must make the same calls, for example as many training steps"
+                    )
+
+
+def _members(comm: MPI.Comm, ranks: Collection[int]) -> list[int]:
+    """Return the ranks in `comm` of those ranks of COMM_WORLD that are its members."""
+    world, own = MPI.COMM_WORLD.Get_group(), comm.Get_group()
+    found = world.Translate_ranks(sorted(ranks), own)
+    world.Free()
+    own.Free()
+    return [rank for rank in found if rank != MPI.UNDEFINED]

@@ -1,0 +1,177 @@
+"""Keep what one worker leaves in its rank from the next one, which under python would be a new process."""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import inspect
+import io
+import logging
+import pickle
+import random
+import sys
+import threading
+from argparse import Namespace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcdl.launch.spawn.definitions import catch_up, is_main_guard
+from hpcdl.launch.spawn.pickling import Globals, Job
+
+MOST_BYTES = 2**20
+"""Larger globals are data sets rather than settings or counters, and are left as they are."""
+
+
+class Fresh:
+    """The state of the program's modules on one rank, from one spawn call to the next."""
+
+    def __init__(self) -> None:
+        self._calls = 0
+        self._left: Globals = {}
+        """The globals as the last worker left them."""
+        self._found: Globals = {}
+        """Those that it changed, as it found them."""
+
+    def changes(self, modules: Sequence[str]) -> Globals:
+        """Return the globals that the program has changed since the last worker, for the ranks that still wait."""
+        now = _plain_globals(modules) if self._calls else {}
+        return {key: value for key, value in now.items() if value != self._left.get(key)}
+
+    @contextmanager
+    def worker(self, job: Job) -> Iterator[None]:
+        """Give a worker the globals without earlier workers' changes, new random numbers, and its own logging."""
+        modules = job.modules
+        now, alone = _plain_globals(modules), not _has_threads(modules)
+        for (module, name), value in (self._found | job.changes).items():
+            if (
+                module in modules
+                and module in sys.modules
+                and now.get((module, name)) == self._left.get((module, name))
+            ):
+                with suppress(AttributeError):  # its class is defined where this rank has not been
+                    setattr(sys.modules[module], name, pickle.loads(value))
+        catch_up(job.line)
+        if self._calls and not _called_on_import(modules, "seed"):
+            _reseed(self._calls)
+        before = _plain_globals(modules)
+        try:
+            with _own_logging(modules):
+                yield
+        finally:
+            self.passed(modules)
+            if alone:  # else a thread of the parent may have made the changes
+                self._found = {key: value for key, value in before.items() if value != self._left.get(key)}
+
+    def passed(self, modules: Sequence[str]) -> None:
+        """Count a call whose changes are not to be undone."""
+        self._calls, self._left, self._found = self._calls + 1, _plain_globals(modules), {}
+
+
+def _reseed(calls: int) -> None:
+    """Derive new states from the present ones, which are the same at each call since they are restored after it."""
+    random.seed(random.getrandbits(64) + calls)
+    np.random.seed([np.random.randint(2**31), calls])
+    torch.default_generator.manual_seed(int(torch.randint(2**31, (), device="cpu")) + calls)
+
+
+def _has_threads(modules: Sequence[str]) -> bool:
+    """Return whether another thread runs code of these modules."""
+    for ident, top in sys._current_frames().items():
+        frame = None if ident == threading.get_ident() else top
+        while frame:
+            if frame.f_globals.get("__name__") in modules:
+                return True
+            frame = frame.f_back
+    return False
+
+
+class _Small(io.BytesIO):
+    def write(self, data: Any, /) -> int:
+        if self.tell() + len(data) > MOST_BYTES:
+            raise pickle.PicklingError
+        return super().write(data)
+
+
+class _Plain(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type | Namespace | SimpleNamespace | PurePath) or dataclasses.is_dataclass(value):
+            return NotImplemented
+        raise pickle.PicklingError
+
+
+def _plain_globals(modules: Sequence[str]) -> Globals:
+    """Pickle the globals that are numbers, text, paths, or small containers, namespaces and dataclasses of them."""
+    found = {}
+    for module in modules:
+        for name, value in [*getattr(sys.modules.get(module), "__dict__", {}).items()]:
+            if not name.startswith("__") and not issubclass(type(value), type):
+                file = _Small()
+                pickler = _Plain(file)
+                pickler.fast = True  # without the memo, equal values have equal bytes
+                with suppress(Exception):
+                    pickler.dump(value)
+                    found[module, name] = file.getvalue()
+    return found
+
+
+def _called_on_import(modules: Sequence[str], word: str) -> bool:
+    """Return whether importing the modules, as a new process would, calls a function with `word` in its name."""
+    return any(word in name for module in modules for name in _top_level_calls(module))
+
+
+@cache
+def _top_level_calls(module: str) -> list[str]:
+    """Return the names, in lower case, that a module calls outside of definitions and `if __name__ == ...`."""
+    try:
+        statements = ast.parse(inspect.getsource(sys.modules[module])).body
+    except (KeyError, OSError, TypeError, SyntaxError):
+        return []
+    return [
+        ast.unparse(node.func).lower()
+        for statement in statements
+        if not isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+        and not is_main_guard(statement)
+        for node in ast.walk(statement)
+        if isinstance(node, ast.Call)
+    ]
+
+
+@contextmanager
+def _own_logging(modules: Sequence[str]) -> Iterator[None]:
+    """Let the worker's basicConfig take effect although the parent has called it, and close its handlers afterwards."""
+    root, configure = logging.root, logging.basicConfig
+    before = {logger: ([*logger.handlers], logger.level) for logger in _loggers()}
+
+    def basic_config(**settings: Any) -> None:
+        if settings.get("force") or not _called_on_import(modules, "basicconfig"):
+            root.handlers = [handler for handler in root.handlers if handler not in before[root][0]]
+        configure(**settings)
+
+    logging.basicConfig = basic_config
+    try:
+        yield
+    finally:
+        logging.basicConfig = configure
+        for logger in _loggers():
+            handlers, level = before.get(logger, ([], logging.NOTSET))
+            # A library sets up its logger once, perhaps when the worker imports it.
+            library = logger.name not in modules and logger.name.partition(".")[0] in sys.modules
+            for handler in [*logger.handlers]:
+                if handler not in handlers and (not library or isinstance(handler, logging.FileHandler)):
+                    logger.removeHandler(handler)
+                    handler.close()
+            if logger is root:
+                root.handlers = handlers
+                root.setLevel(level)
+
+
+def _loggers() -> list[logging.Logger]:
+    named = [*logging.root.manager.loggerDict.values()]
+    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]

@@ -1,0 +1,140 @@
+"""Carry the function and arguments of a spawn call to another rank of the node, as multiprocessing does to a child."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from multiprocessing import context, resource_sharer
+from multiprocessing.connection import Connection
+from multiprocessing.queues import Queue
+from multiprocessing.reduction import ForkingPickler
+from typing import Any, NamedTuple
+
+from hpcdl.launch.spawn.definitions import script_line
+
+FLUSH_S = 10.0
+"""How long an ended worker waits for room in a full queue; the rest follows when the parent reads."""
+
+Globals = dict[tuple[str, str], bytes]
+"""Pickled values by module and name."""
+
+
+class Job(NamedTuple):
+    """One worker of a spawn call."""
+
+    payload: bytes
+    """The function and the arguments."""
+    own: tuple[int, ...]
+    """Their positions that every rank fills from its own call."""
+    error_file: str
+    variables: dict[str, str | None]
+    """The parent's changes to the environment."""
+    folder: str
+    path: list[str]
+    argv: list[str]
+    modules: tuple[str, ...]
+    """The modules of the program and of the function."""
+    changes: Globals
+    """Their globals that the parent has changed since its last call."""
+    line: int
+    """Where the parent is in the script."""
+
+
+class _Starting:
+    """Stands for the Popen of a starting process: multiprocessing pickles its locks and queues only for one."""
+
+    def __init__(self, share: bool) -> None:
+        self.DupFd = resource_sharer.DupFd if share else int
+
+    def duplicate_for_child(self, descriptor: int) -> int:
+        return descriptor
+
+
+def dumps(value: object, *, share: bool = True) -> bytes:
+    """Pickle a value for one rank. Without `share` it is a trial, which keeps no file descriptors for the receiver."""
+    context.set_spawning_popen(_Starting(share))  # type: ignore[arg-type]
+    try:
+        return bytes(ForkingPickler.dumps(value))
+    finally:
+        context.set_spawning_popen(None)
+
+
+def name_of(position: int) -> str:
+    """Name a position in [fn, *args]."""
+    return f"args[{position - 1}]" if position else "fn"
+
+
+def local_code(items: Sequence[object]) -> tuple[int, ...]:
+    """Return the positions of items that hold lambdas or local definitions, of which each rank has its own.
+
+    Raise TypeError, naming the item, if anything else cannot be pickled.
+    """
+    positions = []
+    for position, item in enumerate(items):
+        try:
+            dumps(item, share=False)
+        except Exception as error:
+            if "<lambda>" not in str(error) and "<locals>" not in str(error):
+                raise TypeError(
+                    f"spawn cannot send {name_of(position)} ({type(item).__name__}) to its workers: {error}. Create it "
+                    "in the worker; take queues and locks from torch.multiprocessing.get_context('spawn')"
+                ) from error
+            positions.append(position)
+    return tuple(positions)
+
+
+def modules_of(fn: object) -> tuple[str, ...]:
+    """Return the names of the program's module and of the function's."""
+    return tuple(sorted({"__main__", getattr(fn, "__module__", None) or "__main__"}))
+
+
+def pack(
+    items: Sequence[object], own: tuple[int, ...], error_file: str, before: Mapping[str, str], changes: Globals
+) -> Job:
+    """Make a job of [fn, *args]; `before` is the environment as the program found it."""
+    payload = dumps([None if position in own else item for position, item in enumerate(items)])
+    changed = {
+        name: os.environ.get(name) for name in {*before, *os.environ} if os.environ.get(name) != before.get(name)
+    }
+    return Job(
+        payload, own, error_file, changed, os.getcwd(), sys.path, sys.argv, modules_of(items[0]), changes, script_line()
+    )
+
+
+def adopt(job: Job, before: Mapping[str, str]) -> None:
+    """Take over the parent's variables, directory, path and arguments; `before` is this rank's first environment."""
+    set_environment({name: value for name, value in {**before, **job.variables}.items() if value is not None})
+    os.chdir(job.folder)
+    sys.path[:], sys.argv = job.path, job.argv
+
+
+def set_environment(variables: Mapping[str, str]) -> None:
+    """Make os.environ equal to `variables`."""
+    for name in {*os.environ} - {*variables}:
+        del os.environ[name]
+    os.environ.update({name: value for name, value in variables.items() if os.environ.get(name) != value})
+
+
+def unpack(job: Job, own_items: Sequence[object]) -> tuple[list[Any], list[Any]]:
+    """Return [fn, *args], and the queues and pipes among them, for `close`."""
+    unpickler = pickle.Unpickler(io.BytesIO(job.payload))
+    items = unpickler.load()
+    for position in job.own:
+        items[position] = own_items[position]
+    loaded: list[Any] = [*unpickler.memo.copy().values()]
+    queues = [each for each in loaded if issubclass(type(each), Queue)]
+    inner = [id(getattr(queue, end)) for queue in queues for end in ("_reader", "_writer")]
+    return items, [*queues, *(each for each in loaded if type(each) is Connection and id(each) not in inner)]
+
+
+def close(channels: Sequence[Any]) -> None:
+    """Flush and close a worker's queues and pipes, as the exit of its process would."""
+    until = time.monotonic() + FLUSH_S
+    for channel in channels:
+        channel.close()
+        if feeder := getattr(channel, "_thread", None):
+            feeder.join(max(0.0, until - time.monotonic()))

@@ -1,0 +1,281 @@
+"""torch.multiprocessing.spawn and start_processes under hpcdl run: the ranks of a node run the workers.
+
+launch/node.py describes the roles of the ranks, and decision 18 the reasons.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+import time
+import warnings
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import distributed as dist
+from torch.multiprocessing.spawn import ProcessContext
+
+from hpcdl.launch import children
+from hpcdl.launch.ending import STOPPED, STOPPING_S
+from hpcdl.launch.node import DONE, JOB, LEFT, SKIP, STOP, Copy, Parent
+from hpcdl.launch.spawn import pickling as carry
+from hpcdl.launch.spawn.fresh import Fresh
+from hpcdl.launch.spawn.worker import Worker, process_state_kept
+
+TERMINATE_S = 10
+"""How long a terminated worker may take to unwind before the job is aborted."""
+
+
+class Spawner:
+    """Replaces start_processes on one rank."""
+
+    def __init__(self, node: Parent | Copy) -> None:
+        self.node = node
+        self._made: deque[str] = deque()
+        """On a copy that has resumed: the calls that the parent has made and that this rank has yet to pass."""
+        self._items: list[Any] = []
+        self._fresh = Fresh()
+        if isinstance(node, Copy):
+            node.serve = self._serve
+
+    def __call__(self, original: Any, given: dict[str, Any]) -> Any:
+        node, count = self.node, given.get("nprocs", 1)
+        if self._made and not children.in_child():
+            return self._pass(original, given)
+        busy = Worker.current is not None or (isinstance(node, Parent) and node.spawning)
+        if children.in_child() or busy or dist.is_initialized():  # helpers of a rank or of a worker
+            return original(**given)
+        if not node.connected:
+            raise OSError(
+                "the ranks of this node cannot reach each other over a Unix socket, so they cannot run the workers of "
+                "spawn: start them in one container, or start the program with python"
+            )
+        if node.resumed and count != node.size:
+            raise ValueError(
+                f"the program spawns {count} processes after its {node.size} ranks on this node have communicated: "
+                f"pass nprocs={node.size} to run them on the ranks, or hpcdl run --spawn each to start them on each"
+            )
+        self._items = [given["fn"], *given.get("args", ())]
+        if isinstance(node, Parent):
+            return self._lead(node, original, given)
+        self._made.extend(node.wait())
+        if self._made:
+            return self._pass(original, given)
+        with children.own_work():  # the parent has not come, so the call is this rank's own
+            return original(**given)
+
+    def _pass(self, original: Any, given: dict[str, Any]) -> Any:
+        """On a copy, pass a call that the parent has made. Helpers that the ranks did not run are started here too."""
+        if self._made.popleft() == SKIP:
+            return original(**given)
+        return None if given.get("join", True) else _context([], [])
+
+    def _serve(self, job: carry.Job) -> None:
+        node = self.node
+        assert isinstance(node, Copy)
+        worker = Worker(node)
+        node.stop_worker = worker.stop
+        worker.stopping = node.stopping
+        with process_state_kept():
+            carry.adopt(job, node.environment)
+            worker.run(job, self._items, lambda status: node.send(DONE, status), self._fresh)
+
+    def _lead(self, node: Parent, original: Any, given: dict[str, Any]) -> Any:
+        """Make the call as the parent."""
+        count, method = given.get("nprocs", 1), given.get("start_method", "spawn")
+        torch.multiprocessing.get_context(method)  # raises for an unknown one
+        on_ranks = count == node.size and method != "fork"
+        node.spawning, team = True, None
+        try:
+            own = carry.local_code(self._items) if on_ranks else ()
+            if own and node.served:  # the copies must advance to this very call
+                node.resume(communicating=False)
+            if not node.gather():
+                node.resume(communicating=False)
+            elif on_ranks:
+                team = Team(node, self._items, own, given.get("daemon", False), self._fresh)
+            else:
+                node.served = True
+                for link in node.links:
+                    link.send(SKIP)
+                reason = "start_method is fork" if count == node.size else f"this node has {node.size} ranks"
+                print(
+                    f"hpcdl: the program spawns {count} processes, but {reason}: the node's first rank starts them as "
+                    "ordinary processes, whose collectives are torch's own",
+                    file=sys.stderr,
+                )
+        finally:
+            node.spawning = team is not None
+        if team is None:
+            return original(**given)
+        if own:
+            names = ", ".join(map(carry.name_of, own))
+            warnings.warn(
+                f"spawn cannot pickle the lambda or local code in {names}: each rank uses its own", stacklevel=2
+            )
+        return team.run() if given.get("join", True) else team.start()
+
+
+class Process:
+    """A worker on a rank, with the interface of multiprocessing.Process that ProcessContext and its users need."""
+
+    def __init__(self, team: Team, index: int, pid: int, stop: Callable[[], None]) -> None:
+        self.pid, self.name, self.daemon = pid, f"SpawnProcess-{index + 1}", team.daemon
+        self.exitcode: int | None = None
+        self.sentinel, self._alive = os.pipe()
+        weakref.finalize(self, os.close, self.sentinel).atexit = False
+        self.team, self.index, self.stop, self._ended = team, index, stop, threading.Event()
+
+    def end(self, status: int) -> None:
+        """Record the exit code."""
+        self.exitcode = status
+        os.write(self._alive, b".")  # closing is not enough, since forked children may hold it too
+        os.close(self._alive)
+        self._ended.set()
+
+    def is_alive(self) -> bool:
+        """Return whether the worker is running."""
+        return self.exitcode is None
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for the worker to end."""
+        self._ended.wait(timeout)
+
+    def terminate(self) -> None:
+        """Interrupt the worker, without waiting for it."""
+        threading.Thread(target=self.team.terminate, args=(self,), daemon=True).start()
+
+    kill = terminate
+
+    def close(self) -> None:
+        """Do nothing: the rank stays."""
+
+
+class Team:
+    """The workers of one call, as the parent sees them. The first runs in the parent's own process."""
+
+    def __init__(self, node: Parent, items: Sequence[Any], own: tuple[int, ...], daemon: bool, fresh: Fresh) -> None:
+        self.node, self.items, self.daemon, self._fresh = node, items, daemon, fresh
+        self._worker, self._lock, self._threaded = Worker(node), threading.Lock(), False
+        folder = tempfile.mkdtemp(prefix="hpcdl-spawn-")
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        self.error_files = [os.path.join(folder, str(index)) for index in range(node.size)]
+        # CUDA cannot open a process's own IPC handles, so the first worker gets the parent's objects themselves.
+        first = tuple(range(len(items))) if torch.cuda.is_initialized() else own  # type: ignore[no-untyped-call]
+        changes = fresh.changes(carry.modules_of(items[0]))
+        self._job, *jobs = [
+            carry.pack(items, own if index else first, file, node.environment, changes if index else {})
+            for index, file in enumerate(self.error_files)
+        ]
+        stops = [self._worker.stop, *(lambda link=link: link.send(STOP) for link in node.links)]
+        self.processes = [Process(self, index, node.pids[index], stop) for index, stop in enumerate(stops)]
+        node.gate.clear()
+        node.departed = set()
+        node.served, node.worker_done, node.join_workers = True, self._done, self._join_at_exit
+        for link, job in zip(node.links, jobs, strict=True):
+            link.send(JOB, job)
+
+    def run(self) -> None:
+        """Run the first worker on this thread and join all. Raise what torch raises for a failed one."""
+        context, errors = _context(self.processes, self.error_files), []
+
+        def join() -> None:
+            try:
+                while not context.join():
+                    pass
+            except Exception as error:
+                errors.append(error)
+
+        joiner = threading.Thread(target=join, name="hpcdl spawn", daemon=True)
+        joiner.start()
+        with process_state_kept(), _interrupts_repeated():
+            self._run_first()
+        joiner.join()
+        if errors:
+            raise errors[0]
+
+    def start(self) -> Any:
+        """Run the first worker on a new thread, and return the ProcessContext."""
+        self._threaded = True
+        self._fresh.passed(self._job.modules)
+        threading.Thread(target=self._run_first, name="hpcdl worker", daemon=True).start()
+        return _context(self.processes, self.error_files)
+
+    def terminate(self, process: Process) -> None:
+        """Interrupt a worker until it ends; abort the job if it does not."""
+        if any(each.exitcode == STOPPED for each in self.processes):  # it may be writing the checkpoint
+            process.join(STOPPING_S)
+        until = time.monotonic() + TERMINATE_S
+        while process.is_alive() and time.monotonic() < until:
+            process.stop()
+            process.join(TERMINATE_S / 4)
+            if process.index == 0 and self._threaded and process.is_alive():  # a sleeping thread unwinds when it wakes
+                self._worker.abandon()
+                self._done(0, -signal.SIGTERM.value)
+        if process.is_alive():
+            self.node.ending.abort(
+                f"{self._failures()}hpcdl run: worker {process.index} of spawn is blocked and cannot be terminated "
+                "without its rank, so the job ends"
+            )
+
+    def _run_first(self) -> None:
+        fresh = (
+            None if self._threaded else self._fresh
+        )  # beside a running parent, no change is known to be the worker's
+        self._worker.run(self._job, self.items, lambda status: self._done(0, status), fresh)
+
+    def _done(self, index: int, status: int) -> None:
+        with self._lock:
+            if self.processes[index].is_alive():
+                if sum(each.is_alive() for each in self.processes) == 1:
+                    self.node.spawning = False
+                self.node.departed.add(self.node.ranks[index])
+                for link in self.node.links:
+                    link.send(LEFT, self.node.ranks[index])
+                self.processes[index].end(status)
+
+    def _failures(self) -> str:
+        text = ""
+        for process, name in zip(self.processes, self.error_files, strict=True):
+            if process.exitcode:
+                text += f"-- Process {process.index} terminated with exit code {process.exitcode}\n"
+                with suppress(OSError), open(name, "rb") as file:
+                    text += pickle.load(file)
+        return text
+
+    def _join_at_exit(self) -> None:
+        """Like multiprocessing, terminate daemons and wait for the others; but not for the peers of a failed one."""
+        while alive := [each for each in self.processes if each.is_alive()]:
+            if self.daemon or any(each.exitcode for each in self.processes):
+                self.terminate(alive[0])
+            alive[0].join(0.1)
+
+
+@contextmanager
+def _interrupts_repeated() -> Iterator[None]:
+    """Raise KeyboardInterrupt after the block if Ctrl-C came during it: the first worker has taken the parent's."""
+    received: list[int] = []
+
+    def interrupt(number: int, frame: Any) -> None:
+        received.append(number)
+        raise KeyboardInterrupt
+
+    on_main = threading.current_thread() is threading.main_thread()
+    if on_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, interrupt)
+    yield
+    if received:
+        raise KeyboardInterrupt
+
+
+def _context(processes: Sequence[Process], error_files: Sequence[str]) -> Any:
+    return ProcessContext(processes, error_files)  # type: ignore[no-untyped-call]

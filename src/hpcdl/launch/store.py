@@ -1,0 +1,62 @@
+"""torch's rendezvous store on the job's master address only. By itself it listens on all interfaces."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from hpcdl.diagnostics.addresses import LOOPBACK
+from hpcdl.diagnostics.listeners import bind, listen
+from hpcdl.launch.patching import after_import, around
+
+SILENT_S = 3600
+"""torch's server never closes a silent connection, so the kernel is to keep it from the server for long."""
+
+_addresses: dict[str, str] = {}
+"""By the host that a program gives to torch: the one address at which the job's ranks connect to it."""
+
+
+def listening_descriptor(address: str, port: int = 0) -> tuple[int, int]:
+    """Return the `master_listen_fd` for a TCPStore, which will own it, and its port. Raise OSError if it is taken."""
+    with bind(address, port, reuse=True) as bound:
+        listen(bound, SILENT_S)
+        port = bound.getsockname()[1]
+        return bound.detach(), port
+
+
+def confine(host: str, address: str | None, *, one_node: bool) -> None:
+    """Have the stores that env:// and tcp:// start on this master host listen only at its address, if that is known."""
+    patched = bool(_addresses)
+    if one_node:  # programs often set MASTER_ADDR themselves
+        _addresses.update({"localhost": LOOPBACK[0]} | {each: each for each in LOOPBACK})
+    if address:
+        _addresses.setdefault(host, address)
+    if _addresses and not patched:
+        after_import("torch", _patch)
+
+
+def _patch() -> None:
+    rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
+    if hasattr(rendezvous, "_create_c10d_store"):
+        rendezvous._create_c10d_store = around(rendezvous._create_c10d_store, _create_store)
+
+
+def _create_store(original: Any, given: dict[str, Any]) -> Any:
+    rendezvous = sys.modules["torch.distributed.rendezvous"]
+    host = given["hostname"]
+    if given["rank"] != 0 or host not in _addresses or rendezvous._torchelastic_use_agent_store():
+        return original(**given)
+    try:
+        descriptor, port = listening_descriptor(_addresses[host], given["port"])
+    except (OSError, OverflowError):  # torch shares the server that this process has on the port, or says what is wrong
+        return original(**given)
+    return rendezvous.TCPStore(
+        host,
+        port,
+        given["world_size"],
+        is_master=True,
+        timeout=given["timeout"],
+        multi_tenant=True,
+        master_listen_fd=descriptor,
+        use_libuv=given.get("use_libuv", True),
+    )

@@ -1,0 +1,270 @@
+"""From a call's arguments to its compiled plan and the buffers that this runs on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from operator import index
+from typing import Any, TypeAlias
+
+import numpy as np
+from mpi4py import MPI
+from numpy import ndarray
+
+from hpcdl.arrays.device import device_of
+from hpcdl.arrays.host import NUMPY_NAMES, Array
+from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
+from hpcdl.arrays.vector import Given, family, new_like, shape_of, shares_memory
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.meeting import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFFERS_NCCL, PRIVATE
+from hpcdl.comm.memory import lent_ranges
+from hpcdl.errors import UnsupportedArrayError
+from hpcdl.kernel import address, overlap
+from hpcdl.runtime import ipc, routes
+from hpcdl.runtime.compiled import Compiled, compiled_for, of_kind
+from hpcdl.runtime.native import op_name
+from hpcdl.runtime.nccl_setup import Connection
+from hpcdl.runtime.parts import Parts, as_given
+from hpcdl.runtime.relay import Relayed
+from hpcdl.runtime.signature import rows_of_each
+from hpcdl.runtime.turn import Turn
+
+Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
+"""The plan, its buffers, where they lie, what the call returns, and the arrays if they need more than their memory.
+
+A plain tuple, as a small call takes as long as making six named ones.
+"""
+
+_UNLIKE = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
+"""The collectives in which ranks have different roles, or out may have to be made."""
+_REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter", "scan", "exscan"))
+_at = MPI.buffer.fromaddress
+
+
+def bind(
+    own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
+) -> Bound:
+    """Return the call, bound. Raise ValueError or TypeError if this rank cannot take part.
+
+    Contiguous NumPy arrays and CPU tensors are only looked at. All else, and every mistake, is left to `bind_any`.
+    """
+    root = root if type(root) is int else checked_root(root)
+    source, target, gets = _roles(own, collective, x, out, root) if collective in _UNLIKE else (x, out, True)
+    try:
+        if type(source) is ndarray and source.flags.carray:
+            dtype, first = NUMPY_NAMES[source.dtype], source
+        else:
+            dtype, first = _plain_tensor(source)
+        if target is None:
+            second, shape, result = first, None, source if gets else None
+        else:
+            if type(target) is ndarray and target.flags.carray:
+                other, second = NUMPY_NAMES[target.dtype], target
+            else:
+                other, second = _plain_tensor(target)
+            if other != dtype or overlap(first, second):
+                raise ValueError
+            shape, result = target.shape, target
+        if op is not None and type(op) is not str:
+            op = op_name(op)
+        signature = collective, dtype, source.shape, shape, op, algorithm, root, counts, "private"
+        compiled = own.cache.get(signature)
+    except (KeyError, TypeError, ValueError):
+        signature = None
+    if signature is None:
+        return bind_any(own, collective, x, op, algorithm, out, root, counts)
+    if compiled is None:
+        _check_options(collective, op, algorithm)
+        compiled = compiled_for(own, signature)
+    if target is None and collective == "reduce_scatter":
+        result = family(source)[1].reshape(-1)[compiled.share]
+    if compiled.may_be_shared and lent_ranges:
+        return _located(own, compiled, first, result, None)
+    return compiled, (first, second), PRIVATE, result, None
+
+
+def _plain_tensor(x: Array) -> tuple[str, Any]:
+    """Return the type and memory of a contiguous CPU tensor, which the caller keeps alive; else TypeError."""
+    try:
+        if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
+            return TORCH_NAMES[x.dtype], _at(x.data_ptr(), x.nbytes)
+    except (KeyError, RuntimeError):  # an unusual type or layout
+        pass
+    raise TypeError
+
+
+def written(result: Any) -> Any:
+    """Return the result of a call without `Arrays`, and tell autograd that it has changed if it is a tensor."""
+    if type(result) in PLAIN_TENSORS:
+        PLAIN_TENSORS[type(result)].mark((result,))
+    return result
+
+
+def storage_of(x: Array) -> Any:
+    """Return what keeps the memory of x alive, even if a tensor is given other data while its call is in flight."""
+    return x.data if type(x) in PLAIN_TENSORS else x
+
+
+def bind_any(
+    own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
+) -> Bound:
+    """Return the call, bound to arrays of any library, layout and device."""
+    return bind_later(own, collective, x, op, algorithm, out, root, counts)()
+
+
+def bind_later(
+    own: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
+) -> Callable[[], Bound]:
+    """Take the arrays now, on the caller's stream, and return what binds the call once the channel is open."""
+    op, root = _check_options(collective, op, algorithm), checked_root(root)
+    arrays = Arrays(own, collective, x, out, root)
+    return partial(_bind_arrays, own, collective, arrays, op, algorithm, root, counts)
+
+
+def _bind_arrays(
+    own: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
+) -> Bound:
+    source, target = arrays.x, arrays.target
+    compiled = arrays.compile(own, collective, op, algorithm, root, counts, "device" if source.device else "private")
+    if compiled.may_be_shared and not source.packed:
+        return _located(own, compiled, source.host, None, arrays)
+    if arrays.turn is None:
+        return compiled, (source.host, target.host), PRIVATE, None, arrays
+    device, arrays.algorithm = arrays.turn.device, algorithm
+    arrays.peers = None if algorithm in ("native", "nccl") else ipc.offer(own, device)
+    arrays.nccl = routes.offer(own, device, algorithm)
+    offers = OFFERS_IPC * bool(arrays.peers) + OFFERS_NCCL * bool(arrays.nccl)
+    return compiled, (None, None), OFFERING + offers if offers else DEVICE, None, arrays
+
+
+def checked_root(root: Any) -> int:
+    """Return the root as an int, or raise ValueError."""
+    try:
+        return index(root)
+    except TypeError:
+        raise ValueError(f"root must be the number of a rank, got {root!r}") from None
+
+
+def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:
+    """Check the types of the options, and return the name of the reduction."""
+    if not isinstance(algorithm, (str, Relayed)) and not callable(algorithm):
+        raise ValueError(f"no algorithm is called {algorithm!r}: pass a name from hpcdl.algorithms(), or a function")
+    return op_name(op) if collective in _REDUCING else None
+
+
+def _roles(own: Channel, collective: str, x: Array, out: Array, root: int) -> tuple[Array, Array, bool]:
+    """Return the one or two arrays that this rank uses, and whether it gets a result."""
+    if collective == "scatter":
+        if out is None:
+            if x is None:
+                raise ValueError("scatter needs out, or an x of the root's shape and type, on every rank")
+            shape = shape_of(x)
+            out = new_like(x, (rows_of_each(shape, own.size), *shape[1:]))
+        return (x, out, True) if own.rank == root else (out, None, True)
+    if collective in ("reduce", "gather", "gatherv") and own.rank != root:
+        return x, None, False
+    if collective == "scatterv" and own.rank != root:
+        return out, None, True
+    if collective == "exscan" and own.rank == 0:
+        return x, None, False
+    if out is None and collective in ("gather", "alltoall"):
+        rows, *others = shape_of(x) or (1,)
+        out = new_like(x, (rows * own.size, *others) if collective == "gather" else shape_of(x))
+    return x, out, True
+
+
+def _located(own: Channel, compiled: Compiled, x: Any, result: Any, arrays: Arrays | None) -> Bound:
+    """Bind an all-reduce in place, to every rank's array if x lies in node-shared memory."""
+    nbytes = compiled.about.nbytes
+    place = own.find(address(x), nbytes)
+    if place is None:
+        return compiled, (x, x), PRIVATE, result, arrays
+    memory, offset = place
+    parts = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
+    where = IN_NODE + (memory.token + offset) % (OFFERING - IN_NODE)
+    return of_kind(own, compiled, "shared"), (x, x, None, *parts), where, result, arrays
+
+
+class Arrays:
+    """The arrays of a call as flat vectors, which may be packed copies or lie on a device."""
+
+    turn: Turn | None = None
+    """Of the call that has bound them, if they lie on a device."""
+    peers: ipc.Peers | None = None
+    nccl: Connection | None = None
+    """The IPC links and the connection by NCCL that this rank offers for them."""
+    algorithm: Any = None
+    """As the caller gave it, if they lie on a device."""
+    _elsewhere: tuple[Given, Turn] | None = None
+    """An out on another GPU than x, which gets a copy of the result."""
+
+    def __init__(self, own: Channel, collective: str, x: Array, out: Array, root: int) -> None:
+        x, out, gets = _roles(own, collective, x, out, root)
+        self._result = None if not gets else x if out is None else out.given if type(out) is Parts else out
+        reduced, broadcasts = collective in _REDUCING, collective == "broadcast" and own.rank == root
+        self.x = self.target = as_given(
+            x, is_read=True, writable=out is None and gets and not broadcasts, reduced=reduced
+        )
+        if broadcasts and out is None and (self.x.look.read_only or self.x.look.overlaps_itself()):
+            out = new_like(x, self.x.look.shape)  # most algorithms also pass the data through the root's array
+        self._share: slice | None = None
+        if out is not None:
+            self.target = as_given(out, is_read=False, reduced=reduced)
+            self._check_out(collective)
+        if self.x.device is not None:
+            device = device_of(self.x.flat)
+            if device_of(self.target.flat) is not device:
+                self._elsewhere = self.target, Turn(device_of(self.target.flat))
+                self.target = Given(new_like(self.x.flat, self.target.look.shape), reduced=reduced)
+            self.turn = Turn(device)
+
+    def compile(
+        self, own: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
+    ) -> Compiled:
+        """Return the plan of a call on these arrays."""
+        x, out = self.x, None if self.target is self.x else self.target.look.shape
+        compiled = compiled_for(own, (collective, x.element, x.look.shape, out, op, algorithm, root, counts, kind))
+        if collective == "reduce_scatter" and out is None:
+            self._share = compiled.share
+        return compiled
+
+    def _check_out(self, collective: str) -> None:
+        x, out = self.x, self.target
+        if out.element != x.element or (x.device and x.family) is not (out.device and out.family):
+            raise UnsupportedArrayError(
+                f"out is of type {out.element} and x of type {x.element}: the types must be equal, and the arrays "
+                "both in host memory or both one library's device arrays"
+            )
+        if out.look == x.look and collective in ("allreduce", "reduce", "broadcast", "scan", "exscan"):
+            self.x = out  # element for element the same memory
+        elif shares_memory(x, out) and (out.look != x.look or collective in ("alltoall", "alltoallv")) and x.size:
+            raise ValueError("out overlaps x: pass an array that does not, or no out")
+
+    def result(self) -> Any:
+        """Give the caller's array its new elements, and return what the call returns."""
+        result = self._result
+        if self.turn is not None:
+            return self._delivered
+        if result is not None:
+            self.target.unpack()
+        if self._share is not None:
+            whole = self.x.array
+            result = (np.asarray(whole) if isinstance(whole, ndarray) else whole).reshape(-1)[self._share]  # no matrix
+        return result
+
+    def deliver(self, turn: Turn) -> None:
+        """Do the work of `result` for device arrays, at the end of their turn."""
+        self._delivered = self._result
+        if self._result is not None:
+            self.target.unpack()
+        if self._share is not None:
+            self._delivered = self.x.array.reshape(-1)[self._share]
+            if self.x.packed:  # then it may be a copy
+                turn.device.protect(self._delivered, turn.caller)
+        if self._elsewhere is not None:
+            out, there = self._elsewhere
+            turn.device.synchronize()
+            with there.device.on(there.caller):
+                out.family.put(out.flat, out.family.beside(self.target.flat, out.flat))
+                out.unpack()
+                there.device.synchronize()

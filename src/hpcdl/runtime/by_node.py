@@ -1,0 +1,127 @@
+"""`by_node` with shared memory inside each node, and messages only for the rest of its schedule."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from hpcdl import collectives
+from hpcdl.arrays.vector import widens
+from hpcdl.collectives import Algorithm, Nodes, Program, Span, cut, mirror
+from hpcdl.collectives.algorithms.by_node import places_by_node
+from hpcdl.collectives.algorithms.direct import direct
+from hpcdl.collectives.catalogue import FLAT, resolve, with_shares
+from hpcdl.collectives.order import starting_at
+from hpcdl.collectives.schedule import Rounds, block, drain
+from hpcdl.runtime import messages
+from hpcdl.runtime.in_memory import Node
+from hpcdl.runtime.messages import Route, Vectors
+from hpcdl.runtime.script import Region, Script
+from hpcdl.runtime.signature import Signature
+
+
+def write(
+    script: Script,
+    call: Signature,
+    algorithm: Algorithm,
+    vectors: Vectors,
+    node: Node,
+    nodes: Nodes,
+    rank: int,
+    order: tuple[int, ...] | None,
+    route: Route,
+) -> None:
+    """Append: a node's ranks add up a lane each, the owners of a lane work between the nodes, and share the result."""
+    size, whole, target = sum(map(len, nodes)), Span(0, vectors.n), vectors.target
+    between, ranks = _between_nodes(algorithm, nodes, call.root, rank, order, route)
+    every = cut(whole, min(map(len, nodes)))
+    members = sorted(range(len(ranks)), key=ranks.__getitem__)
+    lanes = [every[member] if member < len(every) else Span(0, 0) for member in members]
+    mine, in_place = lanes[node.me], call.kind == "shared"
+    if call.op is not None:
+        source, total = vectors.source, _total(script, vectors, mine)
+        vectors = vectors._replace(source=total, summed=True)
+        script.in_node(
+            node.in_place(mine, total, copy=False) if in_place else node.reduce_scatter(lanes, source, total)
+        )
+    program = collectives.program(call.collective, between, range(size), rank, whole, call.root, call.edges)
+    messages.write(script, program, between, vectors, rank, size, size if call.op == "mean" else 1, route)
+    if call.collective not in ("reduce", "reduce_scatter"):
+        script.in_node(node.in_place(mine, target, add=False) if in_place else node.allgather(lanes, target, target))
+
+
+def is_streamed_by_node(algorithm: Algorithm) -> bool:
+    """Return whether it is by_node:stream or by_master:stream."""
+    return algorithm.ordered and ":" in algorithm.name
+
+
+def write_streamed(
+    script: Script,
+    call: Signature,
+    algorithm: Algorithm,
+    vectors: Vectors,
+    nodes: Nodes,
+    rank: int,
+    divisor: int,
+    route: Route,
+) -> None:
+    """Append a reduction by by_node:stream or by_master:stream with messages inside the nodes too."""
+    size, whole = sum(map(len, nodes)), Span(0, vectors.n)
+    between, ranks = _between_nodes(algorithm, nodes, call.root, rank, None, route)
+    lanes, by_lanes = _lanes(algorithm, nodes), algorithm.name.startswith("by_node")
+    inside = replace(FLAT["stream"], gather=partial(direct, owners=lanes)) if by_lanes else FLAT["tree"]
+    rounds, mine = drain(inside.gather(ranks, ranks.index(rank), whole))
+    total, near = _total(script, vectors, mine), route._replace(mirrored=False, ballot=None)
+    adding = vectors._replace(target=total, held=mine)
+    messages.write(script, Program(rounds, mine, []), inside, adding, rank, size, 1, near)
+    program = collectives.program(call.collective, between, range(size), rank, whole, call.root, call.edges)
+    summed = vectors._replace(source=total, summed=True)
+    messages.write(script, program, between, summed, rank, size, divisor, route)
+    if call.collective == "allreduce":
+        messages.write(script, Program([], Span(0, 0), mirror(rounds)), inside, vectors, rank, size, 1, near)
+
+
+def lane_of(algorithm: Algorithm, nodes: Nodes, rank: int, n: int) -> tuple[list[int], Span]:
+    """Return the ranks with which this one works between the nodes in an all-reduce, and on what; none if it idles."""
+    ordered, lanes = places_by_node(tuple(range(sum(map(len, nodes)))), nodes), _lanes(algorithm, nodes)
+    member = next(places.index(rank) for places in ordered if rank in places)
+    if member >= lanes:
+        return [], Span(0, 0)
+    return [places[member] for places in ordered], block(Span(0, n), lanes, member)
+
+
+def _lanes(algorithm: Algorithm, nodes: Nodes) -> int:
+    return min(map(len, nodes)) if algorithm.name.startswith("by_node") else 1
+
+
+def _total(script: Script, vectors: Vectors, mine: Span) -> Region:
+    """Return the place for the node's sum of this rank's lane."""
+    wide = widens(script.dtype, script.op)
+    if wide or vectors.held.size != vectors.n:
+        return script.reserve(mine.size, first=mine.lo, wide=wide)
+    return vectors.target
+
+
+def _between_nodes(
+    algorithm: Algorithm, nodes: Nodes, root: int, rank: int, order: tuple[int, ...] | None, route: Route
+) -> tuple[Algorithm, list[int]]:
+    """Return this rank's by_node without its round inside the node, and the node's ranks in the order of their lanes.
+
+    Places count from the root, as the schedule's do, in the `order` of the ranks if there is one.
+    """
+    size, lanes, flat = sum(map(len, nodes)), _lanes(algorithm, nodes), FLAT[resolve(algorithm.name)[1]]
+    if route.ballot and route.ballot.shares:
+        flat = with_shares(flat, route.ballot.shares)
+    ranks = starting_at(order if order and flat.stages else tuple(range(size)), root)
+    ordered, place = places_by_node(ranks, nodes), ranks.index(rank)
+    number = next(number for number, places in enumerate(ordered) if place in places)
+    member = ordered[number].index(place)
+
+    def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
+        if member >= lanes:
+            return Span(span.lo, span.lo)
+        owners = [ranks[places[member]] for places in ordered]
+        return (yield from flat.gather(owners, number, block(span, lanes, member)))
+
+    return replace(algorithm, gather=gather), [ranks[place] for place in ordered[number]]

@@ -1,0 +1,133 @@
+"""Run a script on device memory as a pipeline of copies and kernels on the communication stream."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Generator
+from functools import partial
+from typing import Any
+
+from hpcdl.arrays.device import Device
+from hpcdl.arrays.vector import Vector
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.progress import until
+from hpcdl.diagnostics.record import traffic
+from hpcdl.kernel.instructions import Move
+from hpcdl.runtime import on_host
+from hpcdl.runtime.ipc import Peers
+from hpcdl.runtime.ipc_lane import IpcLane, Link
+from hpcdl.runtime.kernels import Kernels
+from hpcdl.runtime.lanes import PIECES, Lane, Launched, Pointers, StagedReceives, StagedSends, Transfer
+from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.script import MOVE, RECEIVE, SEND, WAIT, Script
+
+
+class OnDevice:
+    """A script with the device memory that it takes on these arrays."""
+
+    def __init__(
+        self, script: Script, own: Channel, device: Device, x: Vector, out: Vector, peers: Peers | None
+    ) -> None:
+        """`peers` is given if all ranks offer IPC."""
+        self._script, self._own, self._device, self._peers = script, own, device, peers
+        self._links: dict[int, Link] = {}
+        self.aware = mpi_reads_devices(device.is_rocm)
+        # Libraries reuse memory in the order of the stream that it was allocated on, and only this one touches it.
+        with device.on(device.communication_stream()):
+            self._vectors = x, out, x.empty(script.scratch_bytes, "uint8")
+            self._kernels = Kernels(script, *self._vectors)
+
+    def connect(self) -> Generator[Any, None, bool]:
+        """Return whether any message goes by CUDA IPC, which the first call checks."""
+        if self._peers is not None:
+            yield from self._peers.connected()
+            self._links = self._peers.links
+        return bool(self._links)
+
+    def run(self, tag: int) -> Steps:
+        """Execute the lines, under the communication stream."""
+        script, own, device, links, (x, out, _) = self._script, self._own, self._device, self._links, self._vectors
+        aware = self.aware
+        if script.messages and not (aware or links) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES:
+            yield from on_host.run(script, own, device, x, out, tag)
+            return
+        if not aware:
+            own.pinned.reserve(device, _staged_bytes(script, links))
+        lanes, transfers = _Lanes(own, device, tag, links, aware=aware), list[Transfer]()
+        traffic.sent_bytes += script.sent_bytes
+        try:
+            for kind, what, lo, hi, peer in script.lines:
+                if kind in (SEND, RECEIVE):
+                    transfers.append(Transfer(self._kernels.memories[what], lo, hi, sends=kind == SEND))
+                    lanes.post(transfers[-1], peer)
+                    continue
+                lanes.launched.more()
+                if kind == MOVE:
+                    lanes.advance()  # what has been posted gets ahead of this kernel
+                    self._move(lo)
+                elif kind == WAIT and not transfers[what].done:
+                    yield from until(partial(lanes.have_done, transfers[what]), own.look)
+            yield from until(lanes.advance, own.look)
+        except BaseException as error:
+            own.interrupt(error, self, transfers, lanes)
+            raise
+
+    def _move(self, move: Move) -> None:
+        for launch in self._kernels.bind(move):
+            launch()
+
+
+class _Lanes:
+    """The lanes of one run. All advance while one is waited for: its peer may be waiting for another."""
+
+    def __init__(self, own: Channel, device: Device, tag: int, links: dict[int, Link], *, aware: bool) -> None:
+        self._own, self._device, self._tag, self._links, self._aware = own, device, tag, links, aware
+        self._lanes: dict[tuple[int, bool | None], Lane] = {}
+        self._busy: dict[Lane, None] = {}
+        self.launched = Launched(device)
+
+    def post(self, transfer: Transfer, peer: int) -> None:
+        key = peer, None if peer in self._links else transfer.sends
+        lane = self._lanes.get(key) or self._lanes.setdefault(key, self._new_lane(peer, sends=transfer.sends))
+        lane.post(transfer)
+        self._busy[lane] = None
+
+    def _new_lane(self, peer: int, *, sends: bool) -> Lane:
+        own = self._own
+        if peer in self._links:
+            return IpcLane(self._links[peer], own.wire, peer, self._tag)
+        if self._aware:
+            return Pointers(self._device, own.wire, peer, self._tag, self.launched)
+        return (StagedSends if sends else StagedReceives)(
+            self._device, own.wire, peer, self._tag, self.launched, own.pinned
+        )
+
+    def advance(self) -> bool:
+        """Advance all lanes, whichever stream is current. Return whether nothing is left to do."""
+        if self._busy:
+            with self._device.on(self._device.communication_stream()):
+                self._busy = {lane: None for lane in self._busy if not lane.advance()}
+        return not self._busy
+
+    def have_done(self, transfer: Transfer) -> bool:
+        self.advance()
+        if not transfer.done:
+            os.sched_yield()  # a look takes so long that the peer's core should not be kept for the next one
+        return transfer.done
+
+
+def _staged_bytes(script: Script, links: dict[int, Link]) -> int:
+    """Return the pinned memory with which no lane of the widest round has to wait for another."""
+    rounds, counts, number = [0], Counter[tuple[int, int]](), 0
+    for kind, _, lo, hi, peer in script.lines:
+        if kind in (SEND, RECEIVE):
+            if number in script.rounds:
+                rounds.append(0)
+                counts.clear()
+            number += 1
+            counts[kind, peer] += 1
+            if peer not in links and counts[kind, peer] <= PIECES:
+                rounds[-1] += hi - lo
+    return max(rounds)

@@ -1,0 +1,144 @@
+"""All that a call on device arrays does in its turn on the communication stream, by NCCL or by MPI."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hpcdl.arrays import nccl
+from hpcdl.collectives.catalogue import PAIRWISE
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.progress import until
+from hpcdl.errors import HpcdlError, in_step
+from hpcdl.runtime import native, routes
+from hpcdl.runtime.arguments import Arrays
+from hpcdl.runtime.compiled import Compiled, of_kind
+from hpcdl.runtime.device import OnDevice
+from hpcdl.runtime.nccl_launch import Launches, own_collective
+from hpcdl.runtime.nccl_order import Ticket
+from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.turn import Turn
+
+
+class DeviceCall:
+    """Until NCCL has been tried on the communicator, it holds the memory of both transports."""
+
+    native: native.Reduction | None = None
+    route = ""
+    """Known after `prepare`."""
+    _by_mpi: OnDevice | None = None
+    _by_nccl: Launches | None = None
+    _communicator: nccl.Communicator | None = None
+    _copy: Any = None
+    """In host memory, for MPI's own all-reduce where that cannot work on the device."""
+
+    def __init__(self, own: Channel, compiled: Compiled, arrays: Arrays, turn: Turn, *, persistent: bool) -> None:
+        script, device, target = compiled.script, turn.device, arrays.target
+        assert script is not None
+        self._own, self._arrays, self._turn, self._persistent = own, arrays, turn, persistent
+        self._nbytes, self.scratch_bytes = compiled.about.nbytes, script.scratch_bytes
+        peers, self._connection = (arrays.peers, arrays.nccl) if compiled.signature.kind == "device" else (None, None)
+        outcome = self._connection.outcome if self._connection else None
+        if self._connection and not (outcome and outcome.problem):
+            self._by_nccl = _launches(own, of_kind(own, compiled, "nccl"), arrays, turn)
+        if not self._connection or (arrays.algorithm != "nccl" and (outcome is None or outcome.problem)):
+            self._by_mpi = OnDevice(script, own, device, arrays.x, target, peers)
+        if compiled.about.algorithm == "native":
+            if not mpi_reads_devices(device.is_rocm) or native.differs(script.op, script.dtype):
+                self._copy = np.empty(target.nbytes, np.uint8)
+            vector = target if self._copy is None else None
+            self.native = native.Reduction(own, self._copy, vector, compiled.n, script.dtype, str(script.op))
+            self.native.blocking = True
+        if persistent and (arrays.x.packed or target.packed):
+            # Its packed copies were allocated on this stream, and it may run and be closed on others.
+            turn.begin()
+            for given in (arrays.x, target):
+                if given.packed:
+                    device.protect(given.flat, device.communication_stream())
+
+    def prepare(self) -> Steps:
+        """Settle the route, after the ranks have compared their calls. Raise on all if `nccl` cannot be had."""
+        own, algorithm = self._own, self._arrays.algorithm
+        if self._connection is not None:
+            self._communicator, problem, _ = yield from self._connection.connected()
+            if self._communicator is not None and self._by_nccl is not None:
+                self.route, self.scratch_bytes, self._by_mpi = routes.NCCL, self._by_nccl.scratch_bytes, None
+                return
+            if algorithm == "nccl":
+                raise in_step(ValueError(f"the algorithm nccl cannot be used: {routes.remedy(problem)}"))
+        assert self._by_mpi is not None
+        self._by_nccl, by_ipc = None, (yield from self._by_mpi.connect())
+        staged = self._copy is not None or not self._by_mpi.aware
+        self.route = "" if own.size == 1 else routes.IPC if by_ipc else routes.STAGED if staged else routes.POINTERS
+        if self.route == routes.STAGED and self._nbytes >= routes.LONG_BYTES:
+            routes.warn_of_staging(own, self._turn.device, algorithm)
+
+    def run(self, tag: int) -> Steps:
+        """Run the call once, after `prepare`."""
+        turn = Turn(self._turn.device) if self._persistent else self._turn
+        if self._communicator is None:
+            return turn.take(self._steps(tag, turn), self._own.look)
+        return self._watched(turn.take(self._steps(tag, turn), partial(self._look, self._communicator)))
+
+    def _look(self, communicator: nccl.Communicator) -> None:
+        self._own.look()
+        communicator.check()
+
+    def _watched(self, steps: Steps) -> Steps:
+        """Abort NCCL if the call is left half-way: its kernels would hold the stream for ever."""
+        try:
+            yield from steps
+        except BaseException as error:
+            if self._communicator is not None and not getattr(error, "in_step", False):
+                self._communicator.abort()
+            raise
+
+    def _steps(self, tag: int, turn: Turn) -> Steps:
+        if self._persistent:
+            self._arrays.x.pack()
+        if self._communicator is not None:
+            failed = self._communicator.has_failed()
+            yield from Ticket(self._own, tag, turn.device, self._launch, failed=failed).launched()
+        else:
+            assert self._by_mpi is not None
+            steps = self._by_mpi.run(tag)
+            if self.native is None:
+                yield from steps
+            elif self._copy is None:
+                yield from self.native.after(steps)
+            else:
+                memory: Any = self._arrays.target.device
+                yield from self.native.after(self._downloaded(steps, memory))
+                memory.upload(0, len(self._copy), self._copy)
+                yield from self._copied()  # before the pageable memory is freed
+        self._arrays.deliver(turn)
+
+    def _launch(self, any_failed: bool) -> None:
+        assert self._communicator is not None and self._by_nccl is not None
+        if any_failed:
+            self._communicator.check()
+            raise HpcdlError("NCCL has failed on another rank; continue with a new communicator, as from comm.Dup()")
+        try:
+            self._by_nccl.launch(self._communicator)
+        except self._communicator.api.NCCLError as error:
+            raise HpcdlError(f"NCCL has failed ({nccl.explained(error)}); HPCDL_NCCL=0 avoids it") from error
+
+    def _downloaded(self, steps: Steps, memory: Any) -> Steps:
+        yield from steps
+        memory.download(0, len(self._copy), self._copy)
+        yield from self._copied()  # CUDA 12 does not promise to wait, even for pageable memory
+
+    def _copied(self) -> Steps:
+        device = self._turn.device
+        return until(device.record(device.communication_stream()).query, self._own.look)
+
+
+def _launches(own: Channel, compiled: Compiled, arrays: Arrays, turn: Turn) -> Launches:
+    call = compiled.signature.in_bytes(own.size)
+    is_nccls = call.algorithm == "nccl" and call.collective not in PAIRWISE
+    collective = own_collective(call, compiled.n, own.rank, own.size) if is_nccls else []
+    assert compiled.script is not None
+    return Launches(compiled.script, collective, turn.device, arrays.x, arrays.target)

@@ -1,0 +1,58 @@
+"""A compiled script together with the memory that it needs on a call's arrays."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from hpcdl.comm.channel import Channel
+from hpcdl.diagnostics.record import ABOUT, Operation
+from hpcdl.runtime import host, native
+from hpcdl.runtime.arguments import Arrays
+from hpcdl.runtime.compiled import Compiled
+from hpcdl.runtime.device_call import DeviceCall
+from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.script import MORE, OUT, X
+
+
+class Execution:
+    """What follows a check that carries nothing: on a device, by `native`, or where the ranks' arrays lie differently.
+
+    It is made before the ranks compare their calls, so that one rank's lack of memory is an error on all.
+    """
+
+    device: DeviceCall | None = None
+    native: native.Reduction | None = None
+
+    def __init__(
+        self, own: Channel, form: str, compiled: Compiled, buffers: tuple[Any, ...], arrays: Arrays | None
+    ) -> None:
+        script = compiled.script
+        assert script is not None
+        self._own, self._script, scratch = own, script, None
+        if arrays is not None and arrays.turn is not None:
+            self.device = DeviceCall(own, compiled, arrays, arrays.turn, persistent=form == "plan_")
+            self.native = self.device.native
+        else:
+            scratch = host.take_scratch([] if form == "plan_" else own.spare, script.scratch_bytes)
+            if compiled.about.algorithm == "native":
+                self.native = native.Reduction(own, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
+        self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
+
+    def prepare(self, operation: Operation) -> Steps:
+        """Settle the route of device arrays and record it, once the ranks have compared their calls."""
+        if self.device is not None:
+            yield from self.device.prepare()
+            operation[ABOUT] = replace(operation[ABOUT], route=self.device.route)
+
+    def run(self, tag: int) -> Steps:
+        """Run the script once. It must not need the node's memory."""
+        if self.device is not None:
+            return self.device.run(tag)
+        steps = host.run(host.program_of(self._script), self._own.port, self.buffers, tag, self._own.waiting)
+        return steps if self.native is None else self.native.after(steps)
+
+    @property
+    def is_program(self) -> bool:
+        """Whether the script on `buffers` is all there is to it."""
+        return self.device is None and self.native is None

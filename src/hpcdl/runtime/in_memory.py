@@ -1,0 +1,188 @@
+"""The collectives among the ranks of one node, as routines for the kernel.
+
+Private arrays pass chunk by chunk through the ranks' slots, which stay in the cache. Arrays that lie in node-shared
+memory are summed in place. Either way numbers are added in the order of the ranks, so all ranks get the same bits.
+No routine writes to a caller's array before its first barrier, which it passes only if all ranks make the same call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hpcdl.arrays.host import HALVES, ITEMSIZES
+from hpcdl.collectives import Span, cut
+from hpcdl.kernel import Routine
+from hpcdl.kernel.instructions import BARRIER, EXPOSE, PLAIN, PREFETCH, PULL, PUSH, Barrier, Instruction, Move, Operand
+from hpcdl.runtime.script import LINE_BYTES, MORE, Piece, Region, kernel_op, whole_lines
+from hpcdl.tuning.model import CHUNK_BYTES, WHOLE_BYTES
+
+TILE_BYTES = 16 << 10
+"""In place, a tile of the sum is copied to the other ranks while it is in the first-level cache."""
+
+PREFETCH_BYTES = 1 << 20
+"""From this length on a piece is not in a core's own cache. Prefetching it was faster than stores that bypass that."""
+
+DIRECT_BYTES = 64 << 10
+"""From this length on two ranks copy straight between their arrays: one copy less pays for a system call."""
+
+UNCACHED_BYTES = 8 << 20
+"""Where both ranks gather this much, the slots win again: each reads its own piece from main memory only once."""
+
+
+class Node:
+    """Writes the routines of rank `me` among the `size` ranks of a node, for elements of one type."""
+
+    def __init__(self, me: int, size: int, slot_bytes: int, dtype: str, op: str | None, *, native: bool = True) -> None:
+        """Unless all ranks have the `native` kernel, each move and each addition costs more than a cache saves."""
+        self._native, chunk_bytes = native, CHUNK_BYTES * (1 if native else 8)
+        self.me, self.size, self._dtype, self._op = me, size, dtype, kernel_op(op)
+        self._itemsize = itemsize = ITEMSIZES[dtype]
+        self._cell = min(chunk_bytes, slot_bytes // size // LINE_BYTES * LINE_BYTES) // itemsize
+        """The elements of a chunk where a slot holds one for each rank."""
+        self._chunk = min(slot_bytes, chunk_bytes * (1 if size == 2 else size)) // itemsize
+        """The same where it holds only one."""
+        slots = [(~rank, 0, False) for rank in range(size)]
+        self._before, self._slot, self._after = slots[:me], slots[me], slots[me + 1 :]
+
+    def allreduce(self, n: int, source: Region, target: Region, divisor: int) -> Routine:
+        """Short vectors, and any of two ranks, each rank adds up whole: that takes one barrier instead of two."""
+        if self._shares_work(n):
+            return self._by_owners(n, source, target, divisor)
+        mine = source.at(0)
+        terms = (*self._before, mine, *self._after)
+        moves = Move(self._slot, (mine,), n), BARRIER, Move(target.at(0), terms, n, divisor)
+        return self._routine(moves, self._chunk, n)
+
+    def reduce(self, n: int, root: int, source: Region, target: Region, divisor: int) -> Routine:
+        """As `allreduce`, but only the root takes the result."""
+        if self._shares_work(n):
+            return self._by_owners(n, source, target if self.me == root else None, divisor)
+        return self.reduce_scatter(self.all_at(root, n), source, target, divisor)
+
+    def reduce_scatter(self, spans: Sequence[Span], source: Region, target: Region, divisor: int = 1) -> Routine:
+        """Each rank gets the sum of its span."""
+        moves = self._to_owners(spans, source, target.at(spans[self.me].lo), divisor)
+        return self._routine(moves, self._cell, max([hi - lo for lo, hi in spans]))
+
+    def scan(self, n: int, ranks: int, source: Region, target: Region, divisor: int) -> Routine:
+        """This rank gets the sum over the first `ranks` ranks, or nothing if that is none."""
+        mine = source.at(0)
+        moves: list[Instruction] = [Move(self._slot, (mine,), n if self._after else 0), BARRIER]
+        if ranks:
+            moves.append(Move(target.at(0), (*self._before, mine)[:ranks], n, divisor))
+        return self._routine(moves, self._chunk, n)
+
+    def allgather(self, spans: Sequence[Span], source: Region, target: Region) -> Routine:
+        """Each rank gets every rank's span."""
+        (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]
+        longest, mine = max(lengths), source.at(lo)
+        how, direct = self._how(longest), None
+        own = [Move(target.at(lo), (mine,), hi - lo, 1, how)] if source != target else []
+        moves: list[Instruction] = [Move((~self.me, 0, False), (mine,), hi - lo, 1, how), BARRIER, *own]
+        for rank in self._others():
+            if lengths[rank]:
+                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, False),), lengths[rank], 1, how))
+        if (
+            self.size == 2
+            and longest * self._itemsize >= DIRECT_BYTES
+            and min(lengths) * self._itemsize < UNCACHED_BYTES
+        ):
+            theirs = spans[1 - self.me]
+            pushed = (longest - min(lengths)) // 2  # of the longer span, so that both ranks copy as much
+            pushes = (pushed, 0) if hi - lo == longest else (0, pushed)
+            direct = self._direct((mine, hi - lo), (target.at(theirs.lo), theirs.size), *pushes, own, longest)
+        return self._routine(moves, self._chunk, longest, direct)
+
+    def pairwise(
+        self, sent: Sequence[Piece], received: Sequence[Piece], longest: int, *, push: bool = False
+    ) -> Routine:
+        """A piece goes to each rank, and one comes from each; none between any two ranks is longer than `longest`.
+
+        With `push`, direct copies are the sender's work.
+        """
+        me, cell_bytes, how, direct = self.me, self._cell_bytes(longest), self._how(longest), None
+        own = Move(received[me][0], sent[me][:1], sent[me][1], 1, how)
+        moves: list[Instruction] = [
+            *(Move((~me, to * cell_bytes, False), sent[to][:1], sent[to][1], 1, how) for to in self._others()),
+            BARRIER,
+            own,
+            *(
+                Move(received[at][0], ((~at, me * cell_bytes, False),), received[at][1], 1, how)
+                for at in self._others()
+            ),
+        ]
+        if self.size == 2 and longest * self._itemsize >= DIRECT_BYTES:
+            leaving, coming = sent[1 - me], received[1 - me]
+            direct = self._direct(leaving, coming, push * leaving[1], push * coming[1], [own], longest)
+        return self._routine(moves, self._cell, longest, direct)
+
+    def in_place(self, mine: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True) -> Routine:
+        """Add up my span of all ranks' arrays in `total`, and copy that into the other ranks' arrays."""
+        parts = tuple((MORE + rank, mine.lo * self._itemsize, False) for rank in range(self.size))
+        tile, place = TILE_BYTES * (1 if self._native else 32) // self._itemsize, total.at(mine.lo)
+        moves: list[Instruction] = [Barrier(0), Move(place, parts, mine.size, divisor)] if add else []
+        if copy:
+            moves += [Move(parts[rank], (place,), mine.size) for rank in self._others()]
+            moves.append(Barrier(max(0, mine.size - 1) // tile))
+        return self._routine(moves, tile, mine.size)
+
+    def all_at(self, root: int, n: int) -> list[Span]:
+        """Return the ranks' spans where the root has everything."""
+        spans = [Span(0, 0)] * self.size
+        spans[root] = Span(0, n)
+        return spans
+
+    def _shares_work(self, n: int) -> bool:
+        return n * self._itemsize > WHOLE_BYTES and (self.size > 2 or (not self._native and self._dtype in HALVES))
+
+    def _by_owners(self, n: int, source: Region, target: Region | None, divisor: int) -> Routine:
+        """Each rank adds up its share into its slot, from which those with a target copy it."""
+        spans = cut(Span(0, n), self.size)
+        moves = [*self._to_owners(spans, source, (~self.me, 0, False), divisor), BARRIER]
+        if target is not None:
+            for rank in (self.me, *self._others()):
+                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, False),), spans[rank].size))
+        return self._routine(moves, self._cell, spans[0].size)
+
+    def _to_owners(self, spans: Sequence[Span], source: Region, total: Operand, divisor: int) -> list[Instruction]:
+        me, cell_bytes = self.me, self._cell_bytes(max([hi - lo for lo, hi in spans]))
+        moves = [
+            Move((~me, to * cell_bytes, False), (source.at(spans[to].lo),), spans[to].size) for to in self._others()
+        ]
+        terms = self._terms(source.at(spans[me].lo), me * cell_bytes)
+        return [*moves, BARRIER, Move(total, terms, spans[me].size, divisor)]
+
+    def _direct(self, sent: Piece, received: Piece, push: int, pushed: int, own: list[Move], longest: int) -> Routine:
+        """Two ranks exchange pieces. I write `push` elements of mine, the other rank `pushed`; the rest is read."""
+        mine, theirs = ~self.me, ~(1 - self.me)
+        source, target = (Region(*place[:2], self._itemsize) for place, _ in (sent, received))
+        moves: list[Instruction] = [
+            Move((mine, 0, False), (source.at(push),), sent[1] - push, 1, EXPOSE),
+            Move((mine, LINE_BYTES, False), (target.at(0),), pushed, 1, EXPOSE),
+            BARRIER,
+            *own,
+            Move(target.at(pushed), ((theirs, 0, False),), received[1] - pushed, 1, PULL),
+            Move((theirs, LINE_BYTES, False), (source.at(0),), push, 1, PUSH),
+            BARRIER,
+        ]
+        return self._routine(moves, longest, longest)
+
+    def _cell_bytes(self, longest: int) -> int:
+        return whole_lines(min(self._cell, longest) * self._itemsize)
+
+    def _how(self, length: int) -> int:
+        return PREFETCH if length * self._itemsize >= PREFETCH_BYTES else PLAIN
+
+    def _terms(self, mine: Operand, offset: int) -> tuple[Operand, ...]:
+        terms = [(~rank, offset, False) for rank in range(self.size)]
+        terms[self.me] = mine
+        return tuple(terms)
+
+    def _others(self) -> list[int]:
+        """The next rank first, so that no rank is everybody's first."""
+        return [*range(self.me + 1, self.size), *range(self.me)]
+
+    def _routine(
+        self, instructions: Sequence[Instruction], chunk: int, longest: int, direct: Routine | None = None
+    ) -> Routine:
+        return Routine(instructions, self._dtype, self._op, chunk, -(-longest // chunk) or 1, direct)

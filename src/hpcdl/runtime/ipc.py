@@ -1,0 +1,163 @@
+"""Whether a communicator's GPUs reach each other by CUDA IPC: who asks for it, and the check on first use."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from mpi4py import MPI
+
+from hpcdl import settings
+from hpcdl.arrays.device import CupyDevice, Device
+from hpcdl.arrays.ipc import HANDLES_BYTES, SLOTS, Inbox, Outbox
+from hpcdl.comm.agreement import on_any_rank
+from hpcdl.comm.channel import Channel, channel
+from hpcdl.comm.meeting import Awaited, Message
+from hpcdl.comm.progress import until
+from hpcdl.kernel.instructions import NUMBERED_TAGS
+from hpcdl.logs import warn
+from hpcdl.runtime.ipc_lane import Link
+from hpcdl.runtime.plan import Steps
+
+SETUP_TAG = NUMBERED_TAGS - 1
+PATTERN_BYTES = 1024
+
+
+def measured_faster(own: Channel) -> bool:
+    """Return whether the tuning table says that IPC pays on nodes like the communicator's."""
+    found = own.table.ipc.get(own.shape.sizes) if own.table else None
+    return found is not None and found.verdict == "faster"
+
+
+@contextmanager
+def switched(comm: MPI.Comm | None, on: bool) -> Iterator[None]:
+    """Let the calls and plans made meanwhile use IPC or not, for a measurement. HPCDL_CUDA_IPC=0 still forbids it."""
+    own = channel(comm)
+    before, own.ipc_switch = own.ipc_switch, on
+    try:
+        yield
+    finally:
+        own.ipc_switch = before
+
+
+def works(comm: MPI.Comm | None) -> bool:
+    """Return whether IPC has been tried on this communicator and has passed its check; alike on all ranks."""
+    peers = channel(comm).ipc
+    return peers is not None and peers.usable
+
+
+def offer(own: Channel, device: Device) -> Peers | None:
+    """Return the communicator's links if this rank would use them for an array on this device."""
+    if not isinstance(device, CupyDevice) or len(own.nodes) == own.size or settings.CUDA_IPC is False:
+        return None
+    if not (settings.CUDA_IPC or measured_faster(own) if own.ipc_switch is None else own.ipc_switch):
+        return None
+    with own.lock:
+        if own.ipc is None:
+            own.ipc = Peers(own, device)
+    peers: Peers = own.ipc
+    return peers if peers.device is device else None
+
+
+class Peers:
+    """The links to the node's other ranks. The first call for which all ranks offer IPC makes and checks them."""
+
+    usable = False
+
+    def __init__(self, own: Channel, device: Device) -> None:
+        self._own, self.device = own, device
+        self.links: dict[int, Link] = {}
+        self._outboxes: dict[int, Outbox] = {}
+        self._setup: Steps | None = self._connect()
+        self._awaited: Awaited | None = None
+        self._lock = threading.Lock()
+
+    def connected(self) -> Steps:
+        """The steps of waiting for the verdict. All calls in flight drive the same setup."""
+        return until(self._go_on, self._own.look)
+
+    def _go_on(self) -> bool:
+        with self._lock:
+            while self._setup is not None and (self._awaited is None or self._awaited.Test()):
+                with self.device.on(self.device.communication_stream()):
+                    self._awaited = next(self._setup, None)
+                if self._awaited is None:
+                    self._setup = None
+            return self._setup is None
+
+    def _connect(self) -> Steps:
+        """Send a pattern through every slot. A rank that fails still sends all messages, so none is left waiting."""
+        own, stream = self._own, self.device.communication_stream()
+        others = [rank for rank in own.node if rank != own.rank]
+        problems: list[str] = []
+        with _noted(problems):
+            for peer in others:
+                self._outboxes[peer] = Outbox.take()
+        mine = {peer: bytes(HANDLES_BYTES) if problems else self._outboxes[peer].handles for peer in others}
+        theirs = yield from self._swap(mine)
+        if not (yield from on_any_rank(own, SETUP_TAG, bool(problems))):
+            with _noted(problems):
+                for peer in others:
+                    self.links[peer] = Link(self._outboxes[peer], Inbox(theirs[peer]), stream)
+                    for slot in range(SLOTS):
+                        sent = _uploaded(_pattern(own.rank, peer, slot))
+                        self.links[peer].fill(slot, sent.data.ptr, PATTERN_BYTES)
+            if not (yield from on_any_rank(own, SETUP_TAG, bool(problems))):
+                with _noted(problems):
+                    self._compare()
+                self.usable = not (yield from on_any_rank(own, SETUP_TAG, bool(problems)))
+        if not self.usable:
+            with _noted(problems):
+                self.close()
+        if problems:
+            warn(f"CUDA IPC does not work on rank {own.rank}, so all ranks use messages ({problems[0]})")
+
+    def _swap(self, mine: dict[int, bytes]) -> Generator[Any, None, dict[int, bytes]]:
+        wire, theirs = self._own.wire, {peer: bytearray(HANDLES_BYTES) for peer in mine}
+        requests = [wire.Irecv(theirs[peer], peer, SETUP_TAG) for peer in mine]
+        requests += [wire.Isend(mine[peer], peer, SETUP_TAG) for peer in mine]
+        yield from [Message(request, self._own.look) for request in requests]
+        return {peer: bytes(handles) for peer, handles in theirs.items()}
+
+    def _compare(self) -> None:
+        for peer, link in self.links.items():
+            for slot in range(SLOTS):
+                received = _uploaded(np.zeros(PATTERN_BYTES, np.uint8))
+                link.drain(slot, received.data.ptr, PATTERN_BYTES)
+                if not np.array_equal(received.get(), _pattern(peer, self._own.rank, slot)):
+                    raise RuntimeError(f"a test pattern from rank {peer} arrived changed")
+
+    def close(self) -> None:
+        """Close the peers' memory. Local: the stream has waited for the peers to drain every slot."""
+        self.usable = False
+        if self._outboxes:
+            with self.device.on(self.device.communication_stream()):
+                self.device.synchronize()
+                while self.links:
+                    self.links.popitem()[1].inbox.close()
+            while self._outboxes:
+                self._outboxes.popitem()[1].release()
+
+
+@contextmanager
+def _noted(problems: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        problems.append(f"{type(error).__name__}: {error}")
+
+
+def _pattern(sender: int, receiver: int, slot: int) -> npt.NDArray[np.uint8]:
+    return np.random.default_rng([sender, receiver, slot]).integers(1, 255, PATTERN_BYTES, np.uint8)
+
+
+def _uploaded(host: npt.NDArray[np.uint8]) -> Any:
+    import cupy
+
+    array = cupy.empty(host.shape, host.dtype)
+    array.set(host)
+    return array

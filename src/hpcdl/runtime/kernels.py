@@ -1,0 +1,54 @@
+"""The moves of a script as kernel launches of CuPy or torch."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from hpcdl.arrays.host import Action, Array
+from hpcdl.arrays.vector import Vector, widens
+from hpcdl.kernel.arithmetic import UFUNCS
+from hpcdl.kernel.instructions import Move, Operand
+from hpcdl.runtime.script import MOVE, Script
+
+
+class Kernels:
+    """A script's moves on its three buffers. Make and use it under the communication stream."""
+
+    _total: Array = None
+    """Float32 for the 16-bit sums that the script gives no place in float32."""
+
+    def __init__(self, script: Script, x: Vector, out: Vector, scratch: Vector) -> None:
+        self._script, self._family = script, x.family
+        self.memories: list[Any] = [x.device, out.device, scratch.device]
+        if widens(script.dtype, script.op):
+            moves = (move for kind, _, move, _, _ in script.lines if kind == MOVE)
+            longest = max((move.length for move in moves if not (_is_copy(move) or move.target[2])), default=0)
+            self._total = x.empty(longest, "float32").flat
+
+    def bind(self, move: Move) -> list[Action]:
+        """Return the launches of a move."""
+        family, launches = self._family, list[Action]()
+        target, first, *others = (self._view(each, move.length) for each in (move.target, *move.sources))
+        total = target
+        if self._total is not None and not _is_copy(move):
+            total = target if move.target[2] else self._total[: move.length]
+            if not any(wide for _, _, wide in move.sources[:2]):  # the library would compute in 16 bits
+                launches.append(family.copier(total, first))
+                first = total
+        for other in others:
+            launches.append(partial(family.ufunc(UFUNCS[str(self._script.op)]), first, other, out=total))
+            first = total
+        if move.divisor != 1:
+            launches.append(partial(family.ufunc("true_divide"), first, family.divisor(first, move.divisor), out=total))
+            first = total
+        return launches if first is target else [*launches, family.copier(target, first)]
+
+    def _view(self, operand: Operand, length: int) -> Array:
+        buffer, offset, wide = operand
+        dtype, itemsize = ("float32", 4) if wide else (self._script.dtype, self._script.itemsize)
+        return self.memories[buffer].view(offset, offset + length * itemsize, dtype)
+
+
+def _is_copy(move: Move) -> bool:
+    return len(move.sources) == move.divisor == 1

@@ -1,0 +1,149 @@
+"""MPI's own all-reduce, for comparison."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdl.arrays.host import HALVES
+from hpcdl.arrays.vector import Vector, segments
+from hpcdl.collectives import Span
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.meeting import Message
+from hpcdl.comm.progress import until
+from hpcdl.errors import UnsupportedArrayError
+from hpcdl.kernel import Routine
+from hpcdl.kernel.arithmetic import UFUNCS
+from hpcdl.kernel.instructions import Move
+from hpcdl.runtime.plan import Steps
+
+OURS = {"sum": MPI.SUM, "min": MPI.MIN, "max": MPI.MAX, "prod": MPI.PROD}
+OURS |= {"band": MPI.BAND, "bor": MPI.BOR, "bxor": MPI.BXOR}
+OURS |= {"land": MPI.LAND, "lor": MPI.LOR, "lxor": MPI.LXOR}
+OPS = ("sum", "mean", "min", "max", "prod", "band", "bor", "bxor", "land", "lor", "lxor")
+
+CALL_BYTES = 1 << 30
+"""Longer arrays are reduced in several calls: before MPI 4, so in Open MPI 5 too, counts are C ints."""
+
+
+def op_name(op: Any) -> str:
+    """Our name of a reduction. ValueError: it has none."""
+    if type(op) is str and op in OPS:
+        return op
+    name = next((name for name, theirs in OURS.items() if op == theirs), None) if isinstance(op, MPI.Op) else op
+    if name not in OPS:
+        theirs = ", ".join(f"MPI.{name.upper()}" for name in OURS)
+        raise ValueError(f"op must be one of {', '.join(OPS)}, or {theirs}; got {_shown(op)}")
+    return name
+
+
+def _shown(op: Any) -> str:
+    """The repr of an MPI.Op is its address, which says nothing and differs between ranks."""
+    if not isinstance(op, MPI.Op):
+        return repr(op)
+    names = (f"MPI.{name}" for name, theirs in vars(MPI).items() if isinstance(theirs, MPI.Op) and theirs == op)
+    return f"{next(names, 'a user-defined MPI.Op')}, for which only mpi4py's own calls serve"
+
+
+class Reduction:
+    """MPI's all-reduce in place, on host memory or on a device's vector."""
+
+    persistent: Sequence[MPI.Prequest] = ()
+    ticket: object = None
+    """Of a non-blocking call, in the channel's `natives`. MPI matches its collectives by their order, and the ranks
+    learn their verdicts at different times: so these calls wait their turn, on a communicator of their own."""
+
+    def __init__(self, channel: Channel, host: Any, vector: Vector | None, n: int, dtype: str, op: str) -> None:
+        self._channel, self._wire, self._vector, self._mean = channel, channel.wire, vector, op == "mean"
+        self._memory = vector.device.bytes(0, vector.nbytes) if vector and vector.device else host
+        element = np.dtype(dtype)
+        kind, self._op, item = MPI.Datatype.fromcode(element.char), _mpi_op(op, dtype), element.itemsize
+        self._pieces: list[Any] = [[self._memory, n, kind]]
+        if n * item > CALL_BYTES:
+            spans = segments(Span(0, n), CALL_BYTES // item)
+            self._pieces = [[self._bytes(lo * item, hi * item), hi - lo, kind] for lo, hi in spans]
+        self._n, self._dtype = n, dtype
+        self.blocking = vector is not None
+        """The CUDA-aware Open MPI reduces device memory in the blocking form only; the other one crashes. MPI does not
+        match one form with another, so where any rank has such memory all take this one."""
+
+    def _bytes(self, lo: int, hi: int) -> object:
+        vector = self._vector
+        return vector.device.bytes(lo, hi) if vector and vector.device else MPI.buffer(self._memory)[lo:hi]
+
+    def persist(self) -> None:
+        """Prepare for runs in no fixed order among the communicator's other calls. All ranks call it."""
+        if not self.blocking:
+            try:
+                self.persistent = [self._wire.Allreduce_init(MPI.IN_PLACE, each, self._op) for each in self._pieces]
+            except NotImplementedError:  # they came with MPI 4
+                self._wire = self._channel.other("plans")
+
+    def after(self, filling: Steps) -> Steps:
+        """Reduce, after the steps that fill the memory."""
+        yield from filling
+        own, vector, size = self._channel, self._vector, self._channel.size
+        if self.ticket is not None:
+            yield from until(lambda: own.natives[0] is self.ticket, own.look)
+            self._wire = yield from own.apart("native")
+        if vector and vector.device:
+            vector.device.synchronize()
+        if self.blocking:
+            for piece in self._pieces:
+                self._wire.Allreduce(MPI.IN_PLACE, piece, self._op)
+        else:
+            # All are started at once: MPI matches its collectives by their order, and another call may come between.
+            requests: list[MPI.Request] = []
+            for persistent in self.persistent:
+                persistent.Start()
+                requests.append(persistent)
+            for piece in () if requests else self._pieces:
+                requests.append(self._wire.Iallreduce(MPI.IN_PLACE, piece, self._op))  # faster for one
+            if self.ticket is not None:
+                own.natives.popleft()
+            for request in requests:
+                yield Message(request, self._channel.look)
+        if self._mean and vector:
+            vector.combine("true_divide", vector.flat, size, vector.flat)()
+        elif self._mean and self._n:
+            divide = Move((0, 0, False), ((0, 0, False),), self._n, size)
+            Routine([divide], self._dtype, "sum", self._n, 1).run((self._memory,))
+
+
+def check(dtype: str) -> None:
+    """Raise UnsupportedArrayError if MPI's own all-reduce cannot take this type."""
+    if dtype in HALVES:
+        raise UnsupportedArrayError(f"MPI has no {dtype}, so native cannot add it; every other algorithm can")
+
+
+def differs(op: str | None, dtype: str) -> bool:
+    """Does MPI's own reduction give other numbers than NumPy's?
+
+    A NaN is lost in MPI's minimum and maximum. Open MPI adds 8 and 16 bits by instructions that saturate.
+    """
+    return (op in ("min", "max") and dtype.startswith("float")) or (op == "sum" and dtype.endswith(("int8", "int16")))
+
+
+def _mpi_op(op: str, dtype: str) -> MPI.Op:
+    """What MPI reduces by."""
+    if differs(op, dtype):
+        return _numpys_op(UFUNCS[op], dtype)
+    if dtype == "bool":  # MPI has the bitwise ones for integers only
+        logical = {"prod": MPI.LAND, "min": MPI.LAND, "band": MPI.LAND, "bxor": MPI.LXOR}
+        return OURS[op] if op in ("land", "lxor") else logical.get(op, MPI.LOR)
+    return OURS["sum" if op == "mean" else op]
+
+
+@cache
+def _numpys_op(ufunc: str, dtype: str) -> MPI.Op:
+    """One that MPI calls NumPy for, in the order of the ranks, as the smaller of 0 and -0 depends on it."""
+
+    def combine(low: Any, high: Any, _: MPI.Datatype) -> None:
+        mine = np.frombuffer(high, dtype)
+        getattr(np, ufunc)(np.frombuffer(low, dtype), mine, out=mine)
+
+    return MPI.Op.Create(combine, commute=False)

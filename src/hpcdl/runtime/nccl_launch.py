@@ -1,0 +1,130 @@
+"""A call as NCCL's launches on the communication stream. The host waits for none of them.
+
+Each round of a script is one group of sends and receives, followed by its additions. `algorithm="nccl"` is one group of
+NCCL's own collectives.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+from hpcdl.arrays.device import Device
+from hpcdl.arrays.host import ITEMSIZES, Action
+from hpcdl.arrays.nccl import BYTE, OPS, TYPES, Communicator
+from hpcdl.arrays.vector import Vector
+from hpcdl.collectives.catalogue import SCANS
+from hpcdl.diagnostics.record import traffic
+from hpcdl.errors import UnsupportedArrayError
+from hpcdl.runtime.kernels import Kernels
+from hpcdl.runtime.places import regions_of
+from hpcdl.runtime.script import MOVE, RECEIVE, SEND, WAIT, Script
+from hpcdl.runtime.signature import Signature
+
+_PARTS = {"complex64": "float32", "complex128": "float64"}
+
+_scratch: WeakValueDictionary[Device, Vector] = WeakValueDictionary()
+"""A call launches all its work at once on one stream, so all calls and plans of a GPU can use the same scratch."""
+
+
+class Operation(NamedTuple):
+    """A call of NCCL's."""
+
+    function: str
+    places: tuple[tuple[int, int], ...]
+    """Its addresses, each as a buffer and an offset."""
+    numbers: tuple[int, ...]
+    """The arguments between those and the communicator."""
+
+
+class Launches:
+    """All that a call launches, bound to its arrays."""
+
+    def __init__(self, script: Script, collective: list[Operation], device: Device, x: Vector, out: Vector) -> None:
+        """`collective` follows the script."""
+        self._device, self._sent_bytes, self.scratch_bytes = device, script.sent_bytes, script.scratch_bytes
+        self._stages: list[tuple[list[Action], list[Operation]]] = [([], [])]
+        """Kernels, each followed by a group."""
+        with device.on(device.communication_stream()):
+            scratch = _scratch.get(device)
+            if scratch is None or scratch.nbytes < script.scratch_bytes:
+                scratch = _scratch[device] = x.empty(script.scratch_bytes, "uint8")
+            self._scratch, self._kernels = scratch, Kernels(script, x, out, scratch)
+            posted = grouped = 0
+            for kind, what, lo, hi, peer in script.lines:
+                kernels, group = self._stages[-1]
+                if kind == MOVE:  # it touches nothing that is in flight, so it may go ahead of the open group
+                    kernels += self._kernels.bind(lo)
+                elif kind in (SEND, RECEIVE):
+                    group.append(Operation("send" if kind == SEND else "recv", ((what, lo),), (hi - lo, BYTE, peer)))
+                    posted += 1
+                elif kind == WAIT and what >= grouped:
+                    self._stages.append(([], []))
+                    grouped = posted
+        self._stages[-1][1].extend(collective)
+
+    def launch(self, communicator: Communicator) -> None:
+        """Launch it all, under whichever stream."""
+        api, device, stream = communicator.api, self._device, self._device.communication_stream()
+        functions, last = vars(api), (communicator.handle, device.handle(stream))
+        bases = [memory.address for memory in self._kernels.memories]  # a tensor's storage may have been replaced
+        traffic.sent_bytes += self._sent_bytes
+        with device.on(stream):
+            for kernels, group in self._stages:
+                for kernel in kernels:
+                    kernel()
+                if not group:
+                    continue
+                api.group_start()
+                try:
+                    for function, places, numbers in group:
+                        addresses: Any = ()
+                        for buffer, offset in places:
+                            addresses += (bases[buffer] + offset,)
+                        functions[function](*addresses, *numbers, *last)
+                finally:
+                    api.group_end()
+
+
+def check(call: Signature) -> None:
+    """Raise ValueError or UnsupportedArrayError unless NCCL's own collectives can serve the call."""
+    if call.kind not in ("device", "nccl"):
+        raise UnsupportedArrayError("nccl requires arrays on a GPU; every other algorithm supports host arrays")
+    if call.collective in SCANS:
+        raise ValueError(f"NCCL has no {call.collective}; auto sends its messages by NCCL")
+    dtype = _PARTS.get(call.dtype, call.dtype) if call.op in ("sum", "mean") else call.dtype
+    if call.op is not None and (call.op not in OPS or dtype not in TYPES):
+        raise UnsupportedArrayError(f"NCCL has no {call.op} of {call.dtype}; auto has, and sends its messages by NCCL")
+
+
+def own_collective(call: Signature, n: int, rank: int, size: int) -> list[Operation]:
+    """Return NCCL's own form of a call that is not pairwise. Uneven shares take an operation for each rank."""
+    source, target = regions_of(call, n, rank, size)
+    kind, op, items = BYTE, list[int](), ITEMSIZES[call.dtype]
+    if call.op is not None:
+        kind, op, items = TYPES[_PARTS.get(call.dtype, call.dtype)], [OPS[call.op]], 1 + (call.dtype in _PARTS)
+
+    def operation(function: str, first: int, into: int, length: int, *root: int) -> list[Operation]:
+        places = source.at(first)[:2], target.at(into)[:2]
+        return [Operation(function, places, (length * items, kind, *op, *root))] if length else []
+
+    if call.collective == "allreduce":
+        return operation("all_reduce", 0, 0, n)
+    if call.collective in ("reduce", "broadcast"):
+        return operation(call.collective, 0, 0, n, call.root)
+    shares, gathers = call.shares(n, size), call.collective == "allgather"
+    mine = shares[rank]
+    if all(share.size == mine.size for share in shares):
+        if gathers:
+            return operation("all_gather", mine.lo, 0, mine.size)
+        return operation("reduce_scatter", 0, mine.lo, mine.size)
+    # Only the root's source of a broadcast is used, and only its target of a reduce.
+    return [
+        each
+        for root, share in enumerate(shares)
+        for each in (
+            operation("broadcast", mine.lo, share.lo, share.size, root)
+            if gathers
+            else operation("reduce", share.lo, mine.lo, share.size, root)
+        )
+    ]

@@ -1,0 +1,127 @@
+"""One order of NCCL's launches on all ranks, over all calls, plans, threads and communicators.
+
+A kernel of NCCL holds its stream until the peers launch theirs, and a launch may block the host until then. But ranks
+may start their plans, and the calls of different communicators, in any order. So the ranks of a call first agree on its
+place, in small exchanges over MPI (Skeen's atomic multicast, with one exchange before and one after):
+
+1. All have started the call. Until then it holds up no other.
+2. Each proposes a stamp from its logical clock, and the highest counts. A rank launches in the order of the stamps.
+3. The call is next on all of them. This is left out if no rank had another call waiting.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from hpcdl.arrays.device import Device, Event
+from hpcdl.comm.agreement import highest
+from hpcdl.comm.channel import Channel, refuse
+from hpcdl.comm.meeting import Awaited, Message
+from hpcdl.comm.progress import engine, in_flight, until
+from hpcdl.diagnostics.record import now
+from hpcdl.runtime.plan import Steps
+
+
+class _Order:
+    """This process's part."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.clock = 0
+        self.places: dict[object, tuple[int, str, int]] = {}
+        """Of the calls that have a stamp, proposed or final, and have not been launched."""
+        self.last: tuple[Device, Event] | None = None
+        """The end of the latest launch."""
+
+
+_order = _Order()
+
+
+class Ticket:
+    """A call on its way to its launch. It is in flight by itself, since other calls may be waiting behind it."""
+
+    _awaited: Awaited | None = None
+    _error: BaseException | None = None
+    _done = False
+
+    def __init__(
+        self, own: Channel, tag: int, device: Device | None, launch: Callable[[bool], Steps | None], *, failed: bool
+    ) -> None:
+        """`launch` is called by whichever thread drives this, and learns whether any rank has `failed`.
+
+        It launches on the communication stream of `device`. Without one it returns steps, which leave nothing running.
+        """
+        self._own, self._order, self._lock, self._began_ns = own, _order, threading.Lock(), now()
+        self._steps = self._agree_and_launch(tag, device, launch, failed)
+        in_flight[self] = None
+        self.drive()
+        if engine.idle:
+            engine.wake()
+
+    def _agree_and_launch(self, tag: int, device: Device | None, launch: Callable[[bool], Any], failed: bool) -> Steps:
+        own, order = self._own, self._order
+        (any_failed,) = yield from highest(own, tag, [failed])
+        with order.lock:
+            order.clock += 1
+            proposal = [order.clock, bool(order.places)]
+            order.places[self] = order.clock, own.key, tag
+        try:
+            stamp, contended = yield from highest(own, tag, proposal)
+            with order.lock:
+                order.clock = max(order.clock, stamp)
+                if contended:
+                    order.places[self] = stamp, own.key, tag
+            if contended:
+                yield from until(self._is_next, own.look)
+                yield from highest(own, tag, [0])
+            if order.last is not None and order.last[0] is not device:  # no stream can wait for another library's
+                yield from until(order.last[1].query, own.look)
+            yield from launch(bool(any_failed)) or ()
+            order.last = (device, device.record(device.communication_stream())) if device else None
+        finally:
+            with order.lock:
+                del order.places[self]
+
+    def _is_next(self) -> bool:
+        with self._order.lock:
+            return self._order.places[self] == min(self._order.places.values())
+
+    def drive(self) -> bool:
+        """Go on as far as is possible without waiting, and return whether anything moved."""
+        if self._done or not self._lock.acquire(blocking=False):
+            return False
+        before = self._awaited
+        try:
+            if self._own.interrupted:
+                refuse()
+            while not self._done and (self._awaited is None or self._awaited.Test()):
+                self._awaited = next(self._steps, None)
+                self._done = self._awaited is None
+        except BaseException as error:
+            self._error, self._done = error, True
+            self._steps.close()
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+        finally:
+            if self._done:
+                in_flight.pop(self, None)
+            self._lock.release()
+        return self._done or self._awaited is not before
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether it began before that time. Its call may be one that nobody drives."""
+        return self._began_ns < before_ns
+
+    def Test(self) -> bool:
+        """Return whether the launch is over. Raise what went wrong."""
+        self.drive()
+        if self._done and self._error is not None:
+            raise self._error
+        return self._done
+
+    def launched(self) -> Steps:
+        """The steps of waiting for the launch."""
+        if not self.Test():
+            yield Message(self, self._own.look)

@@ -1,0 +1,74 @@
+"""Run a script for short device arrays on a copy in pinned memory: one download, one host wait, and no kernel.
+
+The messages are those of the same script on the device, so the other ranks need not know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from hpcdl.arrays.device import Device
+from hpcdl.arrays.vector import Vector
+from hpcdl.collectives import Span
+from hpcdl.collectives.radix import merged
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.progress import until
+from hpcdl.runtime import host
+from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.script import MOVE, OUT, RECEIVE, SEND, Script, X, whole_lines
+
+SHORT_BYTES = 128 << 10
+"""The host adds so much in about 16 us by the built-in costs: the order of a kernel launch and a wait for it."""
+
+Copies = list[tuple[int, Span]]
+"""Buffers with some of their bytes."""
+_copies: WeakKeyDictionary[Script, tuple[Copies, Copies]] = WeakKeyDictionary()
+
+
+def run(script: Script, own: Channel, device: Device, x: Vector, out: Vector, tag: int) -> Steps:
+    """Execute the lines, under the communication stream."""
+    if script not in _copies:
+        _copies[script] = copies_of(script, in_place=out is x)
+    (downloads, uploads), stream = _copies[script], device.communication_stream()
+    start = 0 if out is x else whole_lines(x.nbytes)
+    own.pinned.reserve(device, 1)
+    while (piece := own.pinned.take(start + out.nbytes, urgent=True)) is None:
+        yield from until(own.pinned.is_idle, own.look)
+    copies = piece.host[: x.nbytes], piece.host[start:]
+    memories: list[Any] = [x.device, out.device]
+    for buffer, (lo, hi) in downloads:
+        memories[buffer].download(lo, hi, copies[buffer][lo:hi])
+    if downloads:
+        yield from until(device.record(stream).query, own.look)
+    scratch = host.take_scratch(own.spare, script.scratch_bytes)
+    yield from host.run(host.program_of(script), own.port, (*copies, scratch), tag, own.waiting)
+    for buffer, (lo, hi) in uploads:
+        memories[buffer].upload(lo, hi, copies[buffer][lo:hi])
+    own.pinned.give(piece, device.record(stream))
+
+
+def copies_of(script: Script, *, in_place: bool) -> tuple[Copies, Copies]:
+    """Return what a script reads of x and out before writing it, gaps included, and exactly what it writes."""
+    read: dict[int, list[Span]] = {X: [], OUT: []}
+    written: dict[int, list[Span]] = {X: [], OUT: []}
+    for buffer, span, writes in _accesses(script):
+        if buffer in (X, OUT):
+            buffer = X if in_place else buffer
+            if writes:
+                written[buffer] = merged([*written[buffer], span])
+            elif not any(lo <= span.lo and span.hi <= hi for lo, hi in written[buffer]):
+                read[buffer].append(span)
+    hulls = [(buffer, Span(min(spans).lo, max(hi for _, hi in spans))) for buffer, spans in read.items() if spans]
+    return hulls, [(buffer, span) for buffer, spans in written.items() for span in spans]
+
+
+def _accesses(script: Script) -> Iterator[tuple[int, Span, bool]]:
+    for kind, what, lo, hi, _ in script.lines:
+        if kind in (SEND, RECEIVE):
+            yield what, Span(lo, hi), kind == RECEIVE
+        elif kind == MOVE:
+            move = lo
+            for number, (buffer, offset, _) in enumerate((*move.sources, move.target)):
+                yield buffer, Span(offset, offset + move.length * script.itemsize), number == len(move.sources)

@@ -1,0 +1,107 @@
+"""Persistent plans: a compiled plan that stays bound to its arrays, with queues and scratch of its own.
+
+The ranks compared the call when they made the plan, so its runs may come in any order among other calls.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from hpcdl.comm.channel import Channel
+from hpcdl.comm.meeting import KERNEL_WAIT_NS, new_port
+from hpcdl.comm.progress import in_flight, wait
+from hpcdl.comm.queues import Queues
+from hpcdl.diagnostics.record import ENDED, About, begin, now
+from hpcdl.kernel.instructions import DONE
+from hpcdl.runtime.arguments import Arrays
+from hpcdl.runtime.compiled import Compiled
+from hpcdl.runtime.execution import Execution
+from hpcdl.runtime.plan import Plan, Steps, finish
+
+MAX_PERSISTENT = 1000
+"""The most persistent requests of one plan: MPICH 4 has 2**18 in all."""
+
+
+def make(
+    own: Channel,
+    number: int,
+    compiled: Compiled,
+    buffers: tuple[Any, ...],
+    arrays: Arrays,
+    execution: Execution | None,
+    queues: Queues | None,
+) -> Plan:
+    """Return the plan that the operation of this number makes. All ranks call it."""
+    about, _ = compiled.named("")  # one of its own, as users of a plan add to it
+    script, tag = compiled.script, own.tag(number)
+    if execution is None or script is None:
+        return _AtPort(own, number, about, arrays, queues, (compiled.routine, buffers, tag))
+    if execution.device is not None:
+        finish(execution.device.prepare())
+        about.route = execution.device.route
+    if execution.is_program:
+        program = compiled.for_plan(persistent=script.messages <= MAX_PERSISTENT)
+        plan: Plan = _AtPort(own, number, about, arrays, queues, (program, execution.buffers, tag))
+        plan.requests = [program]
+    else:
+
+        def steps() -> Steps:
+            if arrays.turn is None:  # a device packs in its turn
+                arrays.x.pack()
+            yield from execution.run(tag)
+
+        plan = Plan(own, [steps], arrays.result, about=about, number=number)
+        if execution.native:
+            execution.native.persist()
+            plan.requests = execution.native.persistent
+    plan.scratch_bytes = (execution.device or script).scratch_bytes
+    return plan
+
+
+class _AtPort(Plan):
+    """A plan that is one routine or program of the kernel; a blocking call of it needs no steps."""
+
+    about: About
+
+    def __init__(
+        self, own: Channel, number: int, about: About, arrays: Arrays, queues: Queues | None, call: tuple[Any, ...]
+    ) -> None:
+        port = new_port(own.wire, queues, None)
+        work, buffers, tag = call
+        start = partial(port.start, None, work, buffers, tag)
+
+        def steps() -> Steps:
+            arrays.x.pack()
+            started = start(0)
+            if started.state != DONE:
+                yield own.waiting(port, started)
+
+        super().__init__(own, [steps], arrays.result, about=about, number=number)
+        self._own = own
+        self._kernel: Any = None if arrays.x.packed else (port, start)
+
+    def __call__(self) -> Any:
+        if self.state != "idle":
+            self._refuse()
+        self.runs += 1
+        operation = begin(self.about, self.number, self.runs, 1)
+        try:
+            if self._kernel is None:
+                return finish(self.steps())
+            self.state, (port, start) = "in flight", self._kernel
+            started = start(0 if in_flight else KERNEL_WAIT_NS)
+            if started.state != DONE:
+                wait(self._own.waiting(port, started))
+            if self.state == "in flight":
+                self.state = "idle"
+            return self.result()
+        except BaseException as error:
+            self._own.interrupt(error, self)
+            raise
+        finally:
+            operation[ENDED] = now()
+
+    def close(self) -> None:
+        super().close()
+        self._kernel = None

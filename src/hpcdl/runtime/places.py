@@ -1,0 +1,142 @@
+"""Where the elements of each collective lie in a rank's arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+
+from hpcdl.arrays.host import HALVES, ITEMSIZES
+from hpcdl.collectives import Nodes, Span
+from hpcdl.collectives.catalogue import SCANS
+from hpcdl.collectives.radix import RADIX, RadixSchedule
+from hpcdl.runtime.messages import Vectors
+from hpcdl.runtime.radix import Layout, Prefix
+from hpcdl.runtime.script import MORE, OUT, Piece, Region, X
+from hpcdl.runtime.signature import Signature
+from hpcdl.tuning import short
+
+_ROOTED = ("gather", "scatter", "gatherv", "scatterv")
+_WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
+
+
+def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, Region]:
+    """Where the vector lies in x and in the result."""
+    itemsize = ITEMSIZES[call.dtype]
+    source = _WHOLE_X[itemsize]
+    if call.out is None:
+        return source, source
+    if call.collective == "allgather":
+        source = Region(X, -call.share(n, rank, size).lo * itemsize, itemsize)
+    origin = -call.share(n, rank, size).lo * itemsize if call.collective == "reduce_scatter" else 0
+    return source, Region(OUT, origin, itemsize)
+
+
+def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
+    """The same, with the part of the vector that the result has room for."""
+    # The sum that a rank finishes in an exclusive scan is the next rank's result.
+    keeps = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
+    held = Span(0, n if keeps else 0)
+    if call.collective == "reduce_scatter" and call.out is not None:
+        held = call.share(n, rank, size)
+    return Vectors(n, *regions_of(call, n, rank, size), held)
+
+
+def terms_of(call: Signature, rank: int) -> int:
+    """Return how many ranks, from the first, contribute to this rank's result of a scan."""
+    return rank + (call.collective == "scan")
+
+
+def divisor_of(call: Signature, rank: int, size: int) -> int:
+    """Return what the sum that this rank finishes in a schedule is divided by."""
+    return 1 if call.op != "mean" else rank + 1 if call.collective in SCANS else size
+
+
+def by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:
+    """What this rank sends and what it receives, by peer."""
+    if call.collective in _ROOTED and rank != call.root:
+        length = n if call.counts is None else call.counts[rank]
+        if call.collective.startswith("gather"):
+            return {call.root: ((X, 0, False), length)}, {}
+        return {}, {call.root: ((OUT, 0, False), length)}
+    sent, received, _ = pieces_of(call, n, rank, size)
+    return dict(enumerate(sent)), dict(enumerate(received))
+
+
+def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece], list[Piece], int]:
+    """What this rank sends to each rank, what it receives from each, and the longest piece between any two."""
+    itemsize = ITEMSIZES[call.dtype]
+
+    def consecutive(buffer: int, lengths: Sequence[int]) -> list[Piece]:
+        starts = accumulate(lengths, initial=0)
+        return [((buffer, start * itemsize, False), length) for start, length in zip(starts, lengths, strict=False)]
+
+    if call.collective == "allgatherv":
+        lengths = [span.size for span in call.shares(n, size)]
+        return [((X, 0, False), lengths[rank])] * size, consecutive(OUT, lengths), max(lengths)
+    if call.collective == "alltoallv":
+        sent, received, longest, listed = call.counts
+        if listed:
+            pieces = [((MORE + number, 0, False), length) for number, length in enumerate(sent + received)]
+            return pieces[:size], pieces[size:], longest
+    elif call.collective == "alltoall":
+        longest = n // size
+        sent = received = [longest] * size
+    else:
+        lengths = call.counts or [n] * size
+        longest, with_root = max(lengths), [lengths[rank] * (peer == call.root) for peer in range(size)]
+        as_root = lengths if rank == call.root else [0] * size
+        sent, received = (with_root, as_root) if call.collective.startswith("gather") else (as_root, with_root)
+    return consecutive(X, sent), consecutive(OUT, received), longest
+
+
+def _as_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
+    """Return the collective of `radix` that serves a call, the length of its vector, and of a rank's largest part.
+
+    Pieces of unequal lengths in an all-to-all are padded to the longest, as only their two ranks know them.
+    """
+    if call.collective in ("alltoall", "alltoallv"):
+        row = n if call.collective == "alltoall" else size * call.counts.longest
+        return "alltoall", size * row, row
+    if edges := call.edges:
+        return call.collective.removesuffix("v"), n, max([hi - lo for lo, hi in pairwise(edges)])
+    return (
+        (call.collective, size * n, n)
+        if call.collective in ("gather", "scatter")
+        else (call.collective, n, -(-n // size))
+    )
+
+
+def is_short(call: Signature, n: int, sizes: tuple[int, ...]) -> bool:
+    """Return whether the call's data can ride on the check, among nodes of these sizes."""
+    (collective, whole, part), itemsize = _as_vector(call, n, sum(sizes)), ITEMSIZES[call.dtype]
+    return short.is_short(collective, sizes, whole * itemsize, part * itemsize, halves=call.dtype in HALVES)
+
+
+def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSchedule, Layout]:
+    """Return the call's schedule by `radix`, and where this rank's elements of its vector lie."""
+    size, itemsize = sum(map(len, nodes)), ITEMSIZES[call.dtype]
+    collective, whole, part = _as_vector(call, n, size)
+    if collective in SCANS:
+        collective, whole = "allgather", size * n
+    schedule = RadixSchedule(collective, RADIX, range(size), whole, call.root, nodes, call.edges)
+
+    def place(piece: Piece, lo: int) -> tuple[Span, Region]:
+        (buffer, offset, _), length = piece
+        return Span(lo, lo + length), Region(buffer, offset - lo * itemsize, itemsize)
+
+    if collective == "alltoall":
+        sent, received, longest = pieces_of(call, n, rank, size)
+        given = [place(piece, rank * part + peer * longest) for peer, piece in enumerate(sent)]
+        wanted = [place(piece, peer * part + rank * longest) for peer, piece in enumerate(received)]
+        return schedule, Layout(
+            [place(((X, 0, False), n), rank * n)] if call.collective == "alltoall" else given, wanted
+        )
+    if call.collective in SCANS:
+        prefix = Prefix(terms_of(call, rank), n, regions_of(call, n, rank, size)[1])
+        return schedule, Layout([place(((X, 0, False), n), rank * n)], [], prefix)
+    given_spans, wanted_spans = schedule.given([rank]), schedule.wanted([rank])
+    if call.collective in (*_ROOTED, "allgatherv"):
+        given = [place(((X, 0, False), span.size), span.lo) for span in given_spans]
+        return schedule, Layout(given, [place(((OUT, 0, False), span.size), span.lo) for span in wanted_spans])
+    source, target = regions_of(call, n, rank, size)
+    return schedule, Layout([(span, source) for span in given_spans], [(span, target) for span in wanted_spans])

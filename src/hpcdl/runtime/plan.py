@@ -1,0 +1,298 @@
+"""Persistent plans, and works in flight: who drives the steps of a collective, and how they are waited for."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Generator, Sequence
+from types import TracebackType
+from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
+
+from mpi4py import MPI
+
+from hpcdl.comm.channel import held, refuse
+from hpcdl.comm.meeting import Awaited
+from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
+from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
+from hpcdl.errors import in_step
+
+__all__ = ["NAMELESS", "Ground", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
+
+Result = TypeVar("Result")
+
+Steps: TypeAlias = Generator[Any, None, Any]
+"""A collective under way: it yields each request, or what behaves like one, that it cannot go on without."""
+
+
+class Ground(Protocol):
+    """Where a plan runs: a communicator's channel, or what stands for one."""
+
+    wire: Any
+    rank: int
+    size: int
+    plans: Any
+
+    def look(self) -> None: ...
+
+    def interrupt(self, error: BaseException, *arrays: object) -> None: ...
+
+    def remember(self, number: int, runs: int) -> None: ...
+
+
+NAMELESS = About("a collective", "")
+
+
+class Plan:
+    """A persistent collective, bound to its arrays: call it whenever they have new contents.
+
+    Every rank of the communicator creates and calls its plans in the same order. Close it, use it as a context manager,
+    or let it be freed with its communicator.
+    """
+
+    number = runs = 0
+    """The operation that made it, and how often it has run since."""
+    scratch_bytes = 0
+    requests: Sequence[Any] = ()
+    """Persistent requests, or programs that keep some; freed with the plan."""
+    check: Any = None
+    arrays: Sequence[Any] = ()
+    ahead: Sequence[Any] = ()
+    """These three are unused; a released interface has them."""
+
+    def __init__(
+        self,
+        ground: Ground,
+        scripts: Sequence[Callable[[], Steps]],
+        result: Callable[[], Any] = lambda: None,
+        *,
+        about: About | None = None,
+        number: int = 0,
+        stream: Callable[[], Any] | None = None,
+    ) -> None:
+        """Each of the scripts gives the steps of one run; several are taken in turns."""
+        self._ground, self._scripts, self.result = ground, scripts, result
+        self.about, self.number = about, number  # None if its runs are part of another operation
+        self._stream = stream
+        self.state: Literal["idle", "in flight", "interrupted", "closed"] = "idle"
+        ground.plans.add(self)
+
+    @property
+    def ground(self) -> Ground:
+        """Where it runs."""
+        return self._ground
+
+    def steps(self, stream: Any = None, script: Callable[[], Steps] | None = None) -> Steps:
+        """Run once. Yields what it cannot go on without; whoever drives it waits or tests as he likes.
+
+        `stream` is the one that was current where the collective was called, if that was not here and now; `script` is
+        what is left to do, if the run has begun already.
+        """
+        if self.state != "idle":
+            self._refuse()
+        self.state = "in flight"
+        steps = (script or self._scripts[self.runs % len(self._scripts)])()
+        if stream is None and self._stream:
+            stream = self._stream()  # now: whoever drives this later may have another
+        try:
+            yield from steps if stream is None else on_stream(steps, stream)
+        except BaseException as error:
+            self._ground.interrupt(error, self)
+            if self.state == "in flight" and getattr(error, "in_step", False):  # the run was refused
+                self.state = "idle"
+            raise
+        if self.state == "in flight":
+            self.state = "idle"
+        if stream is None:
+            return self.result()
+        with stream:  # it may be a copy
+            return self.result()
+
+    def __call__(self) -> Any:
+        """Run the collective on the arrays' current contents, and return what the blocking function would."""
+        operation = self.enter(1)
+        try:
+            return finish(self.steps())
+        finally:
+            operation[ENDED] = now()
+
+    def enter(self, depth: int | None) -> Operation:
+        """Record that a run begins, called by the frame so many above this function's caller, or by the user's.
+        RuntimeError if the plan is closed, or in flight."""
+        if self.state != "idle":
+            self._refuse()
+        self.runs += 1
+        return begin(self.about or NAMELESS, self.number, self.runs, None if depth is None else depth + 1)
+
+    def _refuse(self) -> NoReturn:
+        """It cannot be run now."""
+        if self.state == "interrupted":
+            refuse()
+        hint = "wait for its work first" if self.state == "in flight" else "make another"
+        raise in_step(RuntimeError(f"this plan is {self.state}; {hint}"))
+
+    def start(self, *, aside: bool = False) -> Work:
+        """Start the collective, and return its `Work`. With `aside`, only waiting for that work advances it."""
+        return Work(self.steps(), self.enter(None if aside else 1), aside=aside, ground=self._ground)
+
+    def close(self) -> None:
+        """Free the requests; the plan cannot be called any more. Local: the other ranks need not take part."""
+        if self.state == "in flight":  # as after an error: MPI may still write to the buffers
+            held.append(self._scripts)
+        elif not MPI.Is_finalized():
+            for request in self.requests:
+                request.Free()
+        self._scripts = self.requests = ()
+        if self.state != "closed" and self.about and self.runs:
+            self._ground.remember(self.number, self.runs)
+        self.state = "closed"
+
+    def interrupt(self) -> None:
+        """Its communicator is of no use any more."""
+        if self.state != "closed":
+            self.close()
+            self.state = "interrupted"
+
+    def __enter__(self) -> Plan:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        if getattr(self, "_scripts", None):
+            self.close()
+
+
+class Work:
+    """A non-blocking collective in progress. Do not touch its arrays until it is complete.
+
+    It advances inside every call of hpcdl that waits or tests, and otherwise on the library's progress thread, which
+    needs MPI.THREAD_MULTIPLE.
+    """
+
+    _awaited: Awaited | None = None
+    _value: Any = None
+    _error: BaseException | None = None
+    _done = False
+
+    def __init__(
+        self,
+        steps: Steps,
+        operation: Operation,
+        *,
+        pass_first: bool = False,
+        aside: bool = False,
+        ground: object = None,
+    ) -> None:
+        """Take the steps up to their first wait, or with `pass_first` up to their second.
+
+        A work that is `aside` advances only when it is waited for or tested itself. Otherwise the channel `ground`
+        outlives it.
+        """
+        self._steps, self._operation = steps, operation
+        operation[WAITS] = 0
+        operation[NEEDED:] = operation[NEEDED:] or [0]
+        self._lock = threading.Lock()
+        first = iter([pass_first])
+        self._advance(lambda awaited: next(first, False) and wait(awaited, self))
+        if not (aside or self._done):
+            in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
+            if engine.idle:
+                engine.wake()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has completed or failed. Asking advances nothing."""
+        return self._done
+
+    def drive(self) -> bool:
+        """Advance this work without blocking, and return whether anything moved."""
+        awaited = self._awaited
+        self._advance(_test)
+        return self._done or self._awaited is not awaited or getattr(awaited, "moved", False)
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether it began before that time, and nobody waits for it."""
+        return not self._operation[WAITS] and self._operation[BEGAN] < before_ns
+
+    def go_on(self, passed: Callable[[Awaited], bool]) -> bool:
+        """Go on for as long as what stands in the way is passed; is it done? Raises what went wrong."""
+        self._advance(passed)
+        if self._error is not None:
+            raise self._error
+        return self._done
+
+    def _advance(self, passed: Callable[[Awaited], bool]) -> None:
+        """Go on for as long as what stands in the way is passed."""
+        if not self._lock.acquire(blocking=False):
+            return  # another thread is driving it, or this one, further down
+        try:
+            while not self._done:
+                if self._awaited is not None and not passed(self._awaited):
+                    return
+                self._awaited = next(self._steps)
+        except StopIteration as end:
+            self._value, self._done = end.value, True
+        except BaseException as error:
+            self._error, self._done = error, True
+            self._steps.close()  # they may not know yet
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+        finally:
+            if self._done:
+                self._operation[ENDED] = now()
+                in_flight.pop(self, None)
+            self._lock.release()
+
+    def is_completed(self) -> bool:
+        """Return whether it has completed or failed. Advances other outstanding work too, without blocking."""
+        self.drive()
+        drive_all(self)
+        return self._done
+
+    def wait(self) -> None:
+        """Block until it is complete. If it failed, every call raises the error."""
+        self._operation[WAITS] = now()
+        if background.nap_s is None:
+            need(self._operation)
+        while not self._done:
+            self._advance(lambda awaited: wait(awaited, self))
+            if not self._done:
+                time.sleep(1e-4)  # another thread drives it
+        if self._error is not None:
+            raise self._error
+
+    def result(self) -> Any:
+        """Wait, and return what the blocking function would."""
+        self.wait()
+        return self._value
+
+
+def _test(awaited: Awaited) -> bool:
+    return awaited.Test()
+
+
+def on_stream(steps: Steps, stream: Any) -> Steps:
+    """Take each of the steps under a device's stream, whichever is current where they are driven."""
+    try:
+        while True:
+            with stream:
+                awaited = next(steps)
+            yield awaited
+    except StopIteration as end:
+        return end.value
+    finally:
+        steps.close()
+
+
+def finish(steps: Generator[Any, None, Result], wait: Callable[[Any], object] = wait) -> Result:
+    """Drive a collective to its end, waiting in this way; what it returns."""
+    try:
+        while True:
+            wait(next(steps))
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    finally:
+        steps.close()  # behind an error in waiting they do not know yet that they have ended

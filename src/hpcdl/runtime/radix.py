@@ -1,0 +1,216 @@
+"""Compile a `RadixSchedule`: its rounds inside a node become routines, and a round's spans for a peer one message.
+
+Nothing is copied before it has to be. A rank keeps a list of where its elements are, as terms that are yet to be added.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from hpcdl.arrays.vector import widens
+from hpcdl.collectives import Round, Send, Span, overlap
+from hpcdl.collectives.radix import REDUCING, RadixSchedule, merged
+from hpcdl.comm.check import MARGIN_BYTES, Cargo, Leg
+from hpcdl.kernel import Routine
+from hpcdl.kernel.instructions import BARRIER, INWARD, MOVE, OUTWARD, PREFETCH, SCRATCH, Instruction, Line, Move
+from hpcdl.runtime.messages import post_bytes
+from hpcdl.runtime.script import Region, Script, kernel_op
+from hpcdl.tuning.short import sends_raw
+
+
+class Held(NamedTuple):
+    """Elements of the schedule's vector: the sum of what lies in these regions, in this order."""
+
+    span: Span
+    terms: tuple[Region, ...]
+
+
+class Prefix(NamedTuple):
+    """The result of a scan, after an all-gather: the sum of the first ranks' vectors, in their order."""
+
+    ranks: int
+    n: int
+    target: Region
+
+
+class Layout(NamedTuple):
+    """Where the elements that a rank begins with lie in its arrays, and those that it ends with. There may be gaps."""
+
+    given: Sequence[tuple[Span, Region]]
+    wanted: Sequence[tuple[Span, Region]]
+    prefix: Prefix | None = None
+
+
+def write(script: Script, cargo: Cargo) -> None:
+    """Append the lines that move a cargo without a check."""
+    if cargo.inward:
+        script.in_node(cargo.inward, INWARD)
+    for packing, sent, received in cargo.legs:
+        script.lines += packing
+        script.wait(*post_bytes(script, sent, received))
+    if cargo.outward:
+        script.in_node(cargo.outward, OUTWARD)
+    script.lines += cargo.unpacking
+
+
+class Loader:
+    """Works out one rank's `Cargo`, with scratch from the script. Messages arrive in `inboxes`, if those are given."""
+
+    def __init__(
+        self, script: Script, schedule: RadixSchedule, rank: int, layout: Layout, inboxes: Mapping[int, int] | None
+    ) -> None:
+        assert schedule.nodes is not None
+        self._script, self._schedule, self._rank, self._inboxes = script, schedule, rank, inboxes
+        self._node = next(node for node in schedule.nodes if rank in node)
+        self._reduces, self._wanted, self._prefix = schedule.collective in REDUCING, layout.wanted, layout.prefix
+        self._wide = (
+            self._reduces and widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
+        )
+        self._divisor = schedule.size if self._reduces and script.op == "mean" else 1
+        self._held = [Held(span, (region,)) for span, region in layout.given if span.size]
+        self._blocks: set[int] = set()
+        """The places in the scratch that have room for a header before them."""
+
+    def cargo(self) -> Cargo:
+        """Return what the rank does."""
+        inward = self._inward() if len(self._node) > 1 else None
+        legs = [self._leg(steps) for steps in self._schedule.between(self._rank)]
+        if len(self._node) > 1:
+            return Cargo(inward, legs, self._outward())
+        return Cargo(None, legs, None, self._lines(self._results(self._divisor)))
+
+    def _inward(self) -> Routine:
+        steps = self._schedule.inward(self._rank)
+        if self._rank != self._node[0]:
+            places = self._packed([step.span for step in steps], ~self._node.index(self._rank), 0, wide=False)
+            return self._routine([*self._copies(places), BARRIER])
+        slots = {
+            peer: self._packed(spans, ~self._node.index(peer), 0, wide=False) for peer, spans in _by_peer(steps).items()
+        }
+        # The slots can be read only until the next barrier.
+        mine, self._held = self._held, self._held if self._reduces else []
+        self._receive(slots)
+        moves = self._settle(merged(held.span for held in self._held))
+        if not self._reduces:
+            self._held = sorted(self._held + mine)
+        return self._routine([BARRIER, *moves])
+
+    def _leg(self, steps: Round) -> Leg:
+        moves: list[Move] = []
+        # A device adds term by term into the target, which must then not be a later term.
+        apart = self._reduces and self._inboxes is None and self._schedule.size > 2
+        if apart or any(len(held.terms) > 1 for held in self._held):
+            moves += self._settle([held.span for held in self._held])
+        messages: dict[tuple[Span, ...], Span] = {}
+        sent, received, arrivals = {}, {}, {}
+        for peer, spans in _by_peer(step for step in steps if isinstance(step, Send)).items():
+            if (key := tuple(spans)) not in messages:
+                if (lo := self._ready(spans)) is None:
+                    lo = self._reserve(spans)
+                    moves += self._copies(self._packed(spans, SCRATCH, lo, wide=self._wide))
+                messages[key] = Span(lo, lo + self._bytes(spans))
+            sent[peer] = messages[key]
+        for peer, spans in _by_peer(step for step in steps if not isinstance(step, Send)).items():
+            lo = self._reserve(spans) if self._inboxes is None else self._inboxes[peer]
+            received[peer] = Span(lo, lo + self._bytes(spans))
+            arrivals[peer] = self._packed(spans, SCRATCH, lo, wide=self._wide)
+        self._receive(arrivals)
+        return Leg(self._lines(moves), sent, received)
+
+    def _outward(self) -> Routine:
+        places = self._packed(self._schedule.wanted(self._node[1:]), ~0, 0, wide=False)
+        leads, divisor = self._rank == self._node[0], self._divisor
+        before = self._copies(places, divisor) if leads else []
+        if not leads or [span for span, _ in places] == [span for span, _ in self._wanted]:
+            self._held, divisor = [Held(span, (region,)) for span, region in places], 1
+        return self._routine([*before, BARRIER, *self._results(divisor)])
+
+    def _results(self, divisor: int) -> list[Move]:
+        """Return the moves that write the caller's result."""
+        if self._prefix is None:
+            return self._copies(self._wanted, divisor)
+        ranks, n, target = self._prefix
+        if not ranks * n:
+            return []
+        # A device adds term by term into the target, which must then not be a later term.
+        moves = self._settle([Span(0, ranks * n)]) if self._inboxes is None and len(self._node) == 1 else []
+        spans = (Span(lo, lo + n) for lo in range(0, ranks * n, n))
+        terms = tuple(held.terms[0].at(span.lo) for span in spans for held in self._within(span))
+        return [*moves, Move(target.at(0), terms, n, ranks if self._script.op == "mean" else 1)]
+
+    def _receive(self, arrivals: Mapping[int, list[tuple[Span, Region]]]) -> None:
+        """Take note of what the peers have sent. For a sum they all send the same spans."""
+        if not self._reduces:
+            self._held = sorted(self._held + [Held(span, (at,)) for each in arrivals.values() for span, at in each])
+            return
+        terms: dict[Span, dict[int, Region]] = defaultdict(dict)
+        for peer, places in arrivals.items():
+            for span, region in places:
+                terms[span][peer] = region
+        for span, regions in terms.items():
+            ((_, (regions[self._rank],)),) = self._within(span)
+        self._held = [Held(span, tuple(at[rank] for rank in sorted(at))) for span, at in terms.items()]
+
+    def _settle(self, spans: Sequence[Span]) -> list[Move]:
+        """Bring what is held into new scratch, added up."""
+        places = self._packed(spans, SCRATCH, self._reserve(spans), wide=self._wide)
+        moves = self._copies(places)
+        self._held = [Held(span, (region,)) for span, region in places]
+        return moves
+
+    def _ready(self, spans: Sequence[Span]) -> int | None:
+        """Return where the spans lie in the scratch, if they can be sent from there."""
+        found = [*self._within(spans[0])] if len(spans) == 1 else []
+        if len(found) != 1 or found[0].span != spans[0]:
+            return None
+        buffer, lo, _ = found[0].terms[0].at(spans[0].lo)
+        return lo if buffer == SCRATCH and lo in self._blocks else None
+
+    def _copies(self, places: Iterable[tuple[Span, Region]], divisor: int = 1) -> list[Move]:
+        """Return the moves that fill these places with what is held."""
+        moves = [
+            Move(region.at(piece.lo), tuple(term.at(piece.lo) for term in terms), piece.size, divisor, PREFETCH)
+            for span, region in places
+            for piece, terms in self._within(span)
+        ]
+        return [move for move in moves if move.sources != (move.target,) or divisor != 1]
+
+    def _within(self, span: Span) -> Iterator[Held]:
+        for at in range(bisect_right(self._held, span.lo, key=lambda held: held.span.hi), len(self._held)):
+            if not (piece := overlap(self._held[at].span, span)).size:
+                return
+            yield Held(piece, self._held[at].terms)
+
+    def _packed(self, spans: Iterable[Span], buffer: int, lo: int, *, wide: bool) -> list[tuple[Span, Region]]:
+        """Return the places of spans that lie one after the other, from that byte of a buffer on."""
+        itemsize, places = 4 if wide else self._script.itemsize, []
+        for span in spans:
+            places.append((span, Region(buffer, lo - span.lo * itemsize, itemsize, wide)))
+            lo += span.size * itemsize
+        return places
+
+    def _bytes(self, spans: Iterable[Span]) -> int:
+        return sum(span.size for span in spans) * (4 if self._wide else self._script.itemsize)
+
+    def _reserve(self, spans: Sequence[Span]) -> int:
+        self._script.scratch_bytes += MARGIN_BYTES
+        lo = self._script.reserve(sum(span.size for span in spans), wide=self._wide).origin
+        self._blocks.add(lo)
+        return lo
+
+    def _routine(self, instructions: Sequence[Instruction]) -> Routine:
+        longest = max((each.length for each in instructions if isinstance(each, Move)), default=1)
+        return Routine(instructions, self._script.dtype, kernel_op(self._script.op), longest, 1)
+
+    def _lines(self, moves: Iterable[Move]) -> list[Line]:
+        return [(MOVE, self._routine([move]), move, 0, 0) for move in moves]
+
+
+def _by_peer(steps: Iterable[tuple[int, Span]]) -> dict[int, list[Span]]:
+    spans = defaultdict(list)
+    for peer, span in steps:
+        spans[peer].append(span)
+    return spans

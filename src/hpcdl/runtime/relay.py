@@ -1,0 +1,96 @@
+"""Scripts that carry compressed data by the messages of an all-reduce schedule, without widening it on the way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Any
+
+from hpcdl import collectives
+from hpcdl.collectives import Algorithm, Copy, Send, Span
+from hpcdl.collectives.relay import Parcel, route
+from hpcdl.kernel.instructions import Operand
+from hpcdl.runtime.messages import post_round
+from hpcdl.runtime.script import OUT, Piece, Region, Script, X
+from hpcdl.runtime.signature import Signature
+
+UNSCHEDULED = ("auto", "shared", "radix", "native", "nccl")
+"""The algorithms along which nothing is relayed."""
+
+
+@dataclass(frozen=True)
+class Relayed:
+    """An `algorithm=` under which data travels as it is, along that all-reduce schedule.
+
+    An in-place all-gather of equal shares and an all-to-all forward their pieces. An in-place all-reduce or
+    reduce-scatter of 16-bit floats adds in float32, and rounds each partial sum to 16 bits before it travels on.
+    """
+
+    algorithm: str | Callable[..., Any]
+
+
+def relayed(algorithm: str | Callable[..., Any]) -> Any:
+    """Return the `Relayed` form of a schedule, and any other algorithm as it is."""
+    return algorithm if algorithm in UNSCHEDULED else Relayed(algorithm)
+
+
+def write(script: Script, call: Signature, algorithm: Algorithm, n: int, rank: int, size: int) -> None:
+    """Append what a rank does in a call of n elements."""
+    if call.collective in ("allreduce", "reduce_scatter"):
+        assert call.op == "sum" and call.out is None
+        _add(script, call.collective, algorithm, n, rank, size)
+    else:
+        assert n % size == 0 and (call.collective, call.out is None) in (("allgather", True), ("alltoall", False))
+        _forward(script, algorithm, n // size, rank, size, to_all=call.collective == "allgather")
+
+
+def _add(script: Script, collective: str, algorithm: Algorithm, n: int, rank: int, size: int) -> None:
+    reducing, _, handing = collectives.program(collective, algorithm, range(size), rank, Span(0, n))
+    x = Region(X, 0, script.itemsize)
+    arriving = [[step for step in steps if not isinstance(step, Send)] for steps in reducing]
+    inbox = script.reserve(max((sum(step.span.size for step in steps) for steps in arriving), default=0))
+
+    def in_place(steps: Sequence[collectives.Step], kind: type) -> list[tuple[int, Piece]]:
+        return [(step.peer, (x.at(step.span.lo), step.span.size)) for step in steps if isinstance(step, kind)]
+
+    for steps, receives in zip(reducing, arriving, strict=True):
+        received, used = [], 0
+        for step in receives:
+            received.append((step.peer, (inbox.at(used), step.span.size)))
+            used += step.span.size
+        script.wait(*post_round(script, in_place(steps, Send), received))
+        # The terms of one span are added in one move, and so rounded once.
+        both = zip(receives, (place for _, (place, _) in received), strict=True)
+        for (kind, span), alike in groupby(both, lambda each: (type(each[0]), each[0].span)):
+            mine, theirs = x.at(span.lo), [place for _, place in alike]
+            script.move(mine, (theirs[-1],) if kind is Copy else (mine, *theirs), span.size)
+    for steps in handing:
+        script.wait(*post_round(script, in_place(steps, Send), in_place(steps, Copy)))
+
+
+def _forward(script: Script, algorithm: Algorithm, length: int, rank: int, size: int, *, to_all: bool) -> None:
+    """Each hop is one message. Parcels that do not lie side by side pass through scratch."""
+    nbytes = length * script.itemsize
+    given, result = Region(X, 0, nbytes), Region(X if to_all else OUT, 0, nbytes)
+    where = {Parcel(rank, target): given.at(target) for target in ([rank] if to_all else range(size))}
+    final = {Parcel(source, source if to_all else rank): result.at(source) for source in range(size)}
+
+    def side_by_side(first: Operand, count: int) -> list[Operand]:
+        return [(first[0], first[1] + number * nbytes, False) for number in range(count)]
+
+    for hops in route(algorithm, size, rank, to_all=to_all):
+        sent, received = list[tuple[int, Piece]](), list[tuple[int, Piece]]()
+        for sends, peer, parcels in hops:
+            places = [*map((where if sends else final).get, parcels)]
+            if (first := places[0]) is None or places != side_by_side(first, len(parcels)):
+                first = script.reserve(len(parcels) * length).at(0)
+            for parcel, place in zip(parcels, side_by_side(first, len(parcels)), strict=True):
+                if sends:
+                    script.move(place, (where[parcel],), length)
+                else:
+                    where[parcel] = place
+            (sent if sends else received).append((peer, (first, len(parcels) * length)))
+        script.wait(*post_round(script, sent, received))
+    for parcel, place in final.items():
+        script.move(place, (where[parcel],), length)

@@ -1,0 +1,110 @@
+"""gatherv and scatterv. As in MPI only the root needs the counts, so the ranks first compare what each knows."""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+
+from hpcdl.arrays.host import Array
+from hpcdl.arrays.vector import element_of, new_like, shape_of
+from hpcdl.comm.channel import Channel
+from hpcdl.errors import MismatchError, in_step, shown
+from hpcdl.runtime.arguments import Bound, bind, checked_root
+from hpcdl.runtime.exchanged import Pieces
+from hpcdl.runtime.parts import displaced
+from hpcdl.runtime.signature import check_root
+from hpcdl.runtime.uneven import checked_counts, checked_displs
+
+UNKNOWN = np.iinfo(np.int64).min
+ROW_SIZE, ROW_SHAPE = -2, -1
+"""After each rank's rows, a rank states the elements of a row and a checksum of its shape."""
+
+
+class Rooted(Pieces):
+    """One rank's arguments, and what the ranks know of the pieces."""
+
+    def __init__(
+        self,
+        own: Channel,
+        form: str,
+        collective: str,
+        x: Array,
+        counts: Any,
+        displs: Any,
+        algorithm: str,
+        out: Array,
+        root: int,
+    ) -> None:
+        super().__init__(own, form, collective, x, algorithm)
+        self._out, self.root = out, check_root(checked_root(root), own.size)
+        self.refuse_shared(collective)
+        gathers, is_root = collective == "gatherv", own.rank == self.root
+        if not gathers and is_root and (x is None or counts is None):
+            raise ValueError("scatterv needs x and counts on the root")
+        if not gathers and x is None and out is None:
+            raise ValueError("scatterv needs out, or an x of the root's type and shape of rows, on every rank")
+        self._receives = is_root or not gathers
+        reads_x = gathers or is_root or out is None
+        rows, *self._row = (shape_of(x) or (1,)) if reads_x else (0,)
+        self._rows = None if counts is None else checked_counts(counts, own.size)
+        self._displs = checked_displs("displs", displs, counts, out if gathers else x, own.size) if is_root else None
+
+        # Each statement and its negative: their maxima over the ranks are the highest and the lowest statement.
+        self._stated = np.full((2, own.size + 2), UNKNOWN)
+        if gathers:
+            self._state(own.rank, rows)
+        if self._rows is not None:
+            self._check_counts(self._rows, rows)
+            self._state(slice(own.size), self._rows)
+        if reads_x:
+            self._state(ROW_SIZE, prod(self._row))
+            self._state(ROW_SHAPE, crc32(repr(self._row).encode()))
+        element = element_of(x if reads_x else out)
+        self._name = f"{collective} of {element} by {algorithm}, root {self.root}"
+        self._name += f", in rows of shape {tuple(self._row)}" if gathers else ""
+
+    def _state(self, where: int | slice, value: Any) -> None:
+        self._stated[0, where], self._stated[1, where] = value, np.negative(value)
+
+    def _check_counts(self, counts: tuple[int, ...], rows: int) -> None:
+        rank, hint = self.own.rank, "; to count elements, pass x.reshape(-1)" if self._row else ""
+        if self.collective == "gatherv" and counts[rank] != rows:
+            raise ValueError(f"counts[{rank}] must be the {rows} rows of this rank's x, got {counts[rank]}{hint}")
+        if self.collective == "scatterv" and rank == self.root and sum(counts) != rows and self._displs is None:
+            raise ValueError(f"counts must add up to the {rows} rows of the root's x, got {list(counts)}{hint}")
+
+    def exchange(self) -> Bound:
+        """Return the call in which the ranks compare their statements."""
+        name = self._name if self.form != "plan_" else f"plan_{self._name}"
+        return bind(self.own, "allreduce", self._stated, "max", "auto", None, 0, name)
+
+    def agreed(self) -> tuple[int, ...]:
+        """Return each rank's elements, after the comparison. Raise MismatchError if the statements differ."""
+        highest, lowest = self._stated[0].tolist(), (-self._stated[1]).tolist()
+        if highest != lowest:
+            ranges = zip(lowest[:ROW_SIZE], highest[:ROW_SIZE], strict=True)
+            table = [f"{high} rows" if low == high else f"{low} rows or {high}" for low, high in ranges]
+            what = "counts and arrays" if highest[ROW_SHAPE] == lowest[ROW_SHAPE] else "shapes of a row of x"
+            raise in_step(MismatchError(f"the ranks' {what} disagree in {self._name}:\n{shown(table)}", table))
+        self._rows = tuple(highest[:ROW_SIZE])
+        return tuple(rows * highest[ROW_SIZE] for rows in self._rows)
+
+    def knows_arrays(self) -> bool:
+        """Return whether the result's shape is known, or not needed."""
+        return not self._receives or self._out is not None or self._rows is not None
+
+    def arrays(self) -> tuple[Array, Array]:
+        """Return x, and out or a new array."""
+        x, out, gathers = self.x, self._out, self.collective == "gatherv"
+        if self._rows is None:
+            return x, out
+        if out is None and self._receives:
+            out = new_like(x, (sum(self._rows) if gathers else self._rows[self.own.rank], *self._row))
+        if self._displs is None:
+            return x, out
+        if gathers:
+            return x, displaced("out", out, self._row, self._rows, self._displs)
+        return displaced("x", x, self._row, self._rows, self._displs), out

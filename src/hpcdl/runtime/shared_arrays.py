@@ -1,0 +1,44 @@
+"""Memory for the arrays of `hpcdl.empty`, which all ranks of a node map."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
+
+from mpi4py import MPI
+
+from hpcdl.arrays.host import ITEMSIZES
+from hpcdl.arrays.vector import lengths_of
+from hpcdl.comm.agreement import agree
+from hpcdl.comm.channel import channel
+from hpcdl.comm.memory import Memory, allocate
+from hpcdl.runtime.plan import finish, wait
+
+
+def room_for(
+    shape: int | Sequence[int], dtype: Callable[[], str], comm: MPI.Comm | None
+) -> tuple[tuple[int, ...], mmap, int]:
+    """Room for an array that all ranks ask for alike: its lengths, the memory that holds it, zeroed, and where.
+
+    The ranks of a node share the memory, or each gets its own where that cannot be had.
+    """
+    own = channel(comm)
+    try:
+        name, lengths = lengths_of(shape, dtype())
+        nbytes = math.prod(lengths) * ITEMSIZES[name]
+    except Exception as error:
+        finish(agree(own, "", error))
+        raise
+    finish(agree(own, f"empty of {name} {lengths}"))
+    if not own.no_memory:
+        try:
+            memory = finish(allocate(own.wire, own.node, nbytes), lambda request: wait(own.polled(request)))
+        except BaseException as error:
+            own.interrupt(error)
+            raise
+        if isinstance(memory, Memory):
+            own.lend(memory)
+            return lengths, memory, memory.places[own.rank]
+        own.refuse_memory(memory)
+    return lengths, mmap(-1, max(1, nbytes), flags=MAP_PRIVATE | MAP_ANONYMOUS), 0

@@ -1,0 +1,38 @@
+"""The C kernel's way into a call whose plan is cached: what `bind`, `ask` and `begin` do, in a fraction of their time.
+
+    shortcut(port, cache, collective, x, op, algorithm, out, root, patience_ns)
+
+returns None, having done nothing, unless the arrays are contiguous, the cache has a plan with a `shortcut` for their
+signature, and the port has scratch for it. Otherwise it starts the call, as a blocking one if there is any patience.
+It returns True if a blocking call has ended; else the plan, the buffers, the recorded operation and the port's call.
+
+    shortcut_check(port, prepared, patience_ns)
+
+does the same for a blocking call without arrays.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+
+from hpcdl import kernel
+from hpcdl.arrays.host import NUMPY_NAMES
+from hpcdl.arrays.torch import PLAIN_TENSORS
+from hpcdl.diagnostics import record
+
+
+def _find() -> tuple[Callable[..., Any], Callable[..., Any]]:
+    if not kernel.NATIVE:
+        return lambda *_: None, lambda *_: None
+    native = import_module("hpcdl.kernel._native")
+    native.configure_shortcut(np.ndarray, NUMPY_NAMES, PLAIN_TENSORS, record, record.readers, sys._getframe)
+    record.other_records.append(native.remembered)
+    return native.shortcut, native.shortcut_check
+
+
+shortcut, shortcut_check = _find()

@@ -1,0 +1,131 @@
+"""Write the round of `stream`, segment by segment, with the sums following the terms at a fixed distance.
+
+In step k a rank exchanges the terms of every owner's k-th segment and adds up its own; then it exchanges the sums of
+step k - window. Once pipelined, a window of terms is in flight while each sum leaves as soon as it is complete. No
+sender gets more than two windows ahead of an owner, and the scratch holds one window.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hpcdl.arrays.vector import widens
+from hpcdl.collectives import Round, Send, Span
+from hpcdl.collectives.schedule import block
+from hpcdl.kernel.instructions import Operand
+from hpcdl.runtime.ballot import Ballot
+from hpcdl.runtime.script import RECEIVE, SCRATCH, SEND, Region, Script, whole_lines
+from hpcdl.tuning.short import PIECES
+
+SEGMENTS, SHORTEST_BYTES, EAGER_BYTES = 16, 32 << 10, 60 << 10
+"""A rank's equal share is cut into this many segments, if they are within these lengths. From 64 KiB on, Open MPI over
+TCP waits for the receiver's consent, and a call takes up to 1.7 times as long."""
+MOST_SEGMENTS, LONGEST_BYTES = 128, 256 << 10
+"""A share of more such segments is cut into longer ones."""
+WINDOW = 2
+"""The steps by which the sums follow the terms. TCP shares a link unevenly between connections, and the more they have
+queued, the longer some links idle at the end: with 16, a call on equal links takes a tenth longer."""
+POLLED_BYTES = 4 << 20
+"""A persistent plan sends this much of its vector at its start, so that it needs few polls."""
+WAITING_BYTES = 24 << 20
+"""While a node is late, the owners exchange this much of the vector before it comes."""
+
+
+class Stream:
+    """Writes one rank's part. The terms are read from `source`, and this rank's sums are written to `final`."""
+
+    def __init__(
+        self, script: Script, source: Region, final: Region, rank: int, divisor: int, ballot: Ballot | None
+    ) -> None:
+        self._script, self._source, self._final, self._rank = script, source, final, rank
+        self._divisor, self._ballot = divisor, ballot
+
+    def write(
+        self, reducing: Sequence[Round], mine: Span, handing: Sequence[Round], longest_bytes: int, *, devices: bool
+    ) -> None:
+        """Append the steps. `reducing` and `handing` are the batches of one round each; `handing` may be left out."""
+        script, ballot = self._script, self._ballot
+        spans = [mine, *(step.span for steps in reducing for step in steps if isinstance(step, Send))]
+        parts = [span.size for span in spans if span.size]
+        if not any(reducing) or not parts:
+            script.move(self._final.at(mine.lo), (self._source.at(mine.lo),), mine.size, self._divisor)
+            return
+        senders = sorted(step.peer for steps in reducing for step in steps if not isinstance(step, Send))
+        self._senders = {peer: place for place, peer in enumerate(senders)}
+        window, widest = self._prepare(parts, longest_bytes, devices=devices)
+        following = [(window, steps) for steps in handing]
+        if ballot and widest > window:
+            (steps,) = handing
+            sides = (tuple(step for step in steps if ballot.owns(step.peer) == owns) for owns in (False, True))
+            following = [*zip((window, widest), sides, strict=True)]
+        script.ahead = widest * (len(reducing) + len(following)) * (self._count > 1)
+        for number in range(self._count + min(widest, self._count) * bool(handing)):
+            if number < self._count:
+                for steps in reducing:
+                    self._exchange_terms(steps, number)
+                self._add(block(mine, self._count, number), number)
+            for lag, steps in following:
+                if 0 <= (earlier := number - min(lag, self._count)) < self._count:
+                    self._exchange_sums(steps, earlier)
+
+    def _prepare(self, parts: Sequence[int], longest_bytes: int, *, devices: bool) -> tuple[int, int]:
+        """Choose the segments and take the scratch. Return the window, and that between this rank and other owners."""
+        script, ballot, itemsize = self._script, self._ballot, self._source.itemsize
+        parties, nbytes = len(ballot.group) if ballot else len(parts), sum(parts) * itemsize
+        wanted = min(EAGER_BYTES, max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS))))
+        wanted = wanted if nbytes <= parties * MOST_SEGMENTS * wanted else LONGEST_BYTES
+        segment = -(-(longest_bytes if devices else min(wanted, longest_bytes)) // itemsize)
+        segment = segment if ballot else min(segment, max(parts))
+        self._count, self._slot_bytes = -(-max(parts) // segment), whole_lines(segment * itemsize)
+        window = widest = 0 if devices else WINDOW
+        slots = min(self._count, window + 1) * len(self._senders)
+        if ballot:  # the same scratch whoever is spared
+            slots = max(parties * (WINDOW + 1), min(2 * nbytes, WAITING_BYTES) // self._slot_bytes)
+            window = max(WINDOW, min(slots, POLLED_BYTES * ballot.polled // self._slot_bytes) // parties - 1)
+            widest = slots // parties - 1 if ballot.goes_ahead else window
+            ballot.prepare(script, segment, self._count, widest + 1)
+        self._depth, self._slots = widest + 1, script.reserve(slots * self._slot_bytes // script.itemsize).origin
+        wide = widens(script.dtype, script.op)
+        self._lower = script.reserve(segment if ballot or len(self._senders) > 1 else 0, wide=wide).at(0)
+        return window, widest
+
+    def _slot(self, peer: int, number: int) -> Operand:
+        place = number % self._depth * len(self._senders) + self._senders[peer]
+        return SCRATCH, self._slots + place * self._slot_bytes, self._source.wide
+
+    def _exchange_terms(self, steps: Round, number: int) -> None:
+        script, posted = self._script, []
+        script.begin_round()
+        for step in sorted(steps, key=lambda step: isinstance(step, Send)):
+            lo, hi = block(step.span, self._count, number)
+            if isinstance(step, Send) and lo < hi:
+                posted.append(script.post(SEND, self._source.at(lo), hi - lo, step.peer))
+            elif lo < hi:
+                posted.append(script.post(RECEIVE, self._slot(step.peer, number), hi - lo, step.peer))
+                if self._ballot:
+                    self._ballot.watch(script, posted[-1], step.peer, number)
+        script.wait(*posted)
+
+    def _add(self, piece: Span, number: int) -> None:
+        """Add from left to right. A device adds term by term into the target, which may be this rank's own term."""
+        before = [self._slot(peer, number) for peer in self._senders if peer < self._rank]
+        after = [self._slot(peer, number) for peer in self._senders if peer > self._rank]
+        terms, head = [*before, self._source.at(piece.lo), *after], len(before)
+        while head > 1 or len(terms) > PIECES:
+            count = min(PIECES, head) if head > 1 else PIECES
+            self._script.move(self._lower, tuple(terms[:count]), piece.size)
+            terms[:count], head = [self._lower], head - count + 1
+        self._script.move(self._final.at(piece.lo), tuple(terms), piece.size, self._divisor)
+
+    def _exchange_sums(self, steps: Round, number: int) -> None:
+        pieces = [(step, block(step.span, self._count, number)) for step in steps]
+        sent = [(step.peer, piece) for step, piece in pieces if piece.size and isinstance(step, Send)]
+        received = [(step.peer, piece) for step, piece in pieces if piece.size and not isinstance(step, Send)]
+        script, final = self._script, self._final
+        if self._ballot and number == self._count - 1:
+            self._ballot.exchange(script, final, sent, received)
+            return
+        script.begin_round()
+        posted = [script.post(RECEIVE, final.at(piece.lo), piece.size, peer) for peer, piece in received]
+        posted += [script.post(SEND, final.at(piece.lo), piece.size, peer) for peer, piece in sent]
+        script.wait(*posted)

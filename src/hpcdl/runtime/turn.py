@@ -1,0 +1,48 @@
+"""A device call's turn on the communication stream: after the caller's earlier kernels, and before its later ones."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from hpcdl.arrays.device import Claim, Device
+from hpcdl.arrays.handoff import is_stream_ordered
+from hpcdl.comm.progress import until
+from hpcdl.runtime.plan import Steps
+
+
+class Turn:
+    """Made where the call is made: whoever drives its steps later may be another thread, or have another stream."""
+
+    def __init__(self, device: Device) -> None:
+        self.device, self.caller = device, device.current_stream()
+        self._ready, self._stream_ordered = device.ready(self.caller), is_stream_ordered()
+        self.claim = Claim(device, [self._ready])
+
+    def begin(self) -> None:
+        """Make the communication stream wait for what the caller had launched."""
+        with self.device.on(stream := self.device.communication_stream()):
+            self._ready.wait(stream)
+
+    def take(self, steps: Steps, look: Callable[[], object]) -> Steps:
+        """Take each of the steps under the communication stream, then order what they launched before the caller."""
+        device, stream = self.device, self.device.communication_stream()
+        try:
+            if self.caller != stream:
+                self.claim.enter()
+                yield from until(self.claim.is_due, look)
+                self.begin()
+            while True:
+                with device.on(stream):
+                    awaited = next(steps, None)
+                if awaited is None:
+                    break
+                yield awaited
+            # Within the claim: once it is left, another thread's call may make the stream wait for later kernels.
+            if self._stream_ordered:
+                device.order(stream, self.caller)
+                return
+            ended = device.record(stream)
+        finally:
+            self.claim.leave()
+            steps.close()
+        yield from until(ended.query, look)

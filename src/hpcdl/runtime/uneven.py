@@ -1,0 +1,278 @@
+"""Collectives whose pieces differ in length. The ranks first tell each other the lengths, then move the data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from math import prod
+from operator import index
+from typing import Any, NamedTuple
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdl.arrays.host import Array
+from hpcdl.arrays.vector import element_of, new_like, shape_of
+from hpcdl.comm.channel import Channel, channel
+from hpcdl.comm.meeting import PRIVATE
+from hpcdl.diagnostics.record import ABOUT, ENDED, Operation, begin, now
+from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, storage_of
+from hpcdl.runtime.call import plan_bound, start_bound, steps_of
+from hpcdl.runtime.compiled import compiled_for
+from hpcdl.runtime.exchanged import Pieces, steps
+from hpcdl.runtime.parts import Listed, displaced
+from hpcdl.runtime.plan import NAMELESS, Plan, Steps, Work, finish
+from hpcdl.runtime.signature import Counts
+
+
+def run(comm: MPI.Comm | None, collective: Callable[..., Steps], *arguments: Any) -> Any:
+    """Make a blocking call of one of the collectives below."""
+    own = channel(comm)
+    operation = begin(NAMELESS, 0, 0, 2)
+    try:
+        return finish(collective(own, operation, *arguments))
+    finally:
+        operation[ENDED] = now()
+
+
+class Allgatherv(Pieces):
+    """The arguments of `hpcdl.allgatherv`."""
+
+    def __init__(self, own: Channel, form: str, x: Array, counts: Any, displs: Any, algorithm: str, out: Array) -> None:
+        super().__init__(own, form, "allgatherv", x, algorithm)
+        rows, *self._row = shape_of(x) or (1,)
+        self._out, self._mine, self.needs_exchange = out, np.array([rows], np.int64), counts is None
+        self._rows = np.empty(own.size, np.int64) if counts is None else np.array(checked_counts(counts, own.size))
+        self._displs = checked_displs("displs", displs, counts, out, own.size)
+        self.refuse_shared("allgatherv")
+        if counts is not None and self._rows[own.rank] != rows:
+            raise ValueError(f"counts[{own.rank}] must be the {rows} rows of this rank's x, got {self._rows[own.rank]}")
+
+    def exchange(self) -> Bound:
+        """Return the all-gather of the rows' numbers."""
+        name = _name("allgatherv", self, f" of rows of shape {tuple(self._row)}" * (self.form == "i"))
+        return bind(self.own, "allgather", self._mine, None, "auto", self._rows, 0, name)
+
+    def agreed(self) -> tuple[int, ...]:
+        """Return each rank's rows."""
+        return tuple(self._rows.tolist())
+
+    def check(self) -> None:
+        """Raise ValueError if out is too long or too short."""
+        if self._displs is None:
+            _check_out(self._out, (int(self._rows.sum()), *self._row))
+
+    def knows_arrays(self) -> bool:
+        """Return whether there is an out."""
+        return self._out is not None
+
+    def arrays(self) -> tuple[Array, Array]:
+        """Return x, and out or a new array."""
+        if self._displs is not None:
+            return self.x, displaced("out", self._out, self._row, self.agreed(), self._displs)
+        return self.x, new_like(self.x, (int(self._rows.sum()), *self._row)) if self._out is None else self._out
+
+
+def allgatherv(own: Channel, operation: Operation, x: Array, counts: Any, algorithm: str, out: Array) -> Steps:
+    """The steps of `hpcdl.allgatherv`."""
+    return steps(own, operation, Allgatherv, x, counts, None, algorithm, out)
+
+
+class Side(NamedTuple):
+    """An array of `hpcdl.alltoallv` with its counts and displacements, as the caller has given them."""
+
+    array: Array
+    counts: Any
+    displs: Any
+
+
+class Alltoallv(Pieces):
+    """The arguments of `hpcdl.alltoallv`."""
+
+    def __init__(self, own: Channel, form: str, x: Side, out: Side, algorithm: str) -> None:
+        super().__init__(own, form, "alltoallv", x.array, algorithm)
+        self.refuse_shared("alltoallv")
+        size, shape = own.size, shape_of(x.array)
+        self._sent, self._row, self._out = checked_counts(x.counts, size), shape[1:], out.array
+        self._expected = None if out.counts is None else checked_counts(out.counts, size, "out_counts")
+        self._displs = checked_displs("displs", x.displs, x.counts, x.array, size)
+        self._out_displs = checked_displs("out_displs", out.displs, out.counts, out.array, size)
+        if self._displs is None and shape[:1] != (sum(self._sent),):
+            raise ValueError(f"counts must add up to the rows of x, which has the shape {shape}, got {[*self._sent]}")
+        self._lengths = _Lengths(own, self._sent)
+
+    def exchange(self) -> Bound:
+        """Return the all-to-all of the rows' numbers."""
+        return self._lengths.bind(_name("alltoallv", self, f" of rows of shape {self._row}"))
+
+    def agreed(self) -> Counts:
+        """Return the elements that this rank sends and receives."""
+        rows, size = self._lengths.counts(), prod(self._row)
+        self.received = [*rows.received]
+        sent, received = (tuple(count * size for count in each) for each in (rows.sent, rows.received))
+        return Counts(sent, received, rows.longest * size)
+
+    def check(self) -> None:
+        """Raise ValueError if out or its counts are not for what is sent."""
+        assert self.received is not None
+        for rank, (expected, rows) in enumerate(zip(self._expected or self.received, self.received, strict=True)):
+            if expected != rows:
+                raise ValueError(f"out_counts[{rank}] is {expected}, but rank {rank} sends {rows} rows")
+        if self._out_displs is None:
+            _check_out(self._out, (sum(self.received), *self._row))
+
+    def knows_arrays(self) -> bool:
+        """Return whether there is an out, or its counts."""
+        return self._out is not None or self._expected is not None
+
+    def arrays(self) -> tuple[Array, Array]:
+        """Return x, and out or a new array."""
+        x, out, rows = self.x, self._out, self._expected or self.received or ()
+        if out is None:
+            out = new_like(x, (sum(rows), *self._row))
+        elif self._out_displs is not None:
+            out = displaced("out", out, self._row, rows, self._out_displs)
+        return x if self._displs is None else displaced("x", x, self._row, self._sent, self._displs), out
+
+
+class Alltoallw(Pieces):
+    """The arguments of `hpcdl.alltoallw`: an alltoallv of bytes."""
+
+    def __init__(self, own: Channel, form: str, x: Any, out: Any, algorithm: str) -> None:
+        self._sent, self._out = Listed("x", x, own.size), Listed("out", out, own.size)
+        given = (each for each in (*self._sent.arrays, *self._out.arrays) if each is not None)
+        super().__init__(own, form, "alltoallv", next(given, np.empty(0)), algorithm)
+        self.refuse_shared("alltoallw")
+        self._lengths = _Lengths(own, self._sent.lengths, self._sent.nbytes, self._sent.checksums)
+
+    def exchange(self) -> Bound:
+        """Return the all-to-all of the lengths and types."""
+        return self._lengths.bind(f"alltoallw by {self.algorithm}")
+
+    def agreed(self) -> Counts:
+        """Return the packed bytes that this rank sends and receives."""
+        return self._lengths.counts()
+
+    def check(self) -> None:
+        """Raise ValueError if an array of out is not for what is sent."""
+        out = self._out
+        for rank, (checksum, (nbytes, sent)) in enumerate(zip(out.checksums, self._lengths.more(), strict=True)):
+            if nbytes != out.nbytes[rank]:
+                raise ValueError(f"out[{rank}] has {out.nbytes[rank]} bytes, but rank {rank} sends {nbytes}")
+            if sent != checksum:
+                raise ValueError(f"out[{rank}] is of type {out.types[rank]}, and rank {rank} sends another type")
+
+    def knows_arrays(self) -> bool:
+        """Return True: out is always given."""
+        return True
+
+    def arrays(self) -> tuple[Array, Array]:
+        """Return both lists, each with an array to pack it into."""
+        return self._sent.parts(self.x), self._out.parts(self.x)
+
+
+def _name(collective: str, pieces: Pieces, rows: str) -> str:
+    """Return an exchange as the ranks compare it. A blocking call or a plan compares the rest in its second call."""
+    return f"{collective}{rows}" + (f" of {element_of(pieces.x)} by {pieces.algorithm}" if pieces.form == "i" else "")
+
+
+def reduce_scatter(own: Channel, operation: Operation, *arguments: Any) -> Steps:
+    """The steps of `hpcdl.reduce_scatter` with counts. All ranks have those, so there is nothing to exchange."""
+    return steps_of(own, operation, partial(_with_counts, bind, own, *arguments))
+
+
+def start_reduce_scatter(comm: MPI.Comm | None, x: Array, counts: Any, op: Any, algorithm: Any, out: Array) -> Work:
+    """The non-blocking form."""
+    own, held = channel(comm, False), (storage_of(x), storage_of(out))
+    return start_bound(own, partial(_with_counts, bind_later, own, x, counts, op, algorithm, out), held)
+
+
+def plan_reduce_scatter(comm: MPI.Comm | None, *arguments: Any) -> Plan:
+    """The persistent form."""
+    own = channel(comm)
+    return plan_bound(own, partial(_with_counts, bind_any, own, *arguments))
+
+
+def _with_counts(
+    binder: Callable[..., Any], own: Channel, x: Array, counts: Any, op: Any, algorithm: Any, out: Array
+) -> Any:
+    return binder(own, "reduce_scatter", x, op, algorithm, out, 0, checked_counts(counts, own.size))
+
+
+def exchange(
+    own: Channel,
+    operation: Operation,
+    call: str,
+    sent: Sequence[Any],
+    received: Sequence[Any],
+    joined: tuple[Array, Array] | None = None,
+) -> Steps:
+    """The steps of an all-to-all of host buffers of bytes, one for each rank on either side, empty ones included.
+
+    All ranks must name the same `call`. If any buffer is not as long as what comes for it, all raise ValueError. For a
+    device the bytes are in `joined`, one array for either side, and the buffers only tell the lengths.
+    """
+
+    def data() -> Bound:
+        for rank, (buffer, nbytes) in enumerate(zip(received, told.received, strict=True)):
+            if len(buffer) != nbytes:
+                raise ValueError(f"{call}: rank {rank} sends {nbytes} bytes, and the output for it has {len(buffer)}")
+        if joined is not None:
+            return bind(own, "alltoallv", joined[0], None, "auto", joined[1], 0, told)
+        signature = "alltoallv", "uint8", (), None, None, "auto", 0, told._replace(listed=True), "private"
+        return compiled_for(own, signature), (b"", b"", None, *sent, *received), PRIVATE, None, None
+
+    lengths = _Lengths(own, tuple(map(len, sent)))
+    yield from steps_of(own, operation, partial(lengths.bind, call))
+    told = lengths.counts()
+    yield from steps_of(own, operation, data)
+    operation[ABOUT] = replace(operation[ABOUT], call=call)
+
+
+class _Lengths:
+    """The all-to-all in which each rank learns how much it is sent, and any more numbers about that."""
+
+    def __init__(self, own: Channel, sent: tuple[int, ...], *more: Sequence[int]) -> None:
+        self._own, self._sent = own, sent
+        self._mine = np.array([sent, [max(sent)] * len(sent), *more], np.int64).T.copy()
+        self._theirs = np.empty_like(self._mine)
+
+    def bind(self, call: str) -> Bound:
+        return bind(self._own, "alltoall", self._mine, None, "auto", self._theirs, 0, call)
+
+    def counts(self) -> Counts:
+        received, longest = self._theirs[:, :2].T.tolist()
+        return Counts(self._sent, tuple(received), max(longest))
+
+    def more(self) -> list[list[int]]:
+        numbers: list[list[int]] = self._theirs[:, 2:].tolist()
+        return numbers
+
+
+def checked_counts(given: Any, size: int, name: str = "counts") -> tuple[int, ...]:
+    """Return a count for each rank, or raise ValueError."""
+    try:
+        counts = tuple(map(index, given.tolist() if hasattr(given, "tolist") else given))
+    except TypeError:
+        counts = ()
+    if len(counts) != size or min(counts) < 0 or max(counts) >> 62:
+        raise ValueError(f"{name} must be {size} non-negative integers, one for each rank, got {given!r}")
+    return counts
+
+
+def checked_displs(name: str, given: Any, counts: Any, array: Array, size: int) -> tuple[int, ...] | None:
+    """Return a displacement for each rank, or None if there are none. Raise ValueError if they lack what they need."""
+    if given is None:
+        return None
+    if counts is None or array is None:
+        raise ValueError(f"{name} needs {name.replace('displs', 'counts')} and out")
+    return checked_counts(given, size, name)
+
+
+def _check_out(out: Array, shape: tuple[int, ...]) -> None:
+    if out is not None and prod(shape_of(out)) != prod(shape):
+        raise ValueError(
+            f"out must have the shape {shape} of the rows that this rank receives, or as many elements, got "
+            f"{shape_of(out)}"
+        )

@@ -1,0 +1,1 @@
+"""Pipeline and tensor parallelism: stages, the links between them, and the sum over replicas."""

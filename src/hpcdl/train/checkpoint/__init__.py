@@ -1,0 +1,1 @@
+"""What a run's checkpoints hold, and how it resumes from them."""

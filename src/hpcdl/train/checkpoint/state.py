@@ -1,0 +1,304 @@
+"""A run's checkpoints: what is saved, and resuming from those of any release on any number of ranks."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hpcdl.comm.errors import alike, any_problem, together
+from hpcdl.comm.waits import watched
+from hpcdl.logs import logger, warn
+from hpcdl.torch.checkpoint import (
+    Checkpoint,
+    CheckpointError,
+    Content,
+    load_content,
+    read_newest,
+    save_checkpoint,
+)
+from hpcdl.torch.checkpoint.folder import folder_of, names_checkpoint
+from hpcdl.torch.checkpoint.loading import broadcast_state
+from hpcdl.torch.versions import VERSION, version_of
+from hpcdl.train.checkpoint import callback_states
+from hpcdl.train.checkpoint.description import FORMAT, require_same
+from hpcdl.train.migrations import from_b8bc976 as migrate_b8bc976
+from hpcdl.train.migrations.from_8368694 import Migration
+from hpcdl.train.migrations.released import as_released, continued, is_released
+from hpcdl.train.optim.optimizers import newly_chosen
+from hpcdl.train.progress import Figures, Meter
+from hpcdl.train.ranks.randomness import separate_streams
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.loop import Run
+
+NEWEST_VERSION = 3
+"""Version 3 adds callbacks' states by rank to version 2, and is written only for a run that has one."""
+
+
+# ---- where the run is ------------------------------------------------------------------------------------------------
+
+
+def position_of(run: Run) -> dict[str, Any]:
+    """Return the state of the loop, the batches and the callbacks."""
+    return {
+        "progress": run.progress.state_dict(),
+        "batches": run.batches.state_dict(),
+        "epochs": [dict(each) for each in run.history],
+        "ends_inside_epoch": run.ends_inside_epoch,
+        "last_lr": run.last_lr,
+        "callbacks": {
+            name: state for name, each in callback_states.named(run.callbacks) if (state := each.state_dict())
+        },
+    }
+
+
+def go_to(run: Run, position: dict[str, Any]) -> None:
+    """Load what `position_of` returned."""
+    run.progress.load_state_dict(position["progress"])
+    run.batches.load_state_dict(position["batches"])
+    run.history[:] = map(Figures, position["epochs"])
+    run.ends_inside_epoch, run.last_lr = position["ends_inside_epoch"], position["last_lr"]
+    run.learner.steps = run.progress.step
+    for name, callback in callback_states.named(run.callbacks):
+        if name in position["callbacks"]:
+            callback.load_state_dict(position["callbacks"][name])
+
+
+# ---- saving ----------------------------------------------------------------------------------------------------------
+
+
+def save(run: Run, folder: Path) -> Path:
+    """Write a checkpoint (a collective call)."""
+    strategy, state = run.strategy, run.strategy.state()
+    shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
+    states = shared.pop("callbacks")
+    # In one exchange: --fault counts the messages of a run.
+    every = strategy.group.gather((run.meter.sums, run.meter.taken, callback_states.digests(states)))
+    sums, logged_sums, digests = zip(*every, strict=True)
+    shared |= {"sums": _total(sums), "logged_sums": _total(logged_sums), "released": run.task.is_released}
+    shared |= {"groups": _hyperparameters(run), "initial_groups": run.initial_groups}
+    callbacks = callback_states.divided(states, digests, run)
+    own = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
+    if callbacks.by_rank:
+        shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
+        own["callbacks"] = callbacks.own
+
+    def write(comm: MPI.Intracomm) -> Path:
+        # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
+        sampler = watched(comm).bcast(shared)
+        sampler |= {"ranks": comm.size, "common": state.replicated, "callbacks": callbacks.common}
+        with strategy.consensus():
+            parts = strategy.stateful()
+            return save_checkpoint(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
+
+    return strategy.write(write, f"the checkpoint of step {run.progress.step}") or folder
+
+
+def _total(sums: Iterable[dict[str, float]]) -> dict[str, float]:
+    total = Meter()
+    for each in sums:
+        total.add(each)
+    return total.sums
+
+
+def _hyperparameters(run: Run) -> list[dict[str, Any]]:
+    groups = run.learner.optimizer.param_groups
+    return [{name: value for name, value in each.items() if name not in ("params", "param_names")} for each in groups]
+
+
+# ---- resuming --------------------------------------------------------------------------------------------------------
+
+
+def open_folder(run: Run, folder: Path, *, resumes: bool) -> None:
+    """Make sure that checkpoints can be written there, and either resume from the folder or find it empty.
+
+    The folder may be one checkpoint, to resume from that one.
+    """
+    comm = run.strategy.start_comm
+    is_named = False
+    with suppress(OSError):  # `unusable` says why
+        is_named = comm.rank == 0 and names_checkpoint(folder)
+    is_named = watched(comm).bcast(is_named)
+    if is_named and not resumes:
+        problem: str | None = f"--checkpoint: {folder} names one checkpoint: pass --resume, or name another folder"
+    elif is_named:  # the resume says so if it is missing
+        problem = unusable("--checkpoint", folder_of(folder)) if folder.exists() else None
+    elif not (problem := unusable("--checkpoint", folder)) and not resumes and any(folder.glob("checkpoint-*")):
+        problem = f"--checkpoint: {folder} holds checkpoints: pass --resume, or name another folder"
+    if problem := any_problem(comm, problem):
+        raise CheckpointError(problem)
+    if not resumes:
+        return
+    with warnings.catch_warnings(record=True) as passed_over, together(comm, CheckpointError):
+        warnings.simplefilter("always")
+        try:
+            checkpoint = run.resume(folder)
+        except CheckpointError as error:
+            raise CheckpointError(f"--resume: {error}") from error
+    name = checkpoint and checkpoint.path.name
+    alike(comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
+    for warning in passed_over:
+        if warning.category is callback_states.RankStateWarning:
+            warn(str(warning.message))
+        else:
+            logger.info("%s", warning.message)
+    if checkpoint is None:
+        logger.info("no checkpoint in %s yet: starting from the beginning", folder)
+    else:
+        logger.info("resuming from %s, step %d", checkpoint.path, checkpoint.step)
+    if is_named:
+        logger.info("new checkpoints go to %s: name that folder to resume from the newest", folder_of(folder))
+
+
+def unusable(option: str, folder: Path) -> str | None:
+    """Say why a folder cannot be made or written to, if so."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        return f"{option} {folder}: {error.strerror}"
+    return None if os.access(folder, os.W_OK | os.X_OK) else f"{option} {folder}: Permission denied"
+
+
+def resume(run: Run, folder: Path) -> Checkpoint | None:
+    """Load the named checkpoint, or a folder's newest complete one if there is one (a collective call)."""
+    strategy, learner, comm = run.strategy, run.learner, run.comm
+    content = read_newest(folder, strategy.needs_same_ranks or None, comm)
+    if content is None:
+        return None
+    with _read_as_saved(run, content):
+        content = accepted(content, run)
+    parts, chosen = strategy.stateful(), _hyperparameters(run)
+    saved = content.parts["sampler"]
+    is_current = "progress" in saved
+    if not is_current:  # the releases' pipelines saved no optimiser here, and their servers nothing but the model
+        parts = {name: part for name, part in parts.items() if name in content.parts or "optimizer" in content.parts}
+    if learner.scheduler and parts.get("optimizer") is None and not is_current and not learner.steps:
+        _replay_schedule(run, content.step)
+    checkpoint = load_content(content, parts, comm)
+    saved = checkpoint.sampler  # with its DTensors
+    own = checkpoint.extra if saved["ranks"] == comm.size else None
+    sums = _own_sums("sums", saved, own, strategy.group.size)
+    if not is_current:  # the releases weighted losses by samples, not by targets
+        sums |= {name: sums[name] * strategy.loss.targets_per_sample for name in ("loss", "counted") if name in sums}
+    run.meter = Meter(
+        sums, _own_sums("logged_sums", saved, own, strategy.group.size) if "logged_sums" in saved else None
+    )
+    if parts.get("optimizer") is None and is_current:
+        _set_hyperparameters(run, saved["groups"])
+    try:
+        if is_current:
+            go_to(run, saved | {"callbacks": callback_states.restored(run, saved, own, content.root.get("extra"))})
+        else:
+            _go_to_released(run, checkpoint.step, saved)
+        strategy.load_state(saved["common"] | {"ranks": saved["ranks"]}, own)
+    except ValueError as error:
+        raise CheckpointError(f"{checkpoint.path}: {error}") from error
+    if learner.scheduler is None:  # without a schedule they are for whoever resumes to choose
+        _set_hyperparameters(run, newly_chosen(chosen, saved.get("initial_groups")))
+    if not is_current:
+        run.last_lr = learner.lr
+    # In the releases' checkpoints all ranks have the same random state.
+    if own is None or (strategy.random_stream and not is_current):
+        separate_streams(run.config.seed, strategy.random_stream, checkpoint.step)
+    return checkpoint
+
+
+def _own_sums(key: str, saved: dict[str, Any], own: dict[str, Any] | None, ranks: int) -> dict[str, float]:
+    """Return this rank's sums; on another number of ranks, an equal share of the total."""
+    return dict(own[key]) if own else {name: total / ranks for name, total in saved[key].items()}
+
+
+@contextmanager
+def _read_as_saved(run: Run, content: Content) -> Iterator[None]:
+    """For a run that the release has started, read the task as it did. A refusal inside undoes that."""
+    strategy, learner = run.strategy, run.learner
+    if run.task.is_released or not is_released(content.parts.get("sampler")):
+        yield
+        return
+    before = [(vars(each), dict(vars(each))) for each in (run, strategy, learner)]
+    groups, task, optimizer = _hyperparameters(run), run.task, learner.optimizer
+    run.task = continued(task)
+    strategy.task, strategy.host_task = as_released(strategy.task), as_released(strategy.host_task)
+    if reorders := bool(task.train.sampler or task.train.drop_last):
+        min_samples = run.batches.min_samples
+        run.batches = strategy.batches = strategy.make_batches()
+        run.batches.min_samples = min_samples
+    if task.scheduler or (reorders and learner.scheduler) or strategy.name == "elastic":
+        fresh = strategy.make_optimizer(strategy.optimized)
+        for group, new in zip(optimizer.param_groups, fresh.param_groups, strict=False):
+            group.pop("initial_lr", None)
+            group.update(new | {"params": group["params"]})
+        learner.scheduler = strategy.make_scheduler(optimizer)
+    try:
+        yield
+    except CheckpointError:
+        for attributes, saved in before:
+            attributes.update(saved)
+        _set_hyperparameters(run, groups)
+        raise
+
+
+def _set_hyperparameters(run: Run, groups: list[dict[str, Any]]) -> None:
+    mine = run.learner.optimizer.param_groups
+    for number, group in enumerate(mine):
+        if len(groups) == len(mine):
+            group.update(groups[number])
+        elif same := [each for each in groups if each.get("initial_lr") == group.get("initial_lr")]:
+            group["lr"] = same[0]["lr"]  # a stage with other groups than rank 0's
+
+
+def _replay_schedule(run: Run, steps: int) -> None:
+    """Bring the groups' hyperparameters to a step, for a checkpoint that has them only in each rank's own state."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that the optimiser has not stepped
+        for _ in range(steps):
+            run.learner.advance()
+
+
+def _go_to_released(run: Run, step: int, saved: dict[str, Any]) -> None:
+    """The releases recorded only the step and the finished epochs."""
+    progress = run.progress
+    run.history[:] = map(Figures, saved["epochs"])
+    run.learner.steps = progress.step = progress.previous_step = step
+    progress.epoch, progress.skipped = (run.history[-1].number if run.history else 0), saved["skipped"]
+    progress.ending_epoch, run.ends_inside_epoch = None, False
+    run.strategy.locate()
+
+
+def accepted(content: Content, run: Run) -> Content:
+    """Return the checkpoint, migrated if a release wrote it (a collective call). Nothing is loaded yet.
+
+    Raise CheckpointError, on all ranks, if it is of a newer format or of another run.
+    """
+    parts, path = content.parts, content.path
+    oldest = content.version == 1 and "kinds" not in parts
+    if oldest and "sampler" not in parts:  # it did not record that this is the same on all ranks
+        parts = parts | broadcast_state(watched(run.comm), content.root)
+    with together(run.comm, CheckpointError):
+        saved, whose = parts.get("sampler"), f"{path} is of"
+        keys = saved.keys() if isinstance(saved, dict) else set()
+        if oldest and "accumulation" in keys:
+            migration = Migration(parts["sampler"], parts["extra"], content.ranks, run)
+            migration.check(whose, parts)
+            step, shared, own = migration.state(content.step)
+            return content._replace(step=step, parts=parts | migration.parts(parts) | {"sampler": shared, "extra": own})
+        if content.version == 1 and "epochs" in keys and keys & {"common", "samples"}:
+            state = migrate_b8bc976.migrated(parts["sampler"], path, run)
+        elif "format" in keys and parts["sampler"]["format"] == FORMAT:
+            state = parts["sampler"]
+            version_of(state, f"the trainer's state in {path}", CheckpointError, NEWEST_VERSION)
+        elif "sampler" in content.lacking and content.version > 1:
+            raise CheckpointError(
+                f"{path}: each of {content.ranks} ranks has saved its own sampler or State.replicated: start as many"
+            )
+        else:
+            raise CheckpointError(f"{path} holds no trainer's state: load it with hpcdl.torch.load_checkpoint")
+        require_same(whose, state["run"], run.settings, CheckpointError)
+    state = callback_states.for_these_ranks(run, state, content.root.get("extra"), path)
+    return content._replace(parts=parts | {"sampler": state})

@@ -1,0 +1,1 @@
+"""`Trainer` and its subclasses: the class interface, a facade over `Run`."""

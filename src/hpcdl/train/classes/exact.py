@@ -1,0 +1,17 @@
+"""The class interface of bitwise reproducible training."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hpcdl.train.classes.trainer import OfStrategy, Trainer
+from hpcdl.train.config import SameResultConfig
+
+
+class SameResult(Trainer):
+    """Synchronous training with the same bits on any number of ranks. See `SameResultConfig` and `Trainer`."""
+
+    exact: Any = OfStrategy("exact")
+
+    def __init__(self, *given: Any, audit: float = 0.0, **options: Any) -> None:
+        super().__init__(*given, **{"mode": SameResultConfig(audit=audit), **options})

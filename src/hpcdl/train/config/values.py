@@ -1,0 +1,169 @@
+"""Converts what is typed on a command line, or written in a configuration file, to an annotated type."""
+
+from __future__ import annotations
+
+import re
+from ast import literal_eval
+from collections.abc import Collection, Iterable, Mapping, MutableSequence, Sequence
+from contextlib import suppress
+from enum import Enum
+from os import PathLike
+from pathlib import Path
+from types import NoneType
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+from hpcdl.train.config.fields import listed, members
+
+BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+LISTS = (list, tuple, set, frozenset, Sequence, MutableSequence, Collection, Iterable)
+NAMES = {bool: "true or false", int: "an integer", float: "a number", str: "a text", NoneType: "None", dict: "a dict"}
+
+
+class Words(tuple[str, ...]):
+    """The words that follow a flag on a command line. A bare flag has none."""
+
+
+def convert(value: Any, annotation: Any) -> Any:
+    """Return `Words`, or a value from a file, as the annotated type. Raise ValueError if it is not one.
+
+    Only words are parsed: the string "3" in a file is not an integer. Without a known type, words are Python literals.
+    """
+    kinds = _members(annotation)
+    if NoneType in kinds and _is_none(value, kinds):
+        return None
+    # Any word is a text, so the other members of a union come first.
+    for kind in sorted((each for each in kinds if each is not NoneType), key=lambda each: _takes_any_word(each)):
+        with suppress(ValueError, TypeError, OverflowError):
+            return _convert(value, kind)
+    raise ValueError(f"must be {describe(annotation)}, got {shown(value)}")
+
+
+def describe(annotation: Any) -> str:
+    """Return the values of a type in words, such as "a list of integers or None"."""
+    return listed([*dict.fromkeys(word for kind in _members(annotation) for word in _describe(kind))])
+
+
+def shown(value: Any) -> str:
+    """Return a value for a message."""
+    if isinstance(value, Words):
+        return repr(" ".join(value)) if value else "no value"
+    return repr(value)
+
+
+def plain(word: str) -> Any:
+    """Return the Python literal that a word spells, or else the word."""
+    if re.fullmatch(r"-?[0-9]{1,99}", word):  # 08 is no literal
+        return int(word)
+    with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        return literal_eval(word)
+    return word
+
+
+def _members(annotation: Any) -> tuple[Any, ...]:
+    if get_origin(annotation) is Annotated:
+        return _members(get_args(annotation)[0])
+    found = members(annotation)
+    return found if len(found) == 1 else tuple(kind for each in found for kind in _members(each))
+
+
+def _is_none(value: Any, kinds: Sequence[Any]) -> bool:
+    if not isinstance(value, Words):
+        return value is None
+    is_text = any(_takes_any_word(each) or get_origin(each) is Literal for each in kinds)
+    return value == ("None",) or (not is_text and " ".join(value).lower() in ("none", "null"))
+
+
+def _is_a(kind: Any, *bases: type) -> bool:
+    origin = get_origin(kind) or kind
+    return isinstance(origin, type) and issubclass(origin, bases)
+
+
+def _takes_any_word(kind: Any) -> bool:
+    return _is_a(kind, str, PathLike) and not _is_a(kind, Enum)
+
+
+def _choices(kind: Any) -> dict[str, Any] | None:
+    if get_origin(kind) is Literal:
+        return {str(each): each for each in get_args(kind)}
+    if _is_a(kind, Enum):
+        return {str(each.value): each for each in kind} | dict(kind.__members__)
+    return None
+
+
+def _convert(value: Any, kind: Any) -> Any:
+    if (get_origin(kind) or kind) in LISTS:
+        return _convert_list(value, kind)
+    is_word = isinstance(value, Words)
+    if is_word and not value:
+        if kind is bool or kind is Any:
+            return True
+        raise ValueError
+    if is_word and len(value) > 1:
+        if kind is Any:
+            return [_convert(Words([each]), Any) for each in value]
+        raise ValueError
+    value = value[0] if is_word else value
+    if (choices := _choices(kind)) is not None:
+        if str(value) not in choices:
+            raise ValueError
+        return choices[str(value)]
+    if _takes_any_word(kind):
+        if not isinstance(value, str):
+            raise ValueError
+        if is_word and value[:1] in ("'", '"') and isinstance(unquoted := plain(value), str):
+            value = unquoted
+        return value if _is_a(kind, str) else Path(value)
+    return _checked(_parse(value, kind) if is_word else value, kind)
+
+
+def _parse(word: str, kind: Any) -> Any:
+    if kind is bool:
+        return BOOLEANS.get(word.lower())
+    if kind is float:
+        return float(word)
+    if word in ("true", "false"):
+        return word == "true"
+    value = plain(word)
+    return int(value) if kind is int and isinstance(value, float) and "e" in word.lower() and value % 1 == 0 else value
+
+
+def _checked(value: Any, kind: Any) -> Any:
+    if kind is float and type(value) is int:
+        return float(value)
+    if (kind in (bool, int, float) and type(value) is not kind) or (_is_a(kind, Mapping) and type(value) is not dict):
+        raise ValueError
+    return value
+
+
+def _convert_list(value: Any, kind: Any) -> Any:
+    """Convert 1 2 3, 1,2,3 or [1, 2, 3]."""
+    if isinstance(value, Words):
+        if not value:
+            raise ValueError
+        value = [Words([each]) for each in value] if len(value) > 1 else _items(value[0])
+    if not isinstance(value, list | tuple):
+        raise ValueError
+    origin, inner = get_origin(kind) or kind, get_args(kind) or (Any,)
+    fixed = origin is tuple and get_args(kind) and inner[-1] is not ...
+    items = [convert(*pair) for pair in zip(value, inner if fixed else [inner[0]] * len(value), strict=True)]
+    return origin(items) if origin in (tuple, set, frozenset) else items
+
+
+def _items(word: str) -> list[Any]:
+    inner = word.strip()
+    if re.fullmatch(r"\[.*\]|\(.*\)", inner, re.DOTALL):
+        inner = inner[1:-1]
+    if re.search(r"[\[('\"]", inner) and isinstance(literal := plain(word), list | tuple):  # nested, or quoted
+        return [*literal]
+    return [Words([each.strip()]) for each in inner.removesuffix(",").split(",")] if inner.strip() else []
+
+
+def _describe(kind: Any) -> list[str]:
+    if (choices := _choices(kind)) is not None:
+        return [*(kind.__members__ if _is_a(kind, Enum) else choices)]
+    if (origin := get_origin(kind) or kind) in LISTS:
+        inner = get_args(kind)
+        if origin is tuple and inner and inner[-1] is not ...:
+            return [f"a list of {len(inner)} values ({', '.join(map(describe, inner))})"]
+        return [f"a list (each {describe(inner[0])})" if inner and inner[0] is not Any else "a list"]
+    return ["a path" if _is_a(kind, PathLike) else NAMES.get(origin, "a value")]

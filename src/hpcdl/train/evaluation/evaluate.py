@@ -1,0 +1,237 @@
+"""Evaluation on the test set: means weighted by valid targets, and metrics of the whole set."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from copy import copy
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+from traceback import extract_tb
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from hpcdl.logs import logger
+from hpcdl.torch.exact.replay import keeping_random_states, seed_all
+from hpcdl.train.data import Batches, Loading, MicroBatch, open_batches
+from hpcdl.train.evaluation.metrics import WholeSetMetrics
+from hpcdl.train.evaluation.predictions import on_host
+from hpcdl.train.task.labels import usual_labels
+from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_counted
+
+if TYPE_CHECKING:
+    from hpcdl.train.ranks.group import Group
+    from hpcdl.train.task.definition import Task
+
+MAX_BATCH = 250
+"""The most samples of a forward pass by default."""
+
+
+def eval_batch_size(task: Task, config: Any, batches: Batches) -> int:
+    """Return the samples of one forward pass: as configured, else the test DataLoader's, else as in training."""
+    loading = batches.loading
+    test = task.test
+    asked = test and test.batch_size and test.batch_size // (test.sampler.replicas if test.sampler else 1)
+    if asked:
+        return int(config.eval_batch_size or min(asked, config.micro_batch or asked))
+    return int(
+        config.eval_batch_size or min(MAX_BATCH, loading.micro_batch or -(-loading.batch_size(0) // loading.size))
+    )
+
+
+def evaluate(
+    model: Any,
+    task: Task,
+    group: Group,
+    *,
+    batch_size: int = MAX_BATCH,
+    loss: Loss | None = None,
+    within: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    move: Callable[[Any], Any] = lambda data: data,
+    equal_passes: bool = False,
+    workers: int | None = None,
+    trial: int = 0,
+) -> dict[str, float]:
+    """Return the task's metrics on its test set, with the loss as "test_loss"; a collective call.
+
+    Each sample counts once, and the result does not depend on the number of ranks. Without a test set it is empty.
+
+    - `batch_size`: the samples of one forward pass.
+    - `loss`: what `check_task` returned; by default the usual labels are counted.
+    - `within`, `move`: the context of forward passes, and what brings a batch to the model's device.
+    - `equal_passes`: all ranks run the same number of forward passes, as a sharded model needs.
+    - `workers`: processes that load batches; by default those of the test DataLoader.
+    - `trial`: each rank takes only this many batches from the start. If a task's function fails, raise TrialError.
+    """
+    test = task.test
+    if test is None:
+        return {}
+    # A DataLoader's drop_last refers to its own batches.
+    per_round = test.batch_size if test.drop_last and test.batch_size else batch_size * group.size
+    loading = Loading(
+        lambda epoch: per_round,
+        group.rank,
+        group.size,
+        batch_size,
+        shuffle=False,
+        drop_last=test.drop_last and per_round == test.batch_size,
+        workers=test.workers if workers is None else workers,
+    )
+    if trial:
+        loading = replace(loading, batch_size=lambda epoch: batch_size, rank=0, size=1)
+        loading = replace(loading, drop_last=loading.drop_last and batch_size <= per_round)
+    failures = _Failures(group, task.path, is_trial=bool(trial))
+    whole_set = None
+    with failures.caught("metrics()"):
+        whole_set = WholeSetMetrics(task.metrics) if task.metrics else None
+    rows: list[tuple[tuple[int, int], dict[str, tuple[float, float]]]] = []
+    with _evaluating(model), closing(open_batches(test, loading, group, lockstep=False, notes=False)) as batches:
+        try:
+            for batch in batches:
+                micro_batches, outputs = batch.micro_batches, []
+                if equal_passes:
+                    missing = max(group.gather(len(micro_batches))) - len(micro_batches)
+                    micro_batches = micro_batches + [batches.filler() for _ in range(missing)]
+                for micro in micro_batches:
+                    seed_all(micro.seed)
+                    output = None
+                    with within():
+                        if whole_set:
+                            with failures.caught("predict()"):
+                                output = on_host(task.predict(model, move(_shallow(micro.data))))
+                        with failures.caught("measure() or loss()"):
+                            measured = _measure(model, task, loss, micro, move)
+                            rows += [((batch.step, micro.number), measured)] if micro.samples else []
+                    outputs += [(output, micro.samples)] if micro.samples else []
+                failures.share()
+                if whole_set:
+                    every = group.gather(outputs)
+                    with failures.caught("metrics()"):
+                        for each in chain(*every[: 1 if trial and not batches.is_sharded else None]):
+                            whole_set.update(*each)
+                if batch.ends_epoch or batch.step + 1 == trial:
+                    break
+        finally:
+            if trial:
+                batches.rewind()
+        found = _means([row for _, row in sorted(chain(*group.gather(rows)), key=lambda row: row[0])])
+        with failures.caught("metrics()"):
+            found |= whole_set.compute() if whole_set else {}
+        failures.share()
+        return found
+
+
+class TrialError(Exception):
+    """A task's function has failed in a trial of the evaluation; raised on all ranks of its group."""
+
+    def __init__(self, text: str, kind: str, in_metrics: bool) -> None:
+        super().__init__(text, kind, in_metrics)
+        self.kind, self.in_metrics = kind, in_metrics
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+class _Failures:
+    """In a trial, keeps the first error of a task's function until the ranks can raise it together."""
+
+    def __init__(self, group: Group, path: Path | None, *, is_trial: bool) -> None:
+        self._group, self._path, self._is_trial = group, path, is_trial
+        self._error: Exception | None = None
+        self._report: tuple[str, str, bool] | None = None
+
+    @contextmanager
+    def caught(self, function: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if not self._is_trial:
+                raise
+            frames = [each for each in extract_tb(error.__traceback__) if Path(each.filename).resolve() == self._path]
+            where = f"{frames[-1].filename}:{frames[-1].lineno}: " if frames else ""
+            kind = type(error).__name__
+            text = f"{where}{kind} in {function}: {' '.join(str(error).split())}"
+            if self._error is None:
+                self._error, self._report = error, (text, kind, function == "metrics()")
+
+    def share(self) -> None:
+        if self._is_trial and (report := next(filter(None, self._group.gather(self._report)), None)):
+            raise TrialError(*report) from self._error
+
+
+@contextmanager
+def _evaluating(model: Any) -> Iterator[None]:
+    modes = [(module, module.training) for module in model.modules()] if isinstance(model, nn.Module) else []
+    if modes:
+        model.eval()
+    try:
+        with torch.no_grad(), keeping_random_states():
+            yield
+    finally:
+        if modes:
+            model.train(modes[0][1])
+        for module, training in modes:
+            module.training = training
+
+
+def _shallow(data: Any) -> Any:
+    """Return a batch from which a task's function may remove keys."""
+    return copy(data) if isinstance(data, Mapping) else data
+
+
+def _with_gradients_if_needed(function: Callable[[Any, Any], Any], model: Any, data: Any) -> Any:
+    """Call a task's function, again with autograd if it takes gradients itself, as a gradient penalty does."""
+    try:
+        return function(model, _shallow(data))
+    except RuntimeError as error:
+        if "does not require grad" not in str(error):
+            raise
+    with torch.enable_grad():
+        return function(model, _shallow(data))
+
+
+def _measure(
+    model: Any, task: Task, loss: Loss | None, micro: MicroBatch, move: Callable[[Any], Any]
+) -> dict[str, tuple[float, float]]:
+    """Return the mean and the weight of the loss and of each metric on one micro-batch."""
+    loss = loss or Loss(task.loss, usual_labels(micro.data, model))
+    counted, data = loss.count(micro.data), move(micro.data)
+    has_only_a_loss = task.measure is accuracy and task.loss is not cross_entropy
+    try:
+        measured, seen = loss.observe(_with_gradients_if_needed, task.measure, model, data)
+    except Exception as error:
+        if not has_only_a_loss:
+            raise
+        logger.debug("the default accuracy does not apply to this task: %s", error)
+        measured, seen = {}, None
+    if not isinstance(measured, Mapping):
+        raise TypeError(f"measure() must return a dict of metrics, got {type(measured).__name__}")
+    measured = dict(measured)
+    if "loss" not in measured or has_only_a_loss:
+        measured["loss"], seen = loss.observe(_with_gradients_if_needed, task.loss, model, data)
+    mean, count = loss.unpack(measured.pop("loss"), micro.samples if counted is None else counted, seen)
+    found = {"test_loss": (float(mean), count)}
+    if seen:  # class weights apply to the loss alone
+        count = seen.valid
+    for name, value in measured.items():
+        if hasattr(value, "compute"):
+            raise TypeError(f"measure() must return numbers, got an object for {name!r}: return it from metrics()")
+        if is_counted(value):
+            total, weight = map(float, value)
+            found[name] = total / weight if weight else 0.0, weight
+        else:
+            found[name] = float(value), count
+    return found
+
+
+def _means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
+    found = {}
+    for name in dict.fromkeys(name for row in rows for name in row):
+        pairs = [row[name] for row in rows if name in row and row[name][1]]
+        total = sum(weight for _, weight in pairs)
+        found[name] = sum(mean * weight for mean, weight in pairs) / total if total else math.nan
+    return found

@@ -1,0 +1,186 @@
+"""Save the trained model in files that load without hpcdl."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections import deque
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor, nn
+
+from hpcdl.arrays.device import HOST
+from hpcdl.comm.errors import together
+from hpcdl.errors import HpcdlError
+from hpcdl.logs import logger
+from hpcdl.torch import DistributedDataParallel
+from hpcdl.train.export.safetensors import check_storable, write_safetensors
+from hpcdl.train.export.staging import Replacement, publish, staging
+
+WEIGHTS = "model.safetensors"
+PREFERRED = ("adapter_config.json", WEIGHTS)
+"""What Transformers loads from a folder in preference to other weights."""
+
+
+class OutputError(HpcdlError):
+    """The model cannot be saved in the output folder; raised on all ranks."""
+
+
+class Ranks(Protocol):
+    """The ranks that agree on errors: an mpi4py communicator, or a group of survivors."""
+
+    @property
+    def rank(self) -> int: ...
+
+    def allgather(self, value: Any, /) -> list[Any]: ...
+
+
+class Streamed(NamedTuple):
+    """A state dict that is spread over ranks, and gathered one tensor at a time."""
+
+    shapes: Mapping[str, Tensor]
+    """Each entry's shape and dtype, as a tensor on any device, including "meta"."""
+    tensors: Iterator[tuple[str, Tensor]]
+    """Every rank runs it to its end, so it may communicate. On the writing rank it yields each entry once."""
+
+
+def check_output(directory: str | Path, comm: Ranks, model: nn.Module | None = None, *, root: int = 0) -> None:
+    """Make the folder before training starts (a collective call).
+
+    Raise OutputError on all ranks if `root` cannot write there, or if the model has state that cannot be saved.
+    """
+    with together(comm, OutputError):  # type: ignore[arg-type]
+        if comm.rank == root:
+            if not os.fspath(directory):
+                raise ValueError("output must be a folder's name, got an empty string")
+            if os.path.lexists(directory) and not os.path.isdir(directory):
+                raise ValueError(f"output must be a folder, but {directory} is a file or a broken link")
+            try:
+                with staging(Path(directory)) as staged:
+                    (staged / WEIGHTS).write_bytes(b"\0")
+            except OSError as error:
+                raise ValueError(f"cannot write to the output folder {directory}: {error.strerror}") from error
+        if model is not None and not hasattr(unwrapped(model), "save_pretrained"):
+            check_storable(model.state_dict())
+
+
+def save_output(
+    directory: str | Path,
+    model: nn.Module,
+    task: object = None,
+    *,
+    comm: Ranks,
+    state: Mapping[str, Tensor] | Streamed | None = None,
+    root: int = 0,
+) -> None:
+    """Write the model to the folder, from rank `root` (a collective call).
+
+    A model with `save_pretrained` saves itself. Any other becomes model.safetensors, with every name of the state dict
+    of the model inside its wrappers. The task's `save(directory)`, if it has one, adds files such as a tokenizer.
+
+    `state` replaces the model's own values, which may then be on the meta device: a state dict that was gathered on
+    `root`, or a `Streamed` one. Sharded tensors (DTensor) are gathered here.
+
+    Raise OutputError on all ranks if it fails. The earlier output is then intact, unless only the task's `save` failed:
+    the model is written in that case.
+    """
+    model = unwrapped(model)
+    if state is None and any(hasattr(each, "full_tensor") for each in model.parameters()):
+        shards = model.state_dict()
+        state = Streamed(shards, ((name, _whole(each)) for name, each in shards.items()))
+    with together(comm, OutputError):  # type: ignore[arg-type]
+        try:
+            if comm.rank == root:
+                _write(Path(directory), model, state, getattr(task, "save", None))
+        finally:
+            if isinstance(state, Streamed):  # also after an error: the other ranks are still sending
+                deque(state.tensors, maxlen=0)
+
+
+def promote_candidate(replacement: Replacement, model: nn.Module) -> None:
+    """Replace the folder's model by the one that is held in its subfolder. Only the writing rank calls it."""
+    replacement.apply()
+    _warn_of_other_weights(replacement.directory, unwrapped(model), replacement.written)
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the model inside torch.compile and data-parallel wrappers."""
+    while inner := _inner_name(model):
+        model = model.get_submodule(inner)
+    return model
+
+
+def _inner_name(module: nn.Module | None) -> str | None:
+    if isinstance(module, DistributedDataParallel | nn.parallel.DistributedDataParallel | nn.DataParallel):
+        return "module"
+    return "_orig_mod" if module is not None and "_orig_mod" in module._modules else None
+
+
+def _plain_name(model: nn.Module, name: str) -> str:
+    """Return a key of the model's state dict without the prefixes that wrapped submodules add."""
+    module: nn.Module | None = model
+    kept = []
+    for part in name.split("."):
+        while isinstance(module, DistributedDataParallel):  # which adds none
+            module = module.module
+        if part != _inner_name(module):
+            kept.append(part)
+        module = None if module is None else module._modules.get(part)
+    return ".".join(kept)
+
+
+def _whole(tensor: Any) -> Any:
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+def _write(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Streamed | None, save: Any) -> None:
+    failure = None
+    try:
+        with staging(directory) as staged:
+            _write_model(staged, model, state)
+            try:
+                if save:
+                    save(staged)
+            except Exception as error:  # hours of training must not be lost for a tokenizer
+                failure = error
+            written = publish(staged)
+    except Exception as error:
+        reason = getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"
+        raise OutputError(f"cannot save the model in {directory}: {reason}") from error
+    _warn_of_other_weights(directory, model, written)
+    if failure:
+        reason = f"{type(failure).__name__}: {failure}"
+        raise OutputError(f"the model is saved in {directory}, but the task's save() failed: {reason}") from failure
+
+
+def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]) -> None:
+    for name in PREFERRED if hasattr(model, "save_pretrained") else ():
+        if name in written:
+            break
+        if (directory / name).exists():
+            logger.warning("from_pretrained may load %s instead of the trained model: move it away", directory / name)
+
+
+def _write_model(folder: Path, model: Any, state: Mapping[str, Tensor] | Streamed | None) -> None:
+    saves_itself = hasattr(model, "save_pretrained")
+    own = model.state_dict() if state is None else state
+    shapes, tensors = own if isinstance(own, Streamed) else (own, iter(own.items()))
+    names = {name: _plain_name(model, name) for name in shapes}
+    if saves_itself and state is None and all(name == plain for name, plain in names.items()):
+        model.save_pretrained(str(folder))
+    elif saves_itself and _takes_state_dict(model):
+        on_host = isinstance(own, Streamed)  # the whole need not fit on one GPU
+        whole = {names[name]: each.to(HOST.name) if on_host else each for name, each in tensors}
+        model.save_pretrained(str(folder), state_dict=whole)
+    elif saves_itself and state is None:
+        model.save_pretrained(str(folder))
+    else:
+        shapes = {names[name]: each for name, each in shapes.items()}
+        write_safetensors(folder / WEIGHTS, shapes, ((names[name], each) for name, each in tensors))
+
+
+def _takes_state_dict(model: Any) -> bool:
+    """Whether `save_pretrained` can be given the values: by that name in Transformers, among any keywords in peft."""
+    return "state_dict" in inspect.signature(model.save_pretrained).parameters or hasattr(model, "peft_config")

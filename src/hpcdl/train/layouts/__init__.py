@@ -1,0 +1,1 @@
+"""Where the parameters are: replicated, with a sharded optimiser, sharded, or in pipeline stages."""

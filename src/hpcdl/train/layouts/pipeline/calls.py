@@ -1,0 +1,161 @@
+"""Stand-ins for a model in stages. The task's functions run on the last stage, and call these instead of the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+import torch
+from torch import nn
+
+from hpcdl.torch.pipeline.link import Link, pack
+from hpcdl.torch.pipeline.stages import Pipeline
+from hpcdl.train.data.fingerprint import fingerprint
+
+T = TypeVar("T")
+ONE_CALL = "in a pipeline, loss() must call the model exactly once, with one positional argument"
+
+
+class UnsupportedLossError(ValueError, AttributeError):
+    """The loss uses the model in a way that a pipeline cannot serve. `hasattr` takes it as a missing attribute."""
+
+
+class _Called(BaseException):
+    """Ends the loss function where it calls the model; `except Exception` there does not catch it."""
+
+
+class _Callable:
+    """A model that can only be called, and asked for its plain attributes."""
+
+    def __init__(self, call: Callable[[Any], Any], model: nn.Module) -> None:
+        self._call, self._model, self._calls = call, model, 0
+        self.training = True
+
+    def __call__(self, *inputs: Any, **keywords: Any) -> Any:
+        self._calls += 1
+        if self._calls > 1 or len(inputs) != 1 or keywords:
+            raise UnsupportedLossError(ONE_CALL)
+        return self._call(inputs[0])
+
+    forward = __call__
+
+    def __getattr__(self, name: str) -> Any:
+        if name in vars(self._model):
+            return getattr(self._model, name)
+        raise UnsupportedLossError(f"loss() cannot use model.{name} in a pipeline, as no rank has the whole model")
+
+    def __getitem__(self, index: Any) -> NoReturn:
+        raise UnsupportedLossError(f"loss() cannot use model[{index}] in a pipeline, as no rank has the whole model")
+
+
+def input_of(loss: Callable[[Any], object], model: nn.Module) -> Any:
+    """Run `loss(model)` up to its call of the model, and return the argument."""
+
+    def stop(inputs: Any) -> NoReturn:
+        raise _Called(inputs)
+
+    try:
+        loss(_Callable(stop, model))
+    except _Called as called:
+        return called.args[0]
+    raise UnsupportedLossError(ONE_CALL)
+
+
+def returning(output: Any, model: nn.Module, on_call: Callable[[], object] = lambda: None) -> Any:
+    """Return a stand-in for the model that gives this output, once."""
+
+    def call(_: Any) -> Any:
+        on_call()
+        return output
+
+    return _Callable(call, model)
+
+
+def check_repeatable(first: Any, second: Any) -> None:
+    """Raise ValueError if two runs of the loss with the same seed gave the model different inputs."""
+    if fingerprint(pack(first).tensors) != fingerprint(pack(second).tensors):
+        raise UnsupportedLossError(
+            "in a pipeline, loss() runs twice and must give the model the same input each time: draw random numbers "
+            "from the global generator of torch, NumPy or random, or in the dataset"
+        )
+
+
+def from_first_part(value: T, pipeline: Pipeline) -> T:
+    """Return the value of the first of the ranks that split this stage's layers; a collective call among them."""
+    mesh = pipeline.mesh
+    link = Link(mesh.mesh.get_group("part"), pipeline.link.device)
+    if mesh.part:
+        theirs: T = link.receive(0).value
+        return theirs
+    for part in range(1, mesh.shape[2]):
+        link.send(part, pack(value))
+    return value
+
+
+class _Request(NamedTuple):
+    """What passes from stage to stage: a value, or the error that an earlier stage had. None ends the passes."""
+
+    value: Any
+    error: str | None = None
+
+
+class RemoteModel(nn.Module):
+    """On the last stage: the whole model in evaluation mode. Each call runs through all stages."""
+
+    def __init__(self, pipeline: Pipeline, model: nn.Module) -> None:
+        super().__init__()
+        vars(self).update({name: each for name, each in vars(model).items() if name not in vars(self)})
+        self._pipeline = pipeline
+
+    def forward(self, inputs: Any) -> Any:
+        """Return the last stage's output."""
+        pipeline = self._pipeline
+        request = _around(pipeline, _Request(from_first_part(inputs, pipeline)))
+        if request.error:
+            raise RuntimeError(request.error)
+        return pipeline.stage(request.value)
+
+
+@torch.no_grad()
+def on_last_stage(
+    function: Callable[[RemoteModel], T],
+    pipeline: Pipeline,
+    model: nn.Module,
+    within: Callable[[], AbstractContextManager[Any]],
+) -> T | None:
+    """Return `function(whole model)` on the last stage, while the other stages run its forward passes `within()`."""
+    modes = [(module, module.training) for module in pipeline.stage.modules()]
+    pipeline.stage.eval()
+    try:
+        if not pipeline.last:
+            _serve(pipeline, within)
+            return None
+        try:
+            return function(RemoteModel(pipeline, model))
+        finally:
+            _around(pipeline, None)
+    finally:
+        pipeline.stage.train(modes[0][1])
+        for module, training in modes:
+            module.training = training
+
+
+def _around(pipeline: Pipeline, request: _Request | None) -> Any:
+    """Send a request from the last stage to the first, and return what the stages before the last make of it."""
+    if pipeline.first:
+        return request
+    pipeline.link.send(0, pack(request))
+    return pipeline.link.receive(pipeline.mesh.stage - 1).value
+
+
+def _serve(pipeline: Pipeline, within: Callable[[], AbstractContextManager[Any]]) -> None:
+    here, link = pipeline.mesh.stage, pipeline.link
+    while request := link.receive((here - 1) % pipeline.mesh.shape[1]).value:
+        try:
+            with within():
+                packed = pack(request if request.error else _Request(pipeline.stage(request.value)))
+        except Exception as error:
+            packed = pack(_Request(None, f"stage {here}: {type(error).__name__}: {error}"))
+        link.send(here + 1, packed)
+    link.send(here + 1, pack(None))

@@ -1,0 +1,185 @@
+"""--mode pipeline --shard optimizer: the replicas of a stage, or of one part of it, divide its optimiser."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from hpcdl.torch.checkpoint import SavedTensor, Shard, read_into
+from hpcdl.torch.checkpoint.lazy import leaves, mapped
+from hpcdl.torch.objects import allgather_object
+from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, parameters_of
+from hpcdl.torch.pipeline.stages import is_split, own
+from hpcdl.torch.private import local_tensor
+from hpcdl.torch.sharded import ShardedOptimizer
+from hpcdl.torch.sharded.wrapped import is_elementwise
+from hpcdl.train.layouts.pipeline.state import as_shard, start_of_rows
+from hpcdl.train.optim.optimizers import LISTS
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+BY_PARAMETER = ("state", MASTER_WEIGHTS)
+"""The entries of an optimiser's state dict that go by the parameters' numbers."""
+
+
+class ShardedStageOptimizer:
+    """Shards the optimiser of a skeleton among this stage's replicas, and saves it in the layout of the whole.
+
+    Constructing it is a collective call, and leaves only this stage's parameters in the optimiser's groups: of a split
+    layer, the local tensors. TypeError: the optimiser cannot be sharded.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, stage: nn.Module, comm: MPI.Comm, **options: Any) -> None:
+        if any(map(is_split, stage.parameters())) and not is_elementwise(optimizer):
+            raise TypeError(
+                f"{type(optimizer).__name__} may need whole tensors, which --split divides: use one of torch's "
+                "element-wise optimisers, such as SGD or AdamW, or leave out --shard or --split"
+            )
+        self.optimizer, self._whole = optimizer, [_lists(group) for group in optimizer.param_groups]
+        self._comm, parameters = comm, parameters_of(optimizer)
+        self._numbers = [number for number, each in enumerate(parameters) if not each.is_meta]
+        self._split = {n: each for n, each in enumerate(parameters) if isinstance(each, DTensor) and is_split(each)}
+        self._locals: dict[Any, Tensor] = {
+            each: local_tensor(each).requires_grad_(each.requires_grad)
+            for each in parameters
+            if isinstance(each, DTensor)
+        }
+        """Not views: a DTensor must follow when the sharded optimiser moves its memory."""
+        for each in parameters:
+            if each.is_meta:
+                optimizer.state.pop(each, None)
+            elif each in self._locals and each in optimizer.state:  # Adagrad starts with some
+                optimizer.state[self._locals[each]] = mapped(optimizer.state.pop(each), own)
+        for group in optimizer.param_groups:
+            if "param_names" in group:
+                named = zip(group["param_names"], group["params"], strict=True)
+                group["param_names"] = [name for name, each in named if not each.is_meta]
+            group["params"] = [self._locals.get(each, each) for each in group["params"] if not each.is_meta]
+        self.sharded = ShardedOptimizer(optimizer, stage, comm=comm, reduced=True, **options)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The groups, with the parameters of all stages."""
+        return [group | its for group, its in zip(self.optimizer.param_groups, self._whole, strict=True)]
+
+    def clear_split_gradients(self) -> None:
+        """Complete `zero_grad`, which reaches only the local tensors of split layers."""
+        for each in self._locals:
+            each.grad = None
+
+    @torch.no_grad()
+    def share_split_gradients(self) -> None:
+        """Give the local tensors their gradients, in the same memory: unscaling and clipping change both."""
+        for each, local in self._locals.items():
+            if each.grad is not None:
+                if each.grad.placements != each.placements:
+                    each.grad = each.grad.redistribute(placements=each.placements)
+                local.grad = own(each.grad)
+
+    def sharded_state_dict(self) -> dict[str, Any]:
+        """Return the groups, and this rank's shard of the state."""
+        state = _renumbered(self.sharded.sharded_state_dict(), dict(enumerate(self._numbers)), self.param_groups)
+        for entries in (state[name] for name in BY_PARAMETER if name in state):
+            for number, parameter in self._split.items():
+                if (entry := _in_whole(entries.get(number), parameter, self._comm)) is not None:
+                    entries[number] = entry
+        return state
+
+    def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
+        """Have this rank's shard of the state filled."""
+        state, parts = dict(state), list[tuple[SavedTensor, Any, DTensor]]()
+
+        def local(parameter: DTensor, saved: Any) -> Any:
+            """Return a stand-in for this rank's part of a saved tensor, which notes what is to be read from it."""
+            if isinstance(saved, DTensor):  # a tensor that was read at once is split already
+                return own(saved)
+            if not (isinstance(saved, SavedTensor | Tensor) and is_split(parameter) and saved.shape == parameter.shape):
+                return saved
+            part = SavedTensor(own(parameter).shape, saved.dtype, (), range(saved.ndim))
+            parts.append((part, saved, parameter))
+            return part
+
+        for name in (name for name in BY_PARAMETER if name in state):
+            entries = state[name] = dict(state[name])
+            for number, each in enumerate(parameters_of(self)):
+                if isinstance(each, DTensor) and number in entries:
+                    entries[number] = mapped(entries[number], partial(local, each))
+        numbers = {number: place for place, number in enumerate(self._numbers)}
+        self.sharded.load_sharded_state_dict(_renumbered(state, numbers, self.optimizer.param_groups))
+        for part, saved, parameter in parts:
+            for destination, start in part.destinations:
+                _read_local(saved, parameter, destination.view(-1), start)
+
+    def overwriting_parameters(self) -> AbstractContextManager[None]:
+        """Have a checkpoint's parameters loaded into the one copy that the replicas on a node share."""
+        return self.sharded.overwriting_parameters()
+
+
+def _lists(group: dict[str, Any]) -> dict[str, Any]:
+    """Return a group's parameters, and their names if it has them."""
+    return {name: group[name] for name in LISTS if name in group}
+
+
+def _renumbered(saved: dict[str, Any], numbers: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return an optimiser's state dict for these groups. Parameters that are not in `numbers` are left out."""
+    places, found = count(), dict(saved)
+    found["param_groups"] = [
+        options | _lists(group) | {"params": [next(places) for _ in group["params"]]}
+        for options, group in zip(saved["param_groups"], groups, strict=True)
+    ]
+    for name in saved.keys() & BY_PARAMETER:
+        kept = (key for key in saved[name] if key in numbers or not isinstance(key, int))
+        found[name] = {numbers.get(key, key): saved[name][key] for key in kept}
+    return found
+
+
+def _in_whole(entry: Any, parameter: DTensor, replicas: MPI.Comm) -> Any:
+    """Return the state of a local tensor as shards of the whole parameter's. Collective if it is split by columns."""
+    entry = mapped(entry, lambda each: Shard.whole(each) if isinstance(each, Tensor) and each.ndim else each)
+    if parameter.placements[0].is_shard(0):
+        start, shape = start_of_rows(parameter), parameter.shape
+        return mapped(
+            entry, lambda each: Shard(each.values, start + each.start, shape) if isinstance(each, Shard) else each
+        )
+    # Consecutive elements of some columns are not consecutive in the whole, so they are joined and cut anew.
+    held = [each for each in allgather_object(mapped(entry, _on_host), replicas) if each is not None]
+    shards = zip(*(leaves(each, Shard) for each in held), strict=True)
+
+    def cut_anew(value: Any) -> Any:
+        if not isinstance(value, Shard):
+            return value
+        flat = value.values.new_empty(own(parameter).numel(), device=parameter.device)
+        for each in next(shards):
+            flat[each.start : each.start + len(each.values)] = each.values
+        columns = flat.view(own(parameter).shape)
+        rows = as_shard(DTensor.from_local(columns, parameter.device_mesh, parameter.placements, run_check=False))
+        start, stop = (rows.values.numel() * rank // replicas.size for rank in (replicas.rank, replicas.rank + 1))
+        return Shard(rows.values.reshape(-1)[start:stop].clone(), rows.start + start, rows.shape)
+
+    return mapped(held[0], cut_anew) if held else None
+
+
+def _on_host(value: Any) -> Any:
+    """Return a shard as a flat copy to be pickled: a view would take its whole storage along."""
+    if not isinstance(value, Shard):
+        return value
+    return Shard(value.values.reshape(-1).to("cpu", copy=True), value.start, value.shape)
+
+
+def _read_local(saved: SavedTensor | Tensor, parameter: DTensor, flat: Tensor, start: int) -> None:
+    """Have a vector filled with the elements from `start` of this rank's part of a tensor that is split likewise."""
+    if parameter.placements[0].is_shard(0):
+        read_into(saved, flat, start_of_rows(parameter) + start)
+        return
+    width, stop = own(parameter).shape[1], start + len(flat)
+    left = parameter.device_mesh.get_local_rank() * width
+    for row in range(start // width, -(-stop // width)):
+        low, high = max(start, row * width), min(stop, (row + 1) * width)
+        read_into(saved, flat[low - start : high - start], row * parameter.shape[1] + left + low % width)

@@ -1,0 +1,178 @@
+"""The state of a model in stages, in the layout of the whole model: for checkpoints and for the output."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, Replicate
+from torch.distributed.tensor import Shard as ByDimension
+
+from hpcdl.torch.checkpoint import SavedTensor, Shard, read_into
+from hpcdl.torch.checkpoint.lazy import allocated, mapped
+from hpcdl.torch.optimizer_state import load_state, parameters_of
+from hpcdl.torch.pipeline.link import pack
+from hpcdl.torch.pipeline.stages import Pipeline, is_split, own
+
+
+def skeleton(model: nn.Module, stage: nn.Module) -> nn.Module:
+    """Return a copy of the model that shares the stage's layers, and has all others on the meta device."""
+    kept = chain(stage.modules(), stage.parameters(), stage.buffers(), model.buffers(recurse=False))
+    memo: dict[int, Any] = {id(each): each for each in kept}
+    for each in chain(model.parameters(), model.buffers()):
+        if id(each) not in memo:
+            empty = torch.empty(each.shape, dtype=each.dtype, device="meta")
+            memo[id(each)] = nn.Parameter(empty, each.requires_grad) if isinstance(each, nn.Parameter) else empty
+    return copy.deepcopy(model, memo)
+
+
+def entries(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Any, int]]:
+    """Yield each name and value of a skeleton's state dict, with the stage that holds it."""
+    stages = dict(zip(model._modules, pipeline.stage_of, strict=True))
+    for name, value in model.state_dict().items():
+        yield name, value, stages.get(name.partition(".")[0], 0)
+
+
+def gathered(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Tensor]]:
+    """Yield the whole model's tensors on the first rank, one at a time. All ranks must run it to its end."""
+    mesh = pipeline.mesh
+    for name, value, stage in entries(model, pipeline) if mesh.replica == 0 else ():
+        whole = value.full_tensor() if stage == mesh.stage and isinstance(value, DTensor) else value
+        if mesh.part == 0 and pipeline.first:
+            yield name, pipeline.link.receive(stage).value if stage else whole
+        elif mesh.part == 0 and stage == mesh.stage:
+            pipeline.link.send(0, pack(whole))
+
+
+class StagedModel(nn.Module):
+    """A skeleton as a checkpoint saves and loads it. Constructing it is a collective call if layers are split."""
+
+    def __init__(self, model: nn.Module, pipeline: Pipeline) -> None:
+        super().__init__()
+        self._modules, self._buffers = model._modules, model._buffers
+        self._non_persistent_buffers_set = model._non_persistent_buffers_set
+        here = pipeline.mesh.stage
+        self._own = {
+            name: value for name, value, stage in entries(model, pipeline) if stage == here or name in self._buffers
+        }
+        self._shards = mapped(self._own, as_shard)
+
+    def sharded_state_dict(self) -> dict[str, Any]:
+        """Return this stage's entries."""
+        return dict(self._shards)
+
+    def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
+        """Have this stage's tensors filled."""
+        # Not the tensors of `_own`: a sharded optimiser may show other memory while it is overwritten.
+        for name, value in self.state_dict().items():
+            if name not in self._own:
+                continue
+            if name.rpartition(".")[2] == "_extra_state":
+                self.get_submodule(name.rpartition(".")[0]).set_extra_state(allocated(state[name]))
+            else:
+                read_part(state[name], value)
+
+
+class StagedOptimizer:
+    """The optimiser of a skeleton, likewise. It has state for this stage's parameters only."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self.optimizer = optimizer
+        self._own = {number: each for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta}
+        state = optimizer.state_dict()
+        own_state = {number: each for number, each in state["state"].items() if number in self._own}
+        self._shards = state | {"state": mapped(own_state, as_shard)}
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The groups, with the parameters of all stages."""
+        return self.optimizer.param_groups
+
+    def sharded_state_dict(self) -> dict[str, Any]:
+        """Return the groups, and the state of this stage's parameters."""
+        return self._shards
+
+    def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
+        """Allocate the state of this stage's parameters, and have it filled."""
+        saved = {number: each for number, each in state["state"].items() if number in self._own}
+        empty = {number: _empty_state(each, self._own[number]) for number, each in saved.items()}
+        load_state(self.optimizer, state | {"state": empty})
+        for number, each in saved.items():  # only now, as the optimiser may have copied the tensors
+            _read_state(each, self.optimizer.state[self._own[number]])
+
+
+def load_stage_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
+    """Load the state dict of an optimiser that had only this stage's parameters, as release b8bc976 saved it."""
+    own_parameters = [(number, each) for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta]
+    theirs = [(number, group) for group in saved["param_groups"] for number in group["params"]]
+    if len(theirs) != len(own_parameters):
+        raise ValueError(f"its optimiser has {len(theirs)} parameters on this stage, this one {len(own_parameters)}")
+    state, groups = {}, {}
+    for (number, parameter), (old, group) in zip(own_parameters, theirs, strict=True):
+        groups[number] = group
+        if entry := saved["state"].get(old):
+            state[number] = {key: _split_like(value, parameter) for key, value in entry.items()}
+    merged = [
+        group | next((groups[n] for n in group["params"] if n in groups), {}) | {"params": group["params"]}
+        for group in optimizer.state_dict()["param_groups"]
+    ]
+    load_state(optimizer, {"state": state, "param_groups": merged})
+
+
+def _split_like(value: Any, like: Tensor) -> Any:
+    if not isinstance(like, DTensor) or not isinstance(value, Tensor) or value.shape != own(like).shape:
+        return value
+    return DTensor.from_local(value.to(like.device), like.device_mesh, like.placements, run_check=False)
+
+
+def as_shard(value: Any) -> Any:
+    """Return a split tensor as consecutive rows, which takes an exchange if it is split by columns."""
+    if not isinstance(value, DTensor):
+        return value
+    value = value.detach()
+    if not (value.ndim and value.placements[0].is_shard()):
+        return value.redistribute(placements=[Replicate()]).to_local()
+    return Shard(value.redistribute(placements=[ByDimension(0)]).to_local(), start_of_rows(value), value.shape)
+
+
+def start_of_rows(value: DTensor) -> int:
+    """Return the first element of this rank's rows. The last ranks may have fewer rows, or none."""
+    mesh = value.device_mesh
+    return min(len(value), -(-len(value) // mesh.size()) * mesh.get_local_rank()) * value.shape[1:].numel()
+
+
+def read_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
+    """Have a tensor filled, or this rank's part of a split one."""
+    local = own(destination.detach())
+    if isinstance(saved, DTensor):  # a tensor that was read at once is split already
+        local.copy_(own(saved))
+    elif not isinstance(destination, DTensor) or not is_split(destination):
+        read_into(saved, local)
+    elif destination.placements[0].is_shard(0):
+        read_into(saved, local, start_of_rows(destination))
+    else:
+        for number, row in enumerate(local):
+            read_into(saved, row, number * destination.shape[1] + destination.device_mesh.get_local_rank() * len(row))
+
+
+def _empty_state(entry: Any, parameter: Tensor) -> Any:
+    def empty(saved: Any) -> Any:
+        if not isinstance(saved, SavedTensor | Tensor) or not saved.ndim:
+            return saved
+        if saved.shape == parameter.shape:
+            return torch.empty_like(parameter, dtype=saved.dtype, requires_grad=False)
+        return torch.empty(saved.shape, dtype=saved.dtype, device=parameter.device)
+
+    return mapped(entry, empty)
+
+
+def _read_state(saved: Any, loaded: Any) -> None:
+    if isinstance(saved, SavedTensor | Tensor) and saved.ndim:
+        read_part(saved, loaded)
+    elif isinstance(saved, dict | list | tuple):
+        for key in saved if isinstance(saved, dict) else range(len(saved)):
+            _read_state(saved[key], loaded[key])

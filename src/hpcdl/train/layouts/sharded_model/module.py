@@ -1,0 +1,212 @@
+"""A model under torch's `fully_shard`, with what makes its gradients those of a plain loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import fields, is_dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+import hpcdl
+from hpcdl.arrays.device import Device
+from hpcdl.comm.errors import alike, together
+from hpcdl.comm.waits import watched
+from hpcdl.errors import MismatchError, in_step
+from hpcdl.torch.checkpoint.lazy import mapped
+from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.train.layouts.sharded_model.blocks import blocks_of, check_shardable, replicated_in
+from hpcdl.train.layouts.sharded_model.casts import Casts
+from hpcdl.train.layouts.sharded_model.prefetch import Prefetch
+from hpcdl.train.layouts.sharded_model.shards import scatter
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+T = TypeVar("T")
+END, CONSTANT = -1, -2
+"""Where a rank may be other than at a block."""
+
+
+class _Root(nn.Module):
+    """Its forward pass is a whole function of the task, which may call any method of the model, or several."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, function: Callable[[], T]) -> T:
+        return function()
+
+
+class ShardedModel:
+    """Shards a model in place, with rank 0's values. The constructor and all methods are collective calls.
+
+    Each block is gathered for its own forward and backward pass, and all other parameters for the whole of `run`.
+    """
+
+    def __init__(self, model: nn.Module, mesh: DeviceMesh, device: Device, comm: MPI.Intracomm) -> None:
+        with together(comm, ValueError):
+            check_shardable(model)
+        kinds = {name: f"{each.dtype} {tuple(each.shape)}" for name, each in model.named_parameters()}
+        alike(comm, "parameters", kinds, ValueError)
+        self.model, self.comm, self.blocks = model, comm, blocks_of(model)
+        self.replicated = replicated_in(model, self.blocks.values())
+        self._root: Any = _Root(model)
+        self._numbers = {name: number for number, name in enumerate(kinds)}
+        self._used, self._watched = np.zeros(len(kinds)), set[int]()
+        self._casts = Casts()
+        self._units: dict[Any, list[Tensor]] = {}
+        """The modules under `fully_shard`, each with its sharded parameters."""
+        self._take: Callable[[str, Tensor], None] | None = None
+        self._shard(mesh, device)
+
+    def _shard(self, mesh: DeviceMesh, device: Device) -> None:
+        model, comm, replicated = self.model, self.comm, {*self.replicated}
+        for each in model.parameters():
+            each.data = each.data.to(device.name) if each in replicated else each.data.contiguous()
+        broadcast_parameters([pair for pair in model.named_parameters() if pair[1] in replicated], comm)
+        wire = watched(comm).Dup()
+        for number, (prefix, unit) in enumerate([*self.blocks.items(), ("", model)]):
+            wholes = {
+                name: None if comm.rank else each.data
+                for name, each in unit.named_parameters(prefix)
+                if each not in replicated and not isinstance(each, DTensor)
+            }
+            module: Any = self._root if unit is model else unit
+            if unit is not model:
+                module.register_forward_hook(lambda module, inputs, output: mapped(output, _without_base))
+            with together(comm, ValueError):
+                fully_shard(module, mesh=mesh, reshard_after_forward=unit is not model, ignored_params=replicated)
+            if unit is not model:
+                module.register_forward_pre_hook(lambda *_, number=number: self.meet(number), prepend=True)
+                self._casts.watch(module)
+            if hasattr(module, "set_reduce_scatter_unused_params"):  # else all ranks must use the same parameters
+                module.set_reduce_scatter_unused_params(True, recurse=False)
+            module.register_forward_pre_hook(partial(self._watch, [*wholes]))
+            for name, whole in wholes.items():
+                scatter(whole, model.get_parameter(name), wire)
+            self._units[module] = [model.get_parameter(name) for name in wholes]
+        wire.Free()
+
+    def prefetch(self) -> None:
+        """Gather each block while the one before it computes, in the forward and the backward pass."""
+        Prefetch(self._root, [*self.blocks.values()])
+
+    def reduce_by(self, make: Callable[[list[Tensor]], Any]) -> None:
+        """Replace each block's reduce-scatter of the gradients by what `make` returns for its sharded parameters."""
+        for module, parameters in self._units.items():
+            module.set_custom_reduce_scatter(make(parameters))
+
+    def divert_gradients(self, take: Callable[[str, Tensor], None], between: Callable[[], None]) -> None:
+        """Reduce nothing: `take` gets the name and the gathered copy of each parameter that has got a gradient.
+
+        All ranks call `between` when the backward pass comes to a block.
+        """
+
+        def watch(module: nn.Module, inputs: Any, output: Any) -> None:
+            if tensors := [each for each in _tensors_in(output) if each.requires_grad]:
+                torch.autograd.graph.register_multi_grad_hook(tensors, lambda _: between(), mode="any")
+
+        self._take = take
+        self._root.set_requires_gradient_sync(False)
+        for block in self.blocks.values():
+            block.register_forward_hook(watch)
+
+    def _watch(self, names: list[str], *_: object) -> None:
+        """Note which gathered parameters get a gradient: `fully_shard` gives the others zeros."""
+        for name in names:
+            if (number := self._numbers[name]) not in self._watched:
+                gathered: Any = self.model.get_parameter(name)
+                if gathered.requires_grad:
+                    gathered.register_post_accumulate_grad_hook(partial(self._arrived, name))
+                    self._watched.add(number)
+
+    def _arrived(self, name: str, gathered: Tensor) -> None:
+        self._used[self._numbers[name]] = 1
+        if self._take:
+            self._take(name, gathered)
+
+    def meet(self, place: int = END) -> None:
+        """Raise MismatchError unless all ranks are at the same place: they would gather each other's wrong block."""
+        places = np.zeros(self.comm.size, np.int64)
+        places[self.comm.rank] = place
+        hpcdl.allreduce(places, self.comm)
+        if CONSTANT in places:
+            raise in_step(
+                MismatchError(
+                    f"with --shard model the loss must come from the model's output, but on rank {places.argmin()} it "
+                    "is a constant or made of blocks' parameters: for a batch without targets return (sum, 0)"
+                )
+            )
+        if others := np.flatnonzero(places != places[0]).tolist():
+            words = [*(f"runs {name}" for name in self.blocks), "has finished"]
+            raise in_step(
+                MismatchError(
+                    f"with --shard model all ranks must run the same blocks, but rank 0 {words[places[0]]} while rank "
+                    f"{others[0]} {words[places[others[0]]]}: name the classes that always run in the model's "
+                    "_no_split_modules, or use --shard optimizer"
+                )
+            )
+
+    def loss(self, function: Callable[[], tuple[Tensor, float]]) -> tuple[Tensor, float]:
+        """Run a forward pass that is to be followed by its backward pass."""
+
+        def checked() -> tuple[Tensor, float]:
+            value, count = function()
+            self.meet(CONSTANT if isinstance(value, DTensor) else END)
+            return _without_base(value), count
+
+        found: tuple[Tensor, float] = self._root(checked)
+        return found
+
+    def recasting(self, dtype: torch.dtype | None) -> AbstractContextManager[object]:
+        """Return a context in which autograd does not keep the blocks' weights that autocast has cast to this type."""
+        return self._casts.dropped(dtype) if dtype else nullcontext()
+
+    def run(self, function: Callable[[], T]) -> T:
+        """Call a function that runs the model without gradients."""
+        try:
+            with torch.no_grad():
+                found: T = self._root(lambda: [function()]).pop()
+                return found
+        finally:
+            for module in (*self.blocks.values(), self._root):
+                module.reshard()
+
+    def finish_gradients(self) -> None:
+        """Average the gradients of replicated parameters, and drop those of parameters that no rank has used."""
+        parameters = [*self.model.parameters()]
+        for number, each in enumerate(parameters):
+            if not isinstance(each, DTensor):
+                self._used[number] = each.grad is not None
+        for each, is_used in zip(parameters, hpcdl.allreduce(self._used, self.comm), strict=True):
+            if not is_used:
+                each.grad = None
+            elif not isinstance(each, DTensor):
+                each.grad = torch.zeros_like(each) if each.grad is None else each.grad.contiguous()
+                hpcdl.allreduce(each.grad.view(-1), self.comm)
+                each.grad /= self.comm.size
+        self._used[:] = 0
+
+
+def _tensors_in(value: Any) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors_in(each)
+    elif is_dataclass(value):
+        yield from _tensors_in([getattr(value, each.name) for each in fields(value)])
+
+
+def _without_base(output: Any) -> Any:
+    """Copy a view: changing it in place would drop the hook that gathers the parameters for the backward pass."""
+    return output.clone() if isinstance(output, Tensor) and output.requires_grad and output._is_view() else output

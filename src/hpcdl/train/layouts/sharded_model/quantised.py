@@ -1,0 +1,49 @@
+"""--shard model with --compress qsgd: the reduce-scatter of `fully_shard`, in a few bits an element."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+from zlib import crc32
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hpcdl.compress.codecs import Levels, Noise
+from hpcdl.compress.quantise import QSGD
+from hpcdl.compress.wire import Wire
+from hpcdl.train.layouts.sharded_model.narrow import CustomReduceScatter
+
+
+class QuantisedReduceScatter(CustomReduceScatter):
+    """For `set_custom_reduce_scatter`. A rank sends each shard to its owner, which adds them up in the order of ranks.
+
+    The rounding is unbiased, so nothing is kept from one call to the next. A rank's own shard is not rounded.
+    """
+
+    def __init__(self, wire: Wire, method: QSGD) -> None:
+        self._wire, self._method = wire, method
+        self.begin_step(0)
+
+    def begin_step(self, step: int) -> None:
+        """Take random numbers that follow from the step, so that a resumed run has the same."""
+        self._noise = Noise(crc32(f"{self._method.seed} {step}".encode()))
+
+    def __call__(
+        self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
+    ) -> None:
+        """Put an estimate of this rank's shard of the sum or mean into the output (a collective call)."""
+        assert op in (dist.ReduceOp.SUM, dist.ReduceOp.AVG) and not async_op
+        wire, bucket, n = self._wire, self._method.sum.codec.block, len(output_tensor)
+        self._noise.begin(wire.rank, input_tensor.device)
+        codec, gap = Levels(self._method.bits, bucket, self._noise), -n % bucket
+        shards = input_tensor.view(wire.size, n)
+        real = torch.full((1, (n + gap) // bucket), float(bucket), device=shards.device)
+        real[0, -1] -= gap
+        padded = (torch.nn.functional.pad(each[None].float(), (0, gap)) for each in shards)
+        total = torch.zeros(n, dtype=torch.promote_types(shards.dtype, torch.float32), device=shards.device)
+        with closing(wire):  # its buffers for all blocks would add up to a part of the whole gradient
+            for rank, payload in enumerate(wire.swap("gradients", torch.cat([codec.encode(x, real) for x in padded]))):
+                total += shards[rank] if rank == wire.rank else codec.decode(payload[None], n + gap)[0, :n]
+        output_tensor.copy_(total.div_(wire.size) if op == dist.ReduceOp.AVG else total)

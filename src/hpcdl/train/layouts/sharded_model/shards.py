@@ -1,0 +1,106 @@
+"""The tensors of a model under `fully_shard`: from rank 0 at the start, to it for the output, and in checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from hpcdl.arrays.device import HOST
+from hpcdl.arrays.torch import lent
+from hpcdl.comm.waits import waiting, watched
+from hpcdl.torch.checkpoint.lazy import allocated, mapped
+from hpcdl.torch.objects import as_bytes
+from hpcdl.train.layouts.pipeline.state import as_shard, read_part
+from hpcdl.train.layouts.sharded_model.building import on_disk
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+MESSAGE_BYTES = 16 << 20
+
+
+def local(tensor: Tensor) -> Tensor:
+    """Return this rank's rows of a sharded tensor, or all of an ordinary one; a view outside autograd."""
+    with torch.no_grad():
+        return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
+
+
+def scatter(whole: Tensor | None, sharded: Tensor, wire: MPI.Intracomm) -> None:
+    """Send the other ranks their rows of rank 0's tensor (a collective call)."""
+    if whole is None:
+        _receive(local(sharded), 0, wire)
+    else:
+        for rank, rows in [*enumerate(whole.chunk(wire.size))][1:]:
+            _send(rows, rank, wire)
+
+
+def gathered(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None) -> Iterator[tuple[str, Any]]:
+    """Yield whole tensors on rank 0, one at a time. All ranks must run it to its end.
+
+    With a `folder` they lie in temporary files there, for a writer that needs all of them at once.
+    """
+    names: dict[int, list[str]] = {}
+    for name, value in state.items():
+        names.setdefault(id(value), []).append(name)  # tied weights stay one tensor
+    wire = watched(comm).Dup()
+    for tied in names.values():
+        whole = value = state[tied[0]]
+        if isinstance(value, DTensor) and wire.rank:
+            _send(local(value), 0, wire)
+        elif isinstance(value, DTensor):
+            whole = on_disk(value, folder) if folder else torch.empty(value.shape, dtype=value.dtype, device=HOST.name)
+            own, *others = whole.chunk(wire.size)
+            own.copy_(local(value))
+            for rank, rows in enumerate(others, 1):
+                _receive(rows, rank, wire)
+        if wire.rank == 0:
+            yield from ((name, whole.detach() if isinstance(whole, nn.Parameter) else whole) for name in tied)
+    wire.Free()
+
+
+def _parts(rows: Tensor) -> Iterator[Tensor]:
+    for start in range(0, rows.nbytes, MESSAGE_BYTES):
+        yield as_bytes(rows)[start : start + MESSAGE_BYTES]
+
+
+def _send(rows: Tensor, rank: int, wire: MPI.Intracomm) -> None:
+    for part in _parts(rows):
+        with waiting(wire, "Ssend", collective=False):
+            wire.Ssend(lent(part.to(HOST.name)), rank)  # synchronous, so that nothing piles up at the receiver
+
+
+def _receive(rows: Tensor, rank: int, wire: MPI.Intracomm) -> None:
+    for part in _parts(rows):
+        arrived = part if part.is_cpu else torch.empty_like(part, device=HOST.name)
+        with waiting(wire, "Recv", collective=False):
+            wire.Recv(lent(arrived), rank)
+        part.copy_(arrived)
+
+
+class SavedModel(nn.Module):
+    """The model as a checkpoint saves and loads it: by shard, in the layout of the unsharded one."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self._modules, self._parameters, self._buffers = model._modules, model._parameters, model._buffers
+        vars(self)["state_dict"] = model.state_dict
+
+    def sharded_state_dict(self) -> dict[str, Any]:
+        """Return this rank's rows."""
+        shards: dict[str, Any] = mapped(self.state_dict(), as_shard)
+        return shards
+
+    def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
+        """Have this rank's rows filled."""
+        for name, value in self.state_dict().items():
+            path, _, last = name.rpartition(".")
+            if last == "_extra_state":
+                owner = self.get_submodule(path) if path else vars(self)["state_dict"].__self__
+                owner.set_extra_state(allocated(state[name]))
+            else:
+                read_part(state[name], value)

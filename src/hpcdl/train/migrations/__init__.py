@@ -1,0 +1,1 @@
+"""Checkpoints and tasks of earlier releases, in terms of today's."""

@@ -1,0 +1,158 @@
+"""The trainer's state as release b8bc976 wrote it, in terms of today's.
+
+It described the training in the sentences that it printed, and its data by one CRC-32: that of the task's source file,
+XORed with those of the tensors. The patterns and constants here are frozen copies of that release's.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Iterator
+from dataclasses import fields
+from itertools import combinations, islice
+from pathlib import Path
+from typing import Any
+
+from hpcdl.torch.checkpoint.migrations import type_from_class_name
+from hpcdl.torch.checkpoint.states import CheckpointError
+from hpcdl.train.config.recipe import Recipe
+from hpcdl.train.config.values import plain
+from hpcdl.train.task.definition import Samples, Task
+
+SOURCES = {"digits": 0x70776D89, "text": 0x73935101, "cnn": 0x255BE6B9, "gpt": 0x687FC2F6}
+"""The CRC-32 of each task file of that release."""
+MODES = {
+    "Synchronous": "sync",
+    "SameResult": "same-result",
+    "ParameterServer": "parameter-server",
+    "BackupWorkers": "backup-workers",
+    "Elastic": "elastic",
+    "Pairs": "gossip",
+    "Local": "local",
+    "Federated": "federated",
+    "Pipelined": "pipeline",
+}
+RENAMED = {"a global batch of": "batch_size", "micro-batches of": "micro_batch", "bucket cap": "bucket_cap_mb"}
+PROGRESS = ("ranks", "epochs", "skipped", "sums", "common", "samples")
+"""The keys that were no settings."""
+DATA = re.compile(r"(\d+) training and (\d+) test samples, checksum (\w{8})")
+SCHEDULE = re.compile(r".*?, lr (\S+), momentum ([^ ,]+)(.*) for (\d+) epochs")
+COMPRESSION = re.compile(r"compressed by (\S*) (flat|by_node)(?: \((.*)\))?")
+CLIENTS = re.compile(r"(\d+) clients of .* \(skew (.*)\), (\d+%) of them a round, local epochs (\d+), (\d+%) drop out")
+MOST_VERSIONS, MOST_BYTES = 50_000, 1 << 30
+"""Limits on the earlier versions of a task's file that are tried. The odds of a false match are 1 in 85,000."""
+
+
+def migrated(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, Any]:
+    """Return the state for this trainer. What the release did not record is taken to be as the trainer has it."""
+    ours = trainer.settings
+    # The settings of a user's own mode pass through as they are.
+    run = {RENAMED.get(name, name): value for name, value in saved.items() if name not in PROGRESS}
+    state = {"run": run, **{name: saved[name] for name in PROGRESS if name in saved}}
+    if "samples" in saved:  # servers recorded nothing else
+        state |= {"ranks": 0, "skipped": 0, "sums": {}, "common": {"samples": state.pop("samples")}}
+    if not {"mode", "optimizer", "seed", "data", "schedule", "batch_size"} <= run.keys():
+        return state | {"run": saved | run}  # that mode has replaced the trainer's settings with its own
+    run["mode"] = _mode(run["mode"], trainer)
+    run["optimizer"] = type_from_class_name(run["optimizer"], trainer.learner.optimizer)
+    if run["mode"] == ours["mode"] and run["seed"] == ours["seed"]:  # else that is the difference to report
+        run["data"] = _data(run["data"], path, trainer.task, ours["data"])
+    else:
+        run["data"] = ours["data"]
+    run |= _schedule(run["schedule"], run["batch_size"], ours)
+    if found := COMPRESSION.fullmatch(str(run.get("compression"))):
+        run["compression"] = _compression(found[1], found[2], found[3], ours.get("compression"))
+    if found := CLIENTS.fullmatch(str(run.get("clients"))):
+        run |= {"clients": int(found[1]), "skew": found[2], "local_epochs": int(found[4])}
+        for name, percent in (("fraction", found[3]), ("drop_out", found[5])):
+            run[name] = ours[name] if name in ours and f"{ours[name]:.0%}" == percent else int(percent[:-1]) / 100
+    return state
+
+
+def _mode(name: str, trainer: Any) -> str:
+    kind = getattr(trainer.strategy, "facade", type(trainer.strategy))
+    if name == kind.__name__ or (name not in MODES and not kind.__module__.startswith("hpcdl.")):
+        return str(trainer.settings["mode"])  # also a user's class that has been renamed
+    return MODES.get(name, name)
+
+
+def _schedule(sentence: str, batch: int, ours: dict[str, Any]) -> dict[str, Any]:
+    found = SCHEDULE.fullmatch(sentence)
+    if not found:  # "constant", or the bare name that servers recorded
+        return {"warmup_epochs": 0.0}
+    said = re.findall(r", ([a-z ]+) (\(.*?\)|\[.*?\]|[^,]+)", found[3])
+    known = {each.name for each in fields(Recipe)}
+    given = {key: plain(value) for name, value in said if (key := name.replace(" ", "_")) in known}
+    recipe = Recipe(epochs=int(found[4]), optimizer="lars" if "exclude_lr" in given else None, **given)
+    # The sentence has six digits of the rate and the momentum.
+    lr, momentum = float(found[1]), float(found[2])
+    if "lr" in ours and f"{(exact := ours['lr'] * recipe.scale(batch)):g}" == found[1]:
+        lr = exact
+    if "momentum" in ours and f"{ours['momentum']:g}" == found[2]:
+        momentum = ours["momentum"]
+    return recipe.described(lr, momentum, batch)
+
+
+def _compression(method: str, exchange: str, said: str | None, ours: dict[str, Any] | None) -> dict[str, Any]:
+    from hpcdl.compress.catalogue import defaults
+
+    # Only the options that were given, in any order.
+    options = {name: plain(value) for name, value in re.findall(r"(\w+) (\(.*?\)|[^,]+)", said or "")}
+    made_by_name = options or (ours and ours["options"])
+    return {"method": method, "exchange": exchange, "options": defaults(method) | options if made_by_name else {}}
+
+
+def _data(sentence: str, path: Path, task: Task, ours: dict[str, Any]) -> Any:
+    """Return our description of the data if the saved one is of the same; raise CheckpointError if that is unknown."""
+    found = DATA.fullmatch(str(sentence))
+    if not found:  # a user's own mode has described them
+        return sentence
+    counts = {"train": int(found[1]), "test": int(found[2])}
+    if counts != {"train": task.train.length, "test": _whole_length(task.test)}:
+        return counts
+    tested = task.test.checksum if task.test else 0
+    # If the data are the same, this is the CRC of the task's file as it was then.
+    source = int(found[3], 16) ^ task.train.checksum ^ tested
+    if source == task.checksum:
+        return ours
+    if task.path is None:
+        return counts | {"checksum": found[3]}
+    if source in SOURCES.values() or not (task.train.checksum or tested):  # only tensors had a checksum
+        return ours
+    if task.is_built_in:
+        return counts | {"checksum": found[3]}
+    text, override = task.path.read_bytes(), f"# same data: {source:08x}"
+    tried = islice(_earlier_versions(text), min(MOST_VERSIONS, MOST_BYTES // len(text)))
+    if override.encode() in text or source in map(zlib.crc32, tried):
+        return ours
+    raise CheckpointError(
+        f"{path} is of a run with other data, or {task.path} has been edited since: its format has one checksum "
+        f"for both. If the data are the same, add the line '{override}' to that file"
+    )
+
+
+def _whole_length(samples: Samples | None) -> int | None:
+    return samples.without_batching().length if samples else 0
+
+
+def _earlier_versions(text: bytes) -> Iterator[bytes]:
+    """Yield what a file may have been before an editor saved it anew, or comments or a block of lines were added."""
+    unix = text.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n")
+    yield from (unix, unix.replace(b"\n", b"\r\n"))
+    lines = text.splitlines(keepends=True)
+    for end in range(len(lines)):
+        yield from (head := b"".join(lines[:end]), head.rstrip(b"\r\n"))
+    comments = [found.span() for found in re.finditer(rb"(?m)^[ \t]*#.*\n?|[ \t]+#[^\r\n]*", text)]
+    yield _without(text, comments)
+    for count in (1, 2):
+        yield from (_without(text, list(some)) for some in combinations(comments, count))
+    for length in range(1, len(lines)):
+        yield from (b"".join(lines[:start] + lines[start + length :]) for start in range(len(lines) - length))
+    for count in range(3, len(comments)):
+        yield from (_without(text, list(some)) for some in combinations(comments, count))
+
+
+def _without(text: bytes, spans: list[tuple[int, int]]) -> bytes:
+    edges = [0, *(edge for span in spans for edge in span), len(text)]
+    return b"".join(text[start:end] for start, end in zip(edges[::2], edges[1::2], strict=True))

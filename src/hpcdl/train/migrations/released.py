@@ -1,0 +1,82 @@
+"""A run that release b8bc976 has started reads its task as that release did, up to its end.
+
+That release took only the dataset and the collator of a DataLoader, never called `scheduler()`, and adjusted the
+momentum of a task's optimiser in two modes. The position in an epoch and the length of a schedule depend on all that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from hpcdl.comm.waits import watched
+from hpcdl.logs import logger
+from hpcdl.torch.checkpoint.files import rank_file
+from hpcdl.torch.checkpoint.folder import candidates
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.config import TrainConfig
+    from hpcdl.train.task.definition import Task
+
+T = TypeVar("T")
+
+
+def is_released(saved: Any) -> bool:
+    """Return whether the trainer's state in a checkpoint is of a run that the release has started."""
+    if not isinstance(saved, dict):
+        return False
+    return bool(saved.get("released") if "format" in saved else "epochs" in saved and "accumulation" not in saved)
+
+
+def resumes_released(config: TrainConfig, comm: MPI.Intracomm) -> bool:
+    """Return whether the configuration resumes such a run (a collective call). No tensor is read."""
+    return bool(of_resumed_run(config, comm, is_released))
+
+
+def of_resumed_run(config: TrainConfig, comm: MPI.Intracomm, ask: Callable[[dict[str, Any]], T]) -> T | None:
+    """Return what `ask` finds in the trainer's state that is to be resumed; None without one (a collective call)."""
+    if not config.resume or config.checkpoint is None:
+        return None
+    saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
+    found: T | None = watched(comm).bcast(ask(saved) if isinstance(saved, dict) else None)
+    return found
+
+
+def _newest_state(folder: Path) -> Any:
+    # The resume itself reports whatever cannot be read.
+    with suppress(OSError):
+        for path in candidates(folder):
+            with suppress(Exception):
+                return torch.load(path / rank_file(0), map_location="cpu", weights_only=True, mmap=True)["sampler"]
+    return None
+
+
+def as_released(task: Task) -> Task:
+    """Return the task as the release read it."""
+    if task.is_released:
+        return task
+    return replace(task, train=task.train.without_batching(), scheduler=None, is_released=True)
+
+
+def continued(task: Task) -> Task:
+    """Return the task as the release read it, and name what that leaves unused."""
+    samples = task.train
+    unused = {
+        "the DataLoader's batch_size": samples.batch_size,
+        "the DataLoader's sampler": samples.sampler,
+        "the DataLoader's drop_last": samples.drop_last,
+        "scheduler()": task.scheduler,
+    }
+    if names := [name for name, value in unused.items() if value]:
+        logger.warning(
+            "an earlier release started this run without %s, and it continues so; a new run uses what the task says",
+            " and ".join(names),
+        )
+    return as_released(task)

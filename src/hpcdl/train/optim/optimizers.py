@@ -1,0 +1,135 @@
+"""Builds the optimiser that a recipe or a task asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from inspect import signature
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.optimizer import Optimizer
+
+from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.torch.optim.decay import decay_groups, one_dimensional
+from hpcdl.torch.optim.lars import LARS
+from hpcdl.torch.optim.light import light
+from hpcdl.train.config.fields import ConfigError
+from hpcdl.train.config.recipe import Recipe
+
+KINDS: dict[str, tuple[Any, float, dict[str, Any]]] = {
+    "sgd": (torch.optim.SGD, 0.05, {"momentum": 0.9}),
+    "adam": (torch.optim.AdamW, 0.001, {}),
+    "rmsprop": (torch.optim.RMSprop, 0.001, {}),
+    "adagrad": (torch.optim.Adagrad, 0.01, {}),
+    "lars": (LARS, 4.0, {}),
+}
+"""The optimisers by name, each with its default learning rate and other arguments."""
+LISTS = ("params", "param_names")
+"""The entries of a group that have an item for each parameter."""
+
+
+def make_optimizer(recipe: Recipe, module: nn.Module, batch: int, own: Callable[..., Optimizer] | None) -> Optimizer:
+    """Return the task's optimiser with the recipe's settings, or the one that the recipe names."""
+    scale = recipe.scale(batch)
+    if own and recipe.optimizer is None:
+        made = _call(own, module)
+        if recipe.weight_decay is not None:
+            _set_weight_decay(made, recipe.weight_decay)
+        _set_lr(made, recipe.lr, scale)
+    else:
+        kind, lr, more = KINDS[recipe.optimizer or "adam"]
+        more = more | ({"exclude_lr": recipe.exclude_lr} if kind is LARS else {})
+        made = light(kind)(decay_groups(module, recipe.weight_decay or 0.0), lr=(recipe.lr or lr) * scale, **more)
+    if recipe.momentum is not None:
+        _set_momentum(made, recipe.momentum)
+    return made
+
+
+def hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """Return a copy of each parameter group without its parameters."""
+    groups = optimizer.param_groups
+    return [{name: _copy(each) for name, each in group.items() if name not in LISTS} for group in groups]
+
+
+def newly_chosen(groups: list[dict[str, Any]], before: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+    """Return the hyperparameters of each group that differ from those `before`; all if those are unknown."""
+    if before is None or len(before) != len(groups):
+        return groups
+    return [
+        {name: value for name, value in group.items() if name not in old or not _same(value, old[name])}
+        for group, old in zip(groups, before, strict=True)
+    ]
+
+
+def _copy(value: Any) -> Any:
+    return (
+        value.detach().clone()
+        if isinstance(value, torch.Tensor)
+        else copy(value)
+        if isinstance(value, list | dict)
+        else value
+    )
+
+
+def _same(one: Any, other: Any) -> bool:
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        return len(one) == len(other) and all(map(_same, one, other))
+    if hasattr(one, "tolist") or hasattr(other, "tolist"):
+        return _same(*(each.tolist() if hasattr(each, "tolist") else each for each in (one, other)))
+    return bool(one == other)
+
+
+def _call(own: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
+    """Call a task's optimizer() with the parameters, and with their names if it calls its argument so."""
+    inner = module.module if isinstance(module, DistributedDataParallel) else module
+    wants_names = next(iter(signature(own).parameters), None) == "named_parameters"
+    made: object = own([*inner.named_parameters()] if wants_names else inner.parameters())
+    if not isinstance(made, Optimizer):
+        raise ConfigError(f"the task's optimizer() must return a torch optimiser, got a {type(made).__name__}")
+    return made
+
+
+def _set_weight_decay(optimizer: Optimizer, weight_decay: float) -> None:
+    """Split each parameter group into the weights, which decay, and the one-dimensional parameters, which do not."""
+    groups = []
+    for group in optimizer.param_groups:
+        if "weight_decay" not in group:
+            raise ConfigError(f"--weight-decay cannot be combined with {type(optimizer).__name__}, which has none")
+        for is_vector, decay in ((False, weight_decay), (True, 0.0)):
+            keep = [
+                at
+                for at, each in enumerate(group["params"])
+                if each.requires_grad and one_dimensional(each) == is_vector
+            ]
+            lists = {key: [group[key][at] for at in keep] for key in LISTS if key in group}
+            groups.append(group | lists | {"weight_decay": decay})
+        for each in group["params"]:
+            if not each.requires_grad:
+                optimizer.state.pop(each, None)  # Adagrad makes its state at once
+    optimizer.param_groups[:] = groups
+
+
+def _set_lr(optimizer: Optimizer, lr: float | None, scale: float) -> None:
+    """Give the first group this learning rate, and keep the ratios between the groups."""
+    if lr is None and scale == 1:
+        return
+    if not (first := optimizer.param_groups[0].get("lr")):
+        raise ConfigError(
+            f"{'--lr' if lr else '--base-batch'} scales the learning rates of the task's optimiser, so that of its "
+            f"first parameter group must be above 0, got {first}"
+        )
+    scale *= lr / first if lr else 1.0
+    for group in optimizer.param_groups:
+        group["lr"] = group["lr"] * scale  # not in place: groups may share a tensor
+
+
+def _set_momentum(optimizer: Optimizer, momentum: float) -> None:
+    for group in optimizer.param_groups:
+        if "betas" in group:
+            group["betas"] = (momentum, *group["betas"][1:])
+        elif "momentum" in group:
+            group["momentum"] = momentum
+        elif momentum:
+            raise ConfigError(f"--momentum cannot be combined with {type(optimizer).__name__}, which has none")

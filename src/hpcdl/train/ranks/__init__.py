@@ -1,0 +1,1 @@
+"""The ranks of a run: their groups, devices and random streams."""

@@ -1,0 +1,323 @@
+"""A task: the model, the data, the loss and the metrics, and the file that defines them."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from inspect import Parameter, signature
+from pathlib import Path
+from traceback import extract_tb
+from types import ModuleType
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpcdl.data import DataError
+from hpcdl.logs import logger
+from hpcdl.train.config.fields import ConfigError
+from hpcdl.train.data.fingerprint import source_of
+from hpcdl.train.data.order import Indices
+from hpcdl.train.data.samples import Samples as Samples
+from hpcdl.train.task.functions import OPTIONAL, is_helper, unused_lookalikes
+from hpcdl.train.task.loss import Loss, predictions
+from hpcdl.train.task.loss import accuracy as accuracy
+from hpcdl.train.task.loss import cross_entropy as cross_entropy
+from hpcdl.train.task.options import bind, check_names, task_options
+
+Numbers: TypeAlias = Indices
+Optimizing: TypeAlias = Callable[[Any], torch.optim.Optimizer]
+Measuring: TypeAlias = Callable[[Any, Any], Mapping[str, Any]]
+Scheduling: TypeAlias = Callable[[torch.optim.Optimizer, int | None, int | None], Any]
+
+FUNCTIONS = ("model", "data", "loss", "measure", "optimizer", "scheduler", "predict", "metrics", "save")
+"""The functions of a task file; the first two are required."""
+BUILT_IN = Path(__file__).resolve().parents[2] / "tasks"
+BATCH_SIZE = 128
+"""The global batch size if neither the run nor the task's DataLoader sets one."""
+TEST_SPLITS = ("validation", "val", "test")
+
+
+@dataclass(frozen=True)
+class Task:
+    """A model with its data and loss. `train` and `test` may be given in any form that `Samples` takes."""
+
+    name: str
+    make: Callable[[], nn.Module]
+    """Builds the model."""
+    train: Samples
+    test: Samples | None = None
+    loss: Callable[[Any, Any], Any] = cross_entropy
+    """Of a model and a batch: the mean loss, or (sum, count of valid targets)."""
+    measure: Measuring = accuracy
+    """Of a model and a test batch: metrics by name, each a mean or (sum, count); "loss" may be one of them."""
+    optimizer: Optimizing | None = None
+    """Builds the optimiser from the parameters."""
+    epochs: int = 5
+    """The default number of epochs."""
+    checksum: int = 0
+    """Of the task file. A checkpoint holds it only if the task has no `path`."""
+    path: Path | None = None
+    """The file that it was read from."""
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """The arguments of that file's data, model and loss, given or default, as far as they are numbers or strings."""
+    scheduler: Scheduling | None = None
+    """Of the optimiser, the total steps and the steps per epoch (None if unknown): a scheduler that counts steps."""
+    predict: Callable[[Any, Any], Any] = predictions
+    """Of a model and a test batch: what `metrics` gets, such as (predictions, targets)."""
+    metrics: Callable[..., Any] | None = None
+    """Of all test predictions: metrics by name. Or without arguments: objects with `update` and `compute`, by name."""
+    save: Callable[[Path], object] | None = None
+    """Writes what belongs beside the trained model, such as a tokenizer, into a directory."""
+    is_released: bool = False
+    """Whether it is read as release b8bc976 did, to continue one of its runs. See `hpcdl.train.migrations.released`."""
+
+    def __post_init__(self) -> None:
+        for name in ("train", "test"):
+            given = getattr(self, name)
+            if not isinstance(given, Samples) and (given is not None or name == "train"):
+                object.__setattr__(self, name, Samples(given))
+
+    def batch_size(self, given: int | None = None) -> int:
+        """Return the global batch size: the given one, else the DataLoader's, else 128."""
+        return given or self.train.batch_size or BATCH_SIZE
+
+    def mean_loss(self, model: Any, numbers: Numbers) -> Tensor:
+        """Return the mean loss of the training samples with these indices.
+
+        Without any it is that of two samples, which must get no weight: other ranks may wait for this backward pass.
+        """
+        # Two, as batch norm refuses a single one.
+        batch = self.train(numbers if len(numbers) else np.resize(self.train.indices, 2))
+        return Loss(self.loss).mean(model, batch)[0]
+
+    @property
+    def schedules_by_length(self) -> bool:
+        """Whether it has a scheduler that may depend on the length of the run."""
+        if isinstance(self.scheduler, partial) and self.scheduler.func is _schedule:
+            return bool({"total_steps", "epochs"} & {*signature(self.scheduler.args[0]).parameters})
+        return self.scheduler is not None
+
+    @property
+    def counts(self) -> str:
+        """The sizes of the data and a checksum, which must be the same on all ranks."""
+        checksum = self.checksum ^ self.train.checksum ^ (self.test.checksum if self.test else 0)
+        train, test = (
+            "no" if not each else "streamed" if each.is_stream else len(each) for each in (self.train, self.test)
+        )
+        return f"{train} training and {test} test samples, checksum {checksum:08x}"
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether it was read from one of the files in `hpcdl.tasks`, or from one that only imports their functions."""
+        return self.path is not None and self.path.parent == BUILT_IN
+
+    @cached_property
+    def described(self) -> dict[str, Any]:
+        """The settings by which a checkpoint recognises the task: its data and options, not its source text."""
+        parts = {"train": self.train, "test": self.test}
+        # The length of a stream may be that of one rank's shard.
+        data: dict[str, Any] = {
+            name: 0 if not each else "streamed" if each.is_stream else len(each) for name, each in parts.items()
+        }
+        data |= {f"{name}_crc32": each.fingerprint for name, each in parts.items() if each}
+        if self.path is None:
+            data["checksum"] = self.checksum or None
+        elif None in data.values():
+            data["source"] = source_of(self.options.get("data"))
+        options = {name: each for name, each in self.options.items() if name not in ("data", "device")}
+        return {"data": data, "task_options": options}
+
+
+def load_functions(path: str | Path) -> dict[str, Any]:
+    """Run a task file, and return its task functions and its EPOCHS by name. Raise DataError if it is no task file."""
+    path = str(path)
+    with told(path):
+        source = Path(path).read_bytes()
+        if source.startswith((b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff")):
+            raise DataError(f"{path} is saved as UTF-16 or UTF-32, which Python cannot run: save it as UTF-8")
+        # A module that stays registered, so that workers can pickle instances of its classes.
+        module = ModuleType(f"hpcdl_task_{zlib.crc32(source):08x}")
+        module.__file__, sys.modules[module.__name__] = path, module
+        with _siblings_first(path):
+            exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+    found = vars(module)
+    if missing := [name for name in FUNCTIONS[:2] if not callable(found.get(name))]:
+        raise DataError(f"{path} has no function {' and no '.join(missing)}: a task has model and data")
+    functions = {name: found[name] for name in FUNCTIONS if callable(found.get(name))}
+    if isinstance(built := functions["model"], nn.Module):
+        functions["model"] = lambda: built
+    for name, meant in unused_lookalikes(found, functions):
+        logger.info("%s() in %s is not called: hpcdl looks for %s()", name, path, meant)
+    for name in OPTIONAL:
+        if name in functions and is_helper(name, functions):
+            logger.info(
+                "%s() in %s is taken for a helper, by its arguments or its callers: hpcdl does not call it", name, path
+            )
+            del functions[name]
+    return functions | ({"EPOCHS": found["EPOCHS"]} if "EPOCHS" in found else {})
+
+
+def read(
+    path: str | Path,
+    options: Mapping[str, Any] | None = None,
+    *,
+    device: str | None = None,
+    functions: Mapping[str, Any] | None = None,
+) -> Task:
+    """Return the task that a file defines, and load its data. Raise DataError, with the line, if that fails.
+
+    The file has `model()` and `data()`, and may have `loss`, `measure`, `optimizer`, `scheduler`, `predict`, `metrics`
+    and `save`. `options` sets their arguments that have defaults; one named `device` is given `device`. `functions` is
+    what `load_functions` returned, if the file has been run already.
+    """
+    path, options = str(path), options or {}
+    found = dict(functions or load_functions(path))
+    epochs = found.pop("EPOCHS", Task.epochs)
+    if isinstance(epochs, bool) or not isinstance(epochs, int | float | np.integer) or epochs < 0 or epochs % 1:
+        raise DataError(f"{path}: EPOCHS must be an integer, got {epochs!r}")
+    known = task_options(found)
+    if "device" in options.keys() - known.keys():
+        raise DataError(f"--device must be cpu, cuda, cuda:N or auto, got {options['device']!r}")
+    devices = {name: {"device": device} if device and _takes_device(each) else {} for name, each in found.items()}
+    try:
+        check_names(known, options, path)
+    except ConfigError as error:
+        raise DataError(str(error)) from None
+    own = {name: bind(name, function, {**devices[name], **options}) for name, function in found.items()}
+    with told(path), _siblings_first(path):
+        parts = _splits(own["data"]())
+        train, test = (
+            each if each is None else Samples(each if "loss" in own else _as_tensors(each)) for each in parts
+        )
+        checksum = zlib.crc32(Path(path).read_bytes())
+    if train is None:
+        raise DataError(f"{path}: data() must return training samples first, got None")
+    if test is None and (unused := [f"{name}()" for name in ("measure", "metrics") if name in own]):
+        logger.info("%s will not be called: data() returns no test set", " and ".join(unused))
+
+    values: dict[str, Any] = {}
+    for function in filter(None, map(own.get, ("loss", "model", "data"))):
+        values |= {name: each.default for name, each in signature(function).parameters.items()}
+    more: dict[str, Any] = {
+        name: own[name] for name in ("loss", "optimizer", "predict", "metrics", "save") if name in own
+    }
+    if "loss" in own or "measure" in own:
+        more["measure"] = partial(_with_loss, own.get("loss"), own.get("measure"))
+    if "scheduler" in own:
+        more["scheduler"] = partial(_schedule, own["scheduler"])
+    more |= {"epochs": int(epochs), "checksum": checksum, "path": _home(path, found)}
+    more["options"] = {name: each for name, each in values.items() if _is_plain(each)}
+    return Task(Path(path).stem, _siblings_first(path)(own["model"]), train, test, **more)
+
+
+def _home(path: str, functions: Mapping[str, Any]) -> Path:
+    """Return the file that defines the task: a built-in task's own if all functions are imported from it."""
+    built_in = f"hpcdl.tasks.{Path(path).stem}"
+    is_alias = all(getattr(each, "__module__", None) == built_in for each in functions.values())
+    return BUILT_IN / Path(path).name if is_alias else Path(path).resolve()
+
+
+@contextmanager
+def _siblings_first(path: str) -> Iterator[None]:
+    """Inside, modules beside the file are imported first, as under python. Afterwards they can still be imported."""
+    folder = Path(path).resolve().parent
+    if folder == BUILT_IN:
+        yield
+        return
+    sys.path.insert(0, str(folder))
+    try:
+        yield
+    finally:
+        sys.path.remove(str(folder))
+        if str(folder) not in sys.path:
+            sys.path.append(str(folder))
+
+
+def _splits(returned: Any) -> tuple[Any, Any]:
+    """Return the training and the test set of what `data()` returned."""
+    if isinstance(returned, Mapping) and "train" in returned:
+        if unknown := returned.keys() - {"train", *TEST_SPLITS}:
+            logger.info("the splits %s of data() are not used", ", ".join(sorted(map(str, unknown))))
+        return returned["train"], next((returned[name] for name in TEST_SPLITS if name in returned), None)
+    if isinstance(returned, list | tuple) and len(returned) in (1, 2):
+        return returned[0], returned[1] if len(returned) == 2 else None
+    if (
+        isinstance(returned, tuple)
+        and len(returned) == 3
+        and not any(isinstance(each, Tensor | np.ndarray) for each in returned)
+    ):
+        logger.info("data() returns three sets: the second is evaluated, and the third is not used")
+        return returned[0], returned[1]
+    is_dataset = hasattr(returned, "__getitem__") or hasattr(returned, "__iter__") or callable(returned)
+    if not is_dataset or isinstance(returned, Sequence):
+        size = f" of {len(returned)}" if isinstance(returned, list | tuple) else ""
+        raise TypeError(f"data() must return the training set and the test set, got a {type(returned).__name__}{size}")
+    return returned, None
+
+
+def _as_tensors(dataset: Any) -> Any:
+    """Have a Hugging Face dataset without a format yield tensors, which the default loss needs."""
+    has_format = getattr(dataset, "format", {"type": None}) if hasattr(dataset, "with_format") else None
+    return dataset.with_format("torch") if has_format and has_format["type"] is None else dataset
+
+
+def _schedule(
+    function: Callable[..., Any], optimizer: Any, total_steps: int | None, steps_per_epoch: int | None
+) -> Any:
+    """Call a task's scheduler() with the step counts that it asks for."""
+    parameters, counts = signature(function).parameters, {}
+    for name, value in (("total_steps", total_steps), ("steps_per_epoch", steps_per_epoch)):
+        if name in parameters and value is not None:
+            counts[name] = value
+        elif name in parameters and parameters[name].default is Parameter.empty:
+            remedy = "pass --max-steps" if name == "total_steps" else "give the stream a __len__"
+            raise DataError(f"scheduler() needs {name}, but the stream's length is unknown: {remedy}")
+    return function(optimizer, **counts)
+
+
+@contextmanager
+def told(path: str) -> Iterator[None]:
+    """What goes wrong in a user's file is a DataError, with the line: all ranks are to hear of it."""
+    try:
+        yield
+    except DataError:
+        raise
+    except Exception as error:
+        lines = [frame.lineno for frame in extract_tb(error.__traceback__) if frame.filename == path]
+        where = f"{path}:{lines[-1]}" if lines else path
+        raise DataError(f"{where}: {type(error).__name__}: {error}") from error
+
+
+def _takes_device(function: Callable[..., Any]) -> bool:
+    """Whether it has an argument `device` whose default is None or a device of torch's."""
+    argument = signature(function).parameters.get("device")
+    if argument is None or argument.default is None:
+        return argument is not None
+    try:
+        torch.device(str(argument.default))
+    except RuntimeError:  # the word means something else in this task
+        return False
+    return True
+
+
+def _is_plain(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return all(map(_is_plain, value))
+    return value is None or type(value) in (bool, int, float, str)
+
+
+def _with_loss(loss: Any, measure: Any, model: Any, batch: Any) -> dict[str, Any]:
+    # A copy, as the loss may take the labels out of a dict.
+    first = copy(batch) if isinstance(batch, Mapping) else batch
+    found = {"loss": loss(model, first)} if loss else accuracy(model, first)
+    more = measure(model, batch) if measure else {}
+    if not isinstance(more, Mapping):
+        raise TypeError(f"measure() must return a dict of metrics, got {type(more).__name__}")
+    return {**found, **more}

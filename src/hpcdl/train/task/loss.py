@@ -1,0 +1,241 @@
+"""A task's loss on micro-batches, weighted so that their gradients add up to that of the global batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from hpcdl.torch.norm import without_own_samples
+from hpcdl.train.task.cross_entropy import CrossEntropies, Mean
+from hpcdl.train.task.labels import IGNORE_INDEX, Labels, usual_labels
+
+if TYPE_CHECKING:
+    from hpcdl.train.data import MicroBatch
+
+COUNT_STEP = 2.0**-20
+"""Counts are rounded to multiples of this, so that their float64 sum is the same in any order."""
+
+
+def cross_entropy(model: Callable[..., Any], batch: Any) -> Tensor:
+    """The default loss: cross-entropy for (inputs, labels), and the model's own `loss` for a dict of its arguments."""
+    if isinstance(batch, Mapping):
+        return _own_loss(model(**batch))
+    inputs, labels = _pair(batch)
+    if labels.is_floating_point():
+        raise TypeError(
+            f"the default loss needs class indices as labels, got {labels.dtype}: convert them with .long(), "
+            "or define loss(model, batch) for regression or soft labels"
+        )
+    scores = _classes_last(_scores(model(inputs)), labels)
+    return nn.functional.cross_entropy(scores.flatten(0, -2), labels.flatten().long())
+
+
+def accuracy(model: Callable[..., Any], batch: Any) -> dict[str, Tensor]:
+    """The default metrics: the default loss, and the fraction of valid labels that are predicted."""
+    output = model(**batch) if isinstance(batch, Mapping) else model(_pair(batch)[0])
+    found = {"loss": cross_entropy(lambda *_, **__: output, batch)}
+    scores, labels = _aligned(output, model, batch)
+    if isinstance(scores, Tensor) and labels is not None and scores.shape[:-1].numel() == labels.numel():
+        right = scores.argmax(-1).flatten() == labels.flatten()
+        found["accuracy"] = right.double().sum() / (labels != IGNORE_INDEX).double().sum()
+    return found
+
+
+def predictions(model: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
+    """The default `predict`: the model's scores and the labels, without padded positions."""
+    if not isinstance(batch, Mapping):
+        inputs, labels = _pair(batch)
+        scores = _classes_last(_scores(model(inputs)), labels)
+    else:
+        scores, labels = _aligned(model(**batch), model, batch)
+        labels = batch["labels"] if labels is None else labels
+    if isinstance(labels, Tensor) and not labels.is_floating_point() and scores.shape[:-1] == labels.shape:
+        valid = labels != IGNORE_INDEX
+        return scores[valid], labels[valid]
+    return scores, labels
+
+
+def _pair(batch: Any) -> tuple[Any, Any]:
+    if not isinstance(batch, list | tuple) or len(batch) != 2:
+        raise TypeError(
+            f"the default loss and predict need batches of (inputs, labels) or dicts, got a {type(batch).__name__}: "
+            "define loss(model, batch), and predict(model, batch) for metrics()"
+        )
+    return batch[0], batch[1]
+
+
+def _scores(output: Any) -> Any:
+    return output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", output)
+
+
+def _classes_last(scores: Any, labels: Any) -> Any:
+    """Return scores with the classes in the last dimension, also if they are in the second, as a convolution's are."""
+    if not isinstance(scores, Tensor) or not isinstance(labels, Tensor) or scores.shape[:-1] == labels.shape:
+        return scores
+    return scores.movedim(1, -1) if (*scores.shape[:1], *scores.shape[2:]) == labels.shape else scores
+
+
+def _aligned(output: Any, model: Any, batch: Any) -> tuple[Any, Tensor | None]:
+    """Return the scores, and the label that each is to predict."""
+    scores, labels = _scores(output), usual_labels(batch, model)
+    if labels is None:
+        return scores, None
+    scores = scores[..., :-1, :] if labels.shifted and scores is not None else scores
+    return _classes_last(scores, labels.of(batch)), labels.of(batch)
+
+
+def _own_loss(output: Any) -> Tensor:
+    loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", output)
+    if not isinstance(loss, Tensor) or loss.numel() != 1:
+        raise TypeError("for dict batches the model must return a `loss`: add labels, or define loss(model, batch)")
+    return loss
+
+
+@dataclass(frozen=True)
+class Loss:
+    """A task's loss function and how its targets are counted; `check_task` finds that out.
+
+    The global number of targets is known only after all forward passes. So each micro-batch is weighted by its share
+    of the number expected, and the summed gradient is then multiplied by `correction`, which is 1 without padding.
+    """
+
+    function: Callable[[Any, Any], Any]
+    labels: Labels | None = None
+    """What is counted if the function returns no count; None counts samples."""
+    returns_count: bool | None = None
+    """Whether the function returns (sum, count); None if that is unknown."""
+    returns_sum: bool = True
+    """False if it returns (mean, count) instead."""
+    targets_per_sample: float = 1.0
+    """As expected; the same on all ranks."""
+    observes: bool = False
+    """Whether the count is what the function's call of torch's cross-entropy divides by."""
+
+    @property
+    def counts_samples(self) -> bool:
+        """Whether the count is always the number of samples."""
+        return self.labels is None and self.returns_count is False and not self.observes
+
+    def count(self, data: Any) -> int | None:
+        """Return a batch's number of valid targets if its labels tell it before the forward pass, else None."""
+        return self.labels.count(data) if self.labels and not self.returns_count else None
+
+    def mean(self, model: Any, data: Any, samples: int = 1) -> tuple[Tensor, float]:
+        """Return a batch's mean loss and its count, which is `samples` if nothing else tells it.
+
+        For a count of 0 the loss and its gradients are 0.
+        """
+        count = self.count(data)  # first, as the function may take the labels out of the batch
+        returned, seen = self.observe(self.function, model, data)
+        mean, found = self.unpack(returned, samples if count is None else count, seen)
+        if not found and getattr(mean, "grad_fn", None) is None and isinstance(model, nn.Module):
+            # The function has returned a constant instead of 0 / 0, but other ranks wait for this backward pass.
+            mean = sum((each.sum() for each in model.parameters() if each.requires_grad), torch.zeros(()))
+        if not isinstance(mean, Tensor) or mean.numel() != 1:
+            got = f"a tensor of shape {tuple(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
+            raise TypeError(f"loss() must return a scalar tensor or (sum, count), got {got}")
+        return mean if found else _zero(mean), found
+
+    def observe(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Mean | None]:
+        """Return what a function returns, and its first cross-entropy if this loss is counted by that."""
+        if not self.observes:
+            return function(*arguments), None
+        with (calls := CrossEntropies()):
+            return function(*arguments), calls.means[0] if calls.means else None
+
+    def unpack(self, returned: Any, count: float, seen: Mean | None = None) -> tuple[Any, float]:
+        """Return the mean and the count of what the function returned; `count` applies if nothing else tells it."""
+        returned = loss_in(returned)
+        if not is_counted(returned):
+            if self.observes:  # without the call, it has skipped a batch without targets or taken another branch
+                count = seen.divisor if seen else count * self.targets_per_sample * bool(returned != 0)
+                count = round(count / COUNT_STEP) * COUNT_STEP
+            return returned, float(count)
+        value, count = returned[0], _number(returned[1])
+        if not 0 <= count < float("inf"):
+            raise ValueError(f"the count in (sum, count) must be finite and not negative, got {count}")
+        return value / count if self.returns_sum and count else value, round(count / COUNT_STEP) * COUNT_STEP
+
+    def weighted(self, model: Any, micro: MicroBatch, global_samples: int) -> tuple[Tensor, float]:
+        """Return what to run backward from for a micro-batch, and its count. A filler changes no buffer."""
+        with ExitStack() as filling:
+            if not micro.samples:
+                filling.enter_context(preserved_buffers(model))
+                if isinstance(model, nn.Module):
+                    filling.enter_context(without_own_samples(model))
+            # A filler is used again, so the function must not take anything out of it.
+            data = dict(micro.data) if not micro.samples and type(micro.data) is dict else micro.data
+            mean, count = self.mean(model, data, micro.samples)
+        if not micro.samples:
+            return _zero(mean) if count else mean, 0.0
+        return mean * (count / (global_samples * self.targets_per_sample)), count
+
+    def correction(self, global_samples: int, global_count: float) -> float:
+        """Return the factor that turns the sum of `weighted` losses, or of their gradients, into the batch's mean."""
+        return global_samples * self.targets_per_sample / global_count if global_count else 1.0
+
+
+def _number(count: Any) -> float:
+    if isinstance(count, Tensor) and (count.numel() != 1 or count.requires_grad):
+        got = "a tensor that requires a gradient" if count.numel() == 1 else f"shape {tuple(count.shape)}"
+    elif hasattr(count, "__float__"):
+        return float(count)
+    else:
+        got = f"a {type(count).__name__}"
+    raise TypeError(
+        f"the count in (sum, count) must be one number, got {got}. "
+        "Return the loss alone, with all its terms added up, and other values from measure()"
+    )
+
+
+def loss_in(returned: Any) -> Any:
+    """Return the `loss` of a dict or a model's output, and anything else as it is."""
+    if isinstance(returned, Mapping):
+        return returned.get("loss", returned)
+    return returned if isinstance(returned, tuple) else getattr(returned, "loss", returned)
+
+
+def is_counted(returned: Any) -> bool:
+    """Whether a loss or a metric is a pair of a value and a count."""
+    return isinstance(returned, tuple | list) and len(returned) == 2
+
+
+def _zero(loss: Tensor) -> Tensor:
+    """Return 0 with the loss's graph, so that backward reaches the same hooks, and gives zeros even from 0 / 0."""
+    seen: set[Any] = set()
+    nodes = [loss.grad_fn]
+    while nodes:
+        node = nodes.pop()
+        # A leaf's node has no successor, and outlives this graph.
+        if node is not None and node not in seen and node.next_functions:
+            seen.add(node)
+            node.register_hook(lambda inputs, _: tuple(None if x is None else torch.zeros_like(x) for x in inputs))
+            nodes += [following for following, _ in node.next_functions]
+    return torch.nan_to_num(loss) * 0
+
+
+@contextmanager
+def preserved_buffers(model: Any) -> Iterator[None]:
+    """Afterwards the model's buffers are what they were, whether they were changed in place or replaced."""
+    modules = model.modules() if isinstance(model, nn.Module) else ()
+    saved = [
+        (module, name, buffer, buffer.detach().clone())
+        for module in modules
+        for name, buffer in module.named_buffers(recurse=False)
+        if not nn.parameter.is_lazy(buffer)
+    ]
+    try:
+        yield
+    finally:
+        for module, name, buffer, values in saved:
+            if getattr(module, name) is not buffer:
+                setattr(module, name, buffer)
+            if buffer.shape != values.shape:
+                buffer.data = values
+            elif 0 not in buffer.stride():  # an expanded tensor cannot be written to
+                buffer.data.copy_(values)  # through .data, as backward would refuse a saved tensor that has changed

@@ -1,0 +1,189 @@
+"""A task's own options: the arguments of its functions, typed by their annotations or else by their defaults."""
+
+from __future__ import annotations
+
+import builtins
+import typing
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from enum import Enum
+from functools import partial
+from inspect import Parameter, signature, unwrap
+from pathlib import Path, PurePath
+from typing import Any, NamedTuple, Optional
+
+from hpcdl.train.config.fields import ConfigError, flag, listed
+from hpcdl.train.config.values import Words, convert, describe, plain, shown
+
+PASSED = {"model": 0, "data": 0, "metrics": 0, "optimizer": 1, "scheduler": 1, "save": 1}
+PASSED |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
+"""How many arguments hpcdl passes by position to each function of a task, and to the class of --mode my.py:Class."""
+SCHEDULER_ARGUMENTS = ("total_steps", "steps_per_epoch")
+REQUIRED = Parameter.empty
+ELSEWHERE = {
+    "learning_rate": "lr",
+    "gradient_accumulation_steps": "micro_batch",
+    "per_device_train_batch_size": "micro_batch",
+    "per_device_eval_batch_size": "eval_batch_size",
+    "bf16": "precision bf16",
+    "fp16": "precision fp16",
+    "max_grad_norm": "clip_norm",
+    "gradient_clip_val": "clip_norm",
+    "warmup_ratio": "warmup_steps",
+    "num_train_epochs": "epochs",
+    "lr_scheduler_type": "schedule",
+    "save_steps": "checkpoint_every",
+    "eval_steps": "eval_every",
+    "logging_steps": "log_every",
+    "metric_for_best_model": "keep_best",
+}
+"""The options of Transformers and Lightning, and ours for the same purpose."""
+
+
+class TaskOption(NamedTuple):
+    """An argument of one or more of a task's functions. `annotation` is the type that its help and errors name."""
+
+    name: str
+    annotation: Any
+    default: Any
+    functions: tuple[str, ...]
+    fallback: Any = None
+    """What is accepted besides where the type was only inferred: `dropout=0` may well be given 0.1."""
+
+    def convert(self, value: Any) -> Any:
+        """Return typed words, or a file's value, in the option's type. Raise ConfigError if that is impossible."""
+        for annotation in filter(None, (self.annotation, self.fallback)):
+            with suppress(ValueError):
+                return convert(value, annotation)
+        if self.is_word(value):
+            return plain(value[0]) if isinstance(value, Words) else value
+        hint = ", whose default gives the type unless it is annotated" if self.fallback else ""
+        raise ConfigError(
+            f"{flag(self.name)} must be {describe(self.annotation)}, got {shown(value)}: it is an argument of the "
+            f"task's {self.functions[0]}(){hint}",
+            self.name,
+        )
+
+    def is_word(self, value: Any) -> bool:
+        """Return whether a name is given where only the default suggests numbers, as in padding=0 or "same"."""
+        word = value[0] if isinstance(value, Words) and len(value) == 1 else value
+        if not (self.fallback and isinstance(word, str) and word.isidentifier()):
+            return False
+        items = self.default if type(self.default) in (list, tuple) else [self.default]
+        if not items or any(type(each) not in (int, float) for each in items):
+            return False
+        with suppress(ValueError):
+            convert(value, self.fallback)
+            return False
+        return True
+
+
+def parameters_of(role: str, function: Callable[..., Any]) -> dict[str, Parameter]:
+    """Return the arguments of a task's function that are options. `role` is its name in the task file."""
+    try:
+        every = [*signature(function).parameters.values()]
+    except (TypeError, ValueError):  # a function of C
+        return {}
+    for base in function.__mro__[1:-1] if isinstance(function, type) else ():  # a class may pass **options on
+        if any(each.kind is each.VAR_KEYWORD for each in every) and "__init__" in vars(base):
+            inherited = signature(vars(base)["__init__"]).parameters.values()
+            names = {each.name for each in every}
+            new = [each for each in inherited if each.default is not each.empty and each.name not in names]
+            every += [each.replace(kind=each.KEYWORD_ONLY) for each in new if each.kind is not each.POSITIONAL_ONLY]
+    return {
+        each.name: each
+        for at, each in enumerate(every)
+        if each.kind is each.KEYWORD_ONLY or (each.kind is each.POSITIONAL_OR_KEYWORD and at >= PASSED.get(role, 0))
+        if not (role == "scheduler" and each.name in SCHEDULER_ARGUMENTS)
+        if not (role == "metrics" and each.default is REQUIRED and each.kind is not each.KEYWORD_ONLY)
+    }
+
+
+def bind(role: str, function: Callable[..., Any], options: Mapping[str, Any]) -> partial[Any]:
+    """Return a task's function with those of the options that it takes."""
+    return partial(function, **{name: options[name] for name in parameters_of(role, function) if name in options})
+
+
+def task_options(functions: Mapping[str, Any]) -> dict[str, TaskOption]:
+    """Return the options of a task's functions by name. Functions that share a name get the same value."""
+    found: dict[str, list[tuple[str, Parameter, Any]]] = {}
+    for role, function in functions.items():
+        if role in PASSED and callable(function):
+            for name, parameter in parameters_of(role, function).items():
+                found.setdefault(name, []).append((role, parameter, _annotation(function, parameter)))
+    return {name: _option(name, uses) for name, uses in found.items()}
+
+
+def check_names(
+    options: Mapping[str, TaskOption], given: Mapping[str, Any], task: str, others: Mapping[str, Any] = {}
+) -> None:
+    """Raise ConfigError for a name that is not an option, or a required option that is missing.
+
+    `others` are the names besides the task's from which a misspelt one is guessed.
+    """
+    if unknown := [name for name in given if name not in options]:
+        spelt = [flag(f"task.{name}" if name in others else name) for name in unknown]
+        close = [] if unknown[0] in others else get_close_matches(unknown[0], [*options, *others], n=1, cutoff=0.75)
+        if (ours := ELSEWHERE.get(unknown[0])) and ours.split()[0] in others:
+            close = [ours]
+        has = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
+        raise ConfigError(
+            f"unrecognised option {listed(spelt, 'and')}: neither hpcdl train nor {task} has it; "
+            f"{f'did you mean {flag(close[0])}?' if close else has}",
+            *unknown,
+        )
+    for name, option in options.items():
+        if option.default is REQUIRED and name not in given:
+            raise ConfigError(f"{task} requires {flag(name)}, an argument of its {option.functions[0]}()", name)
+
+
+def _option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOption:
+    roles, defaults = tuple(role for role, _, _ in uses), [each.default for _, each, _ in uses]
+    default = REQUIRED if any(each is REQUIRED for each in defaults) else defaults[0]
+    for _, parameter, annotation in uses:
+        if annotation is not None:
+            return TaskOption(name, Optional[annotation] if parameter.default is None else annotation, default, roles)  # noqa: UP045
+    example = next((each for each in defaults if each is not None and each is not REQUIRED), None)
+    inferred = _inferred(example)
+    if inferred is str or _is_path(example):
+        return TaskOption(name, inferred | None, default, roles)
+    return TaskOption(name, inferred, default, roles, None if inferred is Any else Optional[_relaxed(example)])  # noqa: UP045
+
+
+def _annotation(function: Callable[..., Any], parameter: Parameter) -> Any:
+    """Return an argument's annotation; None if it has none, or names what the file imports only for type checkers."""
+    annotation = parameter.annotation
+    for _ in range(2):  # a quoted annotation under `from __future__ import annotations` is quoted twice
+        if isinstance(annotation, str):
+            own = getattr(unwrap(function), "__globals__", {})
+            try:
+                annotation = eval(annotation, {**vars(typing), **vars(builtins), "Path": Path, **own})
+            except Exception:
+                return None
+    return None if annotation in (parameter.empty, Any, object) else annotation
+
+
+def _is_path(value: Any) -> bool:
+    return isinstance(value, PurePath)
+
+
+def _inferred(example: Any) -> Any:
+    """Return the type that a default stands for."""
+    if type(example) in (list, tuple, set, frozenset):
+        kinds = {_inferred(each) for each in example}
+        inner = kinds.pop() if len(kinds) == 1 else float if kinds == {int, float} else Any
+        container: Any = type(example)
+        return container[inner, ...] if container is tuple else container[inner]
+    if _is_path(example):
+        return Path
+    return type(example) if type(example) in (bool, int, float, str, dict) or isinstance(example, Enum) else Any
+
+
+def _relaxed(example: Any) -> Any:
+    """Return the other types that code with such a default commonly takes, as in kernel_size=3 or (3, 5)."""
+    if type(example) in (int, float):
+        return float | tuple[int | float, ...]
+    if type(example) in (list, tuple) and all(type(each) in (int, float) for each in example):
+        return list[int | float] if type(example) is list else tuple[int | float, ...]
+    return _inferred(example)

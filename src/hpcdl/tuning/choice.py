@@ -1,0 +1,234 @@
+"""What `auto` takes, and why: what a tuning table has measured as the fastest, else what costs least by the model.
+
+`auto` never takes MPI's own all-reduce: MPI promises equal bits on all ranks, but not from run to run, and its
+non-blocking form could not be posted before all ranks have agreed.
+
+Floor 1. The module is not called choose, since importing it would then hide the function `hpcdl.choose`.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple
+
+from hpcdl.arrays.host import TYPES
+from hpcdl.collectives import COLLECTIVES
+from hpcdl.collectives.catalogue import PAIRWISE, SCANS
+from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
+from hpcdl.tuning.model import (
+    BUILT_IN,
+    CLOSE,
+    FOR_RACKS,
+    KINDS,
+    Links,
+    Shape,
+    candidates,
+    predict,
+    rides,
+    serves,
+    topology_of,
+)
+from hpcdl.tuning.streaming import streamed_choice
+from hpcdl.tuning.table import Rule, Table
+from hpcdl.tuning.units import columns, show_bytes, show_seconds, whole_number
+
+LONGEST_RING = 512
+"""Unless a table says so, `auto` takes no ring of more ranks or nodes: compiling one takes 60 us for each."""
+
+LIKELY = (SWITCH, FatTree(), Dragonfly(), Torus())
+"""The networks that `auto` prepares for if the topology is unknown."""
+PREMIUM = 1.1
+"""For that it accepts up to this factor over the least time on one switch."""
+
+
+def checked_bytes(nbytes: int, collective: str, dtype: str, kind: str) -> int:
+    """Return nbytes as an int. Raise ValueError unless the arguments of `hpcdl.choose` describe a call."""
+    for name, value, known in (
+        ("collective", collective, (*COLLECTIVES, *SCANS, *PAIRWISE)),
+        ("dtype", dtype, TYPES),
+        ("kind", kind, (*KINDS, "mixed")),
+    ):
+        if value not in known:
+            raise ValueError(f"{name} must be one of {', '.join(known)}, got {value!r}")
+    return whole_number("nbytes", nbytes)
+
+
+def choose_for(
+    collective: str,
+    nbytes: int,
+    shape: Shape,
+    dtype: str = "float32",
+    kind: str = "private",
+    table: Table | None = None,
+) -> str:
+    """The name of the algorithm that `auto` takes: for all lengths of the same first 4 bits, so that it is known."""
+    rounded = nbytes >> (few := max(0, nbytes.bit_length() - 4)) << few
+    if rides(collective, nbytes, shape, dtype, kind) and not _ruled(collective, rounded, shape, dtype, kind, table):
+        return "radix"  # every other algorithm needs the same messages for its check, and then its own
+    return _choice(collective, rounded, shape, dtype, kind, table)
+
+
+def _ruled(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str | None:
+    """Return what a rule of the table says, if that can be followed. One for radix holds where calls are short."""
+    tuned = table and table.rule(collective, shape.sizes, dtype, kind)
+    name = tuned.algorithm(nbytes) if tuned else None
+    return name if name and name != "radix" and serves(name, collective, shape, kind) else None
+
+
+@lru_cache(maxsize=4096)
+def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str:
+    if table is None and serves("shared", collective, shape, kind):
+        return "shared"  # measured to be the fastest at every size
+    if collective in PAIRWISE:
+        return "shared" if serves("shared", collective, shape, kind) else "direct"
+    if name := _ruled(collective, nbytes, shape, dtype, kind, table):
+        return name
+    if name := streamed_choice(collective, nbytes, shape, kind):
+        return name
+    if kind == "device" and len(shape.sizes) == 1 and shape.size > 2 and collective in COLLECTIVES:
+        return "direct"  # a node's GPUs have links to each other, of which a ring uses one
+    links = table.links if table else BUILT_IN
+    # Not direct: the model knows nothing of the crowd when all ranks talk to all at once.
+    never = ("direct", "stream", "radix") if collective in SCANS else ("direct", "stream", "chain", "radix")
+    able = [name for name in candidates(collective, shape, kind) if not name.endswith(never)]
+    if topology_of(shape, links) is None:
+        able = [name for name in able if not name.endswith(FOR_RACKS)]
+    if collective == "broadcast":  # where a tree sends no more bytes, as between two nodes, it takes half the rounds
+        able.sort(key=lambda name: not name.endswith("tree"))
+
+    def quickest(names: list[str]) -> str:
+        times = {name: predict(name, collective, nbytes, shape, kind, links) for name in names}
+        if _is_guessing(shape, links):
+            affordable = [name for name in names if times[name] <= PREMIUM * min(times.values())]
+            times = _regrets(affordable, collective, nbytes, shape, kind, links)
+        return next(name for name, time in times.items() if time <= CLOSE * min(times.values()))
+
+    if not _long_ring(name := quickest(able), shape):
+        return name
+    # A ring wins by far only where one node is much smaller than the others. Then by_master comes close to it.
+    able += [name.replace("by_node", "by_master") for name in able if name.startswith("by_node")]
+    return quickest([name for name in able if not _long_ring(name, shape)])
+
+
+def _is_guessing(shape: Shape, links: Links) -> bool:
+    """Return whether the nodes may span several racks of a network that nobody has described."""
+    return links.topology is None and topology_of(shape, links) is not None
+
+
+def _regrets(names: list[str], collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> dict[str, float]:
+    """Return each algorithm's largest ratio to the fastest of them, over the likely networks."""
+    worst = dict.fromkeys(names, 1.0)
+    for topology in LIKELY if len(names) > 1 else ():
+        cabled = links._replace(topology=topology)
+        times = {name: predict(name, collective, nbytes, shape, kind, cabled) for name in names}
+        if least := min(times.values()):
+            worst = {name: max(worst[name], times[name] / least) for name in names}
+    return worst
+
+
+def _long_ring(name: str, shape: Shape) -> bool:
+    return name.endswith("ring") and (shape.size if name == "ring" else len(shape.sizes)) > LONGEST_RING
+
+
+def changes(shape: Shape, kind: str, table: Table | None) -> list[tuple[int, str]]:
+    """From how many bytes on `auto` takes which all-reduce: from 64 B to 1 GiB."""
+    sizes = [first << more for more in range(3, 28) for first in range(8, 16)][: 24 * 8 + 1]
+    taken = [(nbytes, choose_for("allreduce", nbytes, shape, kind=kind, table=table)) for nbytes in sizes]
+    return taken[:1] + [now for before, now in pairwise(taken) if now[1] != before[1]]
+
+
+class Candidate(NamedTuple):
+    """An algorithm with its seconds, predicted and measured."""
+
+    name: str
+    predicted: float | None
+    measured: float | None
+
+
+class Explanation(NamedTuple):
+    """The algorithm that `auto` chooses, the reason, and the candidates' times."""
+
+    question: str
+    chosen: str
+    why: str
+    rows: list[Candidate]
+
+    def __str__(self) -> str:
+        def shown(seconds: float | None) -> str:
+            return "-" if seconds is None else show_seconds(seconds)
+
+        cells = [("  algorithm", "predicted", "measured")]
+        for row in self.rows:
+            mark = "*" if row.name == self.chosen else " "
+            cells.append((f"{mark} {row.name}", shown(row.predicted), shown(row.measured)))
+        return "\n".join([f"{self.question}: {self.chosen}", f"{self.why}.", "", *columns(cells)])
+
+
+def explained(
+    collective: str,
+    nbytes: int,
+    shape: Shape,
+    dtype: str = "float32",
+    kind: str = "private",
+    table: Table | None = None,
+) -> Explanation:
+    """What `choose_for` answers, with its reason and every candidate's time; MPI's own stands beside if measured."""
+    chosen = choose_for(collective, nbytes, shape, dtype, kind, table)
+    links = table.links if table else BUILT_IN
+    tuned = table.rule(collective, shape.sizes, dtype, kind) if table else None
+    rows = []
+    for name in dict.fromkeys((*candidates(collective, shape, kind), chosen)):
+        time = predict(name, collective, nbytes, shape, kind, links)
+        rows.append(Candidate(name, time, tuned.time(name, nbytes) if tuned else None))
+    rows.sort(key=lambda row: (row.measured is None, row.measured or row.predicted))
+    if tuned and "native" in tuned.measured:
+        rows.append(Candidate("native", None, tuned.time("native", nbytes)))
+    question = f"{collective} of {show_bytes(nbytes)} of {dtype} in {kind} arrays, {shape}"
+    streamed = collective not in SCANS and chosen.endswith(("stream", "chain"))
+    why = _reason(
+        chosen,
+        nbytes,
+        table,
+        tuned,
+        is_guessing=_is_guessing(shape, links),
+        streamed=streamed,
+        on_gpus=kind == "device",
+    )
+    if links.topology and len(shape.sizes) > 1:
+        why = f"{why}. The topology is {links.topology}"
+    if kind == "device" and table and shape.sizes in table.ipc:
+        why = f"{why}. {table.ipc[shape.sizes]}"
+    return Explanation(question, chosen, why, rows)
+
+
+def _reason(
+    chosen: str,
+    nbytes: int,
+    table: Table | None,
+    tuned: Rule | None,
+    *,
+    is_guessing: bool,
+    streamed: bool,
+    on_gpus: bool,
+) -> str:
+    how = "it is short, so its data rides on the consistency check" if chosen == "radix" else ""
+    if streamed:
+        how = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
+    how = "it uses the links between all GPUs of the node at once" if chosen == "direct" and on_gpus else how
+    if is_guessing and not how:
+        how = (
+            f"the topology is unknown, so the times are for one switch. Of the algorithms within {PREMIUM - 1:.0%} of "
+            "the fastest there, it loses least on a fat tree, a dragonfly or a torus"
+        )
+    if table is None:
+        return f"There is no tuning table; {how or 'by the built-in costs it takes the least time'}"
+    if not table.made:
+        return how[:1].upper() + how[1:] or "On these links it takes the least time"
+    ruled = tuned.algorithm(nbytes) if tuned else None
+    if tuned is None or ruled is None:
+        return f"{table} has no rule for this; {how or 'by the costs of its links it takes the least time'}"
+    if ruled != chosen:
+        how = how or "by the costs of its links this takes the least time"
+        return f"{table} says {ruled}, which cannot be used here; {how}"
+    return f"{table} says so for {tuned.dtype}"

@@ -1,0 +1,203 @@
+"""What an algorithm costs on a cluster: the one model that `auto`, hpcdl explain and hpcdl simulate go by.
+
+Where no tuning table has measured better, that is. Floor 1.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from hpcdl.arrays.host import HALVES, ITEMSIZES
+from hpcdl.collectives import Cost, Link, Nodes, Topology, find, names, predicted, seconds
+from hpcdl.collectives.algorithms.by_node import numbered
+from hpcdl.collectives.catalogue import FLAT, SCANS
+from hpcdl.collectives.radix import exchanges, radix_cost
+from hpcdl.collectives.timing.topology import SWITCH
+from hpcdl.tuning.short import is_short
+
+KINDS = ("private", "shared", "device")
+"""Where the arrays lie: in each rank's own memory, in memory of `hpcdl.empty`, on GPUs. "mixed" where ranks differ."""
+
+HOST = ("private", "shared")
+
+
+class Shape(NamedTuple):
+    """What a choice must know of a communicator: how many ranks are on each node, and whether these share memory."""
+
+    sizes: tuple[int, ...]
+    memory: bool
+
+    @property
+    def size(self) -> int:
+        """The number of ranks."""
+        return sum(self.sizes)
+
+    @property
+    def meeting(self) -> tuple[int, ...]:
+        """The sizes of the groups of ranks that meet in shared memory."""
+        return self.sizes if self.memory else (1,) * self.size
+
+    @property
+    def nodes(self) -> Nodes:
+        """As many ranks on each node, numbered node by node."""
+        return numbered(tuple(self.sizes))
+
+    def __str__(self) -> str:
+        ranks, count = f"{self.size} ranks" if self.size > 1 else "1 rank", len(self.sizes)
+        if count == 1:
+            return f"{ranks} on one node"
+        if len(set(self.sizes)) == 1:
+            return f"{ranks} on {count} nodes of {self.sizes[0]}"
+        return f"{ranks} on nodes of {'+'.join(map(str, self.sizes))}"
+
+
+class Links(NamedTuple):
+    """What a message costs inside a node and between nodes; in shared memory a flag seen, a byte moved and added."""
+
+    inside: Link
+    between: Link
+    memory: Link
+    topology: Topology | None = None
+    """How the nodes are cabled, if that is known. `between` then joins two neighbouring nodes."""
+
+
+# Medians on a 2-core machine, MPICH 5: a round between 2 ranks of one node takes 6 us from Python; memory moves at
+# about 5 GB/s from rank to rank and is added at about 8 GB/s. Between hosts at 1 Gbit/s: 40 us, 0.12 GB/s. In shared
+# memory 2 ranks take 2.4 us to meet, and each moves about 22 GB/s, added on the way.
+BUILT_IN = Links(
+    inside=Link(alpha=6e-6, beta=1 / 5e9, gamma=1 / 8e9),
+    between=Link(alpha=40e-6, beta=1 / 0.12e9, gamma=1 / 8e9),
+    memory=Link(alpha=1.2e-6, beta=1 / 22e9, gamma=0),
+)
+
+WHOLE_BYTES = 16 << 10
+"""In shared memory, up to here every rank adds up everything: one barrier and more adding is quicker than two."""
+
+CHUNK_BYTES = 128 << 10
+"""Private arrays pass through shared memory in chunks of this length, which stay in a core's second-level cache."""
+
+RACK_NODES = 16
+"""Without a topology, up to this many nodes are taken to share one switch."""
+
+FOR_RACKS = ("bine", "bisection", "rings")
+"""The algorithms that pay only where it matters how far data travels. They are candidates from 8 nodes on."""
+
+EVEN_PIECES = ("bisection", "rings", "halving")
+"""The algorithms that leave each rank a piece of one block's length, though not its own block."""
+
+# Where the costs say the same within so much, the first is taken: in a ring each rank has one source and one target,
+# and it was measured to be quicker than halving's exchanges of the same bytes, on one node as between nodes.
+CLOSE = 1.03
+PREFERENCE = (
+    "shared",
+    "ring",
+    *FOR_RACKS,
+    "halving",
+    "circulant",
+    "binary_blocks",
+    "doubling",
+    "chain",
+    "folded",
+    "tree",
+    "direct",
+    "stream",
+    "radix",
+)
+"""Each by_node ahead of the same without."""
+
+
+@lru_cache(maxsize=256)
+def candidates(collective: str, shape: Shape, kind: str) -> tuple[str, ...]:
+    """The algorithms that serve, the preferred first. by_master is left out: it is there to be compared with."""
+    able = ["shared"] if serves("shared", collective, shape, kind) else []
+    able += ["radix"] if kind in HOST and len(shape.meeting) > 1 else []
+    for name in names(shape.size, collective, shape.nodes):
+        family = name.partition(":")[0]
+        if name.endswith(FOR_RACKS) and len(shape.sizes) < 8:
+            continue
+        # With one node, or one rank on each, by_node is another name for what it runs.
+        if family != "by_master" and (family != "by_node" or 1 < len(shape.sizes) < shape.size):
+            able.append(find(name, shape.size, collective, shape.nodes).name)
+    return tuple(sorted(able, key=lambda name: (PREFERENCE.index(name.removeprefix("by_node:")), ":" not in name)))
+
+
+def serves(name: str, collective: str, shape: Shape, kind: str) -> bool:
+    """Can the algorithm of that name do it?"""
+    if name == "shared":
+        return kind in HOST and shape.memory and len(shape.sizes) == 1 < shape.size
+    if name == "radix":
+        return True
+    try:
+        find(name, shape.size, collective, shape.nodes)
+    except ValueError:
+        return False
+    return True
+
+
+def topology_of(shape: Shape, links: Links) -> Topology | None:
+    """Return the topology that predictions assume: the given one, else one switch; None if it cannot matter."""
+    if links.topology is not None and len(shape.sizes) > 1:
+        return links.topology
+    return SWITCH if len(shape.sizes) > RACK_NODES else None
+
+
+def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> float:
+    """Seconds, by the model."""
+    if collective in SCANS and name in ("shared", "radix"):
+        return predict(name, "allgather", shape.size * nbytes, shape, kind, links)
+    if collective in SCANS:
+        link = links.inside if len(shape.sizes) == 1 else links.between
+        return seconds(find(name, shape.size, collective).cost(shape.size, nbytes), link)
+    if name == "shared":
+        return seconds(shared_cost(shape.size, nbytes, kind), links.memory) / (1 if collective == "allreduce" else 2)
+    if name == "radix":
+        return _radix_seconds(collective, nbytes, shape, kind, links)
+    topology = topology_of(shape, links)
+    allreduce = predicted(name, nbytes, shape.sizes, inside(name, shape, kind, links), links.between, topology)
+    if collective == "allreduce":
+        return allreduce
+    # One half of it; and another round where the pieces still have to be dealt to the ranks that want them.
+    in_order = name in FLAT and FLAT[name].in_order
+    dealt = name != "tree" if collective in ("reduce", "broadcast") else not in_order
+    link = links.inside if len(shape.sizes) == 1 else links.between
+    # Even pieces are dealt to two ranks at most.
+    is_even = topology and collective in ("reduce_scatter", "allgather") and name.endswith(EVEN_PIECES)
+    is_even = is_even and (":" not in name or min(shape.sizes) == max(shape.sizes))
+    deal = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * nbytes / shape.size
+    return allreduce / 2 + (deal if dealt else 0)
+
+
+def rides(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str) -> bool:
+    """Return whether a call by `radix` is short, so that its data rides on the check."""
+    share = -(-nbytes // ITEMSIZES[dtype] // shape.size) * ITEMSIZES[dtype]
+    return kind in HOST and is_short(collective, shape.meeting, nbytes, share, halves=dtype in HALVES)
+
+
+def _radix_seconds(collective: str, nbytes: int, shape: Shape, kind: str, links: Links) -> float:
+    """A round's messages overlap in their latency. Only the ranks of a short call meet in their node's memory."""
+    sizes = shape.meeting if rides(collective, nbytes, shape, "float32", kind) else (1,) * shape.size
+    cost = radix_cost(len(sizes), nbytes / (len(sizes) if collective in ("reduce_scatter", "allgather") else 1))
+    link = links.inside if len(shape.sizes) == 1 else links.between
+    in_node = Cost(messages=2, sent=(max(sizes) + 2) * nbytes, added=0) if max(sizes) > 1 else Cost(0, 0, 0)
+    return seconds(cost._replace(messages=len(exchanges(len(sizes), 0))), link) + seconds(in_node, links.memory)
+
+
+def inside(name: str, shape: Shape, kind: str, links: Links) -> Link:
+    """What a message inside a node costs: by_node takes the memory that the ranks share, where it can."""
+    if name.startswith("by_node") and shape.memory and kind in HOST:
+        return links.memory._replace(gamma=links.inside.gamma)
+    return links.inside
+
+
+def shared_cost(size: int, n: int, kind: str) -> Cost:
+    """What an all-reduce by `shared` costs each rank: its barriers, and the bytes that it moves and adds.
+
+    It reads its slice of all buffers and writes the sum into all of them. Private arrays are copied in and out besides,
+    chunk by chunk. A barrier counts as one flag seen, and as one more for every 16 ranks.
+    """
+    barrier, added = 1 + size // 16, n * (size - 1) / size
+    if kind == "shared" and n > WHOLE_BYTES:
+        return Cost(messages=2 * barrier, sent=2 * n, added=added)
+    barriers = 1 if n <= WHOLE_BYTES else 2 * -(-n // (CHUNK_BYTES * size))
+    return Cost(messages=barriers * barrier, sent=4 * n, added=added)

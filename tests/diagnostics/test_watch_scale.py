@@ -1,0 +1,219 @@
+"""The watchdog with many ranks: real watchdogs in one process, over the loopback, with hosts that are down."""
+
+import socket
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack
+from random import Random
+
+import pytest
+from beside import side_by_side
+
+from hpcdl import settings
+from hpcdl.diagnostics import addresses, client, exits, record, server, survey, watch
+from hpcdl.diagnostics.watch import Counted, Peer, Watch
+from hpcdl.errors import VariableError
+
+
+class Job:
+    """Watchdogs that check only when a test says so; `per_host` of them have one host name."""
+
+    def __init__(self, size, per_host, said):
+        self.watches, self.channels, self.said = [Watch(rank) for rank in range(size)], [], said
+        for each in self.watches:
+            each.host = f"n{each.rank // per_host}"
+            each.client.host = (each.host, *each.addresses)
+            each.exits.callers = {each.client.host}
+        self.peers = [watch.parse(each.card()) for each in self.watches]
+        for each in self.watches:
+            channel = Counted()
+            channel.key, channel.rank, channel.peers = "0.1", each.rank, self.peers
+            each.follow(channel)
+            self.channels.append(channel)
+        self.operation = record.begin(record.About("recv", "0.1"), 0, 0, 0)
+        record.operations.remove(self.operation)
+
+    def greet(self):
+        for each, channel in zip(self.watches, self.channels, strict=True):
+            each.exits.greet(channel)
+
+    def check(self, rank):
+        for _ in range(3):
+            self.watches[rank]._find_the_lost(self.channels[rank], self.operation)
+
+
+@pytest.fixture
+def job(monkeypatch):
+    said, jobs = [], []
+    monkeypatch.setattr(watch, "addresses", lambda: ["127.0.0.1"])
+    monkeypatch.setattr(watch, "MOST_IN_TURN", 0)
+    # Hundreds of threads share one interpreter here, so that an answer may take long.
+    for module, name in ((client, "ASK_S"), (client, "DEADLINE_S"), (server, "READ_S"), (survey, "FRESH_S")):
+        monkeypatch.setattr(module, name, 60.0)
+    monkeypatch.setattr(watch, "end_job", lambda: None)
+    monkeypatch.setattr(Watch, "_look", lambda self: None)
+    monkeypatch.setattr(Watch, "_say", staticmethod(said.append))
+    yield lambda size, per_host=1000: jobs.append(Job(size, per_host, said)) or jobs[-1]
+    for each in jobs:
+        for one in each.watches:
+            one._forget()
+
+
+@pytest.fixture
+def black_hole(monkeypatch):
+    """A port whose queue is full, so that connections time out as those to a host that is down."""
+    monkeypatch.setattr(client, "CONNECT_S", 0.2)
+    with ExitStack() as stack:
+        hole = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        stack.enter_context(socket.create_connection(hole.getsockname()))
+        yield hole.getsockname()[1]
+
+
+@pytest.fixture
+def connections(monkeypatch):
+    """How often each port was connected to."""
+    ports, connect = [], client._connect
+    monkeypatch.setattr(client, "_connect", lambda *given: (ports.append(given[2]), connect(*given))[1])
+    return ports
+
+
+@pytest.mark.thorough
+def test_a_rank_that_ends_after_all_that_it_notifies_is_not_taken_for_killed(job):
+    job = job(67)
+    for each in job.watches[:2:-1]:
+        each.leave()
+    job.check(0)
+    job.watches[2].leave()
+    job.check(0)
+    assert job.said == []
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(8))
+def test_ranks_may_end_in_any_order_and_a_kill_is_still_noticed(job, monkeypatch, seed):
+    monkeypatch.setattr(exits, "NOTIFIED", 3)
+    job, random = job(12, per_host=4), Random(seed)
+    job.greet()
+    running = list(range(12))
+    while len(running) > 2:
+        job.watches[running.pop(random.randrange(len(running)))].leave()
+        for rank in running:
+            job.check(rank)
+        assert job.said == []
+    before, after = running
+    job.watches[before].client.ask(job.peers[after], "time")
+    job.watches[before]._forget()
+    job.check(after)
+    assert bool(job.said) == (after - before <= 3)
+
+
+def test_a_notice_that_only_other_ranks_have_received_counts(job):
+    job = job(4)
+    job.greet()
+    job.watches[0].leave()
+    job.watches[1].exits.notices.clear()
+    job.check(1)
+    assert job.said == []
+
+
+def test_a_rank_notifies_those_of_a_communicator_that_it_has_freed(job):
+    job = job(2)
+    job.greet()
+    job.watches[0].channels.clear()
+    job.watches[0].leave()
+    job.check(1)
+    assert job.said == []
+
+
+def test_a_rank_behind_a_one_way_firewall_is_not_taken_for_killed(job):
+    job = job(2, per_host=1)
+    job.watches[1].exits.greet(job.channels[1])
+    job.watches[0]._forget()  # none of its connections gets through
+    job.check(1)
+    assert job.said == []
+
+
+def test_a_rank_ends_without_starting_a_thread(job, monkeypatch):
+    """Python 3.12.1 starts none at exit."""
+
+    def refuse(self):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    job = job(3)
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    job.watches[0].leave()
+    assert all(0 in each.exits.notices for each in job.watches[1:])
+
+
+def test_a_host_that_is_down_costs_one_probe_an_address_and_one_line(job, black_hole, connections):
+    job = job(1)
+    channel = job.channels[0]
+    channel.peers = [Peer(rank, f"n{rank // 128}", 1, black_hole, str(rank), ["127.0.0.1"] * 4) for rank in range(4096)]
+    (line,) = job.watches[0].surveys.of(channel, range(4096), ("0.1", 1, 0))
+    assert line.startswith("  each of ranks 0-4095 (n0, n1, n2, n3, n4, n5, n6, n7 and 24 more) cannot be reached")
+    assert len(connections) == 32 * 4
+
+
+def test_a_survey_stops_at_its_deadline(job, black_hole, connections, monkeypatch):
+    monkeypatch.setattr(client, "CONNECT_S", 60.0)
+    peers = [Peer(rank, f"n{rank}", 1, black_hole, str(rank), ["127.0.0.1"]) for rank in range(4096)]
+    answers = Counter(job(1).watches[0].client.ask_all(peers, "time", deadline_s=1.0))
+    assert answers == {client.UNKNOWN: len(connections), client.NOT_ASKED: 4096 - len(connections)}
+    assert len(connections) == client.MOST_AT_ONCE
+
+
+@pytest.mark.parametrize("hosts_down", [0, 1, 5])
+def test_one_rank_reports_a_stall_whichever_hosts_are_down(job, black_hole, connections, hosts_down):
+    job, down = job(30, per_host=3), 3 * hosts_down
+    job.peers[:down] = [peer._replace(port=black_hole) for peer in job.peers[:down]]
+    job.operation[record.NUMBER] = 1
+    for channel in job.channels[:-1]:
+        channel.begun = 1
+    for rank in range(down, 29)[::-1]:
+        job.watches[rank]._stalled(job.channels[rank], job.operation)
+    until = time.monotonic() + 20
+    while not job.said and time.monotonic() < until:
+        time.sleep(0.01)
+    (report,) = job.said
+    assert "\n  rank 29 (n9) has not entered it" in report
+    assert (f"each of ranks 0-{down - 1} (n0" in report) == bool(down)
+    assert f"of the others {29 - down} wait in it" in report
+    assert connections.count(job.peers[29].port) == 1
+
+
+def test_ranks_that_all_time_out_share_one_survey(job, connections):
+    job = job(70, per_host=7)
+    reports = side_by_side(lambda rank: job.watches[rank].survey(job.channels[rank], ("0.1", 1, 0)), range(70))
+    assert {lines[0].partition(" (")[0] for lines in reports.values()} == {"  each of ranks 0-69"}
+    assert connections.count(job.peers[69].port) == 1
+
+
+def test_the_interface_can_be_chosen(monkeypatch):
+    monkeypatch.setattr(
+        addresses, "_ipv4", lambda: iter([("lo", "127.0.0.1"), ("eth0", "10.0.0.1"), ("ib0", "10.1.0.1")])
+    )
+    assert addresses.addresses() == ["10.0.0.1", "10.1.0.1"]
+    monkeypatch.setattr(settings, "INTERFACE", "hsn0, ib0")
+    assert addresses.addresses() == ["10.1.0.1"]
+    monkeypatch.setattr(settings, "INTERFACE", "hsn0")
+    with pytest.raises(VariableError, match=r"HPCDL_INTERFACE=hsn0 must name .* has: lo, eth0, ib0"):
+        addresses.addresses()
+
+
+def test_a_host_without_ipv4_has_its_global_ipv6_addresses(monkeypatch, tmp_path):
+    rows = ["fe80000000000000000000000000000a 02 40 20 80 eth0", "20010db800000000000000000000000a 02 40 00 80 eth0"]
+    (table := tmp_path / "if_inet6").write_text("\n".join(rows))
+    monkeypatch.setattr(addresses, "IPV6_TABLE", table)
+    monkeypatch.setattr(addresses, "_ipv4", lambda: iter([("lo", "127.0.0.1")]))
+    assert (addresses.addresses(), addresses.addresses(ipv6=False)) == (["2001:db8::a"], ["127.0.0.1"])
+
+
+def test_ranks_ask_each_other_over_ipv6(job, monkeypatch):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6 loopback")
+    monkeypatch.setattr(watch, "addresses", lambda: ["::1"])
+    job = job(2)
+    assert job.watches[0].client.ask(job.peers[1], "member", comm="0.1") == {"from": 1, "is": True}

@@ -1,0 +1,117 @@
+"""The GPUs' scripts give the bits of the host's, as groups that block until matched, with little scratch."""
+
+import random
+from collections import deque
+
+import numpy as np
+import pytest
+
+from hpcdl import collectives
+from hpcdl.collectives import COLLECTIVES, Span
+from hpcdl.collectives.algorithms.by_node import numbered
+from hpcdl.collectives.catalogue import SCANS
+
+pytestmark = pytest.mark.ranks(2)  # importing hpcdl.runtime starts MPI
+
+
+def scripts_of(write, call, n, nodes):
+    from hpcdl.runtime.places import divisor_of, vectors_of
+    from hpcdl.runtime.script import Script
+
+    size, scripts = sum(map(len, nodes)), []
+    algorithm = collectives.find(call.algorithm, size, call.collective, nodes)
+    for rank in range(size):
+        program = collectives.program(call.collective, algorithm, range(size), rank, Span(0, n), call.root)
+        scripts.append(Script(call.dtype, call.op))
+        vectors, node = vectors_of(call, n, rank, size), next(node for node in nodes if rank in node)
+        write(scripts[-1], program, algorithm, vectors, rank, size, divisor_of(call, rank, size), node)
+    return scripts
+
+
+def played(scripts, arrays):
+    """Return the ranks' x and out after the scripts. A message moves once it is waited for and matched."""
+    from hpcdl.runtime.script import MOVE, SEND, WAIT
+
+    memories = [
+        [*(each.copy().view(np.uint8) for each in mine), np.full(script.scratch_bytes + 1, 255, np.uint8)]
+        for script, mine in zip(scripts, arrays, strict=True)
+    ]
+    queues = {}
+
+    def steps(rank):
+        posted = []
+        for kind, what, lo, hi, peer in scripts[rank].lines:
+            if kind == MOVE:
+                what.run(tuple(memories[rank]))
+            elif kind == WAIT:
+                message, (sends, receives) = posted[what]
+                while message:
+                    if not (sends and receives):
+                        yield
+                        continue
+                    receives.popleft().pop()[:] = sends.popleft().pop()
+            else:
+                pair = queues.setdefault((rank, peer) if kind == SEND else (peer, rank), (deque(), deque()))
+                pair[kind != SEND].append(message := [memories[rank][what][lo:hi]])
+                posted.append((message, pair))
+
+    running = [steps(rank) for rank in range(len(scripts))]
+    for _ in range(2000):
+        running = [each for each in running if next(each, True) is None]
+    assert not running, "deadlock"
+    return memories
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2, 3))])
+def test_every_schedule_gives_the_hosts_bits(comm, monkeypatch, seed):
+    from hpcdl.runtime import by_node, messages, rounds
+    from hpcdl.runtime.signature import Signature
+
+    dice = random.Random(2 * seed + comm.rank)
+    for _ in range(150):
+        nodes = numbered(dice.choice([(1,), (2,), (3,), (4,), (7,), (2, 2), (3, 2), (2, 2, 2), (1, 1, 3)]))
+        size, collective = sum(map(len, nodes)), dice.choice(("allreduce", "allreduce", *COLLECTIVES, *SCANS))
+        algorithm, n = dice.choice(collectives.names(size, collective, nodes)), dice.choice((0, 1, 5, 64, 101))
+        op = None if collective in ("allgather", "broadcast") else dice.choice(("sum", "mean", "max"))
+        out = (n,) if collective in ("allreduce", "scan") and dice.random() < 0.3 else None
+        dtype, root = (
+            dice.choice(("float16", "float32")),
+            dice.randrange(size) * (collective in ("reduce", "broadcast")),
+        )
+        call = Signature(collective, dtype, (n,), out, op, algorithm, root, None, "device")
+        monkeypatch.setattr(rounds, "STRIPE_BYTES", dice.choice((16, 100, 1 << 20)))
+        longest = dice.choice((None, 24))
+
+        values = np.random.default_rng(dice.getrandbits(32)).standard_normal((size, 2, n + 1)).astype(dtype)
+        values[values < -0.5] *= 0  # of 0 and -0, the maximum is the later one
+        values[values > 1] *= 0
+
+        def on_host(script, program, algorithm, vectors, rank, size, divisor, _, call=call, nodes=nodes):
+            route = messages.Route(devices=True, mirrored=call.collective == "allreduce")
+            if by_node.is_streamed_by_node(algorithm) and call.op is not None:
+                return by_node.write_streamed(script, call, algorithm, vectors, nodes, rank, divisor, route)
+            return messages.write(script, program, algorithm, vectors, rank, size, divisor, route)
+
+        host = played(scripts_of(on_host, call, n, nodes), values)
+        gpu = played(scripts_of(lambda *given, cut=longest: rounds.write(*given, cut), call, n, nodes), values)
+        for rank in range(size) if collective != "reduce" else [root]:
+            lo, hi = call.share(n, rank, size) if collective == "reduce_scatter" else (0, n)
+            for ours, theirs in zip(gpu[rank][:2], host[rank][:2], strict=True):
+                assert ours.view(dtype)[lo:hi].tobytes() == theirs.view(dtype)[lo:hi].tobytes(), (call, nodes, rank)
+
+
+@pytest.mark.parametrize(("algorithm", "sizes"), [("ring", (4,)), ("direct", (4,)), ("by_node", (2, 2))])
+def test_rounds_and_scratch_are_bounded(comm, algorithm, sizes):
+    from hpcdl.runtime import messages, rounds
+    from hpcdl.runtime.signature import Signature
+
+    def most(nbytes, longest):
+        call = Signature("allreduce", "bfloat16", (nbytes // 2,), None, "mean", algorithm, 0, None, "device")
+        scripts = scripts_of(lambda *given: rounds.write(*given, longest), call, nbytes // 2, numbered(sizes))
+        return max(len(each.rounds) for each in scripts), max(each.scratch_bytes for each in scripts) / nbytes
+
+    for longest in (None, messages.MESSAGE_BYTES):
+        count, scratch = most(256 << 20, longest)
+        assert count <= 6 and scratch < 2.01
+    count, scratch = most(64 << 30, None)
+    assert count <= 27 and scratch < 0.26

@@ -1,0 +1,259 @@
+"""Non-blocking means what it means in MPI: a start never blocks, and a call completes whatever its rank does next."""
+
+import random
+import threading
+import time
+from contextlib import nullcontext
+from pathlib import Path
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+from pretended import on_nodes
+
+import hpcdl
+from hpcdl.comm import progress, queues
+from hpcdl.comm.channel import channel
+from hpcdl.testing import run_ranks
+
+on_ranks = pytest.mark.ranks(2, 3)
+LENGTHS = (5, 1 << 19)
+
+
+@pytest.fixture(params=["one node", "nodes"])
+def new(comm, request):
+    """A communicator that hpcdl has not used; those made from it are on the same nodes."""
+    with on_nodes(comm, f"{comm.size - 1}+1" if request.param == "nodes" else "") as on:
+        yield on
+
+
+def before_the_others(comm, start):
+    """Return what `start` does, which on rank 0 has returned before any other rank calls it."""
+    if comm.rank:
+        comm.Barrier()
+    started = start()
+    if not comm.rank:
+        comm.Barrier()
+    return started
+
+
+@on_ranks
+@pytest.mark.parametrize("algorithm", ["auto", "by_node", "native"])
+def test_no_start_waits_for_another_rank_and_the_calls_keep_their_order(comm, new, algorithm):
+    def start():
+        sums = [hpcdl.iallreduce(np.full(n, n), new, algorithm=algorithm) for n in LENGTHS * 2]
+        return sums, hpcdl.ibarrier(new), hpcdl.iallreduce("no array", new), hpcdl.igather(np.ones(2), new)
+
+    for _ in ("the first call", "later calls"):
+        sums, barrier, refused, gathered = before_the_others(comm, start)
+        assert gathered.result() is None if comm.rank else gathered.result().shape == (2 * comm.size,)
+        with pytest.raises(hpcdl.UnsupportedArrayError, match="is not an array"):
+            refused.wait()
+        while not barrier.is_completed():
+            pass
+        for work in sums[:: 1 if comm.rank else -1]:
+            assert (work.result() == comm.size * work.result().size).all()
+
+
+@on_ranks
+def test_a_group_of_tensors_starts_at_once_too(comm, new):
+    torch = pytest.importorskip("torch", reason="torch is not installed")
+    from hpcdl.torch import grouped_iallreduce
+
+    def start():
+        return [grouped_iallreduce([torch.ones(3)], new, algorithm=name) for name in ("native", "auto")]
+
+    assert all((work.result()[0] == comm.size).all() for work in before_the_others(comm, start))
+
+
+@on_ranks
+@pytest.mark.parametrize("algorithm", ["auto", "native"])
+def test_first_calls_on_two_communicators_may_start_in_either_order(comm, new, algorithm):
+    comms = [new.Dup(), new.Dup()]
+    works = [hpcdl.iallreduce(np.ones(3), each, algorithm=algorithm) for each in comms[:: 1 if comm.rank else -1]]
+    assert all((work.result() == comm.size).all() for work in works)
+    for each in comms:
+        each.Free()
+
+
+@on_ranks
+def test_a_pending_first_call_disturbs_neither_mpis_collectives_nor_a_receive_of_any_tag(comm, new):
+    """Open MPI's MPI_Comm_idup fails the first, and its MPI_Comm_create_group the second."""
+    chance = random.Random(comm.rank)
+    for _ in range(15):
+        fresh, x = new.Dup(), np.ones(5)
+        standing = fresh.Irecv(bytearray(64), MPI.ANY_SOURCE, MPI.ANY_TAG)
+        work = hpcdl.iallreduce(np.ones(3), fresh)
+        for _ in range(chance.choice([0, 2, 5, 30])):
+            work.is_completed()
+        fresh.Iallreduce(MPI.IN_PLACE, x).Wait()
+        assert x[0] == work.result()[0] == comm.size and not standing.Test()
+        standing.Cancel()
+        standing.Wait()
+        fresh.Free()
+
+
+@on_ranks
+@pytest.mark.parametrize("threads", [True, False])
+def test_a_first_call_advances_the_calls_in_flight(comm, new, monkeypatch, threads):
+    if not threads:
+        monkeypatch.setattr(progress.Engine, "_has_work", lambda _: False)
+    work = hpcdl.iallreduce(np.ones(1 << 19), comm)
+    if comm.rank:
+        work.wait()
+    assert hpcdl.allreduce(np.ones(4), new)[0] == comm.size == work.result()[-1]
+
+
+@on_ranks
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "by_node", "native"])
+def test_a_call_completes_while_its_rank_is_in_a_call_of_mpis(comm, new, algorithm):
+    x = np.ones(1 << 19)
+    for form in ("first", "later", "plan"):
+        x[:] = 1
+        with hpcdl.plan_allreduce(x, new, algorithm=algorithm) if form == "plan" else nullcontext() as plan:
+            work = plan.start() if plan else hpcdl.iallreduce(x, new, algorithm=algorithm)
+            if comm.rank:
+                work.wait()
+            comm.Barrier()
+            assert (work.result() == comm.size).all()
+
+
+@on_ranks
+def test_a_call_completes_while_its_rank_does_not_call_anything(comm, new):
+    x, end = np.ones(1 << 19), time.monotonic() + 60
+    work = hpcdl.iallreduce(x, new)
+    while progress.in_flight and time.monotonic() < end:
+        time.sleep(0.001)
+    assert (x == comm.size).all() and work.is_completed()
+
+
+@on_ranks
+def test_a_late_call_advances_behind_many_that_cannot(comm, new):
+    stuck, other = new.Dup(), new.Dup()
+    hpcdl.barrier(stuck)
+
+    def start_many():
+        return [hpcdl.iallreduce(np.full(2, n), stuck) for n in range(5 * progress.WINDOW + 3)]
+
+    works = [] if comm.rank else start_many()
+    last = hpcdl.iallreduce(np.ones(1 << 19), other, algorithm="ring")
+    if comm.rank:
+        last.wait()
+        works = start_many()
+    assert [work.result()[0] for work in works] == [n * comm.size for n in range(len(works))]
+    assert (last.result() == comm.size).all()
+    stuck.Free()
+    other.Free()
+
+
+@on_ranks
+@pytest.mark.parametrize("used", [False, True])
+def test_calls_outlive_their_communicator_which_is_freed_after_them(comm, new, used):
+    for algorithm in ("auto", "ring", "native"):
+        freed = new.Dup()
+        if used:
+            hpcdl.barrier(freed)
+        works = [hpcdl.iallreduce(np.ones(n), freed, algorithm=algorithm) for n in LENGTHS]
+        own = channel(freed, waits=False)
+        freed.Free()
+        assert all((work.result() == comm.size).all() for work in works)
+        while progress.in_flight:
+            progress.drive_all()
+        assert not own.wire
+
+
+@on_ranks
+def test_a_communicator_may_be_freed_while_a_request_of_the_programs_is_pending(comm, new):
+    """MPICH then reports the Free from inside another call, in which ours would abort it."""
+    freed = new.Dup()
+    for _ in range(4):
+        hpcdl.allreduce(np.ones(3), freed, algorithm="ring")
+    request, own = freed.Irecv(bytearray(1), comm.rank), channel(freed)
+    freed.Free()
+    request.Cancel()
+    request.Wait()
+    hpcdl.barrier(comm)
+    while progress.in_flight:
+        progress.drive_all()
+    assert not own.wire
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("planned", [False, True])
+def test_a_rank_that_waits_in_its_node_serves_mpi(comm, planned):
+    """Also once the other node's message has arrived, which a probe for any tag would find."""
+    x, letter = np.ones(1000), np.zeros(1 << 20)
+    with on_nodes(comm, "2+1") as on, hpcdl.plan_allreduce(x, on) as plan:
+        request = comm.Irecv(letter, 1) if comm.rank == 0 else MPI.REQUEST_NULL
+        if comm.rank == 1:
+            time.sleep(0.1)
+            comm.Send(letter, 0)
+        plan() if planned else hpcdl.allreduce(x, on)
+        request.Wait()
+    assert (x == 3).all()
+
+
+@pytest.mark.ranks(2)
+def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_for(comm, monkeypatch):
+    def switches():
+        status = Path(f"/proc/self/task/{progress.engine._thread.native_id}/status").read_text()
+        return [line for line in status.splitlines() if "ctxt_switches" in line]
+
+    drivers, drive_all = [], progress.drive_all
+    hpcdl.ibarrier(comm).wait()
+    monkeypatch.setattr(progress, "drive_all", lambda *but: drivers.append(threading.get_ident()) or drive_all(*but))
+    monkeypatch.setattr(progress, "NEGLECTED_NS", 100_000_000)
+    time.sleep(0.3 * comm.rank)
+    hpcdl.iallreduce(np.ones(3), comm).wait()
+    assert progress.engine._thread.ident not in drivers
+    while not progress.engine._asleep:
+        time.sleep(0.01)
+    time.sleep(0.1)
+    before = switches()
+    time.sleep(0.1)
+    assert switches() == before
+
+
+@on_ranks
+def test_a_new_communicator_takes_over_the_memory_of_a_freed_one_of_the_same_ranks(comm, new, monkeypatch):
+    def queues_of(made):
+        assert (hpcdl.allreduce(np.ones(50_000), made) == comm.size).all()
+        found = channel(made).queues
+        made.Free()
+        return found
+
+    first = queues_of(new.Dup())
+    assert queues_of(new.Split(0, comm.rank)) is first
+    assert first is None or queues_of(new.Split(0, -comm.rank)) is not first
+    if comm.rank == 0:
+        queues.offer()  # this rank has none to offer any more
+    assert first is None or queues_of(new.Dup()) is not first
+
+
+WITHOUT_THREADS = """
+import mpi4py, threading
+mpi4py.rc.thread_level = "funneled"
+import numpy as np, hpcdl
+from mpi4py import MPI
+comm = MPI.COMM_WORLD
+comms = [comm.Dup(), comm.Dup()]
+hpcdl.barrier(comms[1])
+works = [hpcdl.iallreduce(np.ones(1 << 18), each) for each in comms[:: 1 if comm.rank else -1]]
+works.append(hpcdl.iallreduce(np.ones(3), comms[0], algorithm="native"))
+assert all((work.result() == 2).all() for work in works)
+assert not {"hpcdl engine", "hpcdl set-up"} & {each.name for each in threading.enumerate()}
+"""
+FINALIZING = """
+import numpy as np, hpcdl
+from mpi4py import MPI
+comm, x = MPI.COMM_WORLD.Dup(), np.ones(3)
+for _ in range(4):
+    hpcdl.allreduce(x, comm, algorithm="ring"), hpcdl.iallreduce(x).wait(), hpcdl.barrier()
+MPI.Finalize()
+"""
+
+
+@pytest.mark.parametrize("program", [WITHOUT_THREADS, FINALIZING], ids=["without threads", "finalizing"])
+def test_programs_end_without_a_word(program):
+    done = run_ranks(2, "-c", program, timeout_s=60, env={"HPCDL_NODES": "1+1"})
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")

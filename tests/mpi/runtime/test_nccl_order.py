@@ -1,0 +1,63 @@
+"""The agreement on one order of NCCL's launches, with simulated ranks whose launches block until all have come."""
+
+import random
+from collections import Counter, defaultdict
+from types import SimpleNamespace
+
+import pytest
+
+pytestmark = pytest.mark.ranks(2)  # importing hpcdl.runtime starts MPI
+
+RANKS = 4
+
+
+def simulate(nccl_order, monkeypatch, dice):
+    """Start calls of overlapping groups in any order, and deliver their exchanges late. Return each rank's launches."""
+    groups = [dice.sample(range(RANKS), dice.randint(2, RANKS)) for _ in range(dice.randint(2, 6))]
+    given, exchanges, launched = defaultdict(dict), Counter(), [[] for _ in range(RANKS)]
+
+    def highest(own, call, values):
+        exchanges[own.rank, call] += 1
+        every = given[call, exchanges[own.rank, call]]
+        every[own.rank] = values
+        yield SimpleNamespace(Test=lambda: len(every) == len(groups[call]) and dice.random() < 0.5)
+        return [*map(max, zip(*every.values(), strict=True))]
+
+    def is_blocked(rank):
+        return any(call not in launched[peer] for call in launched[rank][-1:] for peer in groups[call])
+
+    monkeypatch.setattr(nccl_order, "highest", highest)
+    orders, tickets = [nccl_order._Order() for _ in range(RANKS)], [[] for _ in range(RANKS)]
+    unstarted = [[call for call, group in enumerate(groups) if rank in group] for rank in range(RANKS)]
+    late_rank, late_call = dice.choice(groups[0]), 0  # it starts that call only after its others have been launched
+    for _ in range(3000):
+        if is_blocked(rank := dice.randrange(RANKS)):
+            continue
+        others_done = len(launched[rank]) == len(tickets[rank]) and len(unstarted[rank]) == 1
+        startable = [call for call in unstarted[rank] if (rank, call) != (late_rank, late_call) or others_done]
+        if startable and dice.random() < 0.4:
+            unstarted[rank].remove(call := dice.choice(startable))
+            own = SimpleNamespace(rank=rank, key=str(sorted(groups[call])), interrupted=False, look=lambda: None)
+            monkeypatch.setattr(nccl_order, "_order", orders[rank])
+
+            def launch(_, mine=launched[rank], call=call):
+                mine.append(call)
+
+            tickets[rank].append(nccl_order.Ticket(own, call, None, launch, failed=False))
+        elif tickets[rank]:
+            dice.choice(tickets[rank]).Test()
+        if sum(map(len, launched)) == sum(map(len, groups)):
+            return launched
+    pytest.fail(f"deadlock: the groups {groups} have launched {launched}")
+
+
+def test_calls_of_overlapping_groups_are_launched_in_one_order(comm, monkeypatch):
+    from hpcdl.runtime import nccl_order
+
+    monkeypatch.setattr(nccl_order, "in_flight", {})
+    monkeypatch.setattr(nccl_order, "engine", SimpleNamespace(idle=False))
+    for seed in range(comm.rank, 300, comm.size):
+        launched = simulate(nccl_order, monkeypatch, random.Random(seed))
+        for mine in launched:
+            for theirs in launched:
+                assert [call for call in mine if call in theirs] == [call for call in theirs if call in mine], seed

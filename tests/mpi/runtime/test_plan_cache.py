@@ -1,0 +1,157 @@
+"""A plan belongs to a signature: it is compiled once, holds no array, and the cache is bounded."""
+
+import sys
+import tracemalloc
+import weakref
+from contextlib import nullcontext
+from itertools import product
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from cases import FORMS, call
+
+import hpcdl
+from hpcdl.comm.channel import channel
+from hpcdl.diagnostics import record
+from hpcdl.kernel.instructions import SPARE_BUFFERS, SPARE_BYTES
+from hpcdl.runtime import compiled
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+pytestmark = pytest.mark.ranks(2)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ring"])
+def test_one_plan_serves_every_form_and_every_array_of_its_signature(comm, monkeypatch, algorithm):
+    monkeypatch.setattr(compiled, "Compiled", counted := Mock(wraps=compiled.Compiled))
+    makers = (lambda: np.ones(6, "f4"), lambda: np.ones(12, "f4")[::2], lambda: torch.ones(9)[3:])
+    for form, make in product(FORMS, makers):
+        assert (call("allreduce", form, make(), comm, algorithm=algorithm) == 2).all()
+    assert counted.call_count == 1
+    for form, make, other in product(FORMS, makers, makers):
+        assert (call("allreduce", form, make(), comm, algorithm=algorithm, out=other()) == 2).all()
+    assert counted.call_count == 2
+
+
+def test_the_cache_keeps_no_array_alive(comm):
+    for algorithm, make in product(("auto", "ring"), (np.ones, lambda n: torch.ones(n, requires_grad=True) * 2)):
+        x, out = make(100_000), make(100_000)
+        watches = weakref.ref(x), weakref.ref(out)
+        hpcdl.allreduce(x, comm, algorithm=algorithm, out=out)
+        del x, out
+        assert [watch() for watch in watches] == [None, None]
+
+
+def test_a_tensors_memory_lives_while_its_call_is_in_flight(comm):
+    hpcdl.allreduce(torch.ones(1), comm)
+    for algorithm in ("auto", "ring"):
+        memory = np.ones(500_000)
+        x, watch = torch.from_numpy(memory), weakref.ref(memory)
+        if comm.rank:
+            comm.Barrier()
+        work = hpcdl.iallreduce(x, comm, algorithm=algorithm, out=torch.empty_like(x))
+        x.data = torch.zeros(1)
+        del x, memory
+        if not comm.rank:
+            assert watch() is not None
+            comm.Barrier()
+        assert (work.result() == 2).all() and watch() is None
+
+
+def test_memory_stays_flat_over_ever_new_lengths(comm):
+    x, sizes = np.ones(4000, bool), []
+    tracemalloc.start()
+    for n in range(len(x)):
+        hpcdl.allreduce(x[:n], comm)
+        if n in (2000, 3999):
+            sizes.append(tracemalloc.get_traced_memory()[0])
+    tracemalloc.stop()
+    assert len(channel(comm).cache) == compiled.CACHED_PLANS and sizes[1] - sizes[0] < 100_000
+
+
+def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
+    monkeypatch.setattr(compiled, "CACHED_LINES", 50)
+    own = channel(comm)
+    for work in [hpcdl.iallreduce(np.ones(n), comm, algorithm="ring") for n in (9000, *range(100, 120))]:
+        assert (work.result() == 2).all()
+    assert 0 < sum(each.lines for each in own.cache.values()) <= 50
+    assert 0 < len(own.spare) <= SPARE_BUFFERS
+    own.spare.clear()
+    hpcdl.allreduce(np.ones(SPARE_BYTES + 1, "u1"), comm, algorithm="doubling")
+    assert own.spare == []
+
+
+def test_one_rank_may_have_lost_a_plan_that_the_others_have(comm):
+    for step, algorithm in product(range(4), ("auto", "ring")):
+        if comm.rank == step % 2:
+            channel(comm).forget_plans()
+        assert (hpcdl.allreduce(np.full(50_000, step), comm, algorithm=algorithm) == 2 * step).all()
+
+
+@pytest.mark.ranks(2, 3, 4)
+def test_the_scratch_of_16_bit_sums_does_not_grow_with_the_array(comm):
+    x = torch.empty(32 << 20, dtype=torch.bfloat16)
+    for algorithm in ("auto", "ring", "folded", "binary_blocks", "direct"):
+        with hpcdl.plan_allreduce(x, comm, algorithm=algorithm) as plan:
+            assert plan.scratch_bytes <= (0 if algorithm == "auto" else 16 << 20), algorithm
+
+
+def test_a_cached_plan_is_not_taken_for_an_array_that_only_looks_alike(comm):
+    """Each call is made twice, because the second may enter through the kernel's shortcut."""
+    values = torch.arange(4.0).view(2, 2)
+    for _, form in product(range(2), ("plain", "i")):
+        for x in (values.clone(), values.T.contiguous().T, torch._neg_view(-values), np.asfortranarray(values.numpy())):
+            result = call("allreduce", form, x if comm.rank else values.clone(), comm)
+            assert result.tolist() == (2 * values).tolist()
+        memory, read_only = np.ones(8, "f4"), np.frombuffer(bytes(16), "f4").reshape(2, 2)
+        call("allreduce", form, memory[:4], comm, out=memory[4:])
+        for x, out in (
+            *((each, None) for each in (read_only, values.to_sparse(), values.to("meta"), torch.ones(1).expand(2, 2))),
+            (memory[:4], memory[3:7]),
+            (memory[:4], np.ones(4, "i4")),
+        ):
+            with pytest.raises((hpcdl.UnsupportedArrayError, ValueError)):
+                call("allreduce", form, x, comm, out=out)
+        saved = values.clone().requires_grad_().exp()
+        call("allreduce", form, saved, comm)
+        with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+            saved.sum().backward()
+
+
+@pytest.mark.ranks(2, 3)
+def test_cached_calls_that_differ_are_one_error_and_change_no_array(comm):
+    names = ("allreduce", "broadcast", "allgather", "reduce")
+    for n, form, algorithm in product((3, 200_000), ("plain", "i"), ("auto", "ring")):
+        for usual, other in [*zip(names, names, strict=True), *zip(names, names[::-1], strict=True)]:
+            x = np.full(n, comm.rank + 1.0)
+            with nullcontext() if usual == other else pytest.raises(hpcdl.MismatchError, match=other):
+                call(other if comm.rank else usual, form, x, comm, algorithm=algorithm)
+            assert usual == other or (x == comm.rank + 1).all()
+
+
+def test_cached_calls_are_in_the_record_in_their_order(comm):
+    for _ in range(3):
+        hpcdl.allreduce(np.ones(3), comm)
+        line = sys._getframe().f_lineno - 1
+        hpcdl.barrier(comm)
+    said = [record.describe(each) for each in record.snapshot()[-6::2]]
+    call = f"allreduce sum of float64 3 by auto, called at test_plan_cache.py:{line}"
+    assert said == [f"operation {number}, {call}" for number in (1, 3, 5)]
+
+
+def test_a_call_that_the_ranks_refuse_does_not_count_as_a_change(comm):
+    for _, form in product(range(3), ("plain", "i")):
+        x = torch.zeros(3 + comm.rank, requires_grad=True)
+        saved = x.exp()
+        with pytest.raises(hpcdl.MismatchError):
+            call("allreduce", form, saved, comm)
+        saved.sum().backward()
+        assert (x.grad == 1).all()
+
+
+def test_a_root_may_be_any_integer_and_a_share_of_an_inference_tensor_may_be_changed(comm):
+    for root, form in product((torch.tensor(1), np.array(1), np.int8(1), 1), FORMS):
+        assert call("broadcast", form, np.full(2, comm.rank), comm, root=root).tolist() == [1, 1]
+        with torch.inference_mode():
+            x = torch.ones(4)
+        assert call("reduce_scatter", form, x, comm).add_(1).tolist() == [3, 3]

@@ -1,0 +1,129 @@
+"""DDP's buckets go to memory that the node shares, on all ranks or on none, and nobody notices but by the time."""
+
+from __future__ import annotations
+
+import gc
+import os
+import resource
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+import torch.distributed as dist  # noqa: E402
+from torch import Tensor, nn  # noqa: E402
+from torch.nn.parallel import DistributedDataParallel  # noqa: E402
+
+from hpcdl import settings  # noqa: E402
+from hpcdl.comm import memory as shared  # noqa: E402
+from hpcdl.comm.channel import channel  # noqa: E402
+from hpcdl.torch.backend import buckets  # noqa: E402
+from hpcdl.torch.backend.buckets import MOVED_BYTES  # noqa: E402
+
+pytestmark = [pytest.mark.ranks(3), pytest.mark.filterwarnings("ignore::FutureWarning")]
+
+LENGTH = MOVED_BYTES // 4 + 3
+
+# As DDP does: from C++, called by a function of this module.
+all_reduce_as_ddp: Callable[[Any, Tensor], None] = eval(
+    "lambda group, tensor: group.allreduce([tensor]).wait()", {"__name__": "torch.autograd.graph"}
+)
+
+
+def check(group: Any, bucket: Tensor, moved: bool) -> None:
+    """Three sums, in each of which every element of every rank counts once."""
+    size, view = group.size(), bucket[5:9]
+    for step in range(3):
+        bucket.copy_((torch.arange(LENGTH) + group.rank() * 7 + step) % 100)
+        expected = sum(((torch.arange(LENGTH) + rank * 7 + step) % 100 for rank in range(size)), torch.zeros(LENGTH))
+        all_reduce_as_ddp(group, bucket)
+        assert torch.equal(bucket, expected)
+        assert torch.equal(view, expected[5:9])
+        assert bucket.untyped_storage().is_shared() == moved
+
+
+@pytest.mark.parametrize("nodes", ["", "1+2"])
+def test_a_bucket_moves_with_its_views_and_the_memory_goes_with_it(
+    begin: Callable[[], Any], monkeypatch: pytest.MonkeyPatch, nodes: str
+) -> None:
+    def mapped() -> int:
+        return Path("/proc/self/maps").read_text().count("/dev/shm/torch_")
+
+    monkeypatch.setattr(settings, "NODES", nodes)
+    world, before = begin(), mapped()
+    bucket = torch.zeros(LENGTH)
+    check(world, bucket, moved=True)
+    address = bucket.data_ptr()
+    assert mapped() > before
+    del bucket
+    gc.collect()
+    assert mapped() == before
+    assert channel().find(address, 4) is None
+
+
+def test_what_is_no_bucket_stays_and_what_numpy_sees_on_one_rank_on_all(world: Any) -> None:
+    x, short, part = torch.ones(LENGTH), torch.ones(MOVED_BYTES // 4 - 1), torch.ones(2 * LENGTH)[:LENGTH]
+    dist.all_reduce(x)
+    for each in (short, part):
+        all_reduce_as_ddp(world, each)
+    assert not any(each.untyped_storage().is_shared() for each in (x, short, part))
+    bucket = torch.zeros(LENGTH)
+    seen = bucket[:10].numpy() if world.rank() == world.size() - 1 else None
+    check(world, bucket, moved=False)
+    assert seen is None or (seen == bucket[:10].numpy()).all()
+
+
+def test_where_one_rank_cannot_all_stay_right(world: Any) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError("planted")
+
+    check(world, torch.zeros(LENGTH), moved=True)  # the group has its gate and its staging area
+    for target in ((shared.os, "posix_fallocate"), (buckets, "announced_by")):  # no room, or not opened
+        bucket = torch.ones(LENGTH)
+        with pytest.MonkeyPatch.context() as patch:
+            if world.rank() == 1:
+                patch.setattr(*target, refuse)
+            all_reduce_as_ddp(world, bucket)
+        assert bucket.unique().tolist() == [3]
+        all_reduce_as_ddp(world, bucket)
+        assert bucket.unique().tolist() == [9]
+        assert channel().find(bucket.data_ptr(), 4 * LENGTH) is None
+
+
+def test_buckets_take_one_descriptor_each_and_leave_the_program_its_share(world: Any, monkeypatch: Any) -> None:
+    def moved(count: int) -> list[Tensor]:
+        made = [torch.zeros(LENGTH) for _ in range(count)]
+        for bucket in made:
+            for _ in range(2):
+                all_reduce_as_ddp(world, bucket.fill_(1))
+                assert (bucket == 3).all()
+        return [bucket for bucket in made if bucket.untyped_storage().is_shared()]
+
+    def files() -> int:
+        return sum("/dev/shm/" in os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
+
+    gc.collect()
+    before, kept = files(), moved(4)
+    assert len(kept) == 4 and files() - before <= 4
+    with monkeypatch.context() as patch:
+        patch.setattr(buckets, "MOST_MAPPINGS", 6 * 3)
+        assert len(moved(3)) == 2
+    if world.rank() == 1:
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (6, 6))
+    assert not moved(1)
+
+
+@pytest.mark.parametrize("view", [False, True])
+def test_ddp_is_recognised(world: Any, view: bool) -> None:
+    model, size = nn.Linear(LENGTH, 1), world.size()
+    ddp = DistributedDataParallel(model, gradient_as_bucket_view=view)
+    for step in range(4):
+        ddp.zero_grad()
+        ddp(torch.full((1, LENGTH), float(size * (world.rank() + step)))).backward()  # DDP divides by size
+        assert model.weight.grad.unique().tolist() == [sum(range(size)) + size * step]
+    storages = [each.untyped_storage() for each in gc.get_objects() if type(each) is Tensor and each.numel() > LENGTH]
+    assert any(getattr(each, "hpcdl_memory", None) for each in storages)
+    assert model.weight.grad.untyped_storage().is_shared() == view

@@ -1,0 +1,107 @@
+"""A message may be posted long before its peer's: as with gloo, its time counts from wait()."""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+import torch.distributed as dist  # noqa: E402
+
+from hpcdl.diagnostics import record  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+
+LONG = 1 << 19  # more elements than MPI sends ahead of their receive
+SHORTLY = timedelta(seconds=0.01)
+
+
+def outlast(group, comm):
+    """Let more than the group's timeout pass, with every pending message looked at."""
+    comm.Barrier()
+    time.sleep(0.15)
+    group.set_timeout(timedelta(seconds=30))
+    dist.all_reduce(torch.ones(1), group=group)
+
+
+def test_messages_stand_for_longer_than_the_timeout(world, comm, monkeypatch):
+    monkeypatch.setattr("hpcdl.comm.progress.STANDING_AFTER_S", 0.01)
+    notes, long = torch.zeros(3, 1), torch.zeros(LONG)
+    if comm.rank == 0:
+        outlast(world, comm)
+        for tag, note in enumerate(notes):
+            dist.send(note + tag + 7, 1, tag=tag)
+        dist.recv(long, 1, tag=3)
+        assert (long == 5).all()
+        return
+    world.set_timeout(timedelta(seconds=0.05))
+    works = [dist.irecv(notes[0], 0), dist.irecv(notes[1], tag=1)]
+    works += dist.batch_isend_irecv(
+        [dist.P2POp(dist.irecv, notes[2], 0, tag=2), dist.P2POp(dist.isend, long + 5, 0, tag=3)]
+    )
+    for work in works:
+        assert not work.is_completed()
+        with pytest.raises(dist.DistBackendError, match="still running"):
+            work.wait(SHORTLY)
+    standing = [each for each in record.in_flight() if each[record.ABOUT].comm == world.channel.key]
+    assert len(standing) == 4 and not any(each[record.WAITS] for each in standing)  # or the watch reports a stall
+    outlast(world, comm)
+    until = time.monotonic() + 20
+    while notes[2] != 9 and time.monotonic() < until:  # they arrive although nobody asks
+        time.sleep(0.001)
+    assert notes.flatten().tolist() == [7, 8, 9]
+    assert all(work.wait(timedelta(seconds=20)) for work in works) and works[1]._source_rank() == 0
+
+
+def test_a_wait_may_be_longer_than_the_timeout_of_the_group(world, comm):
+    note = torch.tensor([comm.rank + 7])
+    if comm.rank == 0:
+        comm.Barrier()
+        time.sleep(0.15)
+        dist.send(note, 1)
+        return
+    world.set_timeout(timedelta(seconds=0.05))
+    work = dist.irecv(note, 0)
+    comm.Barrier()
+    assert work.wait(timedelta(seconds=20)) and note == 7
+
+
+def test_a_collective_is_timed_from_its_turn(world, comm):
+    if comm.rank:
+        time.sleep(0.7)
+    first = dist.all_reduce(torch.ones(1), async_op=True)
+    second = world.barrier(timeout=timedelta(seconds=20 if comm.rank else 0.5))
+    assert first.wait() and second.wait()
+
+
+def test_a_group_is_destroyed_with_messages_pending_and_they_reach_no_later_one(world, comm, monkeypatch):
+    monkeypatch.setattr("hpcdl.torch.backend.group.LINGER_S", 0.05)
+    group, note, other = dist.new_group(), torch.zeros(1), 1 - comm.rank
+    works = [dist.irecv(note, other, group), dist.irecv(note, None, group, tag=1)]
+    works.append(dist.isend(torch.ones(LONG), other, group, tag=2))
+    dist.destroy_process_group(group)
+    for work in works:
+        with pytest.raises(dist.DistBackendError, match="destroyed"):
+            work.wait()
+    for number in range(2):
+        group = dist.new_group()
+        for work in dist.isend(torch.tensor([number + 3.0]), other, group), dist.irecv(note, other, group):
+            work.wait()
+        assert note == number + 3
+        dist.send(torch.ones(1), other, group)  # is never received
+        dist.barrier(group)
+        comm.Barrier()
+        dist.destroy_process_group(group)
+
+
+def test_a_message_that_comes_at_once_is_received_by_a_group_that_is_being_destroyed(world, comm, monkeypatch):
+    monkeypatch.setattr("hpcdl.torch.backend.group.LINGER_S", 20)
+    note = torch.tensor([comm.rank + 7])
+    if comm.rank == 0:
+        time.sleep(0.05)
+    (dist.irecv if comm.rank else dist.isend)(note, 1 - comm.rank)
+    dist.destroy_process_group()
+    assert note == 7

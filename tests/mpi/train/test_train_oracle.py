@@ -1,0 +1,61 @@
+"""A synchronous step is the step of a plain one-process loop on the global batch, whatever the task and the ranks."""
+
+from dataclasses import replace
+
+import pytest
+from mpi4py import MPI
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+
+from hpcdl.train.config import SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
+from hpcdl.train.config.recipe import Recipe  # noqa: E402
+from hpcdl.train.loop import fit  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2, 3)
+SEEDS = [seed if seed < 15 and seed % 2 else pytest.param(seed, marks=pytest.mark.thorough) for seed in range(30)]
+FIXED_POINT = 2e-5
+"""Exact sums round each gradient to about 38 bits."""
+
+
+def trained(case, comm, mode, steps=None, **options):
+    config = TrainConfig(recipe=Recipe(epochs=2, max_steps=steps), mode=mode, device="cpu", **case.options(), **options)
+    result = fit(case.task(), config, comm)
+    assert result.status == 0 or steps, result.problem
+    return result
+
+
+def resumed(case, comm, mode, folder, steps):
+    """Begun by one rank, and finished by all."""
+    if comm.rank == 0:
+        trained(case, MPI.COMM_SELF, mode, steps, checkpoint=folder)
+    comm.Barrier()
+    return trained(case, comm, mode, checkpoint=folder, resume=True)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_synchronous_training_is_the_plain_loop_also_after_a_resume_on_other_ranks(comm, folder, seed):
+    case = generate(seed)
+    expected, mode = plain_loop(case), SyncConfig(overlap=bool(seed % 2), bucket_cap_mb=2e-4)
+    result = (
+        resumed(case, comm, mode, folder, 1 + seed % (expected.steps - 1)) if seed % 3 else trained(case, comm, mode)
+    )
+    assert_same_model(result.model, expected.model, case=case)
+    assert [epoch.loss for epoch in result.history] == pytest.approx(expected.losses, rel=1e-9)
+    assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(57, 59), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(59, 65))]
+)
+def test_same_result_is_the_plain_loop_and_one_ranks_bits_also_after_a_resume(comm, folder, seed):
+    case = replace(generate(seed), dtype=torch.float32)
+    expected, mode = plain_loop(case), SameResultConfig()
+    result, alone = (
+        resumed(case, comm, mode, folder, 1 + seed % (expected.steps - 1)),
+        trained(case, MPI.COMM_SELF, mode),
+    )
+    assert_same_model(result.model, expected.model, FIXED_POINT, case)
+    assert_same_model(result.model, alone.model, 0, case)
+    assert result.history[-1].test_loss == alone.history[-1].test_loss
