@@ -15,7 +15,10 @@ from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any
 
+from hpcdl.compat import moved_strategies
+
 MOVED = {
+    **moved_strategies.MOVED,
     "hpcdl.choosing": "hpcdl.tuning",
     "hpcdl.choosing.choice": "hpcdl.tuning.choice",
     "hpcdl.choosing.model": "hpcdl.tuning.model",
@@ -116,19 +119,6 @@ MOVED = {
     "hpcdl.train.served": "hpcdl.train.classes.served",
     "hpcdl.train.staging": "hpcdl.train.export.staging",
     "hpcdl.train.state": "hpcdl.train.checkpoint.state",
-    "hpcdl.train.strategies.members": "hpcdl.train.ranks.members",
-    "hpcdl.train.strategies.pipeline_calls": "hpcdl.train.layouts.pipeline.calls",
-    "hpcdl.train.strategies.pipeline_sharded": "hpcdl.train.layouts.pipeline.sharded",
-    "hpcdl.train.strategies.pipeline_state": "hpcdl.train.layouts.pipeline.state",
-    "hpcdl.train.strategies.sharded.blocks": "hpcdl.train.layouts.sharded_model.blocks",
-    "hpcdl.train.strategies.sharded.building": "hpcdl.train.layouts.sharded_model.building",
-    "hpcdl.train.strategies.sharded.casts": "hpcdl.train.layouts.sharded_model.casts",
-    "hpcdl.train.strategies.sharded.exact_update": "hpcdl.train.layouts.sharded_model.exact_update",
-    "hpcdl.train.strategies.sharded.module": "hpcdl.train.layouts.sharded_model.module",
-    "hpcdl.train.strategies.sharded.narrow": "hpcdl.train.layouts.sharded_model.narrow",
-    "hpcdl.train.strategies.sharded.overlap": "hpcdl.train.layouts.sharded_model.overlap",
-    "hpcdl.train.strategies.sharded.quantised": "hpcdl.train.layouts.sharded_model.quantised",
-    "hpcdl.train.strategies.sharded.shards": "hpcdl.train.layouts.sharded_model.shards",
     "hpcdl.train.surviving": "hpcdl.train.classes.surviving",
     "hpcdl.train.synchronous": "hpcdl.train.classes.synchronous",
     "hpcdl.train.task_options": "hpcdl.train.task.options",
