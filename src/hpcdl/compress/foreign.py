@@ -9,9 +9,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hpcdl.arrays.device import device_of
+from hpcdl.comm.duplicates import own_communicator
 from hpcdl.torch.ddp.buckets import Bucket, Slot
 from hpcdl.torch.ddp.hooks import Hook
-from hpcdl.torch.ddp.reducer import own_communicator
 
 if TYPE_CHECKING:
     from mpi4py import MPI

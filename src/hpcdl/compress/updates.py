@@ -21,7 +21,7 @@ from hpcdl.compress.half import NAMES, Half
 from hpcdl.compress.method import Method
 from hpcdl.compress.quantise import SignSGD
 from hpcdl.compress.wire import Wire
-from hpcdl.torch.ddp.culprit import is_finite
+from hpcdl.torch.finite import is_finite
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.versions import VERSION, version_of
 

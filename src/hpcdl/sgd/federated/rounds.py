@@ -22,11 +22,11 @@ from hpcdl.sgd.federated.clients import Numbers, asked, batches, dropped, play
 from hpcdl.sgd.federated.uploads import Uploads
 from hpcdl.sgd.models import check_shards, require_separate_meshes, require_unwrapped, shards_state, whole_tensors_of
 from hpcdl.sgd.pace import Pace
+from hpcdl.torch.finite import is_finite
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.local_shards import holds_on_all_shards, require_same_parts
 from hpcdl.torch.objects import broadcast_parameters
-from hpcdl.torch.optim.scaler import is_finite
 from hpcdl.torch.versions import VERSION, version_of
 
 if TYPE_CHECKING:

@@ -12,6 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hpcdl.torch.finite import is_finite as is_finite
+
 if TYPE_CHECKING:
     from hpcdl.torch.ddp.buckets import Bucket
     from hpcdl.torch.ddp.changes import Source
@@ -112,12 +114,6 @@ def blame(step: int, everybody: list[Evidence | None]) -> tuple[Culprit, str]:
     else:
         why = " on all ranks (DistributedDataParallel(..., scaler=scaler) tells where it began)"
     return Culprit(step, None, name), f"the gradient of {name} is not finite{why}"
-
-
-def is_finite(gradient: Tensor) -> bool:
-    """Is there no inf and no nan in it?"""
-    values = gradient._values() if gradient.is_sparse else gradient
-    return bool(values.sum().isfinite() or values.isfinite().all())  # a sum is many times faster, but may overflow
 
 
 def places(optimizer: Optimizer) -> Iterator[tuple[str, Tensor]]:

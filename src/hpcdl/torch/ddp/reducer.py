@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.comm.duplicates import own_communicator as own_communicator
 from hpcdl.comm.errors import alike
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checksums import read
@@ -430,13 +431,3 @@ def _arrived(me: weakref.ref[Reducer], parameter: Tensor) -> None:
     if number is not None:
         reducer._fresh.add(number)
         reducer.arrived(number)
-
-
-def own_communicator(comm: MPI.Comm | None, name: str = "training") -> MPI.Intracomm:
-    """A communicator of the library's own, one of that name for each of the user's, and freed with it.
-
-    What a thread calls must not come between what the main thread calls.
-    """
-    from hpcdl.comm.channel import channel
-
-    return channel(comm).other(name)

@@ -22,7 +22,7 @@ from hpcdl.logs import logger
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.culprit import Culprit as Culprit
 from hpcdl.torch.ddp.culprit import Witness, blame
-from hpcdl.torch.ddp.culprit import is_finite as is_finite
+from hpcdl.torch.finite import is_finite as is_finite
 from hpcdl.torch.private import found_inf, is_unscaled
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from hpcdl.arrays.device import HOST
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.ddp.buckets import Bucket, Slot, group
-from hpcdl.torch.ddp.culprit import is_finite
 from hpcdl.torch.ddp.overlap import InOrder
+from hpcdl.torch.finite import is_finite
 
 _NONE, _SPARSE, _DENSE = range(3)
 
