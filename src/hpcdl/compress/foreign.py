@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hpcdl.arrays.device import device_of
-from hpcdl.comm.duplicates import own_communicator
+from hpcdl.comm.communicators import own_communicator
 from hpcdl.torch.ddp.buckets import Bucket, Slot
 from hpcdl.torch.ddp.hooks import Hook
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 
-from hpcdl.comm.duplicates import own_communicator
+from hpcdl.comm.communicators import own_communicator
 from hpcdl.torch.functional import refuse, sum_on_host
 
 if TYPE_CHECKING:

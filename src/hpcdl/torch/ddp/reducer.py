@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.comm.duplicates import own_communicator as own_communicator
+from hpcdl.comm.communicators import own_communicator as own_communicator
 from hpcdl.comm.errors import alike
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checksums import read
