@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 from importlib.metadata import version
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -116,7 +117,7 @@ def train(variant: Variant, slow: bool, source: str, epochs: int) -> Outcome:
         seconds=seconds[1:],
         epochs=[line["epoch"] for line in told],
         busy=[float(word) for word in busy.split()[1:]],
-        header=done.stdout.splitlines()[0],
+        header=", ".join(takewhile(lambda line: not line.startswith(" "), done.stdout.splitlines())),
     )
 
 

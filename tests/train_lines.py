@@ -1,4 +1,4 @@
-"""What a command line of hpcdl train asks for, without ranks or torch."""
+"""What a command line of hpcdl train asks for, and what it prints, without ranks or torch."""
 
 import shlex
 
@@ -7,9 +7,17 @@ from hpcdl.cli.train.resolve import resolve
 from hpcdl.compat.cli_train import translate
 from hpcdl.train.task.options import task_options
 
+HEADER_LINES = 5
+
 
 def request(words, ranks=4, **functions):
     """The task has these functions."""
     line = parse(["train", *shlex.split(words)]).line
     translate(line, lambda: ranks)
     return resolve(line, task_options(functions))
+
+
+def printed(stdout):
+    """The lines that a run has printed, with its header as one."""
+    lines = stdout.splitlines()
+    return [", ".join(lines[:HEADER_LINES]), *lines[HEADER_LINES:]]

@@ -38,6 +38,14 @@ def keep_for_later(number: int, frame: FrameType | None) -> None:
     _early.add(number)
 
 
+def ask_to_stop(number: int) -> bool:
+    """Pass a signal to the `preemption` block that catches SIGTERM. Return False if there is no such block."""
+    block = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    if isinstance(block, Preemption):
+        block._note(number, None)
+    return isinstance(block, Preemption)
+
+
 def preemption(comm: MPI.Comm | None = None, *, signals: Iterable[int] = SIGNALS) -> Preemption:
     """A `with` block that catches SIGTERM and SIGUSR1, so that all ranks can save and stop at the same step.
 

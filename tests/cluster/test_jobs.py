@@ -213,7 +213,7 @@ def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(sl
 def test_train_sbatch_finds_env_sh_beside_it_and_trains(slurm: Slurm, tmp_path: Path) -> None:
     job = slurm.submit("--nodes=2", ONE_A_NODE, JOBS / "train.sbatch", "--epochs=1", cwd=tmp_path, env=variables())
     job.wait("COMPLETED")
-    assert re.search(r"hpcdl train: ranks 2, .* batch 64, ", job.log()), job.log()
+    assert re.search(r"hpcdl train: ranks 2, (.*\n)+batch 64, ", job.log()), job.log()
     assert [*tmp_path.glob(f"checkpoints-{job.number}/checkpoint-*")]
 
 

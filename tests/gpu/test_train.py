@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from mpi4py import MPI
+from train_lines import printed
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -106,7 +107,7 @@ def train(comm, command, folder, gpu, monkeypatch):
 
 def losses(done):
     assert done.returncode == 0, done.stderr
-    return [float(each) for each in re.findall(r"\b\d\.\d{4}\b", done.stdout.splitlines()[2])[-2:]]
+    return [float(each) for each in re.findall(r"\b\d\.\d{4}\b", printed(done.stdout)[2])[-2:]]
 
 
 # ---- the classes -----------------------------------------------------------------------------------------------------
@@ -243,7 +244,7 @@ def test_the_header_names_the_route(train, nccl, monkeypatch):
         monkeypatch.setattr("hpcdl.settings.NCCL", setting)
         before, done = nccl.counts(), train(f"--device cuda {words}")
         assert done.returncode == 0, done.stderr
-        assert done.stdout.splitlines()[0].endswith(f"collectives of GPU tensors {said}")
+        assert printed(done.stdout)[0].endswith(f"collectives of GPU tensors {said}")
         assert bool(nccl.counts(before)["collectives"]) == ("nccl" in words)
     done = train("--device cpu --algorithm nccl")
     assert done.returncode == 2 and "nccl requires arrays on a GPU" in done.stderr

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from beside import side_by_side
 from idx import write_images
+from train_lines import printed as lines_of
 from train_lines import request
 from ulfm import IS_OURS, PYTHON, loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
 
@@ -46,7 +47,7 @@ def test_where_rank_0_is_lost_another_one_prints_logs_and_saves(data: str, tmp_p
     done = trained(3, f"{words} --log-dir {tmp_path}/log --checkpoint {tmp_path}/saved --status {tmp_path}/new/status")
     assert done.returncode == 1, done.stderr
     assert re.search(r"^hpcdl: test accuracy \S+% is below the target of 90.00%$", done.stderr, re.MULTILINE)
-    header, *printed = done.stdout.splitlines()
+    header, *printed = lines_of(done.stdout)
     assert "ranks 3, threads 1, exact sums of micro-batches of 6 among the survivors, task digits" in header
     assert "batch 48 in micro-batches of 6, SGD, lr 1e-09, momentum 0.9, seed 0, Open MPI" in header
     rows = [line.split()[:3] for line in printed if "/3 " in line]  # each who speaks has a head of its own above them

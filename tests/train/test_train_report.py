@@ -1,6 +1,8 @@
 """What the console prints of a run."""
 
 import os
+import re
+from importlib.util import find_spec
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +11,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.cli.train import console  # noqa: E402
 from hpcdl.train.loop import Result  # noqa: E402
-from hpcdl.train.progress import Figures, Progress  # noqa: E402
+from hpcdl.train.progress import Figures, Progress, StepResult  # noqa: E402
 from hpcdl.train.strategies.compressed import Compressed  # noqa: E402
 
 
@@ -33,20 +35,26 @@ def test_it_is_told_whether_compression_pays(epochs: list[tuple[float, float]], 
     assert Compressed.verdict([Figures(reduction_s=took, plain_s=plain) for took, plain in epochs]) == said
 
 
-@pytest.mark.parametrize("size", [None, os.terminal_size((100, 24))], ids=["log", "terminal"])
-def test_each_epoch_is_told_once_under_the_names_of_the_columns(
-    size: os.terminal_size | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def watched(monkeypatch: pytest.MonkeyPatch, width: int | None) -> tuple[console.Console, SimpleNamespace]:
+    """A console on a terminal of this width, or in a log, and a run of two epochs that has started."""
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(console, "terminal", lambda: size)
+    monkeypatch.setattr(console, "terminal", lambda: width and os.terminal_size((width, 24)))
     monkeypatch.setattr(console, "header", lambda run: "head")
     task = SimpleNamespace(train=SimpleNamespace(length=10))
     run = SimpleNamespace(task=task, progress=Progress(epochs=2), history=[], is_main=True, is_interrupted=False)
-    run.strategy = SimpleNamespace(has_joined=False)
-    printer, so_far = console.Console(), []
+    run.strategy, run.last_lr = SimpleNamespace(has_joined=False), 0.05
+    printer = console.Console()
     printer.on_start(run)
+    return printer, run
+
+
+@pytest.mark.parametrize("width", [None, 100], ids=["log", "terminal"])
+def test_each_epoch_is_told_once_under_the_names_of_the_columns(
+    width: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (printer, run), so_far = watched(monkeypatch, width), []
     for number in (1, 2):
-        printer.on_step(run, None)
+        printer.on_step(run, StepResult(10))
         run.history.append(Figures(number=number, batch=64, lr=0.05, loss=0.5, test_loss=0.25, ones=1.0))
         printer.on_epoch(run, run.history[-1])
         so_far.append(capsys.readouterr().out)
@@ -54,4 +62,43 @@ def test_each_epoch_is_told_once_under_the_names_of_the_columns(
     out = "".join(so_far) + capsys.readouterr().out
     assert out.index("epoch      batch") < out.index(" 1/2         64 ") < out.index(" 2/2         64 ")
     assert [out.count(words) for words in ("test loss  ", " 1/2         64 ", " 2/2         64 ")] == [1, 1, 1]
-    assert (" 1/2         64 " in so_far[0]) == (size is None)
+    assert " 1/2         64 " in so_far[0]
+
+
+@pytest.mark.skipif(not find_spec("rich"), reason="rich is not installed")
+@pytest.mark.parametrize(
+    ("width", "bar", "names"),
+    [
+        (
+            120,
+            r"━+ +epoch 1/2  step 1  loss 0.7500  lr 0.05  \S+ samples/s  0:00:0\d left",
+            "batch lr loss f1 communication",
+        ),
+        (36, r"step 1  loss 0.7500  0:00:0\d left", "loss f1"),
+    ],
+)
+def test_the_bar_and_the_rows_fit_the_terminal(
+    width: int, bar: str, names: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    printer, run = watched(monkeypatch, width)
+    run.progress.advance(step := StepResult(4, {"loss": 3.0, "counted": 4}))
+    printer.on_step(run, step)
+    printer.on_epoch(run, Figures(number=1, batch=64, lr=0.05, loss=0.5, f1=0.25, communication=0.1))
+    printer.close(None)
+    lines = re.split(r"[\r\n]", re.sub(r"\x1b\[[\d;?]*\w", "", capsys.readouterr().out))
+    assert any(re.search(bar, line) for line in lines), lines
+    assert ["epoch", *names.split()] in map(str.split, lines) and max(map(len, lines)) <= width
+
+
+def test_a_log_shows_all_figures_of_a_long_epoch(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    printer, run = watched(monkeypatch, None)
+    run.progress.advance(StepResult(4))
+    figures = Figures(loss=0.5, loss_kl=0.125, grad_norm=2.0, samples_per_s=1.5, communication=0.1, lr=0.05, batch=4)
+    printer.on_log(run, figures)
+    assert capsys.readouterr().out == "head\n"
+    monkeypatch.setattr(console, "SILENCE_S", 0)
+    printer.on_log(run, figures)
+    line = r"step 1: loss 0.5000, lr 0.05, loss kl 0.125, grad norm 2, samples/s 1.5, 0:00:0\d left\n"
+    assert re.fullmatch(line, capsys.readouterr().out)

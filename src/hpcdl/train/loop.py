@@ -139,6 +139,8 @@ class Run:
         """What the log's "start" record is to hold besides the configuration."""
         self.resumed_from: Checkpoint | None = None
         self.last_checkpoint: Path | None = None
+        self.frozen_parameters = 0
+        """The elements of the whole model's parameters that are not trained."""
         self.stopped_by: str | None = None
         self.is_interrupted = False
         self._problem: str | None = None
@@ -167,6 +169,8 @@ class Run:
                 made = task.make() if model is None else model
                 if not isinstance(made, nn.Module):
                     raise TypeError(f"the model must be a torch.nn.Module, got {type(made).__name__}")
+            frozen = [each for each in made.parameters() if not (each.requires_grad or nn.parameter.is_lazy(each))]
+            self.frozen_parameters = sum(each.numel() for each in frozen)
             strategy.frozen = WeakSet(frozen_modules(made))  # a pipeline lets go of other stages
             if place:
                 self.device = place_model(made, config.device, self.device, strategy.start_comm)

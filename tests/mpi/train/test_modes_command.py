@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from idx import write_images
 from mpi4py import MPI
-from train_lines import request
+from train_lines import printed, request
 
 pytest.importorskip("torch", reason="torch is not installed")
 
@@ -87,7 +87,7 @@ def test_each_mode_learns_and_says_what_it_did(comm: MPI.Intracomm, train: Train
         log, batch = folder / str(number), 8 if mode.startswith("federated") else 8 * comm.size
         done = train(f"--mode {mode} --epochs 6 --batch-size {batch} --log-dir {log}/log --target-accuracy 0.9")
         assert done.returncode == 0, done.stdout + done.stderr
-        lines = done.stdout.splitlines()
+        lines = printed(done.stdout)
         assert re.search(f", mode {mode.split()[0]}: {words}, task digits ", lines[0]), lines[0]
         epochs = [line for line in logged(log) if line["kind"] == "epoch"]
         assert [line["epoch"] for line in epochs] == [1, 2, 3, 4, 5, 6] or mode.startswith("federated")
@@ -145,7 +145,7 @@ def test_a_parameter_server_trains_and_tells_how_stale_gradients_were(train: Tra
     words = f"--step-time 2ms --log-dir {folder}/log --target-accuracy 0.9"
     done = train(f"--mode parameter-server --epochs 8 --batch-size 64 --lr 0.02 {words}")
     assert done.returncode == 0, (done.stdout, done.stderr)
-    lines = done.stdout.splitlines()
+    lines = printed(done.stdout)
     assert "mode parameter-server: 1 server, 2 workers, " in lines[0]
     assert ", batch 32, " in lines[0] and "Pace(step_s=0.002" in lines[0]
     assert [line.split()[0] for line in lines[2:10]] == [f"{epoch}/8" for epoch in range(1, 9)]
@@ -175,15 +175,15 @@ def test_servers_and_every_remedy_go_together(comm: MPI.Intracomm, train: Train)
         "2 gradients per update",
         "delay compensation 2",
     ):
-        assert words in done.stdout.splitlines()[0]
-    assert ", batch 256, " in done.stdout
+        assert words in printed(done.stdout)[0]
+    assert "\nbatch 256, " in done.stdout
 
 
 @pytest.mark.ranks(3)
 def test_backup_workers_tell_who_was_late(train: Train) -> None:
     done = train("--mode backup-workers --epochs 3 --target-accuracy 0.5 --step-time 4ms --slow-rank 2 --slow-factor 5")
     assert done.returncode == 0, (done.stdout, done.stderr)
-    assert "mode backup-workers: 1 server, 2 workers, 1 of them backups, task digits" in done.stdout
+    assert "mode backup-workers: 1 server, 2 workers, 1 of them backups\ntask digits" in done.stdout
     assert re.search(r"gradients that came too late: (rank 1: \d+, )?rank 2: \d+", done.stdout)
 
 
@@ -199,7 +199,7 @@ def test_a_training_that_diverges_ends_and_says_so(train: Train) -> None:
 def test_a_slow_rank_holds_up_synchronous_training(train: Train, folder: Path) -> None:
     done = train(f"--epochs 1 --log-dir {folder}/log --step-time 20ms --slow-rank 1 --jitter 0.2")
     assert done.returncode == 0, done.stderr
-    assert "slow_rank=1, slow_factor=5.0, jitter=0.2" in done.stdout.splitlines()[0]
+    assert "slow_rank=1, slow_factor=5.0, jitter=0.2" in printed(done.stdout)[0]
     (epoch,) = (line for line in logged(folder) if line["kind"] == "epoch")
     assert epoch["samples_per_s"] <= 128 / 0.08
 

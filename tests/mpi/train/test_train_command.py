@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
+from multiprocessing import active_children
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
@@ -19,6 +20,7 @@ import pytest
 from idx import write_images
 from mpi4py import MPI
 from pretended import on_nodes
+from train_lines import printed
 
 from hpcdl.cli.main import main
 from hpcdl.logs import host
@@ -85,7 +87,7 @@ def at_step(step: int, act: Callable[[SyncStrategy], object]) -> Iterator[None]:
 
 def test_a_run_prints_its_table_and_misses_a_target_with_status_1(train: Train, images: Path) -> None:
     done = train(f"--data {images} --epochs 2 --lr 1e-9 --target-accuracy 0.9")
-    head, names, *rows, last = done.stdout.splitlines()
+    head, names, *rows, last = printed(done.stdout)
     assert head.startswith("hpcdl train: ranks 2, ") and "400 training and 50 test samples" in head
     assert " ".join(names.split()) == "epoch batch lr loss test loss accuracy samples/s communication"
     for epoch, row in enumerate(rows, 1):
@@ -106,7 +108,7 @@ def test_a_text_is_learnt_by_the_transformer_with_all_options_at_once(train: Tra
         "all-reduce in bfloat16 between nodes, buckets of 0.1 MiB, overlap on, task text (151 training and 16 test",
         ", batch 16 in micro-batches of 4, AdamW, lr 0.01, momentum 0.9,",
     ):
-        assert words in done.stdout.splitlines()[0]
+        assert words in printed(done.stdout)[0]
     faster = rf"2 ranks trained {NUMBER} times as fast as one alone: {NUMBER} samples/s, not {NUMBER}"
     assert re.fullmatch(rf"test accuracy {NUMBER}%; {faster}", done.stdout.splitlines()[-1])
 
@@ -131,7 +133,7 @@ def test_a_large_batch_is_trained(train: Train, images: Path, folder: Path, monk
     growth = "--schedule step --milestones 2,3 --gamma 0.25 --batch-size 40 --grow-batch 200 --micro-batch 20"
     done = train(f"--data {images} --log-dir {folder}/log {words} {growth}")
     assert done.returncode == 0, done.stderr
-    header, *_, last = done.stdout.splitlines()
+    header, *_, last = printed(done.stdout)
     assert "batch 40 in micro-batches of 20, LARS, lr 8, momentum 0.9, base batch 20, weight decay 0.0001" in header
     assert "schedule step, warmup epochs 1.0, milestones (2, 3), gamma 0.25, grow batch 200, " in header
     # 400 images in batches of 40, 160 and 200; what 200 is short of 40 x 16 falls to the rate.
@@ -147,7 +149,7 @@ def test_a_large_batch_is_trained(train: Train, images: Path, folder: Path, monk
 def test_16_bits_between_two_nodes_stay_in_step(train: Train, images: Path, folder: Path) -> None:
     done = train(f"--data {images} --epochs 2 --precision fp16 --schedule onecycle --micro-batch 32 --log-dir {folder}")
     assert done.returncode == 0, done.stderr
-    assert "all-reduce in float16 between nodes" in done.stdout and " fp16, batch" in done.stdout
+    assert "all-reduce in float16 between nodes" in done.stdout and " fp16\nbatch" in done.stdout
     assert "steps, 0 of them skipped; loss scale 65536; largest difference" in done.stdout
     assert "largest difference of a parameter between ranks: 0" in done.stdout
     assert [line["loss_scale"] for line in logged(folder, "epoch")] == [65536] * 2
@@ -199,7 +201,7 @@ def test_a_compressed_training_tells_what_it_saves(train: Train, images: Path, f
     run = f"--data {images} {words} --log-dir {folder}/log --checkpoint {folder}/checkpoints"
     done = train(run)
     assert done.returncode == 0, done.stdout + done.stderr
-    header, *lines = done.stdout.splitlines()
+    header, *lines = printed(done.stdout)
     assert "all-reduce compressed by dgc flat (" in header and "density 0.01" in header
     assert "SGD, lr 0.02, momentum 0, weight decay 0.001, seed 0" in header
     assert lines[0].split()[-5:] == ["error", "residual", "samples/s", "communication", "ratio", "compressing"][-5:]
@@ -275,6 +277,32 @@ def test_a_training_that_broke_off_and_was_stopped_twice_ends_in_the_same_bits(
     assert done.returncode == 0, done.stderr
     assert [line.split()[0] for line in done.stdout.splitlines() if re.match(r" +\d", line)] == ["2/3", "3/3"]
     assert models(folder / "other")[-1] == models(folder / "whole")[-1]
+
+
+@pytest.mark.parametrize("more", ["--workers 1", "--mode parameter-server"])
+def test_ctrl_c_saves(train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, more: str) -> None:
+    def press_twice(run: Run, result: Any) -> None:
+        """As a terminal and a launcher do: to every process."""
+        count(run, result)
+        for pid in [os.getpid(), *(each.pid for each in active_children())] * 2 * (not pressed):
+            os.kill(pid, signal.SIGINT)
+            pressed.append(pid)
+
+    count, pressed = Run.count, list[int]()
+    monkeypatch.setattr("hpcdl.cli.train.SIGNALS", ())
+    monkeypatch.setattr(Run, "count", press_twice)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
+    done = train(f"--data {images} --epochs 1000 --checkpoint {folder}/saved {more}")
+    assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
+    assert done.returncode == 75 and re.search(r"stopped at step \d+ by SIGINT.* is written", done.stderr), done.stderr
+
+
+def test_the_header_has_the_functions_and_the_trainable_parameters(train: Train, tmp_path: Path) -> None:
+    frozen = "torch.nn.Sequential(torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.Linear(2, 3))"
+    (tmp_path / "task.py").write_text(OPTIONS.replace("torch.nn.Linear(2, 2)", frozen).replace("print(", "("))
+    lines = train(f"{tmp_path}/task.py --file a --epochs 1").stdout.splitlines()
+    assert lines[1].endswith(", with model() data() optimizer() scheduler()")
+    assert lines[2] == "parameters 15 (9 trainable), device cpu, fp32"
 
 
 def test_a_full_disk_ends_the_log_alone_or_names_the_checkpoint(
@@ -488,7 +516,7 @@ def test_a_configuration_file_that_is_the_tasks_sets_nothing(train: Train) -> No
 @pytest.mark.usefixtures("files")
 def test_a_strategy_of_ones_own_has_options(train: Train) -> None:
     done = train("task.py --file a --epochs 1 --mode mode.py:Named --beta 1")
-    assert done.returncode == 0 and "mode mode.py:Named: beta 1.0," in done.stdout, done.stderr
+    assert done.returncode == 0 and "mode mode.py:Named: beta 1.0\n" in done.stdout, done.stderr
     for name, line in (("Other", "must be a subclass of hpcdl.train.Strategy"), ("Nothing", "has no class Nothing")):
         done = train(f"task.py --file a --mode mode.py:{name}")
         assert done.returncode == 2 and line in done.stderr

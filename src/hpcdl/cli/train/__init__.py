@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from hpcdl.cli.agreed import Refused, begin, complain
+from hpcdl.cli.train.interrupt import ctrl_c_saves
 from hpcdl.cli.train.launch import agreed_request, build, load
 from hpcdl.cli.train.parser import add_arguments
 from hpcdl.cli.train.resolve import provisional
@@ -54,10 +55,11 @@ def run(arguments: argparse.Namespace) -> int:
     except Refused:
         _destroy_process_group(comm)
         raise
-    if built.strategy.fails_alone:
-        return fit_alone(built)
     try:
-        result = built.fit()
+        with ctrl_c_saves(built.config.checkpoint is not None):
+            if built.strategy.fails_alone:
+                return fit_alone(built)
+            result = built.fit()
     except (FaultyRankError, ConfigError) as error:  # the same on all ranks
         complain(comm, str(error))
         status = 1

@@ -1,12 +1,13 @@
-"""Prints a run: a header, a table of its epochs or a progress bar, and a summary. It decides nothing."""
+"""Prints a run: a header, a table of its epochs, a progress bar and a summary. It decides nothing."""
 
 from __future__ import annotations
 
 import math
-import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
+from textwrap import fill
+from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
@@ -14,6 +15,7 @@ from mpi4py import MPI
 from hpcdl import kernel
 from hpcdl.cli.agreed import complain
 from hpcdl.cli.launch import terminal
+from hpcdl.cli.train.bar import Recent, can_show_bar, fitting, fraction_done, progress_bar
 from hpcdl.logs import logger
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.ranks.placement import describe
@@ -27,6 +29,7 @@ FORMATS = {
     "lr": ".3g",
     "loss": ".4f",
     "test_loss": ".4f",
+    "grad_norm": ".3g",
     "accuracy": ".2%",
     "samples_per_s": ".0f",
     "communication": ".1%",
@@ -38,41 +41,89 @@ FORMATS = {
 """How figures are shown; a task's own metrics have four digits."""
 LOGGED = ("number", "skipped", "samples", "ranks", "messages", "reduction_s", "plain_s")
 """The figures that are only logged."""
+DISPENSABLE = ("samples/s", "lr", "grad norm", "ratio", "error", "residual", "communication", "compressing", "batch")
+"""The columns that a narrow terminal loses, from the last."""
+OF_EPOCHS = ("batch", "communication", "ratio", "compressing")
+"""The figures that a step's line leaves to the table."""
+SILENCE_S = 60.0
+"""Without a bar, a step's line is printed unasked if nothing was for this long."""
+REDRAW_S = 0.1
 
 
 class Console(Callback):
-    """Prints a row for each epoch, and a line for each evaluation by steps. On a terminal the rows follow a bar."""
+    """Prints a row for each epoch and a line for each evaluation by steps, on a terminal above a bar.
 
-    def __init__(self) -> None:
+    With `by_steps` it also prints the figures of every --log-every steps.
+    """
+
+    def __init__(self, *, by_steps: bool = False) -> None:
+        self._by_steps = by_steps
         self._open = ExitStack()
-        self._bar: Callable[[Run], object] | None = None
-        self._held: list[Figures] = []
-        """The rows that wait for the end of the bar."""
+        self._bar: Callable[[float | None, Sequence[tuple[str, int]]], None] | None = None
+        self._recent: Recent | None = None
+        self._width: int | None = None
+        """Of the terminal, if there is one."""
         self._columns = ""
+        self._drawn_at, self._printed_at = -math.inf, perf_counter()
 
     def on_start(self, run: Run) -> None:
         """Print the header, and show the bar."""
+        self._recent, self._printed_at = Recent(run), perf_counter()
         if run.is_main and not run.strategy.has_joined:
-            print(header(run), flush=True)
-            if bar := progress_bar(run):
-                self._bar = self._open.enter_context(bar)
+            size = terminal()
+            self._width = None if size is None else size.columns or 80
+            for line in header(run).splitlines():
+                print(fill(line, self._width, subsequent_indent="  ") if self._width else line, flush=True)
+            if self._width and can_show_bar():
+                self._bar = self._open.enter_context(progress_bar(self._width))
 
     def on_step(self, run: Run, result: StepResult) -> None:
         """Advance the bar."""
-        if self._bar:
-            self._bar(run)
+        if not (self._bar and self._recent):
+            return
+        self._recent.add(run, result)
+        if perf_counter() - self._drawn_at < REDRAW_S:
+            return
+        self._drawn_at, progress = perf_counter(), run.progress
+        shown = cells(self._recent.figures() | {"lr": run.last_lr})
+        words = [
+            (f"epoch {_out_of(progress.ending_epoch or progress.epoch + 1, progress.epochs)}", 5),
+            (f"step {_out_of(progress.step, progress.max_steps)}", 2),
+            (f"loss {shown['loss']}" if "loss" in shown else "", 0),
+            (f"lr {shown['lr']}", 4),
+            (f"{shown['samples/s']} samples/s" if "samples/s" in shown else "", 3),
+            (self._recent.time_left(run), 1),
+        ]
+        self._bar(fraction_done(run), words)
+
+    def on_log(self, run: Run, figures: Figures) -> None:
+        """Print a line if that was asked for, or if a long epoch leaves a log without news."""
+        if run.is_main and (self._by_steps or (not self._bar and perf_counter() - self._printed_at > SILENCE_S)):
+            left = self._recent.time_left(run) if self._recent and not self._bar else ""
+            first = {name: figures[name] for name in ("loss", "lr") if name in figures}
+            self._print_step(run, first | {name: each for name, each in figures.items() if name not in OF_EPOCHS}, left)
 
     def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
         """Print an evaluation that --eval-every has asked for."""
         if run.is_main and run.progress.ending_epoch is None and run.progress.crossed(run.config.eval_every):
-            print_step(run, metrics)
+            self._print_step(run, metrics)
 
     def on_epoch(self, run: Run, figures: Figures) -> None:
-        """Print a row."""
-        if self._bar:
-            self._held.append(figures)
-        elif run.is_main:
-            self._print(run, [figures])
+        """Print a row, below the names of its columns."""
+        if not run.is_main:
+            return
+        shown = {"epoch": _out_of(figures.number, run.progress.epochs)} | cells(figures)
+        row = {f"{name:>9}": cell for name, cell in shown.items()}
+        names = [*row]
+        if self._width:
+            ranked = [(each, DISPENSABLE.index(each.strip()) + 1) for each in names if each.strip() in DISPENSABLE]
+            needed = [each for each in names if each.strip() not in DISPENSABLE]
+            kept = needed + fitting(ranked, self._width - len("  ".join(needed)) - 2)
+            names = [each for each in names if each in kept]
+        if (columns := "  ".join(names)) != self._columns:
+            print(columns)
+        self._columns, self._printed_at = columns, perf_counter()
+        print("  ".join(row[name].rjust(len(name)) for name in names), flush=True)
 
     def on_change(self, run: Run, change: Change) -> None:
         """Say which ranks have failed or joined."""
@@ -84,7 +135,6 @@ class Console(Callback):
         self._open.close()
         if not run.is_main:
             return
-        self._print(run, self._held)
         if run.is_interrupted:
             where = f"stopped at step {run.progress.step} by {result.stopped_by}"
             last, named = run.last_checkpoint, run.config.checkpoint
@@ -106,30 +156,11 @@ class Console(Callback):
         """Remove the bar."""
         self._open.close()
 
-    def _print(self, run: Run, epochs: Sequence[Figures]) -> None:
-        """Print rows, below the names of their columns."""
-        for epoch in epochs:
-            row = {"epoch": _out_of(epoch.number, run.progress.epochs)} | cells(epoch)
-            columns = "  ".join(f"{name:>9}" for name in row)
-            if columns != self._columns:
-                print(columns)
-            self._columns = columns
-            print("  ".join(f"{cell:>{max(9, len(name))}}" for name, cell in row.items()), flush=True)
-
-
-class StepPrinter(Callback):
-    """Prints the training loss every --log-every steps, for runs whose epochs are too long to wait for."""
-
-    def on_log(self, run: Run, figures: Figures) -> None:
-        """Print a line."""
-        if run.is_main:
-            print_step(run, {name: figures[name] for name in ("loss", "lr", "samples_per_s") if name in figures})
-
-
-def print_step(run: Run, figures: Mapping[str, Any]) -> None:
-    """Print figures in one line, after the number of the step."""
-    values = ", ".join(f"{name} {cell}" for name, cell in cells(figures).items())
-    print(f"step {_out_of(run.progress.step, run.progress.max_steps)}: {values}", flush=True)
+    def _print_step(self, run: Run, figures: Mapping[str, Any], left: str = "") -> None:
+        """Print figures in one line, after the number of the step."""
+        values = ", ".join(filter(None, [*(f"{name} {cell}" for name, cell in cells(figures).items()), left]))
+        print(f"step {_out_of(run.progress.step, run.progress.max_steps)}: {values}", flush=True)
+        self._printed_at = perf_counter()
 
 
 def cells(figures: Mapping[str, Any]) -> dict[str, str]:
@@ -149,30 +180,34 @@ def _out_of(number: int, limit: int | None) -> str:
 
 
 def header(run: Run) -> str:
-    """Return one line with all that the result depends on."""
+    """Return all that the result depends on: a line each for the ranks, the task, the model, the recipe and MPI."""
     import torch
 
     strategy, config = run.strategy, run.config
     library = " ".join(MPI.Get_library_version().replace("Version:", "").split("\n")[0].split(",")[0].split())
     cut = f" in micro-batches of {strategy.micro_batch}" if strategy.micro_batch else ""
     mode, pace = config.options().get("mode"), config.make_pace()
-    words = [
-        f"ranks {strategy.ranks}",
-        f"threads {torch.get_num_threads()}",
-        ": ".join(filter(None, [mode and f"mode {mode}", strategy.summary])),
-        f"task {run.task.name} ({run.task.counts})",
-        f"parameters {strategy.parameters}",
-        f"device {describe(run.device)}",
-        config.precision,
-        f"batch {run.growth.first}{cut}",
-        run.optimizer_summary,
-        *(["the task's scheduler"] if run.task.scheduler and run.learner.scheduler else []),
-        f"seed {config.seed}",
-        *([str(pace)] if pace.step_s else []),
-        library,
-        _sums(run),
+    summary = ": ".join(filter(None, [mode and f"mode {mode}", strategy.summary]))
+    functions = " ".join(f"{name}()" for name in run.task.functions)
+    trainable = f"{strategy.parameters - run.frozen_parameters}" if run.frozen_parameters else "all"
+    lines = [
+        [f"hpcdl train: ranks {strategy.ranks}", f"threads {torch.get_num_threads()}", summary],
+        [f"task {run.task.name} ({run.task.counts})", functions and f"with {functions}"],
+        [
+            f"parameters {strategy.parameters} ({trainable} trainable)",
+            f"device {describe(run.device)}",
+            config.precision,
+        ],
+        [
+            f"batch {run.growth.first}{cut}",
+            run.optimizer_summary,
+            "the task's scheduler" if run.task.scheduler and run.learner.scheduler else "",
+            f"seed {config.seed}",
+            str(pace) if pace.step_s else "",
+        ],
+        [library, _sums(run)],
     ]
-    return f"hpcdl train: {', '.join(words)}"
+    return "\n".join(", ".join(filter(None, words)) for words in lines)
 
 
 def _sums(run: Run) -> str:
@@ -185,43 +220,3 @@ def _sums(run: Run) -> str:
         return "sums on the GPU"
     algorithm = getattr(run.strategy, "algorithm", None) or getattr(run.config.mode, "algorithm", None) or "auto"
     return f"collectives of GPU tensors {routes.describe(None, run.device, algorithm)}"
-
-
-def fraction_done(run: Run) -> float | None:
-    """Return how much of the run is done; None if its length is unknown."""
-    progress, samples = run.progress, run.task.train.length
-    fractions = [progress.step / progress.max_steps] if progress.max_steps else []
-    if progress.epochs and samples:
-        fractions.append((progress.epoch + min(1.0, progress.epoch_samples / samples)) / progress.epochs)
-    return max(fractions, default=None)
-
-
-def progress_bar(run: Run) -> AbstractContextManager[Callable[[Run], object]] | None:
-    """Return a bar, as a context that gives the function which updates it; None where nobody would see it."""
-    size = terminal()
-    if size is None or os.environ.get("TERM", "dumb") == "dumb":
-        return None
-    try:
-        import rich.console
-        from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
-    except ImportError:  # rich is optional
-        return None
-
-    @contextmanager
-    def shown() -> Iterator[Callable[[Run], object]]:
-        console = rich.console.Console(force_terminal=True, width=size.columns or None)
-        columns = (BarColumn(), TextColumn("{task.description}"), TimeRemainingColumn())
-        with Progress(*columns, console=console, transient=True) as bar:
-            done = fraction_done(run)
-            task = bar.add_task("", total=None if done is None else 1000, completed=int(1000 * (done or 0)))
-
-            def update(run: Run) -> None:
-                progress = run.progress
-                text = f"epoch {_out_of(progress.epoch + 1, progress.epochs)}  step {progress.step}"
-                if run.history and "test_loss" in run.history[-1]:
-                    text += f"  test loss {run.history[-1].test_loss:.4f}"
-                bar.update(task, completed=1000 * (fraction_done(run) or 0), description=text)
-
-            yield update
-
-    return shown()

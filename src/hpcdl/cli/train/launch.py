@@ -150,12 +150,12 @@ def build(
     comm: MPI.Intracomm, request: Request, task: Task, make_strategy: Callable[[TrainConfig], Strategy] | None = None
 ) -> Run:
     """Return the run, resumed if that was asked for, with the callbacks that print it (a collective call)."""
-    from hpcdl.cli.train.console import Console, StepPrinter
+    from hpcdl.cli.train.console import Console
     from hpcdl.torch.checkpoint import CheckpointError
     from hpcdl.train.loop import Run
 
     by_steps = request.given.keys() & {"log_every", "max_steps"} or task.train.length is None
-    callbacks = [Console(), *([StepPrinter()] if by_steps else [])]
+    callbacks = [Console(by_steps=bool(by_steps))]
     try:
         config = request.config.for_task(task)
         run = Run(task, config, comm, callbacks=callbacks, strategy=make_strategy(config) if make_strategy else None)

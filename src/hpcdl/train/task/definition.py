@@ -77,6 +77,8 @@ class Task:
     """Writes what belongs beside the trained model, such as a tokenizer, into a directory."""
     is_released: bool = False
     """Whether it is read as release b8bc976 did, to continue one of its runs. See `hpcdl.train.migrations.released`."""
+    functions: tuple[str, ...] = ()
+    """The names of the task functions that its file has."""
 
     def __post_init__(self) -> None:
         for name in ("train", "test"):
@@ -212,7 +214,7 @@ def read(
         more["measure"] = partial(_with_loss, own.get("loss"), own.get("measure"))
     if "scheduler" in own:
         more["scheduler"] = partial(_schedule, own["scheduler"])
-    more |= {"epochs": int(epochs), "checksum": checksum, "path": _home(path, found)}
+    more |= {"epochs": int(epochs), "checksum": checksum, "path": _home(path, found), "functions": tuple(found)}
     more["options"] = {name: each for name, each in values.items() if _is_plain(each)}
     return Task(Path(path).stem, _siblings_first(path)(own["model"]), train, test, **more)
 

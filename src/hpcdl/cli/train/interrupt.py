@@ -1,0 +1,41 @@
+"""Ctrl-C in a run with checkpoints."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from time import monotonic
+from types import FrameType
+
+from hpcdl.preemption import ask_to_stop
+
+ECHO_S = 1.0
+"""A rank may get one Ctrl-C twice, from the terminal and from its launcher, within this time."""
+
+
+@contextmanager
+def ctrl_c_saves(has_checkpoints: bool) -> Iterator[None]:
+    """Inside, Ctrl-C means what SIGTERM means while the run catches that. A second one is a KeyboardInterrupt."""
+    is_usual = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if not (has_checkpoints and is_usual and threading.current_thread() is threading.main_thread()):
+        yield
+        return
+    rank_pid, asked_at = os.getpid(), list[float]()
+
+    def on_ctrl_c(number: int, frame: FrameType | None) -> None:
+        if os.getpid() != rank_pid:  # a DataLoader's worker, whose batches the rank needs until it has saved
+            return
+        if not asked_at and ask_to_stop(number):
+            asked_at.append(monotonic())
+        elif not asked_at or monotonic() - asked_at[0] > ECHO_S:
+            raise KeyboardInterrupt
+
+    signal.signal(signal.SIGINT, on_ctrl_c)
+    try:
+        yield
+    finally:
+        if signal.getsignal(signal.SIGINT) is on_ctrl_c:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
