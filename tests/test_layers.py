@@ -87,8 +87,8 @@ def test_imports_go_down_only(module: str) -> None:
     assert part in FLOORS, f"{part} has no floor yet: give it one in {Path(__file__).name}"
     for other, where in imports(module):
         package = other.partition(".")[0]
-        if (module, other) == ("hpcdl", "hpcdl.compat"):
-            continue  # the one place that installs the old spellings
+        if other.startswith("hpcdl.compat"):
+            continue  # old spellings come in anywhere
         if package == "hpcdl":
             assert FLOORS[part_of(other)] <= FLOORS[part], f"it imports upwards: {other}"
             assert part != "collectives" or part_of(other) == part

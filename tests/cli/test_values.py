@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from hpcdl.cli.arguments import duration, parse_bytes, parse_nodes, parse_rate, parse_seconds, time_limit
-from hpcdl.compat._values import or_bare_seconds, or_one_node
+from hpcdl.compat.cli_arguments import or_bare_seconds, or_one_node
 
 TIMES = {
     "01:00:00": 3600,

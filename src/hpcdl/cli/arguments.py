@@ -13,6 +13,7 @@ from pathlib import Path
 from runpy import run_path
 from typing import Any, TypeVar
 
+from hpcdl.compat.cli_arguments import binary_size
 from hpcdl.durations import in_seconds
 
 T = TypeVar("T")
@@ -93,7 +94,13 @@ def quantity(text: str, units: Mapping[str, int], what: str) -> Fraction:
 
 def parse_bytes(text: str) -> int:
     """How many bytes a text stands for."""
-    if (value := quantity(text, _BYTES, f"size {SIZES}")) != int(value):
+    try:
+        value = quantity(text, _BYTES, f"size {SIZES}")
+    except argparse.ArgumentTypeError:
+        if len(text) > MOST_CHARACTERS or (old := binary_size(text)) is None:
+            raise
+        value = old
+    if value != int(value):
         raise argparse.ArgumentTypeError(f"expected whole bytes, got {text} ({float(value):g} B)")
     return int(value)
 

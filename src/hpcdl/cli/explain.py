@@ -11,6 +11,7 @@ from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import SIZES, parse_bytes
 from hpcdl.collectives import COLLECTIVES
 from hpcdl.comm.launch import classify
+from hpcdl.compat.cli_flags import add_old_explain_flags
 from hpcdl.tuning.choice import explained
 
 
@@ -25,6 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--collective", choices=COLLECTIVES, default="allreduce", help="(%(default)s)")
     option("--dtype", choices=TYPES, default="float32", help="(%(default)s)")
     cluster.add_arguments(parser)
+    add_old_explain_flags(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:

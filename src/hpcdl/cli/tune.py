@@ -37,6 +37,7 @@ from hpcdl.cli.bench.on_device import PINNED_ARRAYS, compete_on_device, device_a
 from hpcdl.cli.launch import progress
 from hpcdl.collectives import Cost, Link, find
 from hpcdl.comm.waits import watched
+from hpcdl.compat.cli_flags import add_old_tune_flags
 from hpcdl.tuning import table as tuning
 from hpcdl.tuning.model import HOST, Shape, candidates, rides, serves, shared_cost
 from hpcdl.tuning.units import show_bytes, show_seconds
@@ -84,6 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "that works (both, and device where there are GPUs)",
     )
     cluster.add_topology(option, "how the nodes are cabled, which the table keeps for calls that no rule covers")
+    add_old_tune_flags(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -172,7 +172,7 @@ MOVED = {
 }
 """Old import paths, and the modules that they give."""
 
-_FILES = {module.name for module in iter_modules(__path__)}
+_FILES = {module.name for module in iter_modules(__path__) if not module.name.startswith("cli_")}
 
 
 def _extension(name: str) -> str | None:

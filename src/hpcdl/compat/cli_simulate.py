@@ -7,13 +7,11 @@ link of its own unless --node groups them, at 5 us and 10 GB/s, with sums at 20 
 from __future__ import annotations
 
 from argparse import SUPPRESS, ArgumentParser, Namespace
-from functools import wraps
 
-from hpcdl.cli import cluster, simulate
+from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, number_from_0, parse_rate, parse_seconds
-from hpcdl.compat._flags import also_declares
-from hpcdl.compat._values import widen
+from hpcdl.compat.cli_arguments import widen
 
 _RENAMED = {
     "alpha": ("latency", parse_seconds),
@@ -34,15 +32,15 @@ def _flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-@also_declares(simulate)
-def _old_flags(parser: ArgumentParser) -> None:
+def add_old_flags(parser: ArgumentParser) -> None:
+    """Declare the old options, which --help does not show."""
     for old, (_, parse) in _RENAMED.items():
         parser.add_argument(_flag(old), type=parse, help=SUPPRESS)
     parser.add_argument("--node", type=count, help=SUPPRESS)
     widen(parser, "--ranks", lambda todays: lambda text: _Ranks(todays(text)))
 
 
-def _translate(given: Namespace) -> None:
+def translate_old_flags(given: Namespace) -> None:
     """Put what the old options say into today's."""
     by_nodes = given.nodes is not None and not isinstance(given.nodes, _Ranks)
     later = by_nodes or any(getattr(given, new) is not None for new, _ in _RENAMED.values())
@@ -63,15 +61,3 @@ def _translate(given: Namespace) -> None:
         inside, between = cluster.gpu_links(given)
         given.latency, given.bandwidth, given.sum_rate = between
         given.node_latency, given.node_bandwidth, _ = inside
-
-
-_todays = simulate.run
-
-
-@wraps(_todays)
-def _run(arguments: Namespace) -> int:
-    _translate(arguments)
-    return _todays(arguments)
-
-
-simulate.run = _run

@@ -8,17 +8,13 @@ from __future__ import annotations
 
 import argparse
 import math
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial, wraps
 from pathlib import Path
 
-from hpcdl.cli import train
 from hpcdl.cli.arguments import number
 from hpcdl.cli.train.resolve import provisional, typed_value
 from hpcdl.cli.train.words import BUILT_IN, OPTIONS, CommandLine
-from hpcdl.compat._flags import also_declares
 from hpcdl.train.config import MICRO_BATCHES, DGCConfig, PipelineConfig, SameResultConfig
 from hpcdl.train.config.fields import NATURAL, POSITIVE_FRACTION, POSITIVE_INT, ConfigError, Option, flag
 from hpcdl.train.config.flat import OWNERS
@@ -46,11 +42,10 @@ SIGN_RATE = 0.001
 """That release's defaults, which hold for its flags."""
 
 
-@also_declares(train)
-def _declare(parser: argparse.ArgumentParser) -> None:
+def add_old_flags(parser: argparse.ArgumentParser) -> None:
+    """Declare the old flags, which --help does not show."""
     for name in FLAGS:
         parser.add_argument(flag(name), default=argparse.SUPPRESS, help=argparse.SUPPRESS)
-    parser.parse_known_args = partial(_parse, parser, parser.parse_known_args)  # type: ignore[assignment]
 
 
 def _words(value: object) -> Words:
@@ -68,29 +63,23 @@ def _is_built_in(line: CommandLine) -> bool:
 # ---- parsing ---------------------------------------------------------------------------------------------------------
 
 
-def _parse(
-    parser: argparse.ArgumentParser,
-    parse: Callable[..., tuple[argparse.Namespace, list[str]]],
-    args: Sequence[str] | None = None,
-    namespace: argparse.Namespace | None = None,
-) -> tuple[argparse.Namespace, list[str]]:
-    """Parse, and respell all that does not depend on the number of ranks."""
+def without_policies(given: Sequence[str]) -> list[str]:
+    """Return the words of a command line with a bare --survive for `--survive exact` and `--survive survivors`."""
     words: list[str] = []
-    for word in sys.argv[1:] if args is None else args:
+    for word in given:
         if word in POLICIES and words[-1:] == ["--survive"]:
             continue
         words.append("--survive" if word in [f"--survive={each}" for each in POLICIES] else word)
-    arguments, more = parse(words, namespace)
-    _respell_values(arguments.line)
-    if _is_built_in(arguments.line):
-        try:
-            _check(arguments.line)
-        except ConfigError as error:
-            parser.error(str(error))
-        _imply_text(arguments.line)
-        flags = arguments.line.flags
-        flags.update({new: flags.pop(old) for old, new in RENAMED.items() if old in flags})
-    return arguments, more
+    return words
+
+
+def respell(line: CommandLine) -> None:
+    """Replace the old flags and values that do not depend on the number of ranks. Raise ConfigError for wrong ones."""
+    _respell_values(line)
+    if _is_built_in(line):
+        _check(line)
+        _imply_text(line)
+        line.flags.update({new: line.flags.pop(old) for old, new in RENAMED.items() if old in line.flags})
 
 
 def _respell_values(line: CommandLine) -> None:
@@ -194,21 +183,3 @@ def translate(line: CommandLine, ranks: Callable[[], int]) -> None:
     line.flags["batch_size"] = _words(batch * (passes or 1))
     # Ranks are dealt whole micro-batches, so one must not be larger than a rank's share of the first batch.
     line.flags["micro_batch"] = _words(math.ceil(each / math.ceil(each / most)) if most else each)
-
-
-def _world_size() -> int:
-    from mpi4py import MPI
-
-    return MPI.COMM_WORLD.size
-
-
-_run = train.run
-
-
-@wraps(_run)
-def _translate_and_run(arguments: argparse.Namespace) -> int:
-    translate(arguments.line, _world_size)
-    return _run(arguments)
-
-
-train.run = _translate_and_run

@@ -32,6 +32,7 @@ from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.plots import cannot_plot
 from hpcdl.comm.waits import watched
+from hpcdl.compat.cli_flags import add_old_bench_flags
 from hpcdl.errors import HpcdlError
 from hpcdl.tuning.table import mpi
 from hpcdl.tuning.units import show_bytes
@@ -110,6 +111,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--format", choices=("table", "csv", "json"), default="table", help="(%(default)s)")
     option("--output", metavar="FILE", help="where the results go (standard output)")
     option("--plot", metavar="FILE.svg", help="draw time and bus bandwidth against the size; needs matplotlib")
+    add_old_bench_flags(parser)
 
 
 def names(text: str) -> list[str]:

@@ -14,6 +14,7 @@ from hpcdl.cli.arguments import OWN, count, named, parse_nodes, whole
 from hpcdl.collectives import COLLECTIVES, Schedule, radix_schedule, schedule
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.draw import MOST_RANKS, drawn, evenly, page_data, svg, text
+from hpcdl.compat.cli_flags import add_old_draw_flags
 
 NO_SCHEDULE = {
     "shared": "its ranks add in their node's memory; direct does the same by messages",
@@ -31,6 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_schedule(parser)
     parser.add_argument("--svg", type=Path, metavar="FILE", help="a picture of all rounds, one below the other")
     parser.add_argument("--html", type=Path, metavar="FILE", help="a page that steps through any algorithm's rounds")
+    add_old_draw_flags(parser)
 
 
 def add_schedule(parser: argparse.ArgumentParser) -> None:

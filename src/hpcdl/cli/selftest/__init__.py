@@ -26,6 +26,7 @@ from hpcdl.cli.selftest import cases
 from hpcdl.cli.selftest.cases import Case, Finding, Here, Shelf
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.waits import waiting, watched
+from hpcdl.compat.cli_flags import add_old_selftest_flags
 from hpcdl.logs import logger
 from hpcdl.tuning.units import columns
 
@@ -87,6 +88,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="a case that takes longer ends the job, with its name (%(default)gs)",
     )
     option("--json", action="store_true", help="print the result as JSON")
+    add_old_selftest_flags(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:

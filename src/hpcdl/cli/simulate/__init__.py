@@ -17,6 +17,7 @@ from hpcdl.cli.plots import cannot_plot, panels
 from hpcdl.cli.simulate import timers, training
 from hpcdl.collectives import CALM, ScheduleError, TooManyMessages, Trouble
 from hpcdl.collectives.timing.topology import SWITCH
+from hpcdl.compat.cli_simulate import add_old_flags, translate_old_flags
 from hpcdl.tuning.choice import changes, choose_for
 from hpcdl.tuning.model import BUILT_IN, Shape, candidates
 from hpcdl.tuning.table import Table
@@ -62,6 +63,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
            help="lengthen each latency by an exponentially distributed fraction with this mean (0)")  # fmt: skip
     option("--seed", type=seed, metavar="N", help="of the jitter (0)")
     training.add_arguments(parser)
+    add_old_flags(parser)
 
 
 def late(text: str) -> tuple[int, float]:
@@ -105,6 +107,7 @@ class Row(NamedTuple):
 
 def run(arguments: argparse.Namespace) -> int:
     """Print it."""
+    translate_old_flags(arguments)
     check(arguments)
     try:
         if arguments.headline:

@@ -15,6 +15,7 @@ from hpcdl.cli.train.parser import add_arguments
 from hpcdl.cli.train.resolve import provisional
 from hpcdl.cli.train.survive import fit_alone, has_parent, join, run_surviving
 from hpcdl.comm.waits import watched
+from hpcdl.compat import cli_train as old_flags
 from hpcdl.errors import FaultyRankError
 from hpcdl.logs import logger
 from hpcdl.preemption import SIGNALS
@@ -44,6 +45,7 @@ def run(arguments: argparse.Namespace) -> int:
     from mpi4py import MPI
 
     comm, line = MPI.COMM_WORLD, arguments.line
+    old_flags.translate(line, lambda: comm.size)
     if has_parent() and isinstance((early := provisional(line)).config.mode, SurviveConfig):
         return join(comm, line, early)
     begin(comm)
