@@ -11,6 +11,8 @@ if __name__ != "hpcdl.collectives":
     # Under a second name there would be two classes Send, and isinstance would fail in silence.
     raise ImportError(f"import this package as hpcdl.collectives, not as {__name__}")
 
+from hpcdl.compat.imports import old_names
+
 from .algorithms.by_node import packed
 from .catalogue import ALGORITHMS, Algorithm, find, names
 from .play import play, proved, verify
@@ -80,3 +82,6 @@ __all__ = [
     "topology",
     "verify",
 ]
+
+
+__getattr__ = old_names(__name__)

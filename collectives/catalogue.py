@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import lru_cache, partial
 
+from hpcdl.compat.collectives import with_name
+
 from .algorithms.binary_blocks import binary_blocks, binary_blocks_cost, binary_blocks_stages
 from .algorithms.bine import bine, bine_owners, bine_stages
 from .algorithms.bisection import (
@@ -65,6 +67,18 @@ class Algorithm:
     """How far its messages travel. Without it, a built-in one counts as all ranks sending to all others."""
     ordered: bool = False
     """A round adds its terms from left to right in the order of their ranks, the receiver's own among them."""
+
+    def __str__(self) -> str:
+        return self.name
+
+    def __eq__(self, other: object) -> bool:
+        """It also equals its name, which `Schedule.algorithm` was in release 8368694."""
+        if isinstance(other, str):
+            return self.name == other
+        return vars(self) == vars(other) if type(other) is type(self) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.name)
 
 
 FLAT = {
@@ -207,6 +221,7 @@ def _check_owners(algorithm: Algorithm, size: int, collective: str) -> None:
         )
 
 
+@with_name
 def find(
     algorithm: str | Function, size: int = 1, collective: str = "allreduce", nodes: Nodes | None = None
 ) -> Algorithm:

@@ -19,6 +19,8 @@ from itertools import accumulate
 from numbers import Integral
 from typing import ClassVar, NamedTuple
 
+from hpcdl.compat.collectives import with_name
+
 from .algorithms.by_node import packed
 from .catalogue import SCANS, Algorithm, find, with_shares
 from .schedule import (
@@ -141,6 +143,11 @@ class Schedule:
     ordered: ClassVar[bool] = False
     """Whether a round adds all its terms in the order of their ranks, the receiver's own among them."""
 
+    def __post_init__(self) -> None:
+        given: Algorithm | str = self.algorithm  # a name, as in release 8368694
+        if isinstance(given, str):
+            object.__setattr__(self, "algorithm", find(given, self.size, self.collective, self.nodes))
+
     @property
     def size(self) -> int:
         """The number of ranks."""
@@ -166,6 +173,7 @@ def counts(schedule: Schedule, rank: int) -> Cost:
     return counted(schedule.rounds(rank))
 
 
+@with_name
 def schedule(
     algorithm: str | Function,
     size: int,

@@ -14,6 +14,7 @@ from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.play import proved
 from hpcdl.collectives.schedule import Function, Reduce, Round, ScheduleError, Send, Span, cut, power_of_two
 from hpcdl.collectives.whole import Schedule, schedule
+from hpcdl.compat.collectives import with_name
 
 
 class Message(NamedTuple):
@@ -104,6 +105,7 @@ def divisible(size: int, nodes: Sequence[int] | None = None) -> int:
     return lcm(size, power_of_two(size), lanes * parties, lanes * power_of_two(parties))
 
 
+@with_name
 def evenly(
     algorithm: str | Function,
     size: int,

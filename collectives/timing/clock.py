@@ -26,6 +26,8 @@ from heapq import heappop, heappush
 from random import Random
 from typing import NamedTuple
 
+from hpcdl.compat.collectives import with_name
+
 from ..play import proved
 from ..schedule import Function, Reduce, ScheduleError, Send
 from ..whole import Schedule, schedule
@@ -285,6 +287,7 @@ def _nowhere(node: int, other: int) -> int:
     return 0
 
 
+@with_name
 def clock(algorithm: str | Function, sizes: Sequence[int], trouble: Trouble = CALM) -> Clock:
     """Return the `Clock` of an all-reduce on nodes of these sizes, such as (4,) or (2, 2), filled in rank order."""
     return Clock(schedule(algorithm, sum(sizes), even(sum(sizes), sizes), nodes=sizes), trouble)

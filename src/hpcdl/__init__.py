@@ -3,7 +3,7 @@
 Importing this starts no MPI; the first collective does.
 """
 
-from hpcdl import collectives, compat
+from hpcdl import collectives
 from hpcdl.api import (
     algorithms,
     allgather,
@@ -67,6 +67,7 @@ from hpcdl.api import (
     zeros,
 )
 from hpcdl.comm.workers import keep_from_mpi
+from hpcdl.compat.imports import install_finder, old_names
 from hpcdl.diagnostics.ends import take_others_along
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
 from hpcdl.preemption import preemption
@@ -145,4 +146,5 @@ __all__ = [
 
 take_others_along()
 keep_from_mpi()
-compat.install()
+install_finder()
+__getattr__ = old_names(__name__)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError
 
 
@@ -39,3 +40,6 @@ def shares(n: int, epoch: int, *, seed: int, batch: int, rank: int, size: int, p
 def part(n: int, rank: int, size: int) -> slice:
     """Return the rank's contiguous slice of n items; the slices' lengths differ by at most one."""
     return slice(n * rank // size, n * (rank + 1) // size)
+
+
+__getattr__ = old_names(__name__)

@@ -98,6 +98,12 @@ def test_a_schedule_takes_and_equals_its_algorithms_name():
     assert f"{ring.algorithm}" == "ring" and collectives.find(ring.algorithm) is ring.algorithm
 
 
+def test_an_algorithm_hashes_like_its_name_and_differs_from_a_namesake():
+    ring = collectives.find("ring")
+    assert {"ring": 1}[ring] == {ring: 1}["ring"] == {ring: 1}[replace(ring)]
+    assert len({collectives.find("by_node", 2, nodes=nodes) for nodes in (((0, 1),), ((0,), (1,)))}) == 2
+
+
 def test_the_old_module_paths_hide_no_function():
     from hpcdl.collectives.clock import Wire
     from hpcdl.collectives.cost import counts

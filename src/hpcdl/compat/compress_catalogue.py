@@ -18,4 +18,6 @@ class _Location(str):
         return maker(name)(*arguments, **options)
 
 
-METHODS.update({name: _Location(location) for name, location in METHODS.items()})
+def callable_locations() -> dict[str, str]:
+    """Return the entries of the catalogue, with values that are equal to theirs and can be called."""
+    return {name: _Location(location) for name, location in METHODS.items()}

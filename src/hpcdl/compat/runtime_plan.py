@@ -1,11 +1,19 @@
-"""Release 8368694's Plan.run."""
+"""The members that `Plan` had in release 8368694."""
 
-from hpcdl.runtime.plan import Plan
+from __future__ import annotations
 
-
-def run(self: Plan) -> None:
-    """Run the collective once, as calling the plan does, without returning the result."""
-    self()
+from collections.abc import Callable, Sequence
+from typing import Any
 
 
-Plan.run = run  # type: ignore[attr-defined]
+class OldPlanMembers:
+    """A base class of `Plan`. hpcdl itself uses none of these."""
+
+    __call__: Callable[[], Any]
+    check: Any = None
+    arrays: Sequence[Any] = ()
+    ahead: Sequence[Any] = ()
+
+    def run(self) -> None:
+        """Run the collective once, as calling the plan does, without returning the result."""
+        self()

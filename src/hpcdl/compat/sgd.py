@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hpcdl import sgd
 from hpcdl.data import Share, shares
 
 
@@ -21,6 +20,3 @@ class Stream:
             self._epoch = epoch
             self._shares = list(shares(self.n, epoch, seed=self.seed, batch=self.batch, rank=self.rank, size=self.size))
         return self._shares[number]
-
-
-vars(sgd).update(Stream=Stream)

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from hpcdl.sgd.server.serving import Passed
 
-_STOPS = Passed._fields.index("stops")
-_new: Callable[..., Passed] = Passed.__new__
+def with_optional_stops(passed: Any) -> Any:
+    """Decorate that class, since a NamedTuple cannot define `__new__` itself."""
+    stops, new = passed._fields.index("stops"), passed.__new__
 
+    @wraps(new)
+    def make(cls: type, *fields: Any, **named: Any) -> Any:
+        if len(fields) == stops + 1 and "serve" not in named and callable(fields[stops]):
+            fields, named = fields[:stops], named | {"serve": fields[stops]}
+        if len(fields) <= stops:
+            named.setdefault("stops", False)
+        return new(cls, *fields, **named)
 
-@wraps(_new)
-def _with_optional_stops(cls: type[Passed], *fields: Any, **named: Any) -> Passed:
-    if len(fields) == _STOPS + 1 and "serve" not in named and callable(fields[_STOPS]):
-        fields, named = fields[:_STOPS], named | {"serve": fields[_STOPS]}
-    if len(fields) <= _STOPS:
-        named.setdefault("stops", False)
-    return _new(cls, *fields, **named)
-
-
-Passed.__new__ = staticmethod(_with_optional_stops)  # type: ignore[method-assign,assignment]
+    passed.__new__ = staticmethod(make)
+    return passed

@@ -3,6 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from hpcdl.compat.compress_catalogue import callable_locations
 from hpcdl.compress.catalogue import METHODS, make
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ __all__ = [
     "Wire",
     "make",
 ]
+
+METHODS.update(callable_locations())
 
 _ABOUT_TORCH = {
     "hook": ("Compression",),

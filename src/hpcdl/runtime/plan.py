@@ -13,6 +13,7 @@ from mpi4py import MPI
 from hpcdl.comm.channel import held, refuse
 from hpcdl.comm.meeting import Awaited
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
+from hpcdl.compat.runtime_plan import OldPlanMembers
 from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
 from hpcdl.errors import in_step
 
@@ -42,7 +43,7 @@ class Ground(Protocol):
 NAMELESS = About("a collective", "")
 
 
-class Plan:
+class Plan(OldPlanMembers):
     """A persistent collective, bound to its arrays: call it whenever they have new contents.
 
     Every rank of the communicator creates and calls its plans in the same order. Close it, use it as a context manager,
@@ -54,10 +55,6 @@ class Plan:
     scratch_bytes = 0
     requests: Sequence[Any] = ()
     """Persistent requests, or programs that keep some; freed with the plan."""
-    check: Any = None
-    arrays: Sequence[Any] = ()
-    ahead: Sequence[Any] = ()
-    """These three are unused; a released interface has them."""
 
     def __init__(
         self,

@@ -6,6 +6,7 @@ Importing this starts no MPI and imports no torch.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from hpcdl.compat.imports import old_name
 from hpcdl.sgd.averaging.pairs import matching
 from hpcdl.sgd.federated.clients import asked, deal, dropped
 from hpcdl.sgd.pace import Pace
@@ -71,4 +72,4 @@ def __getattr__(name: str) -> object:
     for module, names in _ABOUT_TORCH.items():
         if name in names:
             return getattr(import_module(f"hpcdl.{module}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return old_name(__name__, name)

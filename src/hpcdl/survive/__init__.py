@@ -5,6 +5,7 @@ Importing this starts no MPI; the first use of `Survivors` does.
 
 from typing import TYPE_CHECKING
 
+from hpcdl.compat.imports import old_name
 from hpcdl.survive.faults import Fault
 from hpcdl.survive.raft import Node, stand_ins
 from hpcdl.survive.raft_messages import Membership, State
@@ -25,4 +26,4 @@ def __getattr__(name: str) -> object:
         from hpcdl.survive import pulse, survivors  # noqa: F401  in this order: pulse has a say before MPI starts
 
         return getattr(survivors, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return old_name(__name__, name)

@@ -1,5 +1,6 @@
 """The PyTorch layer. Importing it starts no MPI, and makes the backend "hpcdl" known to torch.distributed."""
 
+from hpcdl.compat.imports import old_names
 from hpcdl.torch import backend
 from hpcdl.torch.backend import monitored_barrier
 from hpcdl.torch.checkpoint import Checkpoint, CheckpointError, load_checkpoint, save_checkpoint
@@ -67,3 +68,6 @@ __all__ = [
 ]
 
 backend.register()
+
+
+__getattr__ = old_names(__name__)

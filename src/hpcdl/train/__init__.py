@@ -6,6 +6,8 @@ Importing this imports no torch. The dataclasses of the modes and compression me
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from hpcdl.compat.imports import old_name
+
 if TYPE_CHECKING:
     from hpcdl.train.callbacks import Callback
     from hpcdl.train.classes.averaged import Elastic, Federated, Local, Pairs
@@ -61,7 +63,7 @@ _MODULES = {
     **{name: f"classes.{module}" for module, name in (where.split(".") for where in MODES.values())},
     **dict.fromkeys(("ConfigError", "TrainConfig"), "config"),
     **dict.fromkeys(("Result", "Run", "fit"), "loop"),
-    **dict.fromkeys(("Task", "read"), "task"),
+    **dict.fromkeys(("Task", "read"), "task.definition"),
     **dict.fromkeys(("State", "Strategy"), "strategies.base"),
     "Callback": "callbacks",
     "Recipe": "config.recipe",
@@ -73,4 +75,4 @@ _MODULES = {
 def __getattr__(name: str) -> object:
     if name in _MODULES:
         return getattr(import_module(f"hpcdl.train.{_MODULES[name]}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return old_name(__name__, name)

@@ -9,6 +9,7 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdl.compat.imports import old_names
 from hpcdl.data import part
 
 Numbers: TypeAlias = NDArray[np.int64]
@@ -122,3 +123,6 @@ def _whole(shares: NDArray[np.float64], n: int) -> Numbers:
 
 def _cut(order: Numbers, lengths: Numbers) -> list[Numbers]:
     return np.split(order, np.cumsum(lengths)[:-1])
+
+
+__getattr__ = old_names(__name__)

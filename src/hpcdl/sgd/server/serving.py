@@ -9,11 +9,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hpcdl.compat.sgd_server_serving import with_optional_stops
 from hpcdl.compress.updates import Compress
 from hpcdl.sgd.pace import Pace
 from hpcdl.torch.learner import Scheduler
 
 
+@with_optional_stops
 class Passed(NamedTuple):
     """Progress: how many samples the model on the first server has been trained on."""
 

@@ -8,6 +8,7 @@ from typing import TypeVar, cast
 import torch
 from torch.optim.optimizer import Optimizer
 
+from hpcdl.compat.imports import old_names
 from hpcdl.torch.private import without_compiler
 
 Kind = TypeVar("Kind", bound=Optimizer)
@@ -26,3 +27,6 @@ def light(kind: type[Kind]) -> type[Kind]:
     if next(each for each in kind.__mro__ if "step" in vars(each)).__module__.startswith("torch.optim."):
         step = torch.no_grad()(unwrap(step))  # the decorators of any other step are its author's
     return cast("type[Kind]", type(kind.__name__, (kind, _Plain), {"step": step}))
+
+
+__getattr__ = old_names(__name__)

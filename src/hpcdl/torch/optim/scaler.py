@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 import hpcdl
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.waits import watched
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import logger
 from hpcdl.torch.checksums import read
@@ -264,3 +265,6 @@ def _check(**options: Any) -> None:
     for name, (wanted, holds) in rules.items() if options.get("enabled", True) else ():
         if name in options and not holds(options[name]):
             raise ValueError(f"{name} must be {wanted}, got {options[name]}")
+
+
+__getattr__ = old_names(__name__)

@@ -77,3 +77,7 @@ class _Changes(Callback):
 
     def on_change(self, run: Run, change: Change) -> None:
         self._trainer.on_change(change)
+
+
+Training = Surviving
+"""Its name in the pages of release 8368694."""

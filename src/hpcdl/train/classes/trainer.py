@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hpcdl.compat.imports import old_names
 from hpcdl.data import Share
 from hpcdl.sgd.pace import Pace
 from hpcdl.torch.learner import Learner
@@ -367,3 +368,6 @@ class _Between(Callback):
         if self.call and self.call(result.samples):
             self.has_stopped = True
             run.interrupt("on_step")
+
+
+__getattr__ = old_names(__name__)

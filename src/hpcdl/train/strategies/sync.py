@@ -223,3 +223,6 @@ class SyncStrategy(Strategy):
             made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
             made.bind(reducer.buckets)
             self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
+
+
+__import__("hpcdl.compat.train_strategies_sync")  # wraps `setup`, for task functions that say `model.module`

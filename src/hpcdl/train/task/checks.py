@@ -21,9 +21,9 @@ from hpcdl.torch.exact.replay import keeping_random_states, seed_all
 from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.samples import READY_BATCHES
-from hpcdl.train.task.cross_entropy import CrossEntropies, Mean
 from hpcdl.train.task.labels import IGNORE_INDEX, LABEL_KEYS, Labels, possible_labels
 from hpcdl.train.task.loss import Loss, cross_entropy, is_counted, loss_in, preserved_buffers
+from hpcdl.train.task.loss_calls import CrossEntropies, Mean
 from hpcdl.train.task.training_mode import frozen_modules
 
 if TYPE_CHECKING:

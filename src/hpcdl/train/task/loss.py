@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.torch.norm import without_own_samples
-from hpcdl.train.task.cross_entropy import CrossEntropies, Mean
 from hpcdl.train.task.labels import IGNORE_INDEX, Labels, usual_labels
+from hpcdl.train.task.loss_calls import CrossEntropies, Mean
 
 if TYPE_CHECKING:
     from hpcdl.train.data import MicroBatch

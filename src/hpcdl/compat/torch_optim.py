@@ -1,8 +1,21 @@
-"""`hpcdl.torch.optim.growth.split` of release 8368694."""
+"""What earlier releases had in the modules of `hpcdl.torch.optim`."""
 
 from __future__ import annotations
 
-from hpcdl.torch.optim import growth
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+
+class Row(NamedTuple):
+    """Steps that were skipped one after the other. A pickled GradScaler of release 8368694 refers to it."""
+
+    skips: int = 0
+    first: str = ""
+
+
+def lightened(make: Callable[[], Any]) -> Any:
+    """Return the optimiser that a function makes, unchanged."""
+    return make()
 
 
 def split(batch: int, ranks: int, most: int) -> tuple[int, int]:
@@ -11,6 +24,3 @@ def split(batch: int, ranks: int, most: int) -> tuple[int, int]:
         raise ValueError(f"batch={batch}, ranks={ranks} and most={most} must each be at least 1")
     passes = -(-batch // (ranks * most))
     return -(-batch // (ranks * passes)), passes
-
-
-vars(growth).update(split=split)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcdl.train.classes import trainer
 from hpcdl.train.evaluation import evaluate as evaluation
-from hpcdl.train.ranks import consistency
+from hpcdl.train.ranks.consistency import apart, spread
 from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.strategies.base import diverged
+
+__all__ = ["apart", "diverged", "evaluate", "spread"]
 
 
 def evaluate(model: Any, task: Any, comm: Any, **options: Any) -> dict[str, float]:
     """Return the task's metrics on its test set (a collective call)."""
     return evaluation.evaluate(model, task, CommGroup(comm), **options)
-
-
-vars(trainer).update(evaluate=evaluate, spread=consistency.spread, apart=consistency.apart, diverged=diverged)

@@ -1,0 +1,104 @@
+"""Where the modules and names of earlier releases are today. All paths are below `hpcdl`."""
+
+from hpcdl.compat import moved_strategies
+
+PACKAGES = {
+    "choosing": "tuning",
+    "ranks": "comm",
+    "run": "launch",
+    "running": "runtime",
+    "scale": "simulate",
+    "seat": "launch.spawn",
+    "watching": "diagnostics",
+}
+"""Packages that have moved as a whole. Their modules have kept their names, unless MODULES has a row."""
+
+
+def _into(old: str, new: str, names: str) -> dict[str, str]:
+    """Return the rows of modules that have gone to another package under the same name."""
+    return {f"{old}.{name}": f"{new}.{name}" for name in names.split()}
+
+
+MODULES = {
+    "choice": "tuning.choice",
+    "execute": "runtime.plan",
+    "ranks.verdict": "comm.errors",
+    "run.carry": "launch.spawn.pickling",
+    "run.definitions": "launch.spawn.definitions",
+    "seat.groups": "launch.torch_patches",
+    "seat.spawn": "launch.spawn.processes",
+    "survive.training": "train.classes.surviving",
+    # collectives
+    **_into("collectives", "collectives.algorithms", "binary_blocks by_node direct doubling halving ring tree"),
+    **_into("collectives", "collectives.timing", "clock cost predict"),
+    # sgd
+    **_into("sgd", "sgd.averaging", "elastic gossip pairs"),
+    **_into("sgd", "sgd.server", "order remedies roles serving shard worker"),
+    "sgd.backup": "sgd.server.roles",
+    "sgd.clients": "sgd.federated.clients",
+    "sgd.downpour": "sgd.server.roles",
+    "sgd.letters": "sgd.server.messages",
+    "sgd.local": "sgd.averaging.base",
+    "sgd.pipeline": "torch.pipeline.stages",
+    "sgd.replica_sum": "torch.pipeline.replica_sum",
+    "sgd.stage_link": "torch.pipeline.link",
+    "sgd.stream": "sgd",
+    # torch
+    **_into("torch", "torch.checkpoint", "states"),
+    **_into("torch", "torch.ddp", "buckets hooks optimizer parallel reducer"),
+    **_into("torch", "torch.exact", "audit sums"),
+    **_into("torch", "torch.optim", "decay growth lars light scaler schedules"),
+    "torch.recipe": "torch.optim.light",
+    "torch.seat": "launch.torch_patches",
+    # train
+    **_into("train", "train.callbacks", "advice"),
+    **_into("train", "train.checkpoint", "description state"),
+    **_into("train", "train.classes", "averaged exact overrides pipelined played served surviving synchronous trainer"),
+    **_into("train", "train.config", "fields recipe values"),
+    **_into("train", "train.data", "fingerprint"),
+    **_into("train", "train.evaluation", "evaluate metrics"),
+    **_into("train", "train.export", "output safetensors staging"),
+    **_into("train", "train.migrations", "released"),
+    **_into("train", "train.optim", "optimizers schedulers"),
+    **_into("train", "train.ranks", "consistency group placement process_group randomness"),
+    **_into("train", "train.task", "checks labels loss training_mode"),
+    "train.helpers": "train.task.functions",
+    "train.migrate_8368694": "train.migrations.from_8368694",
+    "train.migrate_b8bc976": "train.migrations.from_b8bc976",
+    "train.observed": "train.task.loss_calls",
+    "train.options": "compat._train_options",
+    "train.task_options": "train.task.options",
+    **{old.removeprefix("hpcdl."): new.removeprefix("hpcdl.") for old, new in moved_strategies.MOVED.items()},
+    # compat, as in release b33d3a6
+    **{f"compat.cli_{name}": "compat.cli_flags" for name in ("bench", "draw", "explain", "selftest", "tune")},
+    **{f"compat.sgd_{name}": "compat.sgd" for name in ("averaging", "federated", "federated_clients", "server")},
+    **{f"compat.torch_optim_{name}": "compat.torch_optim" for name in ("growth", "light", "scaler")},
+    "compat._values": "compat.cli_arguments",
+    "compat.collectives_draw": "compat.collectives",
+    "compat.running_plan": "compat.runtime_plan",
+    "compat.torch": "compat.torch_optim",
+    "compat.train_surviving": "compat.train_classes",
+    "compat.train_trainer": "compat.train_classes",
+}
+"""Old import paths, and the modules that they give."""
+
+ALL = "*"
+NAMES = {
+    "collectives.timing.cost": {"collectives.whole": "counts"},
+    "data": {
+        "compat.data": "ImageSet load load_together",
+        "tasks.images": "CLASSES FASHION Part hold_out read_csv read_folder",
+    },
+    "run": {"launch": ALL},
+    "sgd": {"compat.sgd": "Stream"},
+    "sgd.averaging": {"sgd.averaging.base": ALL},
+    "sgd.federated": {"sgd.federated.rounds": ALL},
+    "sgd.federated.clients": {"sgd.averaging.pairs": "matching"},
+    "sgd.server": {"sgd.server.servers": ALL, "sgd.server.serving": ALL},
+    "torch.optim.growth": {"compat.torch_optim": "split"},
+    "torch.optim.light": {"compat.torch_optim": "lightened"},
+    "torch.optim.scaler": {"compat.torch_optim": "Row"},
+    "train.classes.trainer": {"compat.train_classes": "apart diverged evaluate spread"},
+    "train.task": {"train.task.definition": ALL},
+}
+"""Names that a module used to have, by the module that has them now. Its `__getattr__` must call `old_name`."""
