@@ -214,12 +214,12 @@ FAULTS = [Fault(*row) for row in [
 
     # ---- training with torch
     ("a parameter that one rank has used has no gradient on the others",
-     "torch/ddp/reducer.py", "mpi/torch/test_torch_ddp",
+     "torch/ddp/core.py", "mpi/torch/test_torch_ddp",
      "is_used and slot.parameter.grad is None",
      "False"),
     ("backward returns before the last gradients are reduced",
-     "torch/ddp/reducer.py", "mpi/torch/test_torch_ddp mpi/train/test_train",
-     "            self._overlap.wait()",
+     "torch/ddp/core.py", "mpi/torch/test_torch_ddp mpi/train/test_train",
+     "            self.in_flight.wait()",
      "            pass"),
     ("buckets are reduced from the first layer on",
      "torch/ddp/buckets.py", "mpi/torch/test_torch_ddp",

@@ -1,1 +1,4 @@
-"""DistributedDataParallel and DistributedOptimizer: buckets, their reduction, and one file for each further feature."""
+"""DistributedDataParallel and DistributedOptimizer: buckets, their reduction, and one file for each further feature.
+
+Start with core.py, the path from a gradient hook to a collective. reducer.py attaches the features to it.
+"""

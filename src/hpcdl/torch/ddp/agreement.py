@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
@@ -25,6 +26,29 @@ FRESH = 128
 """A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
 
 FLAGS = 11
+
+
+@dataclass(slots=True)
+class Report:
+    """What one rank brings to the exchange. The core fills in the first three fields, and extensions the others."""
+
+    raised: bool | None
+    """Whether its backward pass raised; None if it had none."""
+    started: bool = False
+    has_gradient: list[bool] = field(default_factory=list)
+    changed: str | None = None
+    """The name of a parameter that needs a new bucket."""
+    overflowed: bool = False
+    late: bool = False
+    buffers: int = 0
+    """A checksum of the buffers' names, shapes and types."""
+    sparse: dict[int, int] = field(default_factory=dict)
+    """The number of sparse dimensions, by the number of a parameter with a sparse gradient."""
+
+    @property
+    def reduces(self) -> bool:
+        """Whether this rank is about to reduce its gradients."""
+        return not (self.raised or self.changed)
 
 
 class Verdict(NamedTuple):
@@ -51,30 +75,24 @@ class Agreement:
         self._said = zeros(FLAGS + len(named), torch.int64, comm)
         self._numbers = self._said.numpy()
 
-    def exchange(
-        self,
-        *,
-        raised: bool | None,
-        changed: bool,
-        overflowed: bool,
-        started: bool,
-        late: bool,
-        compares: bool,
-        buffers: int,
-        usage: list[int],
-    ) -> Verdict:
-        """Return the verdict (a collective call). `raised` is None on a rank that had no backward pass.
+    def exchange(self, report: Report, fresh: set[int], *, compares: bool) -> Verdict:
+        """Return the verdict (a collective call). `fresh`: the parameters whose gradient is new.
 
         MismatchError: backward raised on some ranks only, or the ranks' parameters differ.
         """
         name, sample = "", 0
-        if compares and self._named:
+        if compares and report.reduces and self._named:
             name, parameter = self._named[self._count % len(self._named)]
             piece = parameter.detach().as_strided((min(SAMPLE, parameter.numel()),), (1,))
             sample = crc32(lent(as_bytes(piece).cpu()).data)
         self._count += 1
-        flags = raised is True, raised is False, changed, not changed, overflowed, started, late
-        self._numbers[:] = [*flags, sample, -sample, buffers, -buffers, *usage]
+        usage = [(1 + FRESH * (number in fresh)) * has for number, has in enumerate(report.has_gradient)]
+        for number, dimensions in report.sparse.items():
+            if usage[number]:
+                usage[number] += dimensions
+        raised, changed = report.raised, bool(report.changed)
+        flags = raised is True, raised is False, changed, not changed, report.overflowed, report.started, report.late
+        self._numbers[:] = [*flags, sample, -sample, report.buffers, -report.buffers, *usage]
         hpcdl.allreduce(self._said, self._comm, op="max")
         said = self._numbers.tolist()
         some_raised, some_did_not, some_changed, some_kept, overflowed, started, late = said[: len(flags)]

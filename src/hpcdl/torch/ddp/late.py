@@ -2,28 +2,72 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+import weakref
+from functools import partial
 
 import numpy as np
 import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.torch.ddp.buckets import Slot
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
+from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.core import BucketReducer
 
 
-def add_late(slots: Sequence[Slot], late: set[int], comm: MPI.Intracomm, reduce: Callable[[Tensor], object]) -> None:
-    """Reduce the gradients that any rank has kept out of the buckets, and add them there (a collective call)."""
-    anywhere = np.zeros(len(slots), np.uint8)
-    anywhere[[*late]] = 1
-    for number in hpcdl.allreduce(anywhere, comm, op="max").nonzero()[0]:
-        slot = slots[number]
-        gradient = slot.parameter.grad if number in late else None
-        rest = torch.zeros_like(slot.view) if gradient is None else gradient.to_dense()
-        reduce(rest)
-        slot.view.add_(rest)
-        slot.show()
+class LateGradients:
+    """Keeps such gradients out of the buckets in flight, and reduces them separately."""
+
+    def __init__(self, *, average: bool) -> None:
+        self._op = "mean" if average else "sum"
+        self._watches = False
+
+    def watch(self, reducer: BucketReducer, *, between_nodes: bool) -> None:
+        """Hook the parameters of new buckets, if those overlap backward between nodes and lie in host memory."""
+        parameters = [each for _, each in reducer.named]
+        self._watches = bool(reducer.in_flight) and between_nodes and all(each.is_cpu for each in parameters)
+        if self._watches:
+            reducer.parameter_hooks.add_before(parameters, partial(_before_gradient, weakref.ref(reducer)))
+
+    def report(self, reducer: BucketReducer, report: Report) -> None:
+        """Report this rank's late gradients."""
+        for number in _late(reducer):
+            report.late = report.has_gradient[number] = True
+
+    def add(self, reducer: BucketReducer, verdict: Verdict) -> None:
+        """Reduce the gradients that any rank has kept out of the buckets, and add them there (a collective call)."""
+        if not verdict.late:
+            return
+        late, anywhere = _late(reducer), np.zeros(len(reducer.slots), np.uint8)
+        anywhere[[*late]] = 1
+        for number in hpcdl.allreduce(anywhere, reducer.meeting, op="max").nonzero()[0]:
+            slot = reducer.slots[number]
+            gradient = slot.parameter.grad if number in late else None
+            rest = torch.zeros_like(slot.view) if gradient is None else gradient.to_dense()
+            hpcdl.allreduce(rest, reducer.meeting, op=self._op)
+            slot.view.add_(rest)
+            slot.show()
+
+    def clear_buckets(self, reducer: BucketReducer) -> None:
+        """Zero the buckets of a failed pass: the program may have zeroed them in place while sums were arriving."""
+        for bucket in reducer.buckets if self._watches else ():
+            bucket.flat.zero_()
+
+
+def keep_out(reducer: BucketReducer, number: int) -> None:
+    """Before autograd accumulates a gradient, make sure that it does not write to a bucket in flight."""
+    overlap = reducer.in_flight
+    if reducer.end() is None:
+        reducer.settle()
+    elif overlap and overlap.has_started(number) and reducer.hook is reducer.allreduce:
+        if number not in overlap.kept_out:
+            reducer.slots[number].parameter.grad = None
+        overlap.kept_out.add(number)
+
+
+def _before_gradient(me: weakref.ref[BucketReducer], parameter: Tensor) -> None:
+    if (reducer := me()) is not None and (number := reducer.numbers.get(id(parameter))) is not None:
+        keep_out(reducer, number)
+
+
+def _late(reducer: BucketReducer) -> set[int]:
+    return reducer.in_flight.kept_out if reducer.in_flight else set()

@@ -81,12 +81,27 @@ class Overlap:
         """Count from zero."""
         self.counts = [0] * len(self._places)
         self.started: set[int] = set()
+        self.kept_out: set[int] = set()
+        """The parameters whose `.grad` was detached from a started bucket, so that more gradients can arrive."""
         self._missing = [len(bucket.slots) for bucket in self._buckets]
         self._full: list[Bucket] = []
 
     def has_started(self, number: int) -> bool:
         """Return whether the bucket of this parameter is on its way."""
         return self._places[number].index in self.started
+
+    def check_repeat(self, number: int) -> None:
+        """Raise RuntimeError if this parameter's new gradient was written to its started bucket."""
+        if number not in self.kept_out:
+            name = [slot.name for bucket in self._buckets for slot in bucket.slots][number]
+            raise RuntimeError(
+                f"{name} got another gradient in the same backward pass, more than in any pass before, when its "
+                "bucket was already being reduced: pass use_reentrant=False to checkpoints, or overlap=False here"
+            )
+
+    def learn_counts(self) -> None:
+        """From now on, expect at least as many gradients of each parameter as this pass had."""
+        self.expected = [*map(max, self.expected, self.counts)]
 
     def count(self, number: int) -> None:
         """Note that a parameter's gradient is in its bucket."""

@@ -148,7 +148,8 @@ class DistributedDataParallel(nn.Module):
         if broadcast_buffers and not same_result:
             reducer.buffers = Buffers(wrapped, reducer.meeting)
         if find_unused_parameters:
-            reducer.on_usage = UnusedWarning()
+            warning = UnusedWarning(reducer.comm.rank)
+            reducer.on_usage = lambda each: warning(each.unused)
         self.scaler = reducer.scaler = scaler if scaler is not None and scaler.is_enabled() else None
         if self.scaler:
             self.scaler.saves_step = True

@@ -53,7 +53,7 @@ class StepReducer(Reducer):
 
     def arrived(self, number: int) -> None:
         """A parameter's gradient has been added up. Backward is no collective call here."""
-        slot = self._slots[number]
+        slot = self.slots[number]
         parameter, gradient = slot.parameter, slot.parameter.grad
         if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
             return  # a converted parameter gets its new place in the step
@@ -61,7 +61,7 @@ class StepReducer(Reducer):
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
         if not (gradient.is_sparse and self._stays_sparse(parameter)):
-            self._take(slot)
+            self.on.take(slot, True)
         if self.passes:
             self._arrivals[id(parameter)] += 1
             if self._arrivals[id(parameter)] > self.passes:
@@ -75,7 +75,7 @@ class StepReducer(Reducer):
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""
         if self._summed and (
-            again := [s.name for s in self._slots if id(s.parameter) in self._summed and s.holds_gradient()]
+            again := [s.name for s in self.slots if id(s.parameter) in self._summed and s.holds_gradient()]
         ):
             raise RuntimeError(
                 f"the gradient of {again[0]} is a sum over the ranks, and would be summed once more: call "
@@ -85,7 +85,7 @@ class StepReducer(Reducer):
         super().reduce()
         self.forget()
         if self.sums_once:
-            self._summed = {id(slot.parameter) for slot in self._slots if slot.holds_gradient()}
+            self._summed = {id(slot.parameter) for slot in self.slots if slot.holds_gradient()}
 
     def forget(self) -> None:
         """Count from zero."""

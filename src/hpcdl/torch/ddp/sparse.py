@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
 import hpcdl
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
+from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.buckets import Slot
+from hpcdl.torch.ddp.core import BucketReducer
 
 
 class SparseGradients:
@@ -40,23 +40,29 @@ class SparseGradients:
             self.on_first(self)
         self.dimensions[parameter] = count
 
-    def note(self, parameter: Tensor, gradient: Tensor) -> None:
-        """Keep the rows of this rank's sparse gradient, which is about to become dense."""
-        self._mine[parameter] = gradient._indices()
+    def take(self, slot: Slot, is_due: bool) -> None:
+        """Move a gradient into its bucket. A sparse one stays out until a reduction is due, and its rows are kept."""
+        if (gradient := slot.parameter.grad) is not None and gradient.is_sparse:
+            if not is_due:
+                return
+            self._mine[slot.parameter] = gradient._indices()
+        slot.take()
 
-    def noted(self) -> list[tuple[Tensor, int]]:
-        """Return the parameters that were noted since the last reduction, with their numbers of sparse dimensions."""
-        return [(parameter, len(indices)) for parameter, indices in self._mine.items()]
+    def report(self, reducer: BucketReducer, report: Report) -> None:
+        """Report the gradients that have become dense since the last reduction."""
+        for parameter, indices in self._mine.items():
+            if (number := reducer.numbers.get(id(parameter))) is not None:
+                report.sparse[number] = len(indices)
 
-    def exchange(self, dimensions: list[tuple[Tensor, int]], comm: MPI.Intracomm) -> None:
+    def exchange(self, reducer: BucketReducer, verdict: Verdict) -> None:
         """Collect the rows of the gradients that were sparse on any rank (a collective call)."""
         mine, self._mine, self._touched = self._mine, {}, {}
-        for parameter, count in dimensions:
+        for parameter, count in verdict.sparse:
             touched = torch.zeros(parameter.shape[:count], dtype=torch.uint8, device=parameter.device)
             if len(mine.get(parameter, ())) == count:
                 touched[tuple(mine[parameter])] = 1
             self._add(parameter, count)
-            self._touched[parameter] = hpcdl.allreduce(touched, comm, op="max").bool()
+            self._touched[parameter] = hpcdl.allreduce(touched, reducer.meeting, op="max").bool()
 
     @torch.no_grad()
     def convert(self, optimizer: Optimizer, *, if_accepted: bool = False) -> None:

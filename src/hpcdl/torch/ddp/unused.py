@@ -1,19 +1,32 @@
-"""The warning of `find_unused_parameters=True`."""
+"""Parameters that no rank has used in a step."""
 
 from __future__ import annotations
 
 from hpcdl.logs import warn
-from hpcdl.torch.ddp.reducer import Reducer
+from hpcdl.torch.checksums import read
+from hpcdl.torch.ddp.agreement import Verdict
+from hpcdl.torch.ddp.core import BucketReducer
+
+
+def show_residuals(reducer: BucketReducer, _: Verdict) -> None:
+    """Give an unused parameter a gradient if a custom hook has sent a residual of earlier steps, which comes once."""
+    if reducer.hook is reducer.allreduce:
+        return
+    unused = [slot for slot in reducer.slots if slot.parameter.grad is None and slot.parameter.requires_grad]
+    for slot, has_residual in zip(unused, read([slot.view.any() for slot in unused]), strict=True):
+        if has_residual:
+            slot.show()
 
 
 class UnusedWarning:
-    """Has rank 0 warn, once for each, of the parameters that no rank has used in a step."""
+    """The warning of `find_unused_parameters=True`: on rank 0, once for each parameter."""
 
-    def __init__(self) -> None:
-        self._told: set[str] = set()
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self._warned: set[str] = set()
 
-    def __call__(self, reducer: Reducer) -> None:
-        names = [name for name in reducer.unused if name not in self._told]
-        self._told.update(names)
-        if names and reducer.comm.rank == 0:
+    def __call__(self, unused: list[str]) -> None:
+        names = [name for name in unused if name not in self._warned]
+        self._warned.update(names)
+        if names and self._rank == 0:
             warn(f"no rank used these parameters in this step: {', '.join(names)}")

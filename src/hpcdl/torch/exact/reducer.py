@@ -11,12 +11,16 @@ import torch
 from torch import nn
 
 import hpcdl
+from hpcdl.errors import in_step
+from hpcdl.torch.ddp.agreement import Report
+from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.exact.among import Everybody, host_vector
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import StateGuard, Summary
 from hpcdl.torch.exact.replay import Replay
 from hpcdl.torch.exact.sums import HostSums
+from hpcdl.torch.objects import Named
 from hpcdl.torch.private import in_backward, version
 
 if TYPE_CHECKING:
@@ -47,6 +51,15 @@ class ExactReducer(Reducer):
         self._guard, self._steps = StateGuard(model, compare=compare_parameters), 0
         self._replay = Replay(model)
         self._watch(self._sums.named)
+        self.on.before_exchange.append(_report_all_used)
+
+    def _rebuild(self, changes: Changes, changed: Named) -> None:
+        raise in_step(
+            RuntimeError(
+                f"{changed[0][0]} was unfrozen, added or replaced after the module was wrapped with "
+                "same_result=True: wrap the module again after such a change"
+            )
+        )
 
     def settle(self) -> None:
         """Ahead of a forward or a backward pass."""
@@ -56,25 +69,25 @@ class ExactReducer(Reducer):
         self._open()
         if self._guard.own.owners and not in_backward():
             self._replay.record()
-        for _, parameter in self._named:
+        for _, parameter in self.named:
             parameter.grad = None
 
     def _open(self) -> None:
         """A step begins with its first pass, and anew if a checkpoint was loaded since."""
-        if not self._parts and self._version != (now := sum(version(each) for _, each in self._named)):
+        if not self._parts and self._version != (now := sum(version(each) for _, each in self.named)):
             self._sums.begin()
             self._guard.begin(self._steps)
             self._version = now
 
     def arrived(self, number: int) -> None:
         """The gradient stays with its parameter until backward ends."""
-        parameter = self._named[number][1]
+        parameter = self.named[number][1]
         gradient = parameter.grad
         self.begin()
         parameter.grad = gradient
 
     def _ended(self, synchronises: bool) -> None:
-        arrived = [(number, each) for number, (_, each) in enumerate(self._named) if each.grad is not None]
+        arrived = [(number, each) for number, (_, each) in enumerate(self.named) if each.grad is not None]
         for number, parameter in arrived:
             self._sums.add(number, parameter.grad)  # type: ignore[arg-type]
             parameter.grad = None
@@ -92,7 +105,7 @@ class ExactReducer(Reducer):
     def reduce(self) -> None:
         """Add up the micro-batches of all ranks; a collective call."""
         self._open()
-        self._agree(raised=False)
+        self.agree(Report(raised=False))
         parts = int(self._reduce(torch.from_numpy(np.array([self._parts]))))
         told = self._reduce(host_vector([*self._guard.summary(), *self._sums.largest()]), op="max").tolist()
         self._parts, self._version = 0, None
@@ -104,3 +117,8 @@ class ExactReducer(Reducer):
         self._sums.fit(told[len(Summary._fields) :], parts)
         self._sums.add_up(self._reduce, average=self.average)
         self._sums.hand_over()
+
+
+def _report_all_used(_: Reducer, report: Report) -> None:
+    """The sums hold the gradients, so `.grad` says nothing."""
+    report.has_gradient = [True] * len(report.has_gradient)

@@ -1,0 +1,48 @@
+"""Shows a loss scaler each rank's gradients before they are reduced, and keeps inf and nan away from a custom hook."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import torch
+
+from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.buckets import Bucket
+from hpcdl.torch.ddp.changes import Source
+from hpcdl.torch.ddp.core import BucketReducer
+
+if TYPE_CHECKING:
+    from hpcdl.torch.optim.scaler import GradScaler
+
+
+class OverflowCheck:
+    """Does nothing without a `scaler`. With one, the reducer must be a `Source` too, for the parameters' names."""
+
+    def __init__(self) -> None:
+        self.scaler: GradScaler | None = None
+
+    def look(self, reducer: BucketReducer, bucket: Bucket) -> None:
+        """Check a bucket that starts during backward."""
+        if self.scaler and reducer.in_flight:
+            reducer.in_flight.in_order.collect(bucket)
+            self.scaler.look(cast(Source, reducer), [bucket])
+
+    def report(self, reducer: BucketReducer, report: Report) -> None:
+        """Check the other buckets, and report whether any gradient of this rank is not finite."""
+        if self.scaler is not None and report.reduces:
+            rest, waits = reducer.unstarted(), _can_guard_hook(reducer)
+            report.overflowed = self.scaler.look_at_rest(cast(Source, reducer), rest, [], waits=waits)
+
+
+def skip_hook(reducer: BucketReducer, verdict: Verdict) -> bool:
+    """After an overflow, make all gradients nan and return True: a custom hook may keep state."""
+    if not (verdict.overflowed and _can_guard_hook(reducer)):
+        return False
+    for slot in reducer.slots:
+        slot.view.fill_(torch.nan)
+    return True
+
+
+def _can_guard_hook(reducer: BucketReducer) -> bool:
+    """With overlap, the hook has run before the ranks know of an overflow."""
+    return reducer.hook is not reducer.allreduce and not reducer.in_flight
