@@ -43,6 +43,8 @@ def test_the_flags_of_other_trainers_get_a_hint():
     for name, ours in (("learning_rate", "--lr"), ("bf16", "--precision bf16"), ("max_grad_norm", "--clip-norm")):
         with pytest.raises(ValueError, match=f"did you mean {ours}"):
             request(**{name: "1"})
+    with pytest.raises(ValueError, match=r"did you mean --micro-batch\? It is the samples of one backward pass"):
+        request(accumulate_grad_batches="4")
 
 
 def test_choices_may_be_spelt_otherwise_unless_the_task_has_such_an_argument():
@@ -70,6 +72,15 @@ def test_a_function_with_another_frameworks_name_gets_a_note_unless_it_is_used(t
     monkeypatch.setattr(logging.getLogger("hpcdl"), "info", lambda text, *values: notes.append(text % values))
     task("def loss_fn(a, b): pass\ndef compute_metrics(a): pass\ndef measure(model, batch): compute_metrics(0)")
     assert len(notes) == 1 and notes[0].startswith("loss_fn()") and notes[0].endswith("looks for loss()")
+
+
+def test_a_method_with_lightnings_name_gets_a_note_unless_it_is_used(task, monkeypatch):
+    notes = []
+    monkeypatch.setattr(logging.getLogger("hpcdl"), "info", lambda text, *values: notes.append(text % values))
+    task("class Net:\n def training_step(s): pass\n def compute_loss(s): pass\n def forward(s): s.compute_loss()")
+    assert len(notes) == 1 and notes[0].startswith("Net.training_step()") and notes[0].endswith("looks for loss()")
+    with pytest.raises(DataError, match=r"no function model: .*; model_init\(\) belongs in model\(\)$"):
+        task("model_init = model\ndel model")
 
 
 def test_a_built_model_and_three_sets_are_taken_and_a_data_frame_is_refused(task):

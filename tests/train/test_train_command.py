@@ -58,3 +58,19 @@ def test_a_rank_that_is_killed_ends_the_job_which_resumes(tmp_path: Path) -> Non
     done = run_ranks(2, "-m", "hpcdl", "train", *run.split())
     assert done.returncode == 0, done.stderr
     assert f"resuming from {folder}/checkpoint-000007, step 12" in done.stderr
+
+
+ONE_RANK_FAILS = """import hpcdl, torch
+def model(): return torch.nn.Linear(1, 1)
+def data(): return torch.ones(8, 1), None
+def loss(model, batch): return model(batch).mean() * (1 / (1 - hpcdl.rank()))
+"""
+
+
+@needs_torch
+@pytest.mark.exhaustive
+def test_a_first_mistake_of_one_rank_ends_the_job_with_one_message(tmp_path: Path) -> None:
+    (tmp_path / "task.py").write_text(ONE_RANK_FAILS)
+    done = run_ranks(2, "-m", "hpcdl", "train", str(tmp_path / "task.py"))
+    assert done.returncode != 0 and "Traceback" not in done.stderr, done.stderr
+    assert done.stderr.count("task.py:4: ZeroDivisionError in loss()") == 1 and "[rank 1 on " in done.stderr

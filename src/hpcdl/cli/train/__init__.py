@@ -25,6 +25,9 @@ from hpcdl.train.config.fields import ConfigError
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from hpcdl.cli.train.resolve import Request
+    from hpcdl.train.loop import Run
+
 __all__ = ["add_arguments", "before_mpi", "run"]
 
 MIXED_DEVICES = (
@@ -52,11 +55,17 @@ def run(arguments: argparse.Namespace) -> int:
     request, task = load(comm, line, agreed_request(comm, line))
     if isinstance(request.config.mode, SurviveConfig):
         return run_surviving(comm, request, task)
+    from hpcdl.cli.train.first_step import FirstStep  # imports torch
+
     try:
-        built = build(comm, request, task)
+        with FirstStep(comm, task) as first_step:
+            return _fit(comm, request, build(comm, request, task, watchers=[first_step]))
     except Refused:
         _destroy_process_group(comm)
         raise
+
+
+def _fit(comm: MPI.Intracomm, request: Request, built: Run) -> int:
     try:
         with ctrl_c_saves(built.config.checkpoint is not None):
             if built.strategy.fails_alone:

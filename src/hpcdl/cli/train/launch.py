@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ from hpcdl.train.task.options import parameters_of, task_options
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from hpcdl.train.callbacks import Callback
     from hpcdl.train.loop import Run
     from hpcdl.train.strategies.base import Strategy
     from hpcdl.train.task.definition import Task
@@ -147,21 +148,27 @@ def _require_same(comm: MPI.Intracomm, values: Mapping[str, Any], kind: str) -> 
 
 
 def build(
-    comm: MPI.Intracomm, request: Request, task: Task, make_strategy: Callable[[TrainConfig], Strategy] | None = None
+    comm: MPI.Intracomm,
+    request: Request,
+    task: Task,
+    make_strategy: Callable[[TrainConfig], Strategy] | None = None,
+    *,
+    watchers: Sequence[Callback] = (),
 ) -> Run:
     """Return the run, resumed if that was asked for, with the callbacks that print it (a collective call)."""
     from hpcdl.cli.train.console import Console
     from hpcdl.torch.checkpoint import CheckpointError
     from hpcdl.train.loop import Run
+    from hpcdl.train.task.mistakes import explain
 
     by_steps = request.given.keys() & {"log_every", "max_steps"} or task.train.length is None
-    callbacks = [Console(by_steps=bool(by_steps))]
+    callbacks = [Console(by_steps=bool(by_steps)), *watchers]
     try:
         config = request.config.for_task(task)
         run = Run(task, config, comm, callbacks=callbacks, strategy=make_strategy(config) if make_strategy else None)
         run.check()
     except (ValueError, TypeError, HpcdlError, CheckpointError) as error:  # the same on all ranks
-        raise Refused(str(error)) from error
+        raise Refused(explain(error, task) or str(error)) from error
     more = [*filter(None, [request.task]), *(f"{flag(name)}={each}" for name, each in request.task_options.items())]
     run.extra_settings |= {"compare": None, "more": more, **request.given}
     return run

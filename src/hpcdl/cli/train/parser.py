@@ -47,8 +47,8 @@ COMMON = (
 EPILOG = """\
 Exit status: 0 on success. 1 if the run failed: it diverged, missed --target-accuracy, could not write a checkpoint or
 the model, the ranks' parameters differ, or too few ranks survived. 2 if it could not start: a wrong argument, no data,
-no torch, no GPU. 75 if Ctrl-C, SIGTERM or SIGUSR1 stopped a run with --checkpoint (and without --survive): it has
-written a checkpoint, and --resume continues from it.
+no torch, no GPU, an error of the task before its first step is over. 75 if Ctrl-C, SIGTERM or SIGUSR1 stopped a run
+with --checkpoint (and without --survive): it has written a checkpoint, and --resume continues from it.
 """
 HELP = ("-h", "--help", "--help-all")
 WIDTH, INDENT = 120, 22

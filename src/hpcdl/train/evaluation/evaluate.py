@@ -8,8 +8,6 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from copy import copy
 from dataclasses import replace
 from itertools import chain
-from pathlib import Path
-from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,6 +20,8 @@ from hpcdl.train.evaluation.metrics import WholeSetMetrics
 from hpcdl.train.evaluation.predictions import on_host
 from hpcdl.train.task.labels import usual_labels
 from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_counted
+from hpcdl.train.task.mistakes import failed_function, location
+from hpcdl.train.task.options import SIGNATURES
 
 if TYPE_CHECKING:
     from hpcdl.train.ranks.group import Group
@@ -84,7 +84,7 @@ def evaluate(
     if trial:
         loading = replace(loading, batch_size=lambda epoch: batch_size, rank=0, size=1)
         loading = replace(loading, drop_last=loading.drop_last and batch_size <= per_round)
-    failures = _Failures(group, task.path, is_trial=bool(trial))
+    failures = _Failures(group, task, is_trial=bool(trial))
     whole_set = None
     with failures.caught("metrics()"):
         whole_set = WholeSetMetrics(task.metrics) if task.metrics else None
@@ -139,8 +139,8 @@ class TrialError(Exception):
 class _Failures:
     """In a trial, keeps the first error of a task's function until the ranks can raise it together."""
 
-    def __init__(self, group: Group, path: Path | None, *, is_trial: bool) -> None:
-        self._group, self._path, self._is_trial = group, path, is_trial
+    def __init__(self, group: Group, task: Task, *, is_trial: bool) -> None:
+        self._group, self._task, self._is_trial = group, task, is_trial
         self._error: Exception | None = None
         self._report: tuple[str, str, bool] | None = None
 
@@ -151,10 +151,10 @@ class _Failures:
         except Exception as error:
             if not self._is_trial:
                 raise
-            frames = [each for each in extract_tb(error.__traceback__) if Path(each.filename).resolve() == self._path]
-            where = f"{frames[-1].filename}:{frames[-1].lineno}: " if frames else ""
             kind = type(error).__name__
-            text = f"{where}{kind} in {function}: {' '.join(str(error).split())}"
+            text = f"{location(error, self._task)}{kind} in {function}: {' '.join(str(error).split())}"
+            if (name := failed_function(error, self._task)) and name in self._task.functions:
+                text += f"; hpcdl calls {SIGNATURES[name]}"
             if self._error is None:
                 self._error, self._report = error, (text, kind, function == "metrics()")
 

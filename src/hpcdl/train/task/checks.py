@@ -87,7 +87,8 @@ def check_task(
             if batches.samples.is_unbatched:
                 raise DataError(f"{READY_BATCHES} ({type(error).__name__} in the loss: {error})") from error
             if is_split:
-                logger.info("the loss could not be checked on a small batch (%s: %s)", type(error).__name__, error)
+                note = "the loss could not be checked on a small batch (%s: %s)"
+                logger.info(note, type(error).__name__, error, extra={"may_recur": True})
     wholes = [probe[0] for probe in passes]
     per_sample = sum(_weigh(loss, each)[1] for each in wholes) / sum(each.samples for each in wholes)
     loss = replace(loss, targets_per_sample=per_sample or 1.0)

@@ -77,8 +77,8 @@ class Task:
     """Writes what belongs beside the trained model, such as a tokenizer, into a directory."""
     is_released: bool = False
     """Whether it is read as release b8bc976 did, to continue one of its runs. See `hpcdl.train.migrations.released`."""
-    functions: tuple[str, ...] = ()
-    """The names of the task functions that its file has."""
+    functions: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    """The task functions of its file by name, as the file has them."""
 
     def __post_init__(self) -> None:
         for name in ("train", "test"):
@@ -151,7 +151,12 @@ def load_functions(path: str | Path) -> dict[str, Any]:
             exec(compile(source, path, "exec", dont_inherit=True), vars(module))
     found = vars(module)
     if missing := [name for name in FUNCTIONS[:2] if not callable(found.get(name))]:
-        raise DataError(f"{path} has no function {' and no '.join(missing)}: a task has model and data")
+        others = [
+            f"; {name}() belongs in {meant}()" for name, meant in unused_lookalikes(found, {}) if meant in missing
+        ]
+        raise DataError(
+            f"{path} has no function {' and no '.join(missing)}: a task has model and data{''.join(others[:2])}"
+        )
     functions = {name: found[name] for name in FUNCTIONS if callable(found.get(name))}
     if isinstance(built := functions["model"], nn.Module):
         functions["model"] = lambda: built
@@ -214,7 +219,7 @@ def read(
         more["measure"] = partial(_with_loss, own.get("loss"), own.get("measure"))
     if "scheduler" in own:
         more["scheduler"] = partial(_schedule, own["scheduler"])
-    more |= {"epochs": int(epochs), "checksum": checksum, "path": _home(path, found), "functions": tuple(found)}
+    more |= {"epochs": int(epochs), "checksum": checksum, "path": _home(path, found), "functions": found}
     more["options"] = {name: each for name, each in values.items() if _is_plain(each)}
     return Task(Path(path).stem, _siblings_first(path)(own["model"]), train, test, **more)
 

@@ -16,13 +16,18 @@ OPTIONAL = ("scheduler", "predict", "metrics", "save")
 """The names that a task file written for an earlier release may use for something else."""
 MODEL_NAMES = ("model", "net", "network", "module", "state", "state_dict", "checkpoint")
 LOOKALIKES = {
-    **dict.fromkeys(("loss_fn", "compute_loss", "criterion", "training_step"), "loss"),
+    **dict.fromkeys(("model_init", "get_model", "build_model", "create_model", "make_model"), "model"),
+    **dict.fromkeys(("train_dataloader", "get_train_dataloader", "get_data", "load_data", "get_dataset"), "data"),
+    **dict.fromkeys(("loss_fn", "compute_loss", "compute_loss_func", "criterion", "training_step"), "loss"),
     **dict.fromkeys(("configure_optimizers", "create_optimizer", "get_optimizer"), "optimizer"),
     **dict.fromkeys(("lr_scheduler", "create_scheduler"), "scheduler"),
+    **dict.fromkeys(("validation_step", "test_step"), "measure"),
+    **dict.fromkeys(("predict_step", "prediction_step", "preprocess_logits_for_metrics"), "predict"),
     "compute_metrics": "metrics",
-    "validation_step": "measure",
 }
 """What other frameworks call a task's functions."""
+METHODS = ("training_step", "validation_step", "configure_optimizers", "train_dataloader", "compute_loss")
+"""Those of them that are methods of a LightningModule, or of a subclass of Transformers' Trainer."""
 
 
 def unused_lookalikes(found: Mapping[str, Any], functions: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -31,7 +36,18 @@ def unused_lookalikes(found: Mapping[str, Any], functions: Mapping[str, Any]) ->
         (name, meant) for name, meant in LOOKALIKES.items() if callable(found.get(name)) and meant not in functions
     ]
     used = _used_globals([*functions.values()]) if names else set()
-    return [(name, meant) for name, meant in names if name not in used]
+    classes = [each for each in found.values() if isinstance(each, type) and each.__module__ == found.get("__name__")]
+    methods = [(kind, name) for kind in classes for name in METHODS if name in vars(kind)]
+    return [(name, meant) for name, meant in names if name not in used] + [
+        (f"{kind.__name__}.{name}", LOOKALIKES[name])
+        for kind, name in methods
+        if LOOKALIKES[name] not in functions and not _is_called(name, kind)
+    ]
+
+
+def _is_called(method: str, kind: type) -> bool:
+    """Whether a class uses its own method, as a model does whose forward returns its loss."""
+    return any(isinstance(each, FunctionType) and method in each.__code__.co_names for each in vars(kind).values())
 
 
 def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:

@@ -21,24 +21,56 @@ PASSED |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
 """How many arguments hpcdl passes by position to each function of a task, and to the class of --mode my.py:Class."""
 SCHEDULER_ARGUMENTS = ("total_steps", "steps_per_epoch")
 REQUIRED = Parameter.empty
+SIGNATURES = {
+    "model": "model(), which returns a torch.nn.Module",
+    "data": "data(), which returns the training set and the test set",
+    "loss": "loss(model, batch), which returns one number, such as criterion(model(batch[0]), batch[1])",
+    "measure": "measure(model, batch), which returns a dict of numbers",
+    "optimizer": "optimizer(parameters), which returns an optimiser; optimizer(named_parameters) gets the names too",
+    "scheduler": "scheduler(optimizer), which returns a scheduler; it may also take total_steps and steps_per_epoch",
+    "predict": "predict(model, batch), which returns the arguments of metrics() for one batch",
+    "metrics": "metrics(predictions, targets) on the outputs of predict(), which returns a dict of numbers",
+    "save": "save(directory), which writes files there",
+}
+"""How hpcdl calls each function of a task."""
 ELSEWHERE = {
     "learning_rate": "lr",
-    "gradient_accumulation_steps": "micro_batch",
+    **dict.fromkeys(("gradient_accumulation_steps", "accumulate_grad_batches"), "micro_batch"),
     "per_device_train_batch_size": "micro_batch",
     "per_device_eval_batch_size": "eval_batch_size",
     "bf16": "precision bf16",
     "fp16": "precision fp16",
-    "max_grad_norm": "clip_norm",
-    "gradient_clip_val": "clip_norm",
+    "mixed_precision": "precision",
+    **dict.fromkeys(("max_grad_norm", "gradient_clip_val"), "clip_norm"),
     "warmup_ratio": "warmup_steps",
-    "num_train_epochs": "epochs",
+    **dict.fromkeys(("num_train_epochs", "max_epochs"), "epochs"),
+    "optim": "optimizer",
     "lr_scheduler_type": "schedule",
-    "save_steps": "checkpoint_every",
-    "eval_steps": "eval_every",
-    "logging_steps": "log_every",
-    "metric_for_best_model": "keep_best",
+    **dict.fromkeys(("save_steps", "every_n_train_steps"), "checkpoint_every"),
+    "save_total_limit": "keep_checkpoints",
+    **dict.fromkeys(("resume_from_checkpoint", "ckpt_path"), "resume"),
+    **dict.fromkeys(("eval_steps", "val_check_interval"), "eval_every"),
+    **dict.fromkeys(("logging_steps", "log_every_n_steps"), "log_every"),
+    **dict.fromkeys(("logging_dir", "default_root_dir"), "log_dir"),
+    "logger": "report_to",
+    "output_dir": "output",
+    **dict.fromkeys(("metric_for_best_model", "load_best_model_at_end", "monitor"), "keep_best"),
+    **dict.fromkeys(("early_stopping_patience", "patience"), "early_stopping"),
+    **dict.fromkeys(("dataloader_num_workers", "num_workers"), "workers"),
+    "dataloader_drop_last": "drop_last",
+    "gradient_checkpointing": "activation_checkpointing",
+    "torch_compile": "compile",
+    "fsdp": "shard model",
+    "accelerator": "device",
+    **dict.fromkeys(("use_cpu", "no_cuda"), "device cpu"),
 }
 """The options of Transformers and Lightning, and ours for the same purpose."""
+MEANINGS = {
+    "micro_batch": "It is the samples of one backward pass, and --batch-size those of a step of all ranks",
+    "warmup_steps": "It counts steps; --warmup-epochs takes a fraction",
+    "resume": "It continues from the folder or the checkpoint that --checkpoint names",
+}
+"""Where the value of ours means something else."""
 
 
 class TaskOption(NamedTuple):
@@ -125,17 +157,20 @@ def check_names(
     if unknown := [name for name in given if name not in options]:
         spelt = [flag(f"task.{name}" if name in others else name) for name in unknown]
         close = [] if unknown[0] in others else get_close_matches(unknown[0], [*options, *others], n=1, cutoff=0.75)
+        meaning = ""
         if (ours := ELSEWHERE.get(unknown[0])) and ours.split()[0] in others:
-            close = [ours]
+            close, meaning = [ours], f" {MEANINGS[ours]}" if ours in MEANINGS else ""
         has = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
         raise ConfigError(
             f"unrecognised option {listed(spelt, 'and')}: neither hpcdl train nor {task} has it; "
-            f"{f'did you mean {flag(close[0])}?' if close else has}",
+            f"{f'did you mean {flag(close[0])}?' if close else has}{meaning}",
             *unknown,
         )
     for name, option in options.items():
         if option.default is REQUIRED and name not in given:
-            raise ConfigError(f"{task} requires {flag(name)}, an argument of its {option.functions[0]}()", name)
+            role = option.functions[0]
+            wanted = f": hpcdl calls {SIGNATURES[role]}" if PASSED[role] and role in SIGNATURES else ""
+            raise ConfigError(f"{task} requires {flag(name)}, an argument of its {role}(){wanted}", name)
 
 
 def _option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOption:

@@ -1,0 +1,88 @@
+"""An error of the task before a run's first step is over: one message, in place of a traceback from each rank."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+from hpcdl.cli.agreed import Refused, complain
+from hpcdl.comm.errors import any_problem
+from hpcdl.comm.waits import waiting
+from hpcdl.diagnostics.ends import wait_until_read
+from hpcdl.logs import logger, speaker
+from hpcdl.train.callbacks import Callback
+from hpcdl.train.task.mistakes import explain
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.loop import Run
+    from hpcdl.train.progress import StepResult
+    from hpcdl.train.task.definition import Task
+
+PATIENCE_S, TURN_S, TURNS = 3.0, 0.2, 25
+"""How long a rank that has failed waits for the others to fail too. Later ranks wait longer, so that one reports."""
+
+
+class FirstStep(Callback):
+    """A context around a run, and one of its callbacks. Inside, a task's first error is Refused on all ranks.
+
+    If only some ranks fail, the first of them prints the message and ends the job.
+    """
+
+    def __init__(self, comm: MPI.Intracomm, task: Task) -> None:
+        self._comm, self._task = comm, task
+        self._is_over = bool(sys.flags.dev_mode)
+        self._notes: list[logging.LogRecord] = []
+
+    def __enter__(self) -> FirstStep:
+        with waiting(self._comm, "Dup"):
+            self._failed = self._comm.Dup()  # the ranks that have not failed may be in a collective of `comm`
+        logger.addFilter(self._hold)
+        return self
+
+    def on_setup(self, run: Run) -> None:
+        """Keep out where a rank may fail alone, or does not hear of the first step."""
+        if run.strategy.fails_alone or not run.strategy.runs_callbacks:
+            self._end()
+
+    def on_step(self, run: Run, result: StepResult) -> None:
+        """From now on an error has its traceback."""
+        if not self._is_over:
+            self._end()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        logger.removeFilter(self._hold)
+        try:
+            if error and not self._is_over and (text := explain(error, self._task)):
+                raise Refused(self._agreed(f"{text}\nPYTHONDEVMODE=1 shows the whole traceback")) from error
+        finally:
+            self._failed.Free()
+
+    def _hold(self, record: logging.LogRecord) -> bool:
+        """Keep back the start-up check's note of an error, which the first step will most likely raise again."""
+        is_held = not self._is_over and hasattr(record, "may_recur")
+        self._notes += [record] * is_held
+        return not is_held
+
+    def _end(self) -> None:
+        self._is_over = True
+        while self._notes:
+            logger.handle(self._notes.pop(0))
+
+    def _agreed(self, text: str) -> str:
+        """Return the message once all ranks have failed. If they do not, end the job."""
+        comm = self._comm
+        all_failed, limit = self._failed.Ibarrier(), time.monotonic() + PATIENCE_S + TURN_S * min(comm.rank, TURNS)
+        while not all_failed.Test():
+            if time.monotonic() > limit:
+                complain(None, f"{speaker(comm)}{text}")
+                wait_until_read()
+                comm.Abort(2)
+            time.sleep(0.001)
+        return any_problem(self._failed, text) or text

@@ -1,0 +1,81 @@
+"""Says which function of a task file an error comes from, at which line, and how hpcdl calls that function."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+from inspect import unwrap
+from pathlib import Path
+from traceback import extract_tb, walk_tb
+from typing import TYPE_CHECKING
+
+from hpcdl.errors import HpcdlError
+from hpcdl.train.task import loss
+from hpcdl.train.task.options import SIGNATURES
+
+if TYPE_CHECKING:
+    from hpcdl.train.task.definition import Task
+
+MOST_LINES = 3
+"""Of the task's file, the innermost."""
+
+
+def explain(error: BaseException, task: Task) -> str | None:
+    """Return a few lines about an error of the task's own code; None if the error is not the task's."""
+    if task.path is None or not isinstance(error, Exception) or isinstance(error, HpcdlError | MemoryError):
+        return None
+    name, places = failed_function(error, task), _places(error, task)
+    if not (name or places):
+        return None
+    is_default = name is not None and name not in task.functions
+    inside = f" in {'the default ' * is_default}{name}()" if name else ""
+    where = location(error, task) or f"{task.path.name}: "
+    lines = [f"{where}{type(error).__name__}{inside}: {' '.join(str(error).split())}"]
+    linecache.checkcache(str(task.path))
+    lines += [
+        f"{number:>6} | {linecache.getline(str(task.path), number).strip()}" for _, number in places[-MOST_LINES:]
+    ]
+    if name:
+        lines += [f"to replace it, define {SIGNATURES[name]}" if is_default else f"hpcdl calls {SIGNATURES[name]}"]
+    return "\n".join(lines)
+
+
+def location(error: BaseException, task: Task) -> str:
+    """Return "task.py:7: " for the task's last line in an error; "" if it has none."""
+    return "".join(f"{file}:{number}: " for file, number in _places(error, task)[-1:])
+
+
+def failed_function(error: BaseException, task: Task) -> str | None:
+    """Return the name of the task function that has raised an error, or could not take its arguments."""
+    functions = {name: unwrap(each) for name, each in task.functions.items()}
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    for frame in frames:
+        for name, function in functions.items():
+            if frame.f_code is getattr(function, "__code__", None) or frame.f_locals.get("self") is function:
+                return name
+    for name, function in functions.items():
+        if isinstance(error, TypeError) and str(error).startswith(f"{getattr(function, '__qualname__', name)}() "):
+            return name
+    # The default loss, or the check of what the task's own has returned.
+    training = (loss.cross_entropy.__code__, loss.Loss.mean.__code__)
+    return "loss" if any(frame.f_code in training for frame in frames) else None
+
+
+def _places(error: BaseException, task: Task) -> list[tuple[str, int]]:
+    """Return the task's lines in an error's traceback, or else the line that defines the function that has failed."""
+    if task.path is None:
+        return []
+    frames = [each for each in extract_tb(error.__traceback__) if Path(each.filename).resolve() == task.path]
+    return [(each.filename, each.lineno or 0) for each in frames] or [
+        (task.path.name, number) for number in _definition(task.path, failed_function(error, task))
+    ]
+
+
+def _definition(path: Path, name: str | None) -> list[int]:
+    """Return the last line at which a file defines or assigns a name, if it does."""
+    try:
+        statements = ast.parse(path.read_bytes()).body
+    except (OSError, SyntaxError):  # it has changed since it was run
+        return []
+    targets = [(node, target) for node in statements for target in getattr(node, "targets", [node])]
+    return [node.lineno for node, each in targets if name in (getattr(each, "name", 0), getattr(each, "id", 0))][-1:]
