@@ -32,6 +32,7 @@ COMMANDS = {
     "run": "run a PyTorch or Horovod program as it is, over hpcdl",
     "job": "print a SLURM job for any program, fitted to this cluster",
     "train": "train the model of a task file, or a built-in one, on all ranks",
+    "evaluate": "print a task's metrics, and write its predictions, for a checkpoint or a trained model",
     "curves": "plot the losses and accuracies of training runs",
     "bench": "time the all-reduce algorithms against MPI's own, with every result checked",
     "tune": "measure which all-reduce is the fastest here, and save it in the tuning table",
@@ -130,7 +131,7 @@ def run(name: str, arguments: argparse.Namespace) -> int:
         complain(world(), str(refusal))
         return 2
     except MemoryError as error:
-        if name == "train":  # where the user's own code asked for it, the traceback is the answer
+        if name in ("train", "evaluate"):  # where the user's own code asked for it, the traceback is the answer
             raise
         detail = f" ({error})" if str(error) else ""
     # Only here, outside the handler, is the memory of the failed command free again.

@@ -55,6 +55,7 @@ def evaluate(
     equal_passes: bool = False,
     workers: int | None = None,
     trial: int = 0,
+    on_predictions: Callable[[Any, int], object] | None = None,
 ) -> dict[str, float]:
     """Return the task's metrics on its test set, with the loss as "test_loss"; a collective call.
 
@@ -66,6 +67,7 @@ def evaluate(
     - `equal_passes`: all ranks run the same number of forward passes, as a sharded model needs.
     - `workers`: processes that load batches; by default those of the test DataLoader.
     - `trial`: each rank takes only this many batches from the start. If a task's function fails, raise TrialError.
+    - `on_predictions`: gets the output of `predict` and the number of samples, for all ranks' batches in their order.
     """
     test = task.test
     if test is None:
@@ -100,7 +102,7 @@ def evaluate(
                     seed_all(micro.seed)
                     output = None
                     with within():
-                        if whole_set:
+                        if whole_set or on_predictions:
                             with failures.caught("predict()"):
                                 output = on_host(task.predict(model, move(_shallow(micro.data))))
                         with failures.caught("measure() or loss()"):
@@ -108,8 +110,11 @@ def evaluate(
                             rows += [((batch.step, micro.number), measured)] if micro.samples else []
                     outputs += [(output, micro.samples)] if micro.samples else []
                 failures.share()
+                every = group.gather(outputs) if whole_set or on_predictions else []
+                if on_predictions:
+                    for each in chain(*every):
+                        on_predictions(*each)
                 if whole_set:
-                    every = group.gather(outputs)
                     with failures.caught("metrics()"):
                         for each in chain(*every[: 1 if trial and not batches.is_sharded else None]):
                             whole_set.update(*each)

@@ -31,7 +31,7 @@ def on_host(output: Any) -> Any:
         return output.float() if output.dtype in (torch.bfloat16, torch.float16) else output.clone()
     if isinstance(output, np.ndarray):
         return output.copy()
-    members = _members(output)
+    members = members_of(output)
     return output if members is None else _rebuilt(output, {key: on_host(each) for key, each in members.items()})
 
 
@@ -53,7 +53,7 @@ def joined(outputs: Sequence[tuple[Any, ...]], samples: Sequence[int]) -> tuple[
 # ---- containers ------------------------------------------------------------------------------------------------------
 
 
-def _members(value: Any) -> dict[Any, Any] | None:
+def members_of(value: Any) -> dict[Any, Any] | None:
     """Return a container's members by key, position or attribute; None for anything else."""
     if isinstance(value, Mapping):
         return dict(value)
@@ -97,7 +97,7 @@ def _has_fields(parts: Sequence[Any], samples: Sequence[int]) -> bool:
 def _is_batch(value: Any, samples: int) -> bool:
     if isinstance(value, ARRAYS):
         return value.shape[:1] == (samples,)
-    members = _members(value)
+    members = members_of(value)
     if isinstance(value, list | tuple) and len(value) == samples:
         return True
     return bool(members and all(_is_batch(each, samples) for each in members.values()))
@@ -114,7 +114,7 @@ def _join(parts: Sequence[Any], samples: Sequence[int], ragged: list[_Ragged]) -
             return lambda _: _concatenated(arrays)
         ragged.append(leaf := _Ragged(arrays))
         return leaf.joined
-    every = [each for each in map(_members, parts) if each is not None]
+    every = [each for each in map(members_of, parts) if each is not None]
     if len(every) == len(parts) and (not isinstance(first, list | tuple) or _has_fields(parts, samples)):
         if other := next((each for each in every if each.keys() != every[0].keys()), None):
             raise ValueError(f"predict() must return the same keys for all batches, got {[*every[0]]} and {[*other]}")

@@ -118,7 +118,7 @@ def _inner_name(module: nn.Module | None) -> str | None:
     return "_orig_mod" if module is not None and "_orig_mod" in module._modules else None
 
 
-def _plain_name(model: nn.Module, name: str) -> str:
+def plain_name(model: nn.Module, name: str) -> str:
     """Return a key of the model's state dict without the prefixes that wrapped submodules add."""
     module: nn.Module | None = model
     kept = []
@@ -167,7 +167,7 @@ def _write_model(folder: Path, model: Any, state: Mapping[str, Tensor] | Streame
     saves_itself = hasattr(model, "save_pretrained")
     own = model.state_dict() if state is None else state
     shapes, tensors = own if isinstance(own, Streamed) else (own, iter(own.items()))
-    names = {name: _plain_name(model, name) for name in shapes}
+    names = {name: plain_name(model, name) for name in shapes}
     if saves_itself and state is None and all(name == plain for name, plain in names.items()):
         model.save_pretrained(str(folder))
     elif saves_itself and _takes_state_dict(model):

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 MOST_LINES = 3
 """Of the task's file, the innermost."""
+OURS = {loss.cross_entropy.__code__: "loss", loss.Loss.mean.__code__: "loss", loss.predictions.__code__: "predict"}
+"""The default functions, and the check of what a task's own loss has returned."""
 
 
 def explain(error: BaseException, task: Task) -> str | None:
@@ -56,9 +58,7 @@ def failed_function(error: BaseException, task: Task) -> str | None:
     for name, function in functions.items():
         if isinstance(error, TypeError) and str(error).startswith(f"{getattr(function, '__qualname__', name)}() "):
             return name
-    # The default loss, or the check of what the task's own has returned.
-    training = (loss.cross_entropy.__code__, loss.Loss.mean.__code__)
-    return "loss" if any(frame.f_code in training for frame in frames) else None
+    return next((OURS[frame.f_code] for frame in frames if frame.f_code in OURS), None)
 
 
 def _places(error: BaseException, task: Task) -> list[tuple[str, int]]:

@@ -1,0 +1,168 @@
+"""hpcdl evaluate: a task's metrics, and its predictions, for a checkpoint or a trained model."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, unwritable
+from hpcdl.cli.train.launch import load
+from hpcdl.cli.train.parser import help_of
+from hpcdl.cli.train.resolve import OURS, Request, provisional
+from hpcdl.cli.train.words import OPTIONS, CommandLine, split
+from hpcdl.comm.errors import alike, together
+from hpcdl.errors import HpcdlError
+from hpcdl.logs import logger
+from hpcdl.train.config.fields import flag, listed
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.train.task.definition import Task
+
+USAGE = "hpcdl evaluate [TASK] --from PATH [OPTIONS]"
+ABOUT = """Print a task's metrics on its test set: mpiexec -n 4 hpcdl evaluate task.py --from trained.
+Pass the task's own options as to hpcdl train. Each rank holds the whole model."""
+SHARED = ("config", "device", "precision", "eval_batch_size", "batch_size", "micro_batch", "workers", "threads", "seed")
+"""The options of hpcdl train that an evaluation depends on."""
+SUFFIXES = (".jsonl", ".pt")
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the options. Parsing gives `line`, as for hpcdl train."""
+    parser.usage, parser.description = USAGE, ABOUT
+    texts = {
+        "--from PATH": "an --output folder, a --checkpoint folder for its newest checkpoint, or one checkpoint",
+        "--predictions FILE": "write the outputs of the task's predict() in sample order, to a .jsonl or .pt file",
+        **{f"{flag(name)} {OPTIONS[name].rule.metavar}": help_of(OPTIONS[name]) for name in SHARED},
+    }
+    for words, text in texts.items():
+        name, metavar = words.split()
+        parser.add_argument(name, metavar=metavar, help=text.replace("%", "%%"), default=argparse.SUPPRESS)
+    parser.parse_known_args = partial(_parse, parser)  # type: ignore[assignment]
+
+
+def _parse(
+    parser: argparse.ArgumentParser, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
+) -> tuple[argparse.Namespace, list[str]]:
+    words = [*(sys.argv[1:] if args is None else args)]
+    arguments, _ = argparse.ArgumentParser.parse_known_args(parser, [*{"-h", "--help"} & {*words}], namespace)
+    try:
+        line = split(words)
+    except ValueError as error:
+        parser.error(str(error))
+    source, file = line.flags.pop("from", ()), line.flags.pop("predictions", None)
+    if len(source) != 1:
+        parser.error("--from must name one checkpoint, or the --checkpoint or --output folder of a run")
+    if file is not None and (len(file) != 1 or Path(file[0]).suffix not in SUFFIXES):
+        parser.error(f"--predictions must name one {listed(SUFFIXES)} file, got {' '.join(file)!r}")
+    arguments.line, arguments.source, arguments.predictions = line, Path(source[0]), file and file[0]
+    return arguments, []
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Evaluate on all ranks, and return the exit status, which is the same on all of them."""
+    from mpi4py import MPI
+
+    comm, line, file = MPI.COMM_WORLD, arguments.line, arguments.predictions
+    begin(comm)
+    alike(comm, "--predictions", file, Refused)
+    refuse_if(comm, unwritable(file) if comm.rank == 0 else None)
+    with together(comm, Refused):
+        early = provisional(line)
+    request, task = load(comm, line, early)
+    refuse_if(comm, _only_for_training(line, request))
+    if task.test is None:
+        raise Refused(f"the task {task.name} has no test set to evaluate: return one from data()")
+    from hpcdl.cli.train.first_step import FirstStep  # these import torch
+    from hpcdl.train.evaluation.prediction_files import write_predictions
+
+    outputs: list[tuple[Any, int]] = []
+    with FirstStep(comm, task):
+        metrics = _evaluate(comm, request, task, arguments.source, outputs if file else None)
+    if comm.rank == 0:
+        width = max(map(len, metrics), default=0)
+        print(*(f"{name:<{width}}  {value:.8g}" for name, value in metrics.items()), sep="\n", flush=True)
+    try:
+        with together(comm, HpcdlError):
+            if file and comm.rank == 0:
+                write_predictions(Path(file), outputs)
+    except HpcdlError as error:
+        complain(comm, f"--predictions: {error}")
+        return 1
+    return 0
+
+
+def _only_for_training(line: CommandLine, request: Request) -> str | None:
+    """Refuse the flags that would have no effect. A configuration file may be that of the training."""
+    names = [name.removeprefix(OURS) for name in line.flags if name not in request.task_options]
+    unused = [flag(name) for name in names if name in request.given and name not in SHARED]
+    return f"hpcdl evaluate does not take {listed(unused)}, which only training needs" if unused else None
+
+
+def _evaluate(
+    comm: MPI.Intracomm, request: Request, task: Task, source: Path, outputs: list[tuple[Any, int]] | None
+) -> dict[str, float]:
+    """Return the metrics of the model at `source`. Rank 0's `outputs` get each batch's predictions and size."""
+    import torch
+
+    from hpcdl.torch.checkpoint import CheckpointError
+    from hpcdl.torch.learner import autocast
+    from hpcdl.train.data import make_batches
+    from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate
+    from hpcdl.train.evaluation.weights import load_weights
+    from hpcdl.train.ranks.group import CommGroup
+    from hpcdl.train.ranks.placement import moved, open_device, place_model, place_task
+    from hpcdl.train.task.checks import check_task
+    from hpcdl.train.task.definition import told
+
+    config, group = request.config, CommGroup(comm)
+    try:
+        device = open_device(config.device, comm)
+        torch.manual_seed(config.seed)  # as in training: an adapter's folder lacks the frozen weights
+        with together(comm), told(str(task.path)):
+            if not isinstance(model := task.make(), torch.nn.Module):
+                raise TypeError(f"the model must be a torch.nn.Module, got {type(model).__name__}")
+        device = place_model(model, config.device, device, comm)
+        placed = place_task(task, device)
+        logger.addFilter(_mute)  # the training batches only show how the loss is weighted
+        try:
+            with closing(make_batches(placed, config, comm.rank, comm.size, group=group)) as batches:
+                loss, batch_size = check_task(placed, model, batches, group), eval_batch_size(task, config, batches)
+                if any(map(torch.nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
+                    placed.loss(model, batches.filler().data)
+        finally:
+            logger.removeFilter(_mute)
+        loaded = load_weights(source, model, comm)
+    except (HpcdlError, CheckpointError) as error:  # the same on all ranks
+        raise Refused(str(error)) from error
+    if comm.rank == 0:
+        if changes := loaded.other_options({**task.options, "seed": config.seed}):
+            logger.warning("%s was trained with %s", loaded.path, changes)
+        print(f"hpcdl evaluate: ranks {comm.size}, {loaded}, device {device.name}, {config.precision}")
+        print(f"task {task.name} ({task.counts})", flush=True)
+
+    def keep(output: Any, samples: int) -> None:
+        if outputs is not None and comm.rank == 0:
+            outputs.append((output, samples))
+
+    return evaluate(
+        model,
+        task,
+        group,
+        batch_size=batch_size,
+        loss=loss,
+        within=partial(autocast, config.precision, model),
+        move=(lambda data: data) if device.is_host else partial(moved, device=device),
+        workers=config.workers,
+        on_predictions=None if outputs is None else keep,
+    )
+
+
+def _mute(record: object) -> bool:
+    return False

@@ -1,0 +1,60 @@
+"""Writes the outputs of a task's `predict` for the whole test set to a file."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcdl.train.evaluation.predictions import ARRAYS, joined, members_of
+
+
+def write_predictions(file: Path, outputs: Sequence[tuple[Any, int]]) -> None:
+    """Write what `predict` returned for each batch, given with its number of samples.
+
+    A .pt file gets them joined as for `metrics`, and any other a line of JSON for each sample. Raise ValueError if
+    they cannot be divided by sample.
+    """
+    batches, samples = [each for each, _ in outputs], [count for _, count in outputs]
+    are_tuples = all(isinstance(each, tuple) for each in batches)
+    whole: Any = joined(batches if are_tuples else [(each,) for each in batches], samples)
+    whole = whole if are_tuples else whole[0]
+    if file.suffix == ".pt":
+        torch.save(whole, file)
+        return
+    rows = _by_sample(whole, sum(samples)) if samples else []
+    with file.open("w", encoding="utf-8") as lines:
+        for row in rows:
+            print(json.dumps(_plain(row), ensure_ascii=False), file=lines)
+
+
+def _by_sample(value: Any, samples: int) -> Any:
+    """Return a sequence with an item for each sample."""
+    if value is None:
+        return [None] * samples
+    if isinstance(value, (*ARRAYS, list)) and len(value) == samples:
+        return value
+    members = members_of(value)
+    if not members or (isinstance(value, list) and not all(isinstance(each, ARRAYS) and each.ndim for each in value)):
+        raise ValueError(
+            f"predict() has returned {len(value)} rows for {samples} samples: define predict(model, batch) with a row "
+            "for each sample, or write a .pt file"
+        )
+    rows = zip(*(_by_sample(each, samples) for each in members.values()), strict=True)
+    return [*rows] if isinstance(value, list | tuple) else [dict(zip(members, row, strict=True)) for row in rows]
+
+
+def _plain(value: Any) -> Any:
+    """Return lists, dicts, strings and numbers. JSON has no NaN, so what is not finite is null."""
+    if isinstance(value, (*ARRAYS, np.generic)):
+        return _plain(value.tolist())
+    if isinstance(value, list | tuple):
+        return [*map(_plain, value)]
+    if (members := members_of(value)) is not None:
+        return {str(key): _plain(each) for key, each in members.items()}
+    return None if isinstance(value, float) and not math.isfinite(value) else value

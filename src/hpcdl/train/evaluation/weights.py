@@ -1,0 +1,86 @@
+"""Loads a trained model's weights into the task's model, from a checkpoint or from what --output has written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch import nn
+
+from hpcdl.comm.errors import together
+from hpcdl.comm.waits import watched
+from hpcdl.torch.checkpoint import CheckpointError, load_checkpoint
+from hpcdl.train.config.fields import flag
+from hpcdl.train.export.output import WEIGHTS, plain_name, unwrapped
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+ADAPTER, CONFIG = "adapter_config.json", "config.json"
+
+
+class Loaded(NamedTuple):
+    """Where the weights are from. Only a checkpoint knows its step, and the seed and task options of its run."""
+
+    path: Path
+    step: int | None = None
+    options: Mapping[str, Any] = {}
+
+    def __str__(self) -> str:
+        return f"model {self.path}" if self.step is None else f"{self.path} of step {self.step}"
+
+    def other_options(self, options: Mapping[str, Any]) -> str:
+        """Return the flags of the training whose values differ from these, as they are typed."""
+        shared = {name: value for name, value in self.options.items() if name in options}
+        return " ".join(f"{flag(name)} {value}" for name, value in shared.items() if value != options[name])
+
+
+def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
+    """Load a folder's model, else its newest checkpoint, or the checkpoint that is named (a collective call).
+
+    Raise CheckpointError, on all ranks, if there is none or it is of another model.
+    """
+    with together(comm, CheckpointError):
+        is_output = comm.rank == 0 and any((path / name).exists() for name in (ADAPTER, CONFIG, WEIGHTS))
+        if comm.rank == 0 and not path.is_dir():
+            raise CheckpointError(f"--from {path}: there is no such folder")
+    if watched(comm).bcast(is_output):
+        with together(comm, CheckpointError):
+            try:
+                _load_output(path, unwrapped(model))
+            except Exception as error:
+                raise ValueError(f"--from {path}: {' '.join(str(error).split())}") from error
+        return Loaded(path)
+    checkpoint = load_checkpoint(path, model=model, per_rank=False, comm=comm)
+    if checkpoint is None:
+        raise CheckpointError(f"--from {path} has neither a checkpoint nor a model that --output has written")
+    run = checkpoint.sampler.get("run", {}) if isinstance(checkpoint.sampler, dict) else {}
+    seed = {"seed": run["seed"]} if "seed" in run else {}
+    return Loaded(checkpoint.path, checkpoint.step, {**run.get("task_options", {}), **seed})
+
+
+def _load_output(folder: Path, model: Any) -> None:
+    """Read what `save_output` writes for such a model."""
+    has_adapter = hasattr(model, "peft_config")
+    if has_adapter != (folder / ADAPTER).exists() and (has_adapter or not (folder / CONFIG).exists()):
+        holder = "the task's model" if has_adapter else "the folder"
+        raise ValueError(f"only {holder} has an adapter: pass the training's options")
+    if has_adapter:
+        import peft
+
+        saved = peft.load_peft_weights(str(folder), device="cpu")
+        own = peft.get_peft_model_state_dict(model)
+        if differing := sorted(saved.keys() ^ own.keys()):
+            raise ValueError(f"only one of its adapter and the task's has {differing[0]}: pass the training's options")
+        peft.set_peft_model_state_dict(model, saved)
+    elif hasattr(model, "save_pretrained") and hasattr(model, "from_pretrained"):
+        # Its files may be sharded, lack tied weights, and have other names than the model's.
+        model.load_state_dict(type(model).from_pretrained(str(folder)).state_dict())
+    else:
+        try:
+            from safetensors.torch import load_file
+        except ImportError as error:
+            raise ValueError("reading it needs safetensors: pip install 'hpcdl[train]'") from error
+        names = {plain_name(model, name): name for name in model.state_dict()}
+        model.load_state_dict({names.get(name, name): each for name, each in load_file(folder / WEIGHTS).items()})
