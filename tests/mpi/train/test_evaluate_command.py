@@ -18,7 +18,7 @@ x = torch.randn(55, 4, generator=torch.Generator().manual_seed(0))
 y = x[:, :3].argmax(1)
 y[40:44] = -100
 def model(width=6, slope=0.1):
-    return nn.Sequential(nn.Linear(4, width), nn.LeakyReLU(slope), nn.Dropout(), nn.Linear(width, 3))
+    return nn.Sequential(nn.Linear(4, width), nn.LeakyReLU(slope), nn.Dropout(), nn.Linear(width, 4), nn.Linear(4, 3))
 def data(tested=True):
     return (x[:32], y[:32]), (x[32:], y[32:]) if tested else None
 """
@@ -65,6 +65,7 @@ def plain_loop():
 def test_it_equals_a_plain_loop(hpcdl, comm, folder, monkeypatch, layout):
     with monkeypatch.context() as patch:  # on other ranks than those that evaluate
         patch.setattr(MPI, "COMM_WORLD", comm if layout else MPI.COMM_SELF)
+        layout += f" --stages {comm.size}" * ("pipeline" in layout)
         mine = "" if layout or comm.rank == 0 else comm.rank
         hpcdl(f"train task.py --width 5 --epochs 2 --lr 0.1 --checkpoint saved{mine} --output out{mine} {layout}")
     expected, scores, labels = plain_loop()

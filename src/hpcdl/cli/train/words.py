@@ -24,7 +24,7 @@ OPTIONS = RUN_OPTIONS | {
 """All options of the command."""
 YIELDING = (
     *("config", "max_steps", "warmup_steps", "drop_last", "workers", "prefetch", "eval_every", "eval_batch_size"),
-    *("keep_best", "early_stopping", "output", "log_every", "shard"),
+    *("keep_best", "early_stopping", "output", "log_every", "report_to", "shard"),
     *("fragments", "delay", "outer_lr", "outer_momentum", "mixing"),
     *("compress_value_bits", "compress_chunk", "compress_decay"),
 )

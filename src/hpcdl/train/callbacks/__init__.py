@@ -11,6 +11,7 @@ from hpcdl.train.callbacks.communication import Communication
 from hpcdl.train.callbacks.evaluation import EarlyStopping, Evaluator
 from hpcdl.train.callbacks.logs import JsonLog, TensorBoard
 from hpcdl.train.callbacks.outputs import KeepBest, Output
+from hpcdl.train.callbacks.trackers import ReportTo
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
@@ -48,6 +49,8 @@ def built_in(config: TrainConfig, given: Iterable[Callback]) -> list[Callback]:
         callbacks.append(EarlyStopping(config.early_stopping, *config.monitor, is_guessed=is_guessed))
     if config.log_dir is not None:
         callbacks += [JsonLog(config.log_dir), TensorBoard(config.log_dir)]
+    if config.report_to:
+        callbacks.append(ReportTo(config.report_to.split(",")))
     for each in given:
         if not isinstance(each, Callback):
             raise TypeError(f"callbacks must be instances of hpcdl.train.Callback, got {each!r}")

@@ -24,42 +24,49 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 
-class _Records(Callback):
+class Records(Callback):
     """Turns events into records of numbers, on the main rank. A log that cannot be written never ends a run."""
 
-    def __init__(self, folder: str | Path) -> None:
-        self.folder, self._is_open = Path(folder), False
+    _is_open = False
 
     def open(self, run: Run) -> None:
+        """Begin the log, when this rank is first to write."""
         raise NotImplementedError
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
+        """Write one record."""
         raise NotImplementedError
 
-    def on_setup(self, run: Run) -> None:
-        comm = run.strategy.start_comm
-        is_checked = comm.rank == 0 and not run.strategy.has_joined
-        if problem := any_problem(comm, unusable("--log-dir", self.folder) if is_checked else None):
-            raise ValueError(problem)
+    @staticmethod
+    def settings(run: Run) -> dict[str, Any]:
+        """Return the options of the run and of its task; None stands for a default."""
+        settings = {**dict.fromkeys(OPTIONS), **run.task.options, **run.config.options(), **run.extra_settings}
+        return settings | {"ranks": run.strategy.ranks}
 
     def on_start(self, run: Run) -> None:
+        """Begin the log."""
         self._is_mine(run)
 
     def on_change(self, run: Run, change: Change) -> None:
+        """Begin it here if this rank has become the main one."""
         self._is_mine(run)
 
     def on_log(self, run: Run, figures: Figures) -> None:
+        """Write a "train" record."""
         self._record(run, "train", run.progress.epoch + 1, figures)
 
     def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
+        """Write an "eval" record of an evaluation by steps."""
         if run.progress.crossed(run.config.eval_every):
             self._record(run, "eval", run.progress.epoch + 1, metrics)
 
     def on_epoch(self, run: Run, figures: Figures) -> None:
+        """Write an "epoch" record."""
         values = run.hyperparameters() | figures
         self._record(run, "epoch", int(values.pop("number")), values)
 
     def on_end(self, run: Run, result: Result) -> None:
+        """Write an "end" record, if the mode has one."""
         if run.is_main and not run.is_interrupted and (outcome := run.strategy.outcome()):
             self._record(run, "end", run.progress.epoch, outcome)
 
@@ -67,10 +74,7 @@ class _Records(Callback):
         """Return whether this rank writes, and open the log when it first does."""
         if run.is_main and not self._is_open:
             self._is_open = True
-            try:
-                self.open(run)
-            except OSError as error:
-                logger.warning("the log ends here, as %s cannot be written: %s", self.folder, error.strerror)
+            self.open(run)
         return run.is_main
 
     def _record(self, run: Run, kind: str, epoch: int, values: Mapping[str, float]) -> None:
@@ -83,7 +87,25 @@ class _Records(Callback):
             self.write(kind, run.progress.step, epoch, values)
 
 
-class JsonLog(_Records):
+class _InFolder(Records):
+    def __init__(self, folder: str | Path) -> None:
+        self.folder = Path(folder)
+
+    def on_setup(self, run: Run) -> None:
+        comm = run.strategy.start_comm
+        is_checked = comm.rank == 0 and not run.strategy.has_joined
+        if problem := any_problem(comm, unusable("--log-dir", self.folder) if is_checked else None):
+            raise ValueError(problem)
+
+    def _is_mine(self, run: Run) -> bool:
+        try:
+            return super()._is_mine(run)
+        except OSError as error:
+            logger.warning("the log ends here, as %s cannot be written: %s", self.folder, error.strerror)
+            return True
+
+
+class JsonLog(_InFolder):
     """Append one JSON object a line to log.jsonl in a folder. docs/reference/formats.md lists the records."""
 
     _file: TextIO | None = None
@@ -91,9 +113,7 @@ class JsonLog(_Records):
     def open(self, run: Run) -> None:
         """Write the "start" record."""
         self._file = open(self.folder / "log.jsonl", "a", encoding="utf-8")  # noqa: SIM115 - see close
-        settings = {**dict.fromkeys(OPTIONS), **run.task.options, **run.config.options(), **run.extra_settings}
-        settings["ranks"] = run.strategy.ranks
-        self._put({"kind": "start", "time": time.time(), "step": run.learner.steps, "settings": settings})
+        self._put({"kind": "start", "time": time.time(), "step": run.learner.steps, "settings": self.settings(run)})
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
         """Write a record of numbers. JSON has no NaN, so what is not finite is null."""
@@ -128,14 +148,14 @@ class JsonLog(_Records):
     def _put(self, record: dict[str, Any]) -> None:
         if self._file:
             try:
-                self._file.write(json.dumps(record, default=_plain) + "\n")
+                self._file.write(json.dumps(record, default=plain) + "\n")
                 self._file.flush()
             except OSError as error:  # a full disk, say
                 logger.warning("%s ends here: %s", self._file.name, error.strerror)
                 self._close()
 
 
-class TensorBoard(_Records):
+class TensorBoard(_InFolder):
     """Write the same figures as TensorBoard's scalars, if tensorboardX is installed."""
 
     _writer: Any = None
@@ -169,5 +189,6 @@ def _units(task: Task) -> dict[str, int]:
     return {"characters": task.options["block_size"]} if task.name == "text" else {"images": 1}
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
+    """Return a setting in a form that JSON has."""
     return vars(value) if is_dataclass(value) and not isinstance(value, type) else str(value)

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 DATA, COMPUTE, EVALUATION, OUTPUT = "data", "device and precision", "evaluation", "checkpoints, logs and output"
 DEVICE = Rule("cpu, cuda, cuda:N or auto", DEVICE_NAME.fullmatch, "DEVICE")
 METRIC = Rule("a metric's name, optionally after min: or max:", re.compile(r"(m(in|ax):)?[^:]+").fullmatch, "METRIC")
+TRACKERS = Rule("mlflow, wandb or mlflow,wandb", re.compile(r"(mlflow|wandb)(,(mlflow|wandb))?").fullmatch, "NAMES")
 LOWER_IS_BETTER = re.compile(r"loss|error|perplexity|(^|_)(ppl|r?mse|mae|mape|nll|[wc]er|bp[cb])($|_)", re.IGNORECASE)
 DISTANCE = re.compile(
     r"(^|[\W_])(f[iva]d\d*k?|kid|brier|[em]ce|l[12]|lpips|crps|kld?|jsd|mmd|emd|chamfer|wasserstein|hausdorff|hd95|epe"
@@ -163,6 +164,9 @@ class TrainConfig:
         None, DIRECTORY, "append to DIR/log.jsonl, and write TensorBoard's scalars there", group=OUTPUT
     )
     log_every: int = option(20, POSITIVE_INT, "log the training loss every N steps", group=OUTPUT)
+    report_to: str | None = option(
+        None, TRACKERS, "also log to mlflow, wandb or mlflow,wandb, as their own variables configure them", group=OUTPUT
+    )
 
     def __post_init__(self) -> None:
         for name, kind in (("recipe", Recipe), ("mode", ModeConfig)):
