@@ -15,7 +15,7 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
-from hpcdl.compress.sparse import select
+from hpcdl.compress.selection import select
 
 
 def normal(n: int) -> Tensor:

@@ -219,7 +219,7 @@ def epoch_of(case, train, epoch):
     return td.DataLoader(train, case.batch_size, sampler=order, drop_last=case.drop_last)
 
 
-def plain_loop(case, epochs=2):
+def plain_loop(case, epochs=2, after_step=lambda model: None):
     """Train in one process on whole batches."""
     model, train, losses, steps = case.model(), case.train(), [], 0
     optimizer = case.optimizer(model.parameters())
@@ -232,6 +232,7 @@ def plain_loop(case, epochs=2):
             if case.clip_norm:
                 nn.utils.clip_grad_norm_(model.parameters(), case.clip_norm)
             optimizer.step()
+            after_step(model)
             steps += 1
             if count:
                 total, counted = total + loss.item() * float(count), counted + float(count)

@@ -14,7 +14,7 @@ from hpcdl.compress import DGC, METHODS, Piece, make  # noqa: E402
 from hpcdl.compress.bits import WIDTHS, pack, packed_bytes, unpack  # noqa: E402
 from hpcdl.compress.codecs import Levels, Noise  # noqa: E402
 from hpcdl.compress.dgc import merge  # noqa: E402
-from hpcdl.compress.sparse import FEW, ROW, _above, _in_rows, count, draw, select  # noqa: E402
+from hpcdl.compress.selection import FEW, ROW, _above, _in_rows, count, draw, select  # noqa: E402
 
 
 @given(st.data(), st.sampled_from(WIDTHS), st.integers(0, 70), st.integers(1, 3), st.integers(0, 9))

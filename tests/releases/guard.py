@@ -3,7 +3,7 @@
 For each pair of deterministic options, `record` stores the model's hash, the bytes sent and a checkpoint from the
 middle of the run, or the refusal. `check` trains again, also from those checkpoints, and lists what differs.
 
-    mpiexec -n 2 python guard.py record|check FOLDER [PART OF A CASE'S NAME]
+    mpiexec -n 2 python guard.py record|check FOLDER [PATTERN OF THE CASES' NAMES]
 
 The bits depend on the processor and on torch, so both run on one machine. It uses only public interfaces.
 """
@@ -12,6 +12,7 @@ import gc
 import hashlib
 import json
 import logging
+import re
 import shutil
 import sys
 import warnings
@@ -23,7 +24,7 @@ from mpi4py import MPI
 from torch import nn
 
 import hpcdl
-from hpcdl.train import Callback, Task, fit
+from hpcdl.train import Callback, Run, Task
 from hpcdl.train.config import COMPRESSIONS
 from hpcdl.train.config.flat import from_options
 
@@ -57,7 +58,7 @@ OPTIONS = {
     **{f"overlap {each}": {"overlap": each} for each in ("on", "off")},
     "adam": {"optimizer": "adam", "schedule": "cosine"},
     "lars": {"optimizer": "lars"},
-    "batch norm": {"task": "batch norm"},
+    "batch norm": {"task": "batch norm", "micro_batch": 4},
 }
 
 
@@ -96,25 +97,30 @@ def outcome(options, output, save=None, **more):
     options, middle = {"max_steps": STEPS, "batch_size": 8, "device": "cpu", **options, **more}, Middle(save)
     kind = options.pop("task", None)
     try:
-        result = fit(task(kind), from_options(options | {"output": str(output)}), callbacks=[middle])
+        run = Run(task(kind), from_options(options | {"output": str(output)}), callbacks=[middle])
     except ValueError as error:
         return {"refused": str(error)}
+    result = run.fit()
     sent = MPI.COMM_WORLD.allgather(middle.sent)
     files = b"".join(each.read_bytes() for each in sorted(output.glob("*.safetensors")))
     losses = [f"{epoch.loss:.9g} {epoch.test_loss:.9g}" for epoch in result.history]
     return {"status": result.status, "model": hashlib.sha256(files).hexdigest(), "losses": losses, "sent": sent}
 
 
+def stored(folder, name):
+    return json.loads((folder / f"{name}.json").read_text())
+
+
 def main(action, folder, part=""):
     comm, folder, differences = MPI.COMM_WORLD, Path(folder), 0
+    folder.mkdir(exist_ok=True)
     torch.set_num_threads(1)
     gc.freeze()  # each run collects garbage, and would scan all that torch has imported
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
     pairs = {f"{a}, {b}": (OPTIONS[a], OPTIONS[b]) for a, b in combinations(OPTIONS, 2)}
-    cases = {name: a | b for name, (a, b) in pairs.items() if not a.keys() & b.keys() and part in name}
+    cases = {name: a | b for name, (a, b) in pairs.items() if not a.keys() & b.keys() and re.search(part, name)}
     found = {}
-    recorded = json.loads((folder / "recorded.json").read_text()) if action == "check" else {}
     for name, options in cases.items():
         middle, scratch = folder / name, folder / "scratch"
         if comm.rank == 0:
@@ -129,14 +135,14 @@ def main(action, folder, part=""):
             resumed = outcome(options, scratch / "resumed", **more)
             found[name] |= {f"resumed {key}": value for key, value in resumed.items()}
         comm.Barrier()
-        if action == "check" and comm.rank == 0 and found[name] != (before := recorded[name]):
+        if action == "record" and comm.rank == 0:
+            (folder / f"{name}.json").write_text(json.dumps(found[name]))
+        if action == "check" and comm.rank == 0 and found[name] != (before := stored(folder, name)):
             differences += 1
             for key in sorted(before | found[name]):
                 if before.get(key) != found[name].get(key):
                     print(f"{name}: {key} was {before.get(key)}, is {found[name].get(key)}", flush=True)
     if comm.rank == 0:
-        if action == "record":
-            (folder / "recorded.json").write_text(json.dumps(found, indent=1))
         refused = sum("refused" in each for each in found.values())
         print(f"{len(found) - refused} pairs trained, {refused} were refused, {differences} differ")
     return int(differences > 0)

@@ -263,3 +263,15 @@ def test_a_wrong_file_is_refused_by_name(configured, text, message):
 def test_a_missing_file_is_named():
     with pytest.raises(ConfigError, match=r"--config nowhere\.toml: No such file"):
         request("--config nowhere.toml")
+
+
+def test_a_method_without_a_dataclass_gets_the_options_of_its_constructor():
+    from hpcdl.train.config.compression import config_from_source
+    from hpcdl.train.config.fields import options_of
+
+    kind = config_from_source("signsgd")
+    assert [(each.name, each.default) for each in options_of(kind)] == [("feedback", False), ("block", 512)]
+    assert options_of(kind)[1].help == "the number of consecutive elements that share a mean magnitude"
+    assert kind(block=8).make().options == {"block": 8}
+    with pytest.raises(ConfigError, match="--compress-block must be an integer"):
+        kind(block=0.5)

@@ -12,7 +12,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from hpcdl.cli.train import console  # noqa: E402
 from hpcdl.train.loop import Result  # noqa: E402
 from hpcdl.train.progress import Figures, Progress, StepResult  # noqa: E402
-from hpcdl.train.strategies.compressed import Compressed  # noqa: E402
+from hpcdl.train.sums.compressed import Compressed  # noqa: E402
 
 
 @pytest.mark.parametrize(

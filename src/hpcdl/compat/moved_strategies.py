@@ -1,6 +1,16 @@
 """Import paths that earlier releases had under `hpcdl.train.strategies`, and the modules that they give."""
 
 MOVED: dict[str, str] = {
+    **{
+        f"hpcdl.train.strategies.{name}": f"hpcdl.train.sums.{name}"
+        for name in ("algorithm", "compressed", "compressed_updates", "compression_rules")
+    },
+    **{
+        f"hpcdl.train.strategies.{name}": "hpcdl.compat.strategies"
+        for name in ("exact", "pipeline", "pipeline_exact", "sharded.exact", "sharded.model", "sharded.optimizer")
+    },
+    "hpcdl.train.strategies.sharded": "hpcdl.train.layouts.sharded_model",
+    "hpcdl.train.strategies.sharded.step": "hpcdl.train.layouts.sharded",
     "hpcdl.train.strategies.members": "hpcdl.train.ranks.members",
     "hpcdl.train.strategies.pipeline_calls": "hpcdl.train.layouts.pipeline.calls",
     "hpcdl.train.strategies.pipeline_sharded": "hpcdl.train.layouts.pipeline.sharded",

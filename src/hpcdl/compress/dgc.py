@@ -33,6 +33,7 @@ class DGC(Chooser):
     """
 
     name = "dgc"
+    keeps_momentum = clips_locally = True
     corrects_momentum = True
     """False where the optimiser keeps the momentum: gradients are then accumulated as they are."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple, Protocol
+from collections.abc import Callable
 
 import numpy as np
 import torch
@@ -11,40 +11,17 @@ from torch import Tensor
 
 from hpcdl.arrays.device import HOST
 from hpcdl.compress.bits import pack, packed_bytes, unpack
-from hpcdl.compress.codecs import Levels, Noise, Signs
+from hpcdl.compress.codecs import Levels, Noise
+from hpcdl.compress.method import Draw as Draw
+from hpcdl.compress.method import Encoding as Encoding
 from hpcdl.compress.method import Method
 from hpcdl.compress.packed import Codec
-from hpcdl.compress.powersgd import PowerSGD
-from hpcdl.compress.quantise import QSGD, OneBit, SignSGD, TernGrad
-from hpcdl.compress.sparse import Chooser, RandomK, count, draw, select
+from hpcdl.compress.selection import count, draw, select
 
 ALIGNMENT = 8
 """Each part of a message starts at a multiple of this many bytes, so that it can be viewed as any dtype."""
 POWER_ITERATIONS = 2
 """A message is decoded alone, so PowerSGD has no warm start here, and takes a second iteration instead."""
-
-
-class Draw(NamedTuple):
-    """The seeds of one tensor's random numbers."""
-
-    shared: int  # the receiver knows it
-    own: int  # only the sender does
-
-
-class Encoding(Protocol):
-    """A lossy code for tensors. It has no state, and the length of a payload follows from the shape alone.
-
-    Error feedback requires that the error is no larger than the tensor.
-    """
-
-    def nbytes(self, shape: torch.Size) -> int:
-        """Return the length of a payload."""
-
-    def encode(self, x: Tensor, draw: Draw) -> Tensor:
-        """Return the payload of a finite, contiguous tensor, as a uint8 vector on any device."""
-
-    def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
-        """Add `weight` times what a payload on the host stands for to a contiguous tensor on any device."""
 
 
 def aligned(nbytes: int) -> int:
@@ -239,8 +216,8 @@ class RandomLevels(Blocks):
 class Ternary:
     """TernGrad's -1, 0 or 1 for each element, times the largest magnitude."""
 
-    def __init__(self, method: TernGrad) -> None:
-        self._method = method
+    def __init__(self, clipped: Callable[[Tensor], Tensor]) -> None:
+        self._clipped = clipped
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of the scale and of two bits for each element."""
@@ -248,7 +225,7 @@ class Ternary:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Round stochastically."""
-        noise, x = Noise(draw.own), self._method.clipped(x.view(-1))
+        noise, x = Noise(draw.own), self._clipped(x.view(-1))
         noise.begin(0, x.device)
         scale = float(x.abs().amax())
         codes = x.sign().mul_(noise.like(x) * scale < x.abs()).add_(1).to(torch.uint8)
@@ -293,28 +270,8 @@ def encoding_of(method: Method, density: float, dtype: torch.dtype | None) -> En
 
     Raise ValueError if it has none.
     """
-    values = Values(dtype or (method.value_dtype if isinstance(method, Chooser) else torch.float32))
-    if hasattr(method, "encoding"):
-        own: Encoding = method.encoding()
-        return own
-    if isinstance(method, Chooser):
-        return Largest(density, values)
-    if isinstance(method, RandomK):
-        return Sampled(density, values)
-    if isinstance(method, PowerSGD):
-        return LowRank(method.rank, values)
-    if isinstance(method, OneBit):
-        return Blocks(method.sum.codec, 1, 2)
-    if isinstance(method, SignSGD):  # signs alone would lose the length of the update
-        return Blocks(Signs(method.sum.codec.block, scaled=True), 1, 1)
-    if isinstance(method, QSGD):
-        return Shrunk(RandomLevels(method.bits, method.sum.codec.block))
-    if isinstance(method, TernGrad):
-        return Shrunk(Ternary(method))
-    raise ValueError(
-        f"{type(method).__name__} can only sum gradients over all ranks: to compress updates, give it a method "
-        "encoding() that returns an hpcdl.compress.encodings.Encoding"
-    )
+    found: Encoding = method.encoding() if hasattr(method, "encoding") else method.update_encoding(density, dtype)
+    return found
 
 
 def is_elementwise(encoding: Encoding) -> bool:

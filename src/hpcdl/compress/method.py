@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -22,6 +22,29 @@ class Piece(NamedTuple):
     """float32 or float64, unscaled, to be replaced by the sum over the ranks; a view, which need not be contiguous."""
     is_matrix: bool
     """Has the parameter more than one dimension? Biases and batch norms have not."""
+
+
+class Draw(NamedTuple):
+    """The seeds of one tensor's random numbers."""
+
+    shared: int  # the receiver knows it
+    own: int  # only the sender does
+
+
+class Encoding(Protocol):
+    """A lossy code for tensors. It has no state, and the length of a payload follows from the shape alone.
+
+    Error feedback requires that the error is no larger than the tensor.
+    """
+
+    def nbytes(self, shape: torch.Size) -> int:
+        """Return the length of a payload."""
+
+    def encode(self, x: Tensor, draw: Draw) -> Tensor:
+        """Return the payload of a finite, contiguous tensor, as a uint8 vector on any device."""
+
+    def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
+        """Add `weight` times what a payload on the host stands for to a contiguous tensor on any device."""
 
 
 class Memory:
@@ -53,10 +76,28 @@ class Method:
     clip_norm: float | None = None
     """The length of the whole batch's gradient beyond which each rank shortens its own (by the square root of the
     ranks' number less), ahead of anything else."""
+    keeps_momentum = False
+    """Whether it can accumulate the momentum in place of SGD. It then has `momentum`, `nesterov` and `masking`."""
+    clips_locally = False
+    """Whether a run's `clip_norm` is applied by the method, to each rank's gradient, instead of to the sum."""
+    rate_factor: float | None = None
+    """Its factor of the default learning rate, if its result may be on another scale than the sum."""
+    keeps_residuals = True
+    """Whether compressed updates get error feedback."""
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the sum over the ranks, the same bits on all of them (a collective call)."""
         raise NotImplementedError
+
+    def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
+        """Return how a matrix of an update is sent at this density, with values of this dtype if one is given.
+
+        Raise ValueError if the method has no such encoding. One that needs neither argument may define `encoding()`.
+        """
+        raise ValueError(
+            f"{type(self).__name__} can only sum gradients over all ranks: to compress updates, give it a method "
+            "encoding() that returns an hpcdl.compress.encodings.Encoding"
+        )
 
     def begin_epoch(self, epoch: int) -> None:
         """Tell the method that an epoch, counted from 0, begins."""

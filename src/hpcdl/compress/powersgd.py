@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from hpcdl.compress.dense import dense
+from hpcdl.compress.encodings import Encoding, LowRank, Values
 from hpcdl.compress.method import Memory, Method, Piece
 from hpcdl.compress.wire import Wire
 
@@ -100,3 +101,7 @@ class PowerSGD(Method):
     def residuals(self) -> Iterator[Tensor]:
         """Return the error-feedback residuals."""
         return iter(self.error.kept.values())
+
+    def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
+        """Return two thin matrices."""
+        return LowRank(self.rank, Values(dtype or torch.float32))

@@ -12,12 +12,15 @@ from torch import Tensor
 from hpcdl.compress.catalogue import LARGEST_BLOCK
 from hpcdl.compress.codecs import Levels, Means, Noise, Signs
 from hpcdl.compress.dense import dense
+from hpcdl.compress.encodings import Blocks, Encoding, RandomLevels, Shrunk, Ternary
 from hpcdl.compress.method import Memory, Method, Piece
 from hpcdl.compress.packed import PackedSum
 from hpcdl.compress.wire import Wire
 
 MOST_RANKS = 127
 """Of so many ranks an int8 holds the sum of -1, 0 and 1."""
+VOTE_RATE = 0.001
+"""Of the default learning rate, as a sign is 1 or -1 everywhere. In 5 epochs of MNIST-5k it gave 88 %, 0.006 75 %."""
 
 
 class _Packed(Method):
@@ -57,6 +60,10 @@ class OneBit(_Packed):
     def __init__(self, column: int = 512) -> None:
         self.sum = PackedSum(Means(_checked("column", column)), feedback=True)
 
+    def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
+        """Return a bit for each element, and two means for each block."""
+        return Blocks(self.sum.codec, 1, 2)
+
 
 class QSGD(_Packed):
     """Quantises each element to a few levels of its bucket's 2-norm, with unbiased stochastic rounding.
@@ -91,6 +98,10 @@ class QSGD(_Packed):
         """Go on from there."""
         super().load_state_dict(state)
         self._noise.load_state_dict(state["noise"])
+
+    def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
+        """Return the random levels, shrunk for error feedback."""
+        return Shrunk(RandomLevels(self.bits, self.sum.codec.block))
 
 
 class TernGrad(Method):
@@ -158,6 +169,10 @@ class TernGrad(Method):
         super().load_state_dict(state)
         self._noise.load_state_dict(state["noise"])
 
+    def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
+        """Return the three values, shrunk for error feedback."""
+        return Shrunk(Ternary(self.clipped))
+
 
 class SignSGD(_Packed):
     """Sends the sign of each element, and has the ranks vote: the result is 1 or -1, not a sum.
@@ -178,7 +193,8 @@ class SignSGD(_Packed):
     name = "signsgd"
 
     def __init__(self, feedback: bool = False, block: int = 512) -> None:
-        self.feedback = feedback
+        self.feedback = self.keeps_residuals = feedback
+        self.rate_factor = 1.0 if feedback else VOTE_RATE
         self.sum = PackedSum(Signs(_checked("block", block), scaled=feedback), feedback=feedback)
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
@@ -187,6 +203,10 @@ class SignSGD(_Packed):
         for piece in pieces:
             if not self.feedback and not piece.is_matrix:
                 piece.values.copy_(torch.where(piece.values >= 0, 1.0, -1.0))
+
+    def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
+        """Return scaled signs: signs alone would lose the length of the update."""
+        return Blocks(Signs(self.sum.codec.block, scaled=True), 1, 1)
 
 
 def _checked(name: str, block: int) -> int:

@@ -19,7 +19,6 @@ from hpcdl.compress.dgc import DGC
 from hpcdl.compress.encodings import Draw, Encoding, Largest, Values, aligned, encoding_of, is_elementwise, joined
 from hpcdl.compress.half import NAMES, Half
 from hpcdl.compress.method import Method
-from hpcdl.compress.quantise import SignSGD
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.finite import is_finite
 from hpcdl.torch.grouped import grouped_allreduce
@@ -71,7 +70,7 @@ class UpdateCompression:
         self._encoding(self._header())
         self.keeps_momentum = isinstance(method, DGC) and method.corrects_momentum
         """Whether DGC accumulates the momentum of the updates. Set it to False if the optimiser does."""
-        self.keeps_residuals = not isinstance(method, SignSGD) or method.feedback
+        self.keeps_residuals = method is None or method.keeps_residuals
         self.residuals: dict[str, Tensor] = {}
         """What was not sent yet, by name. Its tensors are replaced, never changed."""
         self._velocities: dict[str, Tensor] = {}

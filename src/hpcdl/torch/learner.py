@@ -1,9 +1,9 @@
-"""One rank's forward pass, backward pass and update, with loss scaling and clipping."""
+"""The update of every mode and layout: unscale, clip, step the optimiser and the schedule."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import device_of
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.optim.scaler import GradScaler, is_finite
 
 PRECISIONS = {"fp32": None, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -69,6 +70,8 @@ class Learner:
         self.model, self.optimizer, self.loss = model, optimizer, loss
         self.precision, self.clip_norm, self.scaler = precision, clip_norm, scaler
         self.scheduler: Scheduler | None = None
+        self.gradient_view = Gradients(model.module if isinstance(model, DistributedDataParallel) else model)
+        """Where the gradients are. A layout that divides them among ranks replaces it."""
         self.steps = 0
         self.not_finite: tuple[int, str | None] | None = None
         """The first step whose loss was not finite, and the first parameter whose gradient was not either then."""
@@ -93,40 +96,42 @@ class Learner:
         (self.scaler.scale(loss) if self.scaler else loss).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
+    def zero_grad(self) -> None:
+        """Drop the gradients of the last step."""
+        self.optimizer.zero_grad()
+
     def scale_gradients(self, factor: float) -> None:
-        """Multiply the gradients that there are."""
-        for each in self.model.parameters():
-            if each.grad is not None:
-                each.grad.mul_(factor)
+        """Multiply the gradients."""
+        self.gradient_view.scale(factor)
 
     def clip_gradients(self) -> None:
-        """Clip the norm of the whole gradient to `clip_norm`, which is set."""
-        assert self.clip_norm
-        nn.utils.clip_grad_norm_(self.model.parameters(), self.clip_norm)
+        """Clip the whole gradient by its norm, with the formula of torch's `clip_grad_norm_`."""
+        with self.gradient_view.reduced() as (values, norm):
+            if self.clip_norm:
+                _shrink(values, self.clip_norm / (norm() + 1e-6))
 
-    def clip_from(self, norm: float) -> None:
-        """Clip by torch's formula, given the norm of a gradient of which this rank has only a part."""
-        assert self.clip_norm
-        if not (factor := self.clip_norm / (norm + 1e-6)) >= 1:
-            self.scale_gradients(factor)
-
-    def update(self, loss: float, *, rate: float = 1.0) -> bool:
-        """Take a step by the gradients of this loss; was it taken? Loss scaling leaves out what overflows.
-
-        The rates are multiplied by `rate` for this step alone: a schedule computes the next ones from what it finds.
-        """
-        taken = True
+    def prepare_gradients(self) -> None:
+        """Unscale and clip."""
         if self.scaler:
             self.scaler.unscale_(self.optimizer)
         if self.clip_norm:
             self.clip_gradients()
-        with _scaled_rates(self.optimizer, rate):
-            if self.scaler:
-                self.scaler.step(self.optimizer)
-                self.scaler.update()
-                taken = not self.scaler.skipped
-            else:
-                self.optimizer.step()
+
+    def update(self, loss: float, *, rate: float = 1.0) -> bool:
+        """Step by the gradients of this loss. Return False if loss scaling has skipped the step for an overflow.
+
+        The rates are multiplied by `rate` for this step alone: a schedule computes the next ones from what it finds.
+        """
+        taken = True
+        with self.gradient_view.updating():
+            self.prepare_gradients()
+            with _scaled_rates(self.optimizer, rate):
+                if self.scaler:
+                    self.scaler.step(self.optimizer)
+                    self.scaler.update()
+                    taken = not self.scaler.skipped
+                else:
+                    self.optimizer.step()
         self.steps += 1
         if taken:
             self.advance()
@@ -148,8 +153,15 @@ class Learner:
             self.not_finite = self.steps, next(spoilt, None)
 
     def gradients(self) -> Iterator[tuple[str, Tensor]]:
-        """Those that there are, by the parameters' names."""
-        model = self.model.module if isinstance(self.model, DistributedDataParallel) else self.model
-        for name, each in model.named_parameters():
-            if each.grad is not None:
-                yield name, each.grad
+        """Yield the gradients that this rank holds, by parameter name."""
+        return self.gradient_view.named()
+
+
+def _shrink(values: Sequence[Tensor], factor: Tensor | float) -> None:
+    """Multiply by a factor if it is below 1. One that is a tensor is not read, which would wait for a GPU."""
+    if isinstance(factor, Tensor):
+        for device in {each.device for each in values}:
+            torch._foreach_mul_([each for each in values if each.device == device], factor.clamp(max=1).to(device))
+    elif not factor >= 1:
+        for each in values:
+            each.mul_(factor)

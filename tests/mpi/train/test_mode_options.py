@@ -295,7 +295,7 @@ def test_a_resumed_run_of_signs_with_feedback_keeps_its_rate(comm, folder, monke
     with monkeypatch.context() as release:
         if is_released:  # which took a thousandth, and did not record that
             state = SyncStrategy.state
-            release.setattr("hpcdl.train.strategies.compression_rules.sign_rate", lambda *_: 0.001)
+            release.setattr("hpcdl.train.sums.compression_rules.rate_factor", lambda *_: 0.001)
             release.setattr(SyncStrategy, "state", lambda it: state(it)._replace(replicated={"algorithm": "auto"}))
         fit(task(torch.float32), saving, comm, callbacks=[Stop(2)])
     for step in (4, STEPS):

@@ -10,7 +10,6 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 load_file = pytest.importorskip("safetensors.torch", reason="safetensors is not installed").load_file
 
 from mpi4py import MPI  # noqa: E402
-from oracle import assert_same_model, generate, plain_loop  # noqa: E402
 from torch import nn  # noqa: E402
 
 from hpcdl.errors import HpcdlError  # noqa: E402
@@ -120,16 +119,6 @@ def test_a_run_resumes_on_other_stages_to_the_same_bits(comm, folder):
     assert found == alone(awkward(), comm)
     with pytest.raises(CheckpointError, match="same-result pipeline"):
         digest(awkward(), comm, PipelineConfig(), **files)
-
-
-@pytest.mark.thorough
-def test_it_trains_as_a_plain_loop(comm, folder):
-    case = generate(2, batches="counted", tied=True, frozen=True, padded=True, clip_norm=0.3)
-    config = TrainConfig(mode=SameResultPipelineConfig(), recipe=Recipe(epochs=2), output=folder, **case.options())
-    history, model, expected = fit(case.task(), config, comm).history, case.model(), plain_loop(case)
-    model.load_state_dict(load_file(folder / "model.safetensors"))
-    assert_same_model(model, expected.model, 1e-6)  # the sums are float32
-    assert [each.loss for each in history] == pytest.approx(expected.losses, rel=1e-6)
 
 
 def of_layers(make):

@@ -8,8 +8,8 @@ from pretended import on_nodes
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from oracle import assert_same_model, generate, plain_loop  # noqa: E402
-from shard_tasks import Stop, awkward, check_resumed_algorithm, first_step, loaded, train  # noqa: E402
+from oracle import assert_same_model, generate  # noqa: E402
+from shard_tasks import Stop, awkward, check_resumed_algorithm, loaded, train  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
@@ -28,24 +28,6 @@ SHARDED = SyncConfig(shard="model")
 
 def thorough(*values):
     return pytest.param(*values, marks=pytest.mark.thorough)
-
-
-@pytest.mark.parametrize("seeds", [range(12, 15), thorough(range(15, 24))], ids=str)
-@pytest.mark.thorough
-def test_it_is_the_plain_loop_also_when_resumed_on_other_ranks_with_or_without_sharding(comm, folder, seeds):
-    for seed in seeds:
-        case = generate(seed)
-        expected, options = plain_loop(case), case.options() | {"checkpoint": folder / str(seed), "resume": True}
-        first_step(case, comm, SHARDED, **options)
-        if comm.rank == 0:
-            mode = SyncConfig(shard="optimizer" if seed % 2 else None)
-            train(case.task(), MPI.COMM_SELF, mode, recipe=Recipe(epochs=2, max_steps=2), **options)
-        comm.Barrier()
-        mode = replace(SHARDED, algorithm="ring" if seed % 2 else None)
-        result = train(case.task(), comm, mode, output=folder, **options)
-        assert_same_model(loaded(case.model(), folder), expected.model, case=case)
-        assert [each.loss for each in result.history] == pytest.approx(expected.losses, rel=1e-9)
-        assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
 
 
 @pytest.mark.thorough

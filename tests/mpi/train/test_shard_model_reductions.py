@@ -16,9 +16,9 @@ from torch import nn  # noqa: E402
 from hpcdl.torch.exact.shards import ShardSums  # noqa: E402
 from hpcdl.train import Callback, Recipe  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
+from hpcdl.train.layouts.sharded_model import layout as sharded_model  # noqa: E402
 from hpcdl.train.layouts.sharded_model.prefetch import StartedAllGather  # noqa: E402
 from hpcdl.train.ranks.consistency import hash_line  # noqa: E402
-from hpcdl.train.strategies.sharded import model as sharded_model  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("world"), pytest.mark.thorough]
 EXACT = SameResultConfig(shard="model")

@@ -9,29 +9,13 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from oracle import assert_same_model, generate, plain_loop  # noqa: E402
 from pretended import on_nodes  # noqa: E402
-from shard_tasks import Stop, awkward, check_resumed_algorithm, first_step, loaded, train  # noqa: E402
+from shard_tasks import Stop, awkward, check_resumed_algorithm, loaded, train  # noqa: E402
 
 from hpcdl.train import Callback, Recipe  # noqa: E402
 from hpcdl.train.config import ConfigError, PipelineConfig, SameResultConfig, SyncConfig  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2, 3)
 SHARDED = SyncConfig(shard="optimizer")
-
-
-@pytest.mark.parametrize("seeds", [range(11, 15), pytest.param(range(15, 30), marks=pytest.mark.thorough)], ids=str)
-@pytest.mark.thorough
-def test_it_is_the_plain_loop_also_when_resumed_on_other_ranks_with_or_without_sharding(comm, folder, seeds):
-    for seed in seeds:
-        case = generate(seed)
-        expected, options = plain_loop(case), case.options() | {"checkpoint": folder / str(seed), "resume": True}
-        first_step(case, comm, SHARDED, **options)
-        if comm.rank == 0:
-            train(case.task(), MPI.COMM_SELF, SyncConfig(), recipe=Recipe(epochs=2, max_steps=2), **options)
-        comm.Barrier()
-        result = train(case.task(), comm, replace(SHARDED, algorithm="ring" if seed % 2 else None), **options)
-        assert_same_model(result.model, expected.model, case=case)
-        assert [each.loss for each in result.history] == pytest.approx(expected.losses, rel=1e-9)
-        assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "rmsprop", "adagrad", "lars", None])

@@ -15,7 +15,6 @@ from hpcdl.errors import RankFailedError
 from hpcdl.logs import logger
 from hpcdl.torch.exact import ExactGradients
 from hpcdl.torch.learner import Learner
-from hpcdl.train.strategies.exact import ExactStrategy
 
 if TYPE_CHECKING:
     from hpcdl.train.data import GlobalBatch
@@ -101,7 +100,7 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
     parts: list[Any]
     if batch.indices is not None and not strategy.micro_batch:
         parts = [run.task.train(batch.indices)]
-    elif isinstance(strategy, ExactStrategy):  # any rank can load any micro-batch
+    elif strategy.batches.loading.on_demand:  # any rank can load any micro-batch
         parts = [batch.micro_batch(number).data for number in range(len(batch.sizes))]
     else:
         parts = [
@@ -114,7 +113,7 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
         precision=run.config.precision,
     )
 
-    deal = ExactGradients(model, MPI.COMM_SELF).parts if isinstance(strategy, ExactStrategy) else iter
+    deal = ExactGradients(model, MPI.COMM_SELF).parts if strategy.batches.loading.on_demand else iter
 
     def step() -> None:
         learner.optimizer.zero_grad()

@@ -112,7 +112,7 @@ def _resolve(line: CommandLine, functions: Mapping[str, Any], mode: ModeConfig) 
 
 
 def _environment(config: TrainConfig) -> tuple[Any, ...]:
-    return config.seed, config.device, config.threads, isinstance(config.mode, SameResultConfig)
+    return config.seed, config.device, config.threads, isinstance(config.mode_options, SameResultConfig)
 
 
 def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> str:
@@ -122,7 +122,7 @@ def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> s
     from hpcdl.torch.memory import keep_freed_memory
     from hpcdl.train.ranks.placement import open_device, use_deterministic_kernels
 
-    is_reproducible = isinstance(config.mode, SameResultConfig)
+    is_reproducible = isinstance(config.mode_options, SameResultConfig)
     cores = cores_per_rank(comm)  # on all ranks, also where the answer is not needed: it is a collective call
     if threads or config.threads or is_reproducible:  # whose results depend on it
         torch.set_num_threads(threads or config.threads or 1)

@@ -18,6 +18,7 @@ from hpcdl.errors import in_step
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.torch.gradients import Reduced
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors, hooks_of
@@ -266,19 +267,9 @@ class ShardedOptimizer(Optimizer):
         with self._ranks.call(f"clip_grad_norm_({max_norm}, {norm_type}, {error_if_nonfinite})") as met:
             if not norm_type > 0:
                 raise in_step(ValueError(f"norm_type must be above 0, got {norm_type}"))
-            if self._ranks.shards.is_replicated:
-                self._ranks.gather(met)
-            if self._ranks.gradients is None or self._ranks.is_at(Stage.WHOLE) or not met.used:
-                own = {entry.parameter: None for entry in met.used}
-                # In the model's order, which decides how the norm is rounded.
-                ordered = dict.fromkeys(
-                    each for each in (() if self._model is None else self._model.parameters()) if each in own
-                )
-                return nn.utils.clip_grad_norm_([*(ordered | own)], max_norm, norm_type, error_if_nonfinite)
-            self._ranks.scatter(met)
-            norms = np.zeros(self._wire.size)
-            norms[self._wire.rank] = self._ranks.shards.gradient_norm(met.used, norm_type)
-            norm = float(np.linalg.norm(hpcdl.allreduce(norms, self._comm), norm_type))
+            if (whole := self._reduce(met)) is not None:
+                return nn.utils.clip_grad_norm_(whole, max_norm, norm_type, error_if_nonfinite)
+            norm = self._norm_of_shards(met, norm_type)
             if error_if_nonfinite and not np.isfinite(norm):
                 raise in_step(RuntimeError(f"the gradients' norm is non-finite ({norm}), so they cannot be clipped"))
             blocks = met.blocks
@@ -286,6 +277,32 @@ class ShardedOptimizer(Optimizer):
                 for block in blocks:
                     block.gradients[block.shard].mul_(factor)
             return torch.tensor(norm, dtype=blocks[0].wide.to_real(), device=blocks[0].device)
+
+    @contextmanager
+    def reduced_gradients(self) -> Iterator[Reduced]:
+        """Yield this rank's part of the averaged gradients, to be measured or changed (a collective call)."""
+        with self._ranks.call("reduced_gradients()") as met:
+            if (whole := self._reduce(met)) is not None:
+                yield Reduced.whole([each.grad for each in whole if each.grad is not None])
+            else:
+                yield Reduced([each.gradients[each.shard] for each in met.blocks], lambda: self._norm_of_shards(met, 2))
+
+    def _reduce(self, met: Any) -> list[Tensor] | None:
+        """Average the gradients. Return the parameters if each `.grad` is whole, and None for shards."""
+        if self._ranks.shards.is_replicated:
+            self._ranks.gather(met)
+        if self._ranks.gradients is None or self._ranks.is_at(Stage.WHOLE) or not met.used:
+            used = {entry.parameter: None for entry in met.used}
+            # In the model's order, which decides how the norm is rounded.
+            in_model = () if self._model is None else self._model.parameters()
+            return [*(dict.fromkeys(each for each in in_model if each in used) | used)]
+        self._ranks.scatter(met)
+        return None
+
+    def _norm_of_shards(self, met: Any, norm_type: float) -> float:
+        norms = np.zeros(self._wire.size)
+        norms[self._wire.rank] = self._ranks.shards.gradient_norm(met.used, norm_type)
+        return float(np.linalg.norm(hpcdl.allreduce(norms, self._comm), norm_type))
 
     def synchronize(self) -> None:
         """Make every `.grad` the mean over the ranks (a collective call), so that any rank may use it on its own."""

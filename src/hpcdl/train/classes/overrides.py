@@ -82,11 +82,10 @@ def _setup(trainer: Any, make_model: Callable[[], nn.Module], device: object) ->
 
 
 def _learner(trainer: Any, optimizer: torch.optim.Optimizer) -> Learner:
-    """Make the trainer the learner, so that an override of `update` is called. A special one shares its state."""
-    learner: Learner = trainer._default("make_learner", optimizer)
-    vars(trainer).update(vars(learner))
-    learner.__dict__ = vars(trainer)
-    return trainer if type(learner) is Learner else learner
+    """Make the trainer the learner, so that an override of `update` is called."""
+    vars(trainer).update(vars(trainer._default("make_learner", optimizer)))
+    learner: Learner = trainer
+    return learner
 
 
 def _step(trainer: Any, batch: GlobalBatch, mine: Any = None, total: int | None = None) -> StepResult:

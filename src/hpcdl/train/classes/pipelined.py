@@ -9,7 +9,7 @@ from torch import nn
 from hpcdl.torch.pipeline.stages import Mesh, Pipeline
 from hpcdl.train.classes.trainer import Trainer
 from hpcdl.train.config import PipelineConfig
-from hpcdl.train.strategies.pipeline import PipelineStrategy
+from hpcdl.train.strategies.sync import SyncStrategy
 from hpcdl.train.task.definition import Task
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ class Pipelined(Trainer):
     - `bucket_cap_mb`, `overlap`, `shard`: as in `PipelineConfig`.
     """
 
-    strategy: PipelineStrategy
+    strategy: SyncStrategy
 
     def __init__(
         self,
@@ -62,9 +62,11 @@ class Pipelined(Trainer):
     @property
     def mesh(self) -> Mesh:
         """This rank's place among replicas, stages and parts of layers."""
-        return self.strategy.mesh
+        mesh: Mesh = self.strategy.mesh
+        return mesh
 
     @property
     def pipeline(self) -> Pipeline:
         """What runs this rank's stage."""
-        return self.strategy.pipeline
+        pipeline: Pipeline = self.strategy.pipeline
+        return pipeline

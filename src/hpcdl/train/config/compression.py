@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import ast
+import re
 from collections.abc import Iterator, Mapping
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
+from importlib.resources import files
 from inspect import signature
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from hpcdl.compress.catalogue import LARGEST_BLOCK, defaults, make, maker
+from hpcdl.compress.catalogue import LARGEST_BLOCK, METHODS, defaults, make, maker
 from hpcdl.train.config.fields import (
     FRACTION,
     NATURAL,
+    NON_NEGATIVE,
     POSITIVE,
     POSITIVE_FRACTION,
     POSITIVE_INT,
@@ -33,6 +37,7 @@ SHARED = ("seed", "momentum", "clip_norm")
 """The options that a compression method takes from the run."""
 CHUNK = Rule("an integer from 1 to 65536", lambda value: 1 <= value <= 65536, "N")
 BLOCK = POSITIVE_INT.up_to(LARGEST_BLOCK)
+NO_16_BITS = "MPI has no 16-bit floats"
 DENSITY = "fraction of each matrix's elements that is sent"
 
 
@@ -41,6 +46,13 @@ class CompressionConfig:
     """The base class of the methods' options."""
 
     name: ClassVar[str]
+    why_not_by_mpi: ClassVar[str] = "MPI's own all-reduce cannot add packed payloads"
+    """Why --algorithm native cannot carry it; nothing if it can."""
+    why_not_by_shard: ClassVar[str] = (
+        "its residual is as large as the whole gradient, on every rank: use --compress qsgd or bf16, or --shard "
+        "optimizer"
+    )
+    """Why --shard model cannot use it; nothing if it can."""
 
     def __post_init__(self) -> None:
         check_fields(self, PREFIX)
@@ -87,6 +99,7 @@ class RandomKConfig(CompressionConfig):
     """Send random elements, the same ones on all ranks, with error feedback."""
 
     name = "randomk"
+    why_not_by_mpi = ""
     density: float = option(0.01, POSITIVE_FRACTION, DENSITY)
 
 
@@ -103,6 +116,7 @@ class QSGDConfig(CompressionConfig):
     """Quantise to a few levels with unbiased stochastic rounding."""
 
     name = "qsgd"
+    why_not_by_shard = ""
     bits: int = option(8, one_of(2, 4, 8), "bits for each element")
     bucket: int = option(512, BLOCK, "number of consecutive elements that share a norm")
 
@@ -112,6 +126,11 @@ class TernGradConfig(CompressionConfig):
     """Quantise to -1, 0 or 1 with stochastic rounding."""
 
     name = "terngrad"
+    why_not_by_mpi = ""
+    why_not_by_shard = (
+        "it has a scale for each parameter, and a block's gradients are reduced as one vector: --compress qsgd "
+        "--compress-bits 2 also sends -1, 0 or 1"
+    )
     clip: float | None = option(2.5, POSITIVE, "clip elements at this many standard deviations; none: do not clip")
 
 
@@ -120,6 +139,10 @@ class SignSGDConfig(CompressionConfig):
     """Send signs and take a majority vote."""
 
     name = "signsgd"
+    why_not_by_shard = (
+        "a vote needs each rank's gradient of the whole step, and feedback a residual as large: use --compress qsgd, "
+        "or --shard optimizer"
+    )
     feedback: bool = option(False, SWITCH, "send scaled signs with error feedback instead of voting")
     block: int = option(512, BLOCK, "number of consecutive elements that share a scale")
 
@@ -129,6 +152,7 @@ class PowerSGDConfig(CompressionConfig):
     """Send a low-rank approximation of each matrix, with error feedback."""
 
     name = "powersgd"
+    why_not_by_mpi = ""
     rank: int = option(4, BLOCK, "rank of the approximation")
 
 
@@ -137,6 +161,7 @@ class FP16Config(CompressionConfig):
     """Send float16 and sum in float32."""
 
     name = "fp16"
+    why_not_by_mpi, why_not_by_shard = NO_16_BITS, ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,9 +169,33 @@ class BF16Config(CompressionConfig):
     """Send bfloat16 and sum in float32."""
 
     name = "bf16"
+    why_not_by_mpi, why_not_by_shard = NO_16_BITS, ""
 
 
-COMPRESSIONS: dict[str, type[CompressionConfig]] = {each.name: each for each in CompressionConfig.__subclasses__()}
+def config_from_source(name: str) -> type[CompressionConfig]:
+    """Return options for a method of the catalogue that has no dataclass here: its numbers and switches.
+
+    They are read from its constructor's defaults and its docstring. Its file is parsed, as importing it loads torch.
+    """
+    module, _, made = METHODS[name].partition(".")
+    tree = ast.parse(files("hpcdl.compress").joinpath(f"{module}.py").read_text(encoding="utf-8"))
+    kind = next(each for each in tree.body if isinstance(each, ast.ClassDef) and each.name == made)
+    text, fields = ast.get_docstring(kind) or name, []
+    helps = dict(re.findall(r"^- `(\w+)`: (.*?)\.?$", text, re.MULTILINE))
+    for function in (each for each in kind.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"):
+        for argument, default in [*zip(function.args.args[::-1], function.args.defaults[::-1], strict=False)][::-1]:
+            value = default.value if isinstance(default, ast.Constant) else None
+            if argument.arg not in SHARED and (rule := RULES.get(type(value))):
+                fields.append((argument.arg, type(value), option(value, rule, helps.get(argument.arg, ""))))
+    names = {"name": name, "__doc__": text.partition("\n")[0], "__module__": __name__}
+    return make_dataclass(
+        f"{made}Config", fields, bases=(CompressionConfig,), namespace=names, frozen=True, kw_only=True
+    )
+
+
+RULES: dict[type, Rule] = {bool: SWITCH, int: NATURAL, float: NON_NEGATIVE}
+_WRITTEN = {each.name: each for each in CompressionConfig.__subclasses__()}
+COMPRESSIONS = {name: _WRITTEN.get(name) or config_from_source(name) for name in METHODS}
 """The options of each method, by the name that --compress takes."""
 
 

@@ -66,10 +66,13 @@ def from_options(options: Mapping[str, Any]) -> TrainConfig:
     check_combinations({name: value for name, value in left.items() if value != OPTIONS[name].default})
     del left["mode"]
     variants = [name for name in VARIANTS if left.pop(name, False)]
+    source = None if mode in MODES else mode
+    if source and "survive" not in variants:  # a strategy of the user's takes the options of synchronous training
+        mode = "sync"
     if variants and (mode, variants[-1]) not in MODE_VARIANTS:
         raise ConfigError(f"{flag(variants[0])} cannot be combined with --mode {mode}", variants[0], "mode")
-    kind = MODE_VARIANTS[mode, variants[-1]] if variants else MODES.get(mode, CustomConfig)
-    own = _take(left, kind) | ({"source": mode} if kind is CustomConfig else {})
+    kind = MODE_VARIANTS[mode, variants[-1]] if variants else MODES[mode]
+    own = _take(left, kind)
     if method := left.pop("compress", None):
         if "compress" not in kind.__dataclass_fields__:
             raise ConfigError(f"--compress cannot be combined with --mode {mode}", "compress", "mode")
@@ -78,7 +81,10 @@ def from_options(options: Mapping[str, Any]) -> TrainConfig:
     for name, value in left.items():
         if not _asks_for_nothing(name, value, kind):
             raise ConfigError(f"{flag(name)} requires {requirement(name)}", name)
-    return TrainConfig(recipe=Recipe(**recipe), mode=kind(**own), pace=PaceConfig(**pace), **common)
+    made: Any = kind(**own)
+    if source:
+        made = CustomConfig(source, sync=None if made == MODES["sync"]() else made)
+    return TrainConfig(recipe=Recipe(**recipe), mode=made, pace=PaceConfig(**pace), **common)
 
 
 def requirement(name: str) -> str:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from hpcdl.sgd.diloco import defaults as diloco
 from hpcdl.survive.faults import Fault
+from hpcdl.train.config import refusals
 from hpcdl.train.config.compression import COMPRESSIONS, CompressionConfig
 from hpcdl.train.config.fields import (
     BELOW_ONE,
@@ -86,6 +87,8 @@ class ModeConfig:
     """The mode's name on the command line."""
     strategy: ClassVar[str]
     """Its strategy, as module:Class."""
+    refuses: ClassVar[Mapping[str, str]] = {}
+    """The options that it cannot serve, and why."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -146,22 +149,13 @@ class SyncConfig(CompressedConfig):
         super().__post_init__()
         require(self, "exchange", "compress")
 
-    def strategy_class(self) -> Any:
-        """A sharded optimiser reduces the gradients itself, unless an option asks for the buckets' all-reduce."""
-        if self.shard is None:
-            return super().strategy_class()
-        if self.shard == "model":
-            return resolve_name(f"{STRATEGIES}.sharded.model:ShardedModelStrategy")
-        has_buckets = self.bucket_cap_mb not in (None, 25) or self.overlap in ("on", True)
-        kind = "AllReduced" if has_buckets or self.compress else "ShardedOptimizer"
-        return resolve_name(f"{STRATEGIES}.sharded.optimizer:{kind}Strategy")
-
 
 @dataclass(frozen=True, kw_only=True)
 class SameResultConfig(ModeConfig):
     """Bitwise reproducible at any world size: micro-batches' gradients or clients' updates are summed as integers."""
 
-    name, strategy = "same-result", f"{STRATEGIES}.exact:ExactStrategy"
+    name, strategy = "same-result", f"{STRATEGIES}.sync:SyncStrategy"
+    refuses = refusals.INTEGER_SUMS
     audit: float = option(
         0.0,
         FRACTION,
@@ -173,18 +167,13 @@ class SameResultConfig(ModeConfig):
     shard: str | None = _shard()
     independent: str | bool = _independent()
 
-    def strategy_class(self) -> Any:
-        """Return the class, which may have a sharded optimiser or model."""
-        if self.shard == "model":
-            return resolve_name(f"{STRATEGIES}.sharded.exact:ExactShardedModelStrategy")
-        return resolve_name(f"{STRATEGIES}.sharded.optimizer:ShardedExactStrategy" if self.shard else self.strategy)
-
 
 @dataclass(frozen=True, kw_only=True)
 class SurviveConfig(SameResultConfig):
     """As --same-result, and continue to the same model when ranks fail. Needs Open MPI 5 and mpiexec --with-ft ulfm."""
 
     name, strategy = "survive", f"{STRATEGIES}.survive:SurviveStrategy"
+    refuses = refusals.INTEGER_SUMS | {"shard": "a failed rank's shard would be lost"}
     replace: bool = option(
         False, SWITCH, "start a new rank for each failed one; needs mpiexec --prtemca state_base_recoverable 1"
     )
@@ -224,6 +213,7 @@ class ParameterServerConfig(ServedConfig):
     """Asynchronous SGD: servers hold the parameters; workers fetch them and push gradients without waiting."""
 
     name, strategy = "parameter-server", f"{STRATEGIES}.server_modes:ParameterServerStrategy"
+    refuses = refusals.SERVED
     servers: int = option(1, POSITIVE_INT, "number of server ranks, each with a shard of the parameters")
     fetch_every: int = option(1, POSITIVE_INT, "a worker fetches the parameters every N steps")
     push_every: int = option(1, POSITIVE_INT, "a worker pushes the sum of its gradients every N steps")
@@ -256,6 +246,7 @@ class BackupWorkersConfig(ServedConfig):
     """Rank 0 holds the parameters, and steps once enough gradients have arrived; those of stragglers are dropped."""
 
     name, strategy = "backup-workers", f"{STRATEGIES}.server_modes:BackupWorkersStrategy"
+    refuses = refusals.SERVED
     backups: int = option(1, NATURAL, "number of workers that a step does not wait for")
 
     def check_ranks(self, ranks: int) -> None:
@@ -269,6 +260,7 @@ class ElasticConfig(CompressedConfig):
     """Elastic averaging SGD (EASGD): each rank trains on its own, and is pulled towards a common centre."""
 
     name, strategy = "elastic", f"{STRATEGIES}.averaging:ElasticStrategy"
+    refuses = refusals.OWN_STEPS | refusals.NO_MOMENTUM
     every: int = option(10, POSITIVE_INT, EVERY)
     moving_rate: float = option(
         0.9, POSITIVE, "how far the centre moves towards the mean; a rank moves by this divided by the number of ranks"
@@ -281,6 +273,7 @@ class GossipConfig(CompressedConfig):
     """Each rank trains on its own, and averages its parameters with one other rank, chosen at random."""
 
     name, strategy = "gossip", f"{STRATEGIES}.averaging:GossipStrategy"
+    refuses = refusals.OWN_STEPS | refusals.NO_MOMENTUM | refusals.NO_ALLREDUCE
     every: int = option(1, POSITIVE_INT, EVERY)
 
 
@@ -289,6 +282,7 @@ class LocalConfig(CompressedConfig):
     """Local SGD: each rank trains on its own, and all ranks average their parameters at intervals."""
 
     name, strategy = "local", f"{STRATEGIES}.averaging:LocalStrategy"
+    refuses = refusals.OWN_STEPS
     every: int = option(8, POSITIVE_INT, EVERY)
     algorithm: str | Callable[..., Any] | None = _algorithm()
 
@@ -298,6 +292,7 @@ class DiLoCoConfig(CompressedConfig):
     """DiLoCo: local SGD with an outer Nesterov step; fragments of the model are exchanged while the next steps run."""
 
     name, strategy = "diloco", f"{STRATEGIES}.diloco:DiLoCoStrategy"
+    refuses = refusals.OWN_STEPS | refusals.NO_MOMENTUM
     every: int = option(diloco.EVERY, POSITIVE_INT, EVERY)
     fragments: int | None = option(
         None, POSITIVE_INT, f"the model is sent in N parts, in turn (default: {diloco.FRAGMENTS}, or --every if less)"
@@ -327,6 +322,7 @@ class FederatedConfig(CompressedConfig):
     """Federated averaging (FedAvg): in a round, sampled clients train on their own data, and are averaged."""
 
     name, strategy = "federated", f"{STRATEGIES}.federated:FederatedStrategy"
+    refuses = refusals.CLIENTS
     clients: int = option(20, POSITIVE_INT, "number of clients; a rank simulates several")
     fraction: float = option(0.5, POSITIVE_FRACTION, "fraction of the clients that is sampled in a round")
     local_epochs: int = option(1, POSITIVE_INT.up_to(10**4), "a client's passes over its samples in a round")
@@ -360,7 +356,8 @@ class SurviveFederatedConfig(SameResultFederatedConfig, SurviveConfig):
 class PipelineConfig(CompressedConfig):
     """Pipeline and tensor parallelism: each replica of the model is cut into stages on several ranks."""
 
-    name, strategy = "pipeline", f"{STRATEGIES}.pipeline:PipelineStrategy"
+    name, strategy = "pipeline", f"{STRATEGIES}.sync:SyncStrategy"
+    refuses = refusals.STAGES
     stages: int = option(2, POSITIVE_INT, "number of pipeline stages")
     split: int = option(1, POSITIVE_INT, "tensor-parallel size: linear layers are split among N ranks")
     pipeline_schedule: str = option("1f1b", one_of("1f1b", "gpipe"), "the order of forward and backward passes")
@@ -385,20 +382,23 @@ class PipelineConfig(CompressedConfig):
 class SameResultPipelineConfig(PipelineConfig, SameResultConfig):
     """A pipeline with the bits of --same-result on any stages and replicas: --mode pipeline --same-result."""
 
-    strategy = f"{STRATEGIES}.pipeline_exact:ExactPipelineStrategy"
-
-    def strategy_class(self) -> Any:
-        """Return the class, which shards the optimiser itself."""
-        return resolve_name(self.strategy)
-
 
 @dataclass(frozen=True)
 class CustomConfig(ModeConfig):
-    """A strategy of your own: its class or "my.py:Class", and keyword arguments for it."""
+    """A strategy of your own: its class or "my.py:Class", and keyword arguments for it.
+
+    A subclass of `SyncStrategy` also takes `sync`, such as `SyncConfig(shard="optimizer")` or `SameResultConfig()`.
+    """
 
     name = "custom"
     source: str | type
     options: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    sync: SyncConfig | SameResultConfig | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.sync is not None and type(self.sync) not in (SyncConfig, SameResultConfig):
+            raise ConfigError(f"sync must be a SyncConfig or a SameResultConfig, got {self.sync!r}", "mode")
 
     def strategy_class(self) -> Any:
         """Return the class, with the options bound."""

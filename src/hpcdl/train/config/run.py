@@ -177,17 +177,25 @@ class TrainConfig:
         for name, other in (("checkpoint_every", "checkpoint"), ("resume", "checkpoint"), ("keep_best", "output")):
             require(self, name, other)
 
+    @property
+    def mode_options(self) -> ModeConfig:
+        """The options of the mode; for a strategy of the user's, those of synchronous training if it has any."""
+        return (self.mode.sync if isinstance(self.mode, CustomConfig) else None) or self.mode
+
     def options(self) -> dict[str, Any]:
         """Return the options that differ from their defaults, by the names that they have in a configuration file."""
-        mode, found = self.mode, dict(changed(self)) | dict(changed(self.recipe)) | dict(changed(self.mode))
+        mode = self.mode_options
+        found = dict(changed(self)) | dict(changed(self.recipe)) | dict(changed(mode))
         if self.recipe.epochs_given:
             found["epochs"] = self.recipe.epochs
         if isinstance(self.pace, PaceConfig):
             found |= changed(self.pace)
         if variant := [name for name, kind in VARIANTS.items() if isinstance(mode, kind)]:
             found[variant[-1]] = True
-        if not (isinstance(mode, SyncConfig) or mode.name in (each.name for each in VARIANTS.values())):
-            found["mode"] = mode.source if isinstance(mode, CustomConfig) else mode.name
+        if isinstance(self.mode, CustomConfig):
+            found["mode"] = self.mode.source
+        elif not (isinstance(mode, SyncConfig) or mode.name in (each.name for each in VARIANTS.values())):
+            found["mode"] = mode.name
         if method := getattr(mode, "compress", None):
             found["compress"] = method.name
             found |= changed(method, PREFIX) if isinstance(method, CompressionConfig) else changed_switches(method)
@@ -220,7 +228,7 @@ class TrainConfig:
         With `clips`, a method that can clip gets `clip_norm`. `momentum` is a mode's own choice for a method that is
         given by its options. Raise ConfigError if a method's object contradicts the run.
         """
-        method: Any = getattr(self.mode, "compress", None)
+        method: Any = getattr(self.mode_options, "compress", None)
         shared = {"momentum": self.recipe.momentum, "clip_norm": self.clip_norm if clips else None}
         if isinstance(method, CompressionConfig):
             return method.make(seed=self.seed, **shared | ({} if momentum is None else {"momentum": momentum}))

@@ -22,10 +22,13 @@ from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.train.config import ElasticConfig, GossipConfig, LocalConfig
 from hpcdl.train.data import Batches, GlobalBatch
+from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_allreduce
+from hpcdl.train.step import step
 from hpcdl.train.strategies.base import State, Strategy
-from hpcdl.train.strategies.compressed_updates import (
+from hpcdl.train.strategies.own_steps import even_batches, has_users_optimizer, own_scaler
+from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, resumed_allreduce
+from hpcdl.train.sums.compressed_updates import (
     adjusted,
     byte_figures,
     byte_sums,
@@ -34,7 +37,7 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.own_steps import accumulate, correct, even_batches, has_users_optimizer, own_scaler
+from hpcdl.train.sums.local import LocalSums, Share
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -61,45 +64,33 @@ class AveragingStrategy(Strategy):
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Each rank has its own loss scale, and skips its own steps."""
-        learner = super().make_learner(optimizer)
-        learner.scaler = own_scaler(self)
-        return learner
+        self.scaler = own_scaler(self)
+        return super().make_learner(optimizer)
 
     def start(self) -> None:
         """Give all ranks the model of rank 0."""
         self.averaging, self._pace = self.make_averaging(), self.config.make_pace()
+        self._layout, self._sums = Layout(self), LocalSums(self)
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step on this rank's share of the batch, and average if that is due."""
         began, learner, every = perf_counter(), self.learner, self.averaging.every
-        learner.optimizer.zero_grad()
         seen = sum(batch.sizes[number] for number in batch.own)
-        # Relative to the mean share, the mean of the ranks' gradients is that of the batch, also for unequal shares.
         # An idle rank steps with a gradient of zeros, so that its momentum and weight decay keep up.
-        loss, count = accumulate(self, batch.micro_batches or [self.batches.filler()], batch.samples / self.data_size)
-        self._pace.wait(self.comm.rank, learner.steps, began)
-        waited_s = 0.0
-        if not self.loss.counts_samples:
-            waited_s -= perf_counter()
-            pooled = self.pooled([seen, count]) if every == 1 else [seen, count]
-            waited_s += perf_counter()
-            correct(self, *pooled)
-        if not (taken := learner.update(loss)):
+        share = Share(batch.micro_batches or [self.batches.filler()], seen, batch.samples / self.data_size)
+        self._sums.pooled = self.pooled if every == 1 else None
+        number, result = learner.steps, step(self._layout, self._sums, learner, share)
+        if result.skipped:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                 learner.advance()  # all ranks keep one schedule
+        self._pace.wait(self.comm.rank, number, began)
         ready = perf_counter()
         self.averaging.step()
         now = perf_counter()
-        sums = {
-            "loss": loss if taken else 0.0,
-            "counted": count * taken,
-            "seen": seen,
-            "seconds": now - began,
-            "waited_s": waited_s + now - ready,
-        }
+        sums = {**result.sums, "seconds": now - began, "waited_s": result.sums["waited_s"] + now - ready}
         if learner.scaler:
-            sums["skipped"] = not taken
+            sums["skipped"] = result.skipped
         meets = batch.ends_epoch or learner.steps % (every * -(-STEPS_BETWEEN_STOPS // every)) == 0
         return StepResult(batch.samples, sums, ends_epoch=batch.ends_epoch, is_sync_point=meets)
 

@@ -17,7 +17,10 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import Device
 from hpcdl.preemption import preemption
+from hpcdl.torch.exact import Among
 from hpcdl.torch.learner import Learner, Scheduler
+from hpcdl.torch.optim.scaler import GradScaler
+from hpcdl.train.config import ConfigError
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
 from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate
 from hpcdl.train.export.output import save_output
@@ -25,10 +28,10 @@ from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.ranks.consistency import spread
 from hpcdl.train.ranks.group import CommGroup, Group
 from hpcdl.train.ranks.placement import moved
-from hpcdl.train.strategies.algorithm import require_algorithm
-from hpcdl.train.strategies.rules import learner_options
+from hpcdl.train.sums.algorithm import require_algorithm
 from hpcdl.train.task.checks import check_task
 from hpcdl.train.task.loss import Loss
+from hpcdl.train.task.terms import mean_terms
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 T = TypeVar("T")
+BeforeBackward = Callable[[Tensor, float], Tensor]
+"""Gets a weighted loss and its valid targets, and returns the loss to go backward from."""
 
 
 class State(NamedTuple):
@@ -89,7 +94,13 @@ class Strategy:
     """Whether a rank that raises ends without the others."""
     runs_callbacks = True
     """False on a rank outside `group`, such as a server's worker: it only runs `steps` and `finish`."""
+    takes_sync_options = False
+    """Whether a subclass of the user's can be given the options of --mode sync and --same-result."""
 
+    among: Among | None = None
+    """Who takes part in exact sums, if that may change."""
+    scaler: GradScaler | None = None
+    """The loss scaling that `make_learner` passes on."""
     has_joined = False
     """Whether this rank has joined a run that was under way, instead of starting or resuming one."""
     local_rank: int | None = None
@@ -108,7 +119,12 @@ class Strategy:
     learner: Learner
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
-        if (algorithm := getattr(config.mode, "algorithm", None)) and not self.fails_alone:
+        if config.mode_options is not config.mode and not self.takes_sync_options:
+            raise ConfigError(
+                f"{type(self).__name__} cannot take options such as --shard, --compress and --same-result: derive it "
+                "from hpcdl.train.strategies.sync.SyncStrategy"
+            )
+        if (algorithm := getattr(config.mode_options, "algorithm", None)) and not self.fails_alone:
             require_algorithm(algorithm, comm)
         self.task, self.config, self.comm = task, config, comm
         self.recipe = config.recipe
@@ -138,7 +154,7 @@ class Strategy:
 
     def make_loss(self) -> Loss:
         """Check the task's loss, and return it in the form that weights micro-batches."""
-        return check_task(self.task, self.model, self.batches, self.start_group)
+        return check_task(self.task, self.model, self.batches, self.start_group, same_result=self.is_reproducible)
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Return a new optimiser for a module's parameters."""
@@ -146,7 +162,8 @@ class Strategy:
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Return what clips the gradients and steps the optimiser."""
-        return Learner(self.module, optimizer, self.task.mean_loss, **learner_options(self.config))
+        options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
+        return Learner(self.module, optimizer, self.task.mean_loss, scaler=self.scaler, **options)
 
     def make_scheduler(self, optimizer: torch.optim.Optimizer) -> Scheduler | None:
         """Return a new scheduler for an optimiser, or None if the learning rate is constant."""
@@ -214,9 +231,7 @@ class Strategy:
         """Take one step on a global batch."""
         raise NotImplementedError(f"{type(self).__name__} must define step(batch) or steps()")
 
-    def backward(
-        self, micro: MicroBatch, samples: int, before: Callable[[Tensor, float], Tensor] | None = None
-    ) -> tuple[Tensor, float]:
+    def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
         """Add the gradient of a micro-batch of a batch of `samples`. Return its weighted loss and its valid targets.
 
         `Loss.correction` turns the sum of such losses and gradients into the batch's mean. `before` gets the same two
@@ -287,6 +302,7 @@ class Strategy:
             loss=sums["loss"] / counted if counted else math.nan,
             samples_per_s=sums.get("seen", 0.0) * self.ranks / seconds if seconds else math.nan,
             communication=sums.get("waited_s", 0.0) / seconds if seconds else math.nan,
+            **mean_terms(sums),
         )
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:

@@ -13,10 +13,10 @@ from hpcdl.torch.ddp.culprit import is_finite
 from hpcdl.torch.objects import check_consistent
 from hpcdl.train.config import DiLoCoConfig
 from hpcdl.train.progress import Figures
-from hpcdl.train.strategies.algorithm import algorithm_of
 from hpcdl.train.strategies.averaging import AveragingStrategy
 from hpcdl.train.strategies.base import State
-from hpcdl.train.strategies.compressed_updates import byte_figures, byte_sums, compression_settings, update_compression
+from hpcdl.train.sums.algorithm import algorithm_of
+from hpcdl.train.sums.compressed_updates import byte_figures, byte_sums, compression_settings, update_compression
 
 
 class DiLoCoStrategy(AveragingStrategy):

@@ -26,11 +26,14 @@ from hpcdl.train.config import ConfigError, FederatedConfig, TrainConfig
 from hpcdl.train.data import Batches, MicroBatch, Samples, make_batches
 from hpcdl.train.data.batches import split
 from hpcdl.train.data.randomness import seed_of
+from hpcdl.train.layouts.base import Layout
 from hpcdl.train.optim.optimizers import hyperparameters, newly_chosen
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.strategies.algorithm import algorithm_of, algorithm_state, resumed_allreduce
+from hpcdl.train.step import step
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
-from hpcdl.train.strategies.compressed_updates import (
+from hpcdl.train.strategies.own_steps import own_scaler
+from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, resumed_allreduce
+from hpcdl.train.sums.compressed_updates import (
     adjusted,
     byte_figures,
     byte_sums,
@@ -39,7 +42,7 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.own_steps import accumulate, correct, own_scaler
+from hpcdl.train.sums.local import LocalSums, Share
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -255,21 +258,18 @@ class FederatedStrategy(Strategy):
         self.learner.scaler, skipped = learner.scaler, 0  # the backward pass goes through it
         self.training_mode()
         total = targets = 0.0
-        for step, (indices, planned) in enumerate(zip(batches, schedule, strict=False)):
+        layout, sums = Layout(self), LocalSums(self, seeded=True)
+        for index, (indices, planned) in enumerate(zip(batches, schedule, strict=False)):
             began = perf_counter()
             # Only what the schedule changes: an optimiser may adapt its own groups.
-            changes = newly_chosen(planned, schedule[step - 1] if step else None)
+            changes = newly_chosen(planned, schedule[index - 1] if index else None)
             for group, values in zip(learner.optimizer.param_groups, deepcopy(changes), strict=False):
                 group.update(values)
-            learner.optimizer.zero_grad()
-            micro_batches = self._micro_batches(indices, seed_of(self.config.seed, "client", client, number, step))
-            loss, count = accumulate(self, micro_batches, len(indices), seeded=True)
-            correct(self, len(indices), count)
+            micro_batches = self._micro_batches(indices, seed_of(self.config.seed, "client", client, number, index))
+            result = step(layout, sums, learner, Share(micro_batches, len(indices), len(indices)))
+            total, targets = total + result.sums["loss"], targets + result.sums["counted"]
+            skipped += result.skipped
             averaging.pace.wait(averaging.rank, averaging.steps, began)
-            if learner.update(loss):
-                total, targets = total + loss, targets + count
-            else:
-                skipped += 1
             averaging.steps += 1
         self.learner.scaler, self._overflows = None, max(self._overflows, skipped)
         return total, targets

@@ -8,20 +8,15 @@ from torch import nn
 
 from hpcdl.sgd import ExactFederatedAveraging
 from hpcdl.sgd.federated.clients import Numbers
-from hpcdl.torch.exact import Among
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.train.ranks.consistency import hash_line
 from hpcdl.train.strategies.federated import FederatedStrategy, Schedule
-from hpcdl.train.task.checks import check_task
-from hpcdl.train.task.loss import Loss
 
 
 class ExactFederatedStrategy(FederatedStrategy):
     """The rounds are those of `hpcdl.sgd.ExactFederatedAveraging`. Its checkpoints are those of its base class."""
 
     is_reproducible = True
-    among: Among | None = None
-    """Who takes part, if that may change."""
     averaging: ExactFederatedAveraging
 
     @property
@@ -35,10 +30,6 @@ class ExactFederatedStrategy(FederatedStrategy):
             broadcast_parameters(model, self.start_comm)
         options |= {"audit": getattr(self.mode, "audit", 0.0), "among": self.among}
         return ExactFederatedAveraging(model, clients, self.task.mean_loss, self.comm, **options)
-
-    def make_loss(self) -> Loss:
-        """Also check that the data is reproducible."""
-        return check_task(self.task, self.model, self.batches, self.start_group, same_result=True)
 
     def start(self) -> None:
         """Complete the summary."""

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
-from hpcdl.torch.exact.replay import seed_all
 from hpcdl.torch.optim.scaler import GradScaler
-from hpcdl.train.data import Batches, MicroBatch, make_batches
-from hpcdl.train.ranks.placement import total_of
-from hpcdl.train.strategies.rules import loss_scaler
-
-if TYPE_CHECKING:
-    from hpcdl.train.strategies.base import Strategy
+from hpcdl.train.data import Batches, make_batches
+from hpcdl.train.strategies.base import Strategy
+from hpcdl.train.sums.rules import loss_scaler
 
 
 def even_batches(strategy: Strategy, *, lockstep: bool, batch_size: Callable[[int], int] | None = None) -> Batches:
@@ -27,31 +23,6 @@ def own_scaler(strategy: Strategy, **options: Any) -> GradScaler | None:
     from mpi4py import MPI
 
     return loss_scaler(strategy.config, MPI.COMM_SELF, **options)
-
-
-def accumulate(
-    strategy: Strategy, micro_batches: Iterable[MicroBatch], samples: float, *, seeded: bool = False
-) -> tuple[float, float]:
-    """Add the micro-batches' gradients, weighted as parts of a batch of `samples`, to those of the model.
-
-    Return the sum of the losses of their valid targets, and the number of those. With `seeded`, random numbers follow
-    from each micro-batch's seed.
-    """
-    loss, values, count = strategy.loss, [], 0.0
-    for micro in micro_batches:
-        if seeded:
-            seed_all(micro.seed)
-        value, targets = strategy.backward(micro, samples)  # type: ignore[arg-type]
-        values.append(value)
-        count += targets
-    return total_of(values) * samples * loss.targets_per_sample, count
-
-
-def correct(strategy: Strategy, samples: float, count: float) -> None:
-    """Make the accumulated gradient that of the mean over valid targets, given that `samples` had `count` of them."""
-    factor = strategy.loss.correction(samples, count)  # type: ignore[arg-type]
-    if factor != 1:
-        strategy.learner.scale_gradients(factor)
 
 
 def has_users_optimizer(strategy: Strategy) -> bool:

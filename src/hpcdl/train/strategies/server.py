@@ -38,7 +38,10 @@ from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.ranks.group import Alone
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
-from hpcdl.train.strategies.compressed_updates import (
+from hpcdl.train.strategies.own_steps import even_batches, own_scaler
+from hpcdl.train.strategies.server_epochs import Epochs
+from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, states_for
+from hpcdl.train.sums.compressed_updates import (
     adjusted,
     byte_figures,
     compression_settings,
@@ -46,10 +49,7 @@ from hpcdl.train.strategies.compressed_updates import (
     recipe_with,
     update_compression,
 )
-from hpcdl.train.strategies.own_steps import even_batches, own_scaler
-from hpcdl.train.strategies.rules import gradient_rounding
-from hpcdl.train.strategies.server_epochs import Epochs
-from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, states_for
+from hpcdl.train.sums.rules import gradient_rounding
 
 if TYPE_CHECKING:
     from hpcdl.train.loop import Result
@@ -144,9 +144,10 @@ class ServedStrategy(Strategy):
         return super().make_optimizer(module)
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
-        """Each worker has its own loss scale."""
+        """Each worker has its own loss scale. It clips its gradient, unless the server clips their mean."""
+        self.scaler = own_scaler(self) if self.comm.rank >= self.servers else None
         learner = super().make_learner(optimizer)
-        learner.scaler = own_scaler(self) if self.comm.rank >= self.servers else None
+        learner.clip_norm = learner.clip_norm if self.asynchronous else None
         return learner
 
     def start(self) -> None:
@@ -194,7 +195,8 @@ class ServedStrategy(Strategy):
             if self.comm.rank >= self.servers:
                 self._work.skip(progress)
             # The loop decides when it ends.
-            order, serving = self.roles(samples=1, seen=progress.samples, worker_state=self._work.state_dict)
+            fields = {"samples": 1, "seen": progress.samples, "worker_state": self._work.state_dict}
+            order, serving = self.roles(clip_norm=None, **fields)  # the workers' step has clipped
             if self.servers > 1:
                 with waiting(self.comm, "bcast"):
                     states = pkl5.Intracomm(self.comm).bcast(self._states, 0)

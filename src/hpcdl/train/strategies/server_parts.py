@@ -11,13 +11,43 @@ from typing import Any
 from hpcdl.compress.updates import KEPT, UpdateCompression
 from hpcdl.preemption import SIGNALS, Preemption
 from hpcdl.sgd.server.worker import Computed
-from hpcdl.torch.learner import Scheduler
+from hpcdl.torch.learner import Learner, Scheduler
 from hpcdl.torch.optim.scaler import is_finite
 from hpcdl.train.data import Batches, GlobalBatch
+from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import Progress
+from hpcdl.train.step import step
 from hpcdl.train.strategies.base import Strategy
-from hpcdl.train.strategies.own_steps import accumulate, correct
 from hpcdl.train.strategies.server_epochs import Epochs
+from hpcdl.train.sums.local import LocalSums, Share
+
+
+class Push:
+    """A worker's update: it unscales and clips the gradient, and leaves the optimiser's step to the servers."""
+
+    def __init__(self, learner: Learner, *, has_gradient: bool) -> None:
+        self._learner, self._has_gradient = learner, has_gradient
+
+    def zero_grad(self) -> None:
+        """Drop the model's gradients."""
+        self._learner.model.zero_grad()
+
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply the gradients."""
+        self._learner.scale_gradients(factor)
+
+    def update(self, loss: float) -> bool:
+        """Make the gradient ready to be pushed. After an overflow drop it, and return False."""
+        learner = self._learner
+        if not self._has_gradient:
+            return True
+        learner.prepare_gradients()
+        if learner.scaler is None:
+            return True
+        learner.scaler.update()
+        if not (is_sound := all(is_finite(gradient) for _, gradient in learner.gradients())):
+            self.zero_grad()
+        return is_sound
 
 
 class Work:
@@ -28,6 +58,7 @@ class Work:
     ) -> None:
         self.strategy, self._epochs, self._compression, self._asynchronous = strategy, epochs, compression, asynchronous
         self.batches: Batches = strategy.batches
+        self._layout, self._sums = Layout(strategy), LocalSums(strategy, seeded=True)
         self._next = 0
         """The number of the next batch, counted from where `skip` has left the worker."""
         self._samples, self._epoch_samples = 0, epochs.length
@@ -42,9 +73,9 @@ class Work:
         elif self._asynchronous:
             epoch, rest = self._epochs.after_samples(progress.samples)
             size = self._epochs.growth.batch(epoch)
-            step = 0 if self._epochs.has_own_batches else rest // size
-            batches.seek(epoch, step)
-            self._samples = progress.samples - rest + step * size
+            index = 0 if self._epochs.has_own_batches else rest // size
+            batches.seek(epoch, index)
+            self._samples = progress.samples - rest + index * size
         else:
             batches.seek(*self._epochs.after_batches(steps := progress.step))
         while self._samples < progress.samples if self._asynchronous else steps < progress.step:
@@ -59,7 +90,7 @@ class Work:
             self._epoch_samples = self._samples
         return batch
 
-    def __call__(self, step: int) -> Computed | None:
+    def __call__(self, number: int) -> Computed | None:
         """Leave the gradient of the next share in the model. Return None if this worker never gets a sample."""
         strategy, batch = self.strategy, self._take()
         if self._asynchronous:
@@ -67,27 +98,17 @@ class Work:
             while not batch.own:  # an epoch's last batch may be too short
                 if (batch := self._take()).epoch > epoch + 1:
                     return None
-        while not self._asynchronous and self._next <= step:  # it was late, and the servers have moved on
+        while not self._asynchronous and self._next <= number:  # it was late, and the servers have moved on
             batch = self._take()
-        samples = sum(batch.sizes[number] for number in batch.own)
+        samples = sum(batch.sizes[each] for each in batch.own)
         strategy.training_mode()
         if self._compression:
             self._compression.begin_epoch(batch.epoch)
-        loss, count = accumulate(strategy, batch.micro_batches, samples, seeded=True)
-        correct(strategy, samples, count)
-        if batch.micro_batches and self._overflows():
-            strategy.model.zero_grad()
+        push = Push(strategy.learner, has_gradient=bool(batch.micro_batches))
+        result = step(self._layout, self._sums, push, Share(batch.micro_batches, samples, samples))
+        if result.skipped:
             return Computed(samples, epoch_samples=self._epoch_samples, skipped=1)
-        return Computed(samples, count, loss, self._epoch_samples)
-
-    def _overflows(self) -> bool:
-        """Unscale the gradient and update this worker's loss scale, if it has one. Return whether to skip the step."""
-        learner = self.strategy.learner
-        if learner.scaler is None:
-            return False
-        learner.scaler.unscale_(learner.optimizer)
-        learner.scaler.update()
-        return not all(is_finite(gradient) for _, gradient in learner.gradients())
+        return Computed(samples, result.sums["counted"], result.sums["loss"], self._epoch_samples)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's loss scale, if it has one."""

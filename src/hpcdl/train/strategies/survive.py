@@ -20,12 +20,12 @@ from hpcdl.errors import FaultyRankError, HpcdlError
 from hpcdl.logs import logger
 from hpcdl.survive.survivors import Survivors
 from hpcdl.torch.checkpoint import CheckpointError
-from hpcdl.torch.exact import Among
 from hpcdl.torch.nested import moved
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.versions import VERSION, version_of
 from hpcdl.train.checkpoint.description import require_same
 from hpcdl.train.checkpoint.state import go_to, position_of
+from hpcdl.train.config import SameResultConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.export.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
@@ -33,8 +33,8 @@ from hpcdl.train.ranks.consistency import apart
 from hpcdl.train.ranks.group import Alone, Group
 from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, handed_over, listed
 from hpcdl.train.strategies.base import StopFlag, Strategy, T
-from hpcdl.train.strategies.exact import ExactStrategy
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
+from hpcdl.train.strategies.sync import SyncStrategy
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
@@ -45,7 +45,7 @@ __all__ = ["AmongSurvivors", "Change", "SurviveFederatedStrategy", "SurviveStrat
 
 def make_survivors(config: TrainConfig, comm: MPI.Intracomm) -> Survivors:
     """Return the ranks as survivors. ValueError without ULFM, or if the algorithm cannot serve any number of ranks."""
-    mode: Any = config.mode
+    mode: Any = config.mode_options
     algorithm = mode.algorithm or "binary_blocks"
     try:
         return Survivors(comm, policy="raise", algorithm=algorithm, faults=mode.fault)
@@ -68,7 +68,6 @@ class AmongSurvivors(Strategy):
 
     fails_alone = True
     is_lockstep = False
-    among: Among | None
     failed = False
     """Whether too few ranks were left."""
 
@@ -262,8 +261,10 @@ class AmongSurvivors(Strategy):
                 return done
 
 
-class SurviveStrategy(AmongSurvivors, ExactStrategy):
+class SurviveStrategy(AmongSurvivors, SyncStrategy):
     """Synchronous steps among the survivors."""
+
+    default_mode = SameResultConfig()
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step with all that are there."""

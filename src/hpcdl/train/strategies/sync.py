@@ -1,32 +1,25 @@
-"""Synchronous data parallelism: the ranks sum their gradients, and take the step of one process on the global batch."""
+"""Synchronous training: all replicas take the step of one process on the global batch, in any layout."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
-from time import perf_counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-import hpcdl
 from hpcdl.arrays.device import Device
-from hpcdl.torch.ddp.buckets import FIXED_MB
-from hpcdl.torch.ddp.hooks import AllReduce, has_a_wire
-from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.learner import Learner
-from hpcdl.torch.optim.scaler import GradScaler
-from hpcdl.train.config import SyncConfig
-from hpcdl.train.data import GlobalBatch
+from hpcdl.train.config import ModeConfig, PipelineConfig, SameResultConfig, SyncConfig
+from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
+from hpcdl.train.parts import make_parts
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.ranks.placement import total_of
-from hpcdl.train.strategies import compression_rules
-from hpcdl.train.strategies.algorithm import RELEASED, algorithm_of, algorithm_state, resumed_algorithm
-from hpcdl.train.strategies.base import MakeModel, State, Strategy
-from hpcdl.train.strategies.compressed import Compressed
-from hpcdl.train.strategies.rules import gradient_dtype, loss_scaler, report_idle_ranks, torch_dtype
+from hpcdl.train.step import step
+from hpcdl.train.strategies.base import BeforeBackward, MakeModel, State, Strategy
+from hpcdl.train.sums.rules import loss_scaler
+from hpcdl.train.task.loss import Loss
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -35,194 +28,167 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 
+class _OfParts:
+    """An attribute of the sums or else of the layout, unless the strategy sets its own."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, strategy: SyncStrategy | None, owner: type) -> Any:
+        if strategy is None:
+            return self
+        return getattr(strategy.sums if hasattr(strategy.sums, self._name) else strategy.layout, self._name)
+
+
 class SyncStrategy(Strategy):
-    """Each rank runs forward and backward on its micro-batches, under `hpcdl.torch.DistributedDataParallel`."""
+    """Joins a `layout` and `sums`, which the options choose. A subclass works with all of them."""
 
     name = "sync"
     is_lockstep = True
+    takes_sync_options = True
+    default_mode: ModeConfig = SyncConfig()
+    """The options of a subclass that is given none."""
     module: Any
+    algorithm, compressed, exact, method, reduction, wire_dtype = (_OfParts() for _ in range(6))
+    mesh, pipeline, sharded, hash_line = (_OfParts() for _ in range(4))
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
-        self.mode = mode = config.mode if isinstance(config.mode, SyncConfig) else SyncConfig()
-        self.method = config.make_compression()
-        self.compressed: Compressed | None = None
-        self.algorithm = algorithm_of(mode.algorithm)
-        self.wire_dtype = gradient_dtype(config)
-        self.recipe = compression_rules.recipe_for(self.method, self.recipe)
-        self._sign_rate = compression_rules.sign_rate(self.method, config, comm)
-        self.needs_same_ranks = self.method is not None  # error-feedback residuals are each rank's own
-        self._scaler: GradScaler | None = None
-        self._targets = self._correction = self._waited_s = 0.0
+        given = config.mode_options
+        self.mode = mode = (
+            given if isinstance(given, SyncConfig | SameResultConfig | PipelineConfig) else self.default_mode
+        )
+        self.is_reproducible = self.is_reproducible or isinstance(mode, SameResultConfig)
+        if self.name == SyncStrategy.name:
+            kinds = ["same-result"] * isinstance(mode, SameResultConfig) + ["pipeline"] * isinstance(
+                mode, PipelineConfig
+            )
+            self.name = " ".join(kinds) or self.name
+        self.layout, self.sums = make_parts(self, mode)
+
+    # ---- building ------------------------------------------------------------------------------------------------
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
-        """Wrap the model. Each loss is weighted by its part of the global batch, so gradients are summed."""
-        self.model, mode = make_model(), self.mode
-        self._scaler = loss_scaler(self.config, self.comm)
-        return DistributedDataParallel(
-            self.model,
-            self.comm,
-            average=False,
-            algorithm=self.algorithm,
-            bucket_cap_mb=mode.bucket_cap_mb,
-            overlap={"on": True, "off": False}.get(str(mode.overlap), mode.overlap),
-            wire_dtype=torch_dtype(self.wire_dtype),
-            scaler=self._scaler,
-        )
+        """Lay the model out, and attach the sums to it."""
+        module = self.layout.setup(make_model, device)
+        self.scaler = loss_scaler(self.config, self.comm, self.layout.scaler_type)
+        return self.sums.attach(module)
+
+    def make_batches(self) -> Batches:
+        """With exact sums any replica may be asked for any micro-batch."""
+        options: dict[str, Any] = {"batch_size": self.run.growth.batch, "micro_batch": self.micro_batch}
+        options |= {"group": self.layout.replicas, "on_demand": isinstance(self.mode, SameResultConfig)}
+        return make_batches(self.task, self.config, self.data_rank, self.data_size, **options)
+
+    def make_loss(self) -> Loss:
+        """Check the loss on the layout."""
+        return self.layout.make_loss()
 
     @property
     def optimized(self) -> nn.Module:
-        """The model itself, so that the task's optimiser sees the parameters' own names."""
+        """The whole model, so that the task's optimiser sees the same names and groups in any layout."""
         return self.model
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
-        """Follow the compression method's rules."""
-        optimizer = compression_rules.adjusted(self.method, self.recipe, super().make_optimizer(module))
-        return compression_rules.for_signs(self._sign_rate, self.recipe, optimizer)
+        """Adjust it to the sums."""
+        return self.sums.adjust(super().make_optimizer(module))
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
-        """Add loss scaling."""
+        """Let the layout divide the optimiser, and show the update its gradients."""
+        optimizer = self.layout.optimizer(optimizer)
         learner = super().make_learner(optimizer)
-        learner.scaler, learner.clip_norm = self._scaler, compression_rules.clip_norm(self.method, learner.clip_norm)
+        learner.gradient_view = self.layout.gradients(optimizer)
         return learner
 
     def start(self) -> None:
-        """Turn on compression and pacing, and say if ranks will be idle."""
-        if self.method:
-            self.compressed = Compressed(self, self.method, self.mode.exchange)
-        self._describe()
-        report_idle_ranks(self.batch_size, self.micro_batch, self.comm.size)
-        if (pace := self.config.make_pace()).step_s:
-            count = -(-self.batch_size // (self.micro_batch or 1))
-            mine = len(range(self.comm.rank, count, self.comm.size)) if self.micro_batch else 1
-            pace.hold(self.model, self.comm.rank, passes=max(1, mine))
+        """Start the sums."""
+        self.sums.start()
+        self.summary = self._parts_in_words()
 
-    def _describe(self) -> None:
-        name = getattr(self.algorithm, "__name__", self.algorithm)
-        narrow = self.wire_dtype and f"in {self.wire_dtype}{'' if self.compressed else ' between nodes'}"
-        how = " ".join(str(each) for each in (self.compressed, narrow) if each)
-        self.reduction = f"{name} {how}" if how and name != "auto" else how or str(name)
-        reducer = self.module.reducer
-        buckets = f"buckets of {reducer.bucket_cap_mb or FIXED_MB:g} MiB"
-        if reducer.bucket_cap_mb is None and has_a_wire(self.comm):
-            buckets = f"{len(reducer.buckets)} bucket{'s' * (len(reducer.buckets) != 1)}"
-        self.summary = f"all-reduce {self.reduction}, {buckets}, overlap {'on' if reducer.overlap else 'off'}"
+    def _parts_in_words(self) -> str:
+        return ", ".join(filter(None, [self.layout.summary, self.sums.summary]))
 
-    # ---- the step ------------------------------------------------------------------------------------------------
+    @property
+    def random_stream(self) -> int:
+        """With exact sums one for all ranks, as each micro-batch has a seed of its own."""
+        return 0 if isinstance(self.mode, SameResultConfig) else self.layout.random_stream
+
+    # ---- training ------------------------------------------------------------------------------------------------
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell the compression method."""
+        """Pass it on to the sums."""
         super().begin_epoch(epoch)
-        if self.compressed:
-            self.compressed.begin_epoch(epoch)
+        self.sums.begin_epoch(epoch)
 
     def step(self, batch: GlobalBatch) -> StepResult:
-        """Accumulate this rank's micro-batches, reduce during the last one's backward pass, and update."""
-        began, reducer, learner = perf_counter(), self.module.reducer, self.learner
-        self._waited_s = -reducer.waited_s
-        learner.optimizer.zero_grad()
-        *earlier, last = batch.micro_batches or [self.batches.filler()]
-        seen = sum(each.samples for each in batch.micro_batches)
-        # The task's functions get the model itself, so what the wrapper does before a forward pass is done here.
-        reducer.settle()
-        if reducer.changes.may_have_new():
-            reducer.refresh()
-        losses, counted = [], 0.0
-        if earlier:
-            with self.module.no_sync():
-                for micro in earlier:
-                    value, count = self.backward(micro, batch.samples, self._begin_backward)
-                    losses.append(value)
-                    counted += count
-        value, count = self.backward(last, batch.samples, partial(self._weigh, batch.samples, seen, counted))
-        loss = total_of([each * self._correction for each in losses] + [value])
-        taken = learner.update(loss)
-        sums = {"loss": loss * self._targets if taken else 0.0, "counted": (counted + count) * taken, "seen": seen}
-        sums |= {"seconds": perf_counter() - began, "waited_s": self._waited_s + reducer.waited_s}
-        if self.compressed:
-            sums |= self.compressed.sums()
-        return StepResult(batch.samples, sums, skipped=not taken, ends_epoch=batch.ends_epoch)
+        """Take one step on a global batch."""
+        return step(self.layout, self.sums, self.learner, batch)
 
-    def _begin_backward(self, value: torch.Tensor, count: float) -> torch.Tensor:
-        """Tell the reducer from the outermost backward pass: reentrant checkpoints run passes of their own."""
-        if not value.requires_grad:
-            raise TypeError("the loss does not depend on a trainable parameter: is it detached, or under no_grad()?")
-        value.register_hook(self.module.reducer.begin)  # type: ignore[no-untyped-call]
-        return value
+    def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
+        """Run a micro-batch forward and backward on the layout."""
+        return self.layout.backward(micro, samples, before)
 
-    def _weigh(self, samples: int, seen: int, counted: float, value: torch.Tensor, count: float) -> torch.Tensor:
-        """Before the last backward pass, when all valid targets are counted: make the gradient their mean.
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Inside, all replicas have the same model."""
+        self.layout.before_use()
+        yield
 
-        The reduction then gets the true gradient, which compression and loss scaling need.
-        """
-        self._targets, self._correction = samples, 1.0
-        if not self.loss.counts_samples or self.task.train.is_stream:  # of indexed data rank 0 always has some
-            began, words = perf_counter(), np.zeros(1 + self.comm.size)
-            words[0], words[1 + self.comm.rank] = counted + count, seen > 0
-            hpcdl.allreduce(words, self.comm)
-            self._waited_s += perf_counter() - began
-            self._targets = float(words[0])
-            self._correction = self.loss.correction(samples, self._targets)
-            if buffers := self.module.reducer.buffers:  # an idle rank's running statistics have not seen this batch
-                buffers.root = int(words[1:].argmax())
-        if self._correction != 1:
-            self.learner.scale_gradients(self._correction)
-            value = value * self._correction
-        return self._begin_backward(value, count)
+    def settle(self) -> None:
+        """Complete the layout's exchanges."""
+        self.layout.settle()
 
-    # ---- figures and checkpoints ---------------------------------------------------------------------------------
+    # ---- figures -------------------------------------------------------------------------------------------------
+
+    def evaluate(self) -> dict[str, float]:
+        """Evaluate on the layout."""
+        return self.layout.evaluate()
+
+    def try_evaluation(self, batches: int) -> dict[str, float]:
+        """Evaluate the first batches on the layout."""
+        return self.layout.evaluate(batches)
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
-        """Add those of compression."""
-        return super().figures(sums) | (Compressed.figures(sums) if "sent" in sums else {})
+        """Add those of the sums, such as the compression ratio."""
+        return super().figures(sums) | self.sums.figures(sums)
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Add the error of compression."""
+        """Add those of the sums, such as the error of compression."""
         figures = super().epoch_figures(mine)
-        return Figures(self.compressed.errors()) | figures if self.compressed else figures
+        return Figures(self.sums.epoch_figures()) | figures
+
+    def spread(self) -> float:
+        """Return the largest difference of a parameter between replicas."""
+        return self.layout.spread()
 
     def report(self, seconds: float) -> tuple[list[str], str | None]:
-        """Say whether compression has saved time."""
+        """Add the sums' verdict, and with exact sums a hash of the model that is the same on any ranks."""
         lines, problem = super().report(seconds)
-        return [*filter(None, [Compressed.verdict(self.run.history)]), *lines], problem
+        digest = self.hash_line() if isinstance(self.mode, SameResultConfig) else ""
+        return [*filter(None, [self.sums.verdict(), *lines, digest])], problem
+
+    # ---- files ---------------------------------------------------------------------------------------------------
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
-        """Add the compression, and the size of buckets if its residuals are kept by bucket."""
-        cap = (self.mode.bucket_cap_mb or FIXED_MB) if self.compressed and self.mode.exchange == "by_node" else None
-        return common | {"compression": self.compressed and self.compressed.settings(), "bucket_cap_mb": cap}
+        """Add those of the sums."""
+        return common | self.sums.settings()
+
+    def stateful(self) -> dict[str, Any]:
+        """A divided model or optimiser is saved in the layout of the whole."""
+        return super().stateful() | self.layout.stateful()
 
     def state(self) -> State:
-        """The all-reduce, and the residuals of compression."""
-        signs = {} if self._sign_rate is None else {"sign_rate": self._sign_rate}
-        buckets = {"bucket_cap_mb": self.module.reducer.bucket_cap_mb}
-        return State(
-            algorithm_state(self.algorithm) | signs | buckets, self.compressed.state_dict() if self.compressed else {}
-        )
+        """Return the state of both parts."""
+        replicated, per_rank = self.sums.state()
+        return State(replicated | self.layout.state(), per_rank)
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Keep the run's all-reduce and buckets, on which the bits depend, unless others were asked for."""
-        if self.compressed and per_rank and "compression" in per_rank:  # --shard model has no such state
-            self.compressed.load_state_dict(per_rank)
-        reducer = self.module.reducer
-        if reducer.bucket_cap_mb is None and (cap := replicated.get("bucket_cap_mb", FIXED_MB)) is not None:
-            reducer.resize(cap)
-            self._describe()
-        # The releases ran no schedule with compression or with 16 bits.
-        is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
-        algorithm = replicated.get("algorithm", RELEASED if is_plain else "auto")
-        if kept := resumed_algorithm(self.mode.algorithm, self.algorithm, algorithm, self._use, "all-reduce"):
-            self.algorithm = kept
-            self._describe()
+        """Resume both parts, which may take over the saved run's algorithm and buckets."""
+        before = self._parts_in_words()
+        self.sums.load_state(replicated, per_rank)
+        self.layout.load_state(per_rank)
+        self.summary = self.summary.replace(before, self._parts_in_words())
 
-    def _use(self, algorithm: str) -> None:
-        """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
-        reducer, dtype = self.module.reducer, gradient_dtype(self.config, algorithm)
-        if self.compressed:
-            self.compressed.compression.use(algorithm)
-        elif reducer.hook is reducer.allreduce:
-            made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
-            made.bind(reducer.buckets)
-            self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
-
-
-__import__("hpcdl.compat.train_strategies_sync")  # wraps `setup`, for task functions that say `model.module`
+    def export(self, directory: Path) -> None:
+        """Write the whole model."""
+        self.layout.export(directory)

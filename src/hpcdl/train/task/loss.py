@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from hpcdl.torch.norm import without_own_samples
 from hpcdl.train.task.labels import IGNORE_INDEX, Labels, usual_labels
 from hpcdl.train.task.loss_calls import CrossEntropies, Mean
+from hpcdl.train.task.terms import Terms
 
 if TYPE_CHECKING:
     from hpcdl.train.data import MicroBatch
@@ -115,6 +116,8 @@ class Loss:
     """As expected; the same on all ranks."""
     observes: bool = False
     """Whether the count is what the function's call of torch's cross-entropy divides by."""
+    terms: Terms = field(default_factory=Terms, compare=False, repr=False)
+    """The other entries of the dicts that the function has returned to `weighted`."""
 
     @property
     def counts_samples(self) -> bool:
@@ -130,6 +133,9 @@ class Loss:
 
         For a count of 0 the loss and its gradients are 0.
         """
+        return self._mean(model, data, samples)[:2]
+
+    def _mean(self, model: Any, data: Any, samples: int) -> tuple[Tensor, float, Any]:
         count = self.count(data)  # first, as the function may take the labels out of the batch
         returned, seen = self.observe(self.function, model, data)
         mean, found = self.unpack(returned, samples if count is None else count, seen)
@@ -139,7 +145,7 @@ class Loss:
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             got = f"a tensor of shape {tuple(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
             raise TypeError(f"loss() must return a scalar tensor or (sum, count), got {got}")
-        return mean if found else _zero(mean), found
+        return mean if found else _zero(mean), found, returned
 
     def observe(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Mean | None]:
         """Return what a function returns, and its first cross-entropy if this loss is counted by that."""
@@ -170,9 +176,10 @@ class Loss:
                     filling.enter_context(without_own_samples(model))
             # A filler is used again, so the function must not take anything out of it.
             data = dict(micro.data) if not micro.samples and type(micro.data) is dict else micro.data
-            mean, count = self.mean(model, data, micro.samples)
+            mean, count, returned = self._mean(model, data, micro.samples)
         if not micro.samples:
             return _zero(mean) if count else mean, 0.0
+        self.terms.note(returned, count)
         return mean * (count / (global_samples * self.targets_per_sample)), count
 
     def correction(self, global_samples: int, global_count: float) -> float:

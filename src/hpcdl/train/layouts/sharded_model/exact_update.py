@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -9,12 +11,12 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from hpcdl.torch.exact.shards import sharded_like
-from hpcdl.torch.learner import Learner
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.sharded.layout import ALIGNMENT
 from hpcdl.torch.sharded.wrapped import class_of, is_elementwise, restricted
+from hpcdl.train.layouts.sharded_model.gradients import RowGradients
+from hpcdl.train.layouts.sharded_model.module import ShardedModel
 from hpcdl.train.layouts.sharded_model.shards import local
-from hpcdl.train.strategies.sharded.model import ShardLearner
 
 
 def whole(value: Any) -> Any:
@@ -49,33 +51,30 @@ class _Window:
         return sharded_like(self._parameter, rows if rows.numel() == value.numel() else rows.clone())
 
 
-class ExactShardLearner(ShardLearner):
+class ExactRowGradients(RowGradients):
     """Raises ValueError for an optimiser that is not known to update each tensor on its own."""
 
-    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, *arguments: Any, **options: Any) -> None:
+    def __init__(self, sharded: ShardedModel, optimizer: torch.optim.Optimizer) -> None:
         if not is_elementwise(optimizer) and class_of(optimizer) is not LARS:
             raise ValueError(
                 f"--shard model with --same-result cannot use {type(optimizer).__name__}: if it sums over a sharded "
                 "tensor, the result depends on the world size. Use LARS, an element-wise optimiser of torch such as "
                 "SGD or AdamW, or --shard optimizer"
             )
-        super().__init__(model, optimizer, *arguments, **options)
+        super().__init__(sharded)
+        self.optimizer = optimizer
         self._hidden: dict[Tensor, Tensor | None] = {}
 
-    def clip_gradients(self) -> None:
+    def _norm(self) -> Tensor:
         """Take each norm of the whole gradient, which is gathered for that (a collective call)."""
-        assert self.clip_norm
-        parameters = [each for each in self.model.parameters() if each.grad is not None]
-        norm = nn.utils.get_total_norm([nn.utils.get_total_norm(whole(each.grad)) for each in parameters])
-        shards = [local(each) for each in parameters]
-        for rows, (_, gradient) in zip(shards, self.gradients(), strict=True):
-            rows.grad = gradient
-        nn.utils.clip_grads_with_norm_(shards, self.clip_norm, norm)
+        gradients = [each.grad for each in self.model.parameters() if each.grad is not None]
+        return nn.utils.get_total_norm([nn.utils.get_total_norm(whole(each)) for each in gradients])
 
-    def update(self, loss: float, *, rate: float = 1.0) -> bool:
+    @contextmanager
+    def updating(self) -> Iterator[None]:
         """Step inside the optimiser's own `step`, which a scaler and a scheduler must see (a collective call)."""
         with self.optimizer.register_step_pre_hook(self._step), self.optimizer.register_step_post_hook(self._restore):
-            return Learner.update(self, loss, rate=rate)
+            yield
 
     @torch.no_grad()
     def _step(self, *_: object) -> None:

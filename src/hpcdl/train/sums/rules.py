@@ -20,14 +20,9 @@ WIRE = {"fp32": None, "bf16": "bfloat16", "fp16": "float16"}
 """The default communication dtype between nodes, by precision."""
 
 
-def learner_options(config: TrainConfig) -> dict[str, Any]:
-    """Return the options of the run that every `Learner` takes."""
-    return {"precision": config.precision, "clip_norm": config.clip_norm}
-
-
 def independence(config: TrainConfig) -> bool | None:
     """Return --independent as the argument of a `ShardedOptimizer`."""
-    value = getattr(config.mode, "independent", "auto")
+    value = getattr(config.mode_options, "independent", "auto")
     return None if value == "auto" else value in ("on", True)
 
 
@@ -44,7 +39,9 @@ def gradient_dtype(config: TrainConfig, algorithm: Any = None) -> str | None:
     That is --wire-dtype, or else the dtype of --precision, unless the run compresses or has a named algorithm.
     `algorithm` is one that a resumed run has kept.
     """
-    wanted, named, method = (getattr(config.mode, name, None) for name in ("wire_dtype", "algorithm", "compress"))
+    wanted, named, method = (
+        getattr(config.mode_options, name, None) for name in ("wire_dtype", "algorithm", "compress")
+    )
     return wanted or (None if named or algorithm or method else WIRE[config.precision])
 
 
@@ -59,7 +56,7 @@ def gradient_rounding(config: TrainConfig, comm: MPI.Intracomm) -> UpdateCompres
     It has no residuals, so it adds nothing to a checkpoint. None on one node, and if --wire-dtype has decided.
     """
     dtype = gradient_dtype(config)
-    if not dtype or getattr(config.mode, "wire_dtype", None) or not has_a_wire(comm):
+    if not dtype or getattr(config.mode_options, "wire_dtype", None) or not has_a_wire(comm):
         return None
     rounding = UpdateCompression(wire_dtype=torch_dtype(dtype))
     rounding.keeps_residuals = False

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from hpcdl.train.strategies.sync import SyncStrategy
+from hpcdl.train.strategies.base import Strategy
 from hpcdl.train.task.loss import accuracy, cross_entropy
 
 
@@ -31,13 +31,9 @@ class _Unwrapping:
         return self._function(wrapper, batch)
 
 
-def _setup(strategy: SyncStrategy, *arguments: Any, setup: Any = SyncStrategy.setup) -> Any:
-    wrapper = setup(strategy, *arguments)
+def offer_wrapper(strategy: Strategy, wrapper: Any) -> None:
+    """Have the task's own functions called with the wrapper if they ask the model for `module`."""
     names = [name for name in ("loss", "measure") if getattr(strategy.host_task, name) not in (cross_entropy, accuracy)]
     for which in ("task", "host_task") if names else ():
         task = getattr(strategy, which)
         setattr(strategy, which, replace(task, **{name: _Unwrapping(getattr(task, name), wrapper) for name in names}))
-    return wrapper
-
-
-SyncStrategy.setup = _setup  # type: ignore[assignment]

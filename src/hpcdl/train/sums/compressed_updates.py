@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from hpcdl.compress import DGC, UpdateCompression
+from hpcdl.compress import UpdateCompression
 from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.config.modes import CompressedConfig
-from hpcdl.train.strategies import compression_rules
-from hpcdl.train.strategies.rules import torch_dtype
+from hpcdl.train.sums import compression_rules
+from hpcdl.train.sums.rules import torch_dtype
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
@@ -38,7 +38,8 @@ def recipe_with(compression: UpdateCompression | None, recipe: Recipe, *, clips_
     DGC does for SGD with a constant momentum, unless the exchanged gradient is clipped (`clips_sum`). Raise ConfigError
     if it does not, and has options for its momentum.
     """
-    if compression is None or not isinstance(method := compression.method, DGC):
+    method: Any = compression and compression.method
+    if compression is None or not (method and method.keeps_momentum):
         return recipe
     recipe = compression_rules.recipe_for(method, recipe)
     compression.keeps_momentum = compression_rules.steps_without_momentum(method, recipe) and not clips_sum

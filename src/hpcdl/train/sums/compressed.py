@@ -1,21 +1,24 @@
-"""Gradient compression in a run: its figures, and its part of a checkpoint."""
+"""The buckets of the all-reduce are compressed: the method's needs, its figures and its residuals."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import isfinite, isnan, nan
 from statistics import median
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+import torch
 
 from hpcdl.comm.errors import together
 from hpcdl.compress import Compression, Method
 from hpcdl.compress.catalogue import defaults, storable
 from hpcdl.logs import logger
+from hpcdl.torch.ddp.buckets import FIXED_MB
 from hpcdl.torch.ddp.hooks import has_a_wire
-from hpcdl.train.strategies.compression_rules import steps_without_momentum
-
-if TYPE_CHECKING:
-    from hpcdl.train.strategies.base import Strategy
+from hpcdl.train.config import SyncConfig
+from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.sums import compression_rules as rules
+from hpcdl.train.sums.allreduce import AllReduceSums
 
 IN_MEMORY = (
     "all ranks are on one node, where they add up gradients in their shared memory: there is no wire, and compression "
@@ -43,8 +46,8 @@ class Compressed:
             method,
             exchange=exchange,
             scaler=learner.scaler,
-            optimizer=None if steps_without_momentum(method, strategy.recipe) else learner.optimizer,
-            algorithm=getattr(strategy.config.mode, "algorithm", None),
+            optimizer=None if rules.steps_without_momentum(method, strategy.recipe) else learner.optimizer,
+            algorithm=getattr(strategy.config.mode_options, "algorithm", None),
         )
         self._looked = {"error": nan, "plain_s": nan}
         """The error of the epoch's first compressed gradient, and the seconds of its exact sum."""
@@ -116,3 +119,73 @@ class Compressed:
         self._looked = state["looked"]
         with together(self._strategy.comm):
             self.compression.load_state_dict(state["compression"])
+
+
+class CompressedSums(AllReduceSums):
+    """A compression method sums each bucket."""
+
+    compressed: Compressed
+
+    def __init__(self, strategy: Strategy, mode: SyncConfig) -> None:
+        super().__init__(strategy, mode)
+        method = self.config.make_compression()
+        assert method is not None
+        self.method, self._rate_factor = method, rules.rate_factor(method, self.config, self.comm)
+        strategy.recipe = rules.recipe_for(method, strategy.recipe)
+        strategy.needs_same_ranks = True  # error-feedback residuals are each rank's own
+
+    def adjust(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Leave the momentum to a method that keeps it, and scale the learning rate as it asks."""
+        recipe = self.strategy.recipe
+        return rules.with_rate_factor(
+            self.method, self._rate_factor, recipe, rules.adjusted(self.method, recipe, optimizer)
+        )
+
+    def start(self) -> None:
+        """Turn compression on."""
+        if self.method.clips_locally:
+            self.strategy.learner.clip_norm = None
+        self.compressed = Compressed(self.strategy, self.method, self.mode.exchange)
+        super().start()
+
+    def _encoding(self) -> str:
+        return f"{self.compressed} in {self.wire_dtype}" if self.wire_dtype else str(self.compressed)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Pass it on to the method."""
+        self.compressed.begin_epoch(epoch)
+
+    def end_step(self, taken: bool) -> dict[str, float]:
+        """Return the bytes and seconds of the compression."""
+        return self.compressed.sums()
+
+    def figures(self, sums: Mapping[str, float]) -> dict[str, float]:
+        """Return the compression ratio and its time."""
+        return Compressed.figures(sums) if "sent" in sums else {}
+
+    def epoch_figures(self) -> dict[str, float]:
+        """Return the error of the compression."""
+        return self.compressed.errors()
+
+    def verdict(self) -> str:
+        """Say whether compression has saved time."""
+        return Compressed.verdict(self.strategy.run.history)
+
+    def settings(self) -> dict[str, Any]:
+        """Return the compression, and the size of the buckets if its residuals are kept by bucket."""
+        cap = (self.mode.bucket_cap_mb or FIXED_MB) if self.mode.exchange == "by_node" else None
+        return {"compression": self.compressed.settings(), "bucket_cap_mb": cap}
+
+    def state(self) -> State:
+        """Add this rank's residuals, and the factor of the learning rate."""
+        factor = {} if self._rate_factor is None else {"sign_rate": self._rate_factor}
+        return State(super().state().replicated | factor, self.compressed.state_dict())
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Resume from the residuals."""
+        if per_rank and "compression" in per_rank:  # --shard model has no such state
+            self.compressed.load_state_dict(per_rank)
+        super().load_state(replicated, per_rank)
+
+    def _use(self, algorithm: str) -> None:
+        self.compressed.compression.use(algorithm)

@@ -26,6 +26,11 @@ def algorithm_of(configured: Any) -> Any:
     return configured or "auto"
 
 
+def name_of(algorithm: Any) -> str:
+    """Return the name of an algorithm that may be given as a function."""
+    return str(getattr(algorithm, "__name__", algorithm))
+
+
 def require_algorithm(algorithm: Any, comm: MPI.Intracomm) -> None:
     """Raise ValueError, on all ranks, if the algorithm cannot serve them (a collective call)."""
     if algorithm != "nccl":  # which refuses host arrays: the first plan on the model's device checks it
@@ -63,6 +68,6 @@ def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm
 
 def allreduce_to_build(config: TrainConfig, comm: MPI.Intracomm) -> Any:
     """Return the all-reduce for sums that cannot change it once built, also on a resume (a collective call)."""
-    configured = getattr(config.mode, "algorithm", None)
+    configured = getattr(config.mode_options, "algorithm", None)
     saved = of_resumed_run(config, comm, lambda state: state.get("common", {}).get("algorithm")) or "auto"
     return resumed_allreduce(configured, algorithm_of(configured), {"algorithm": saved}, comm)

@@ -1,0 +1,117 @@
+"""What a step and a run ask of a layout. The answers here are those of a model that is whole on every rank."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hpcdl.arrays.device import Device
+from hpcdl.torch.gradients import Gradients
+from hpcdl.torch.optim.scaler import GradScaler
+from hpcdl.train.data import MicroBatch
+from hpcdl.train.ranks.consistency import hash_line
+from hpcdl.train.ranks.group import Group
+from hpcdl.train.strategies.base import BeforeBackward, MakeModel, Strategy
+from hpcdl.train.task.loss import Loss
+
+
+class Layout:
+    """Where the parameters are, and so how the model is run, evaluated and saved.
+
+    The defaults are those of `Strategy`, whose `model`, `batches`, `loss` and `learner` a layout may use once built.
+    """
+
+    summary = ""
+    """The layout in words; nothing for a replicated model."""
+    scaler_type = GradScaler
+
+    def __init__(self, strategy: Strategy) -> None:
+        self.strategy, self.config, self.comm = strategy, strategy.config, strategy.comm
+
+    @property
+    def replicas(self) -> Group:
+        """The ranks that divide a global batch."""
+        return self.strategy.start_group
+
+    @property
+    def random_stream(self) -> int:
+        """Ranks with different numbers here draw different random numbers."""
+        return self.strategy.data_rank
+
+    # ---- building ------------------------------------------------------------------------------------------------
+
+    def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
+        """Set the strategy's `model`, and return the module that this rank trains."""
+        return Strategy.setup(self.strategy, make_model, device)
+
+    def make_loss(self) -> Loss:
+        """Check the task's loss on this layout (a collective call)."""
+        return Strategy.make_loss(self.strategy)
+
+    def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Return the optimiser of the whole model as this rank is to step it. ValueError if it cannot."""
+        return optimizer
+
+    def gradients(self, optimizer: torch.optim.Optimizer) -> Gradients:
+        """Return the gradients as the update is to see them, given what `optimizer` returned."""
+        return Gradients(self.strategy.model)
+
+    # ---- the step ------------------------------------------------------------------------------------------------
+
+    @property
+    def waited_s(self) -> float:
+        """How long this rank has waited for the layout's own exchanges so far."""
+        return 0.0
+
+    def begin_step(self) -> None:
+        """The gradients are cleared, and the first pass follows."""
+
+    def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None) -> tuple[Tensor, float]:
+        """Run a micro-batch forward and backward, as `Strategy.backward` describes."""
+        return Strategy.backward(self.strategy, micro, samples, before)
+
+    def end_step(self) -> None:
+        """The update is done."""
+
+    def loss_terms(self, taken: bool) -> dict[str, float]:
+        """Return this rank's sums of the other entries of a loss dict in this step."""
+        terms = self.strategy.loss.terms.take()
+        return terms if taken else {}
+
+    def settle(self) -> None:
+        """Complete the exchanges after which all replicas have the same model."""
+
+    def before_use(self) -> None:
+        """The model is about to be evaluated or saved."""
+
+    # ---- the whole model -----------------------------------------------------------------------------------------
+
+    def evaluate(self, trial: int | None = None) -> dict[str, float]:
+        """Return the metrics on the test set, or on its first `trial` batches (a collective call)."""
+        return Strategy.evaluate(self.strategy) if trial is None else Strategy.try_evaluation(self.strategy, trial)
+
+    def spread(self) -> float:
+        """Return the largest difference of a parameter between replicas (a collective call)."""
+        return Strategy.spread(self.strategy)
+
+    def hash_line(self) -> str:
+        """Return the line with the whole model's hash (a collective call)."""
+        return hash_line(self.strategy.module)
+
+    def stateful(self) -> dict[str, Any]:
+        """Return what a checkpoint saves in place of the model and the optimiser, if they are divided."""
+        return {}
+
+    def state(self) -> dict[str, Any]:
+        """Return what else a checkpoint keeps; the same on all ranks."""
+        return {}
+
+    def load_state(self, per_rank: dict[str, Any] | None) -> None:
+        """Resume from this rank's part of a checkpoint."""
+
+    def export(self, directory: Path) -> None:
+        """Write the whole model for use without hpcdl (a collective call)."""
+        Strategy.export(self.strategy, directory)

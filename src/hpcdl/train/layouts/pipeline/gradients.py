@@ -1,0 +1,70 @@
+"""The gradients of one stage as the update sees them, with the norm and the overflow check of the whole model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor.experimental import implicit_replication
+
+import hpcdl
+from hpcdl.torch.gradients import Gradients, Reduced, squared_norms, stored_values
+from hpcdl.torch.optim.scaler import GradScaler
+from hpcdl.torch.pipeline.stages import Pipeline, own
+from hpcdl.train.ranks.placement import total_of
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+class StageGradients(Gradients):
+    """Of a split layer it shows this rank's part. `whole` is the skeleton of the whole model."""
+
+    def __init__(
+        self, stage: nn.Module, whole: nn.Module, pipeline: Pipeline, comm: MPI.Comm, scaler: GradScaler | None
+    ) -> None:
+        super().__init__(stage)
+        self._whole, self._pipeline, self._comm, self._scaler = whole, pipeline, comm, scaler
+
+    def named(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the stage's gradients as plain tensors."""
+        return ((name, own(each)) for name, each in super().named())
+
+    def reduced(self) -> AbstractContextManager[Reduced]:
+        """Return them, with the norm over all stages."""
+        return nullcontext(Reduced([each for _, each in self.named()], self._norm))
+
+    def _counts(self, parameter: Tensor) -> bool:
+        """Whether this rank's gradient of a parameter counts in the norm: that of one replica and stage does."""
+        return self._pipeline.mesh.replica == 0 and parameter.grad is not None and self._pipeline.owns(parameter)
+
+    def _norm(self) -> Tensor | float:
+        counted = [own(each.grad) for each in self.model.parameters() if each.grad is not None and self._counts(each)]
+        squares = np.array([total_of([*squared_norms(counted)])], np.float64)
+        return math.sqrt(hpcdl.allreduce(squares, self._comm)[0])
+
+    def updating(self) -> AbstractContextManager[object]:
+        """An optimiser may pass split and whole parameters to one kernel."""
+        if self._scaler:  # which learns its device from a loss, and only the last stage has one
+            self._scaler.scale(torch.zeros((), device=self._pipeline.link.device))
+        return implicit_replication() if self._pipeline.mesh.shape[2] > 1 else nullcontext()
+
+
+class ExactStageGradients(StageGradients):
+    """Takes the norm with the roundings of torch's `clip_grad_norm_` on the whole model."""
+
+    def _norm(self) -> Tensor:
+        whole = [*self._whole.parameters()]
+        has_gradient, norms = table = np.zeros((2, len(whole)))
+        for number, each in enumerate(whole):
+            if each.grad is not None and self._counts(each):
+                has_gradient[number], norms[number] = 1, nn.utils.get_total_norm(stored_values(each.grad)).item()
+        hpcdl.allreduce(table, self._comm)
+        place = self._pipeline.link.device
+        each_norm = [torch.tensor(norms[at], dtype=whole[at].dtype, device=place) for at in has_gradient.nonzero()[0]]
+        return nn.utils.get_total_norm(each_norm)

@@ -1,0 +1,316 @@
+"""Pipeline and tensor parallelism: each replica of the model is cut into stages on several ranks."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from hpcdl.arrays.device import Device
+from hpcdl.comm.channel import channel
+from hpcdl.comm.errors import together
+from hpcdl.comm.launch import cores_per_rank
+from hpcdl.comm.waits import watched
+from hpcdl.compress import UpdateCompression
+from hpcdl.logs import logger
+from hpcdl.torch.backend.group import ProcessGroupHpcdl
+from hpcdl.torch.exact.replay import keeping_random_states, seed_all
+from hpcdl.torch.gradients import Gradients
+from hpcdl.torch.learner import autocast
+from hpcdl.torch.pipeline.link import pack
+from hpcdl.torch.pipeline.stages import Mesh, Pipeline, mesh_of, own
+from hpcdl.train.config import PipelineConfig
+from hpcdl.train.config.fields import changed, flag
+from hpcdl.train.evaluation.evaluate import TrialError
+from hpcdl.train.export.output import Streamed, save_output
+from hpcdl.train.layouts.base import Layout
+from hpcdl.train.layouts.pipeline import calls
+from hpcdl.train.layouts.pipeline.gradients import ExactStageGradients, StageGradients
+from hpcdl.train.layouts.pipeline.sharded import ShardedStageOptimizer
+from hpcdl.train.layouts.pipeline.state import (
+    StagedModel,
+    StagedOptimizer,
+    gathered,
+    load_stage_optimizer,
+    skeleton,
+)
+from hpcdl.train.ranks.consistency import sha256_of_tensors, spread
+from hpcdl.train.ranks.group import Group
+from hpcdl.train.ranks.process_group import start_process_group
+from hpcdl.train.strategies.base import MakeModel, Strategy
+from hpcdl.train.sums.algorithm import algorithm_of
+from hpcdl.train.sums.rules import independence
+from hpcdl.train.task.checks import check_task
+from hpcdl.train.task.loss import Loss, cross_entropy
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+T = TypeVar("T")
+
+
+class PipelineLayout(Layout):
+    """Replicas of the model, each a pipeline of stages.
+
+    `model` has this rank's layers, and all others on the meta device. The task's functions run on the last stage, with
+    its copy of the batch: the loss once up to its call of the model, whose argument goes to the first stage, and again,
+    with the same random numbers, when the output has arrived.
+    """
+
+    pipeline: Pipeline
+    overlaps = False
+    compress: UpdateCompression | None = None
+    """What the sum over replicas is sent in. The sums set it before `setup`."""
+    sharded_optimizer: ShardedStageOptimizer | None = None
+
+    def __init__(self, strategy: Strategy, mode: PipelineConfig) -> None:
+        super().__init__(strategy)
+        start_process_group(self.comm, algorithm_of(mode.algorithm))
+        self.mode, self.mesh = mode, mesh_of(mode.stages, mode.split)
+        strategy.data_rank, strategy.data_size = self.mesh.replica, self.mesh.shape[0]
+        self._replicas = _Replicas(self.mesh)
+        self._leader = (mode.stages - 1) * mode.split
+        """The first rank of the first replica's last stage."""
+        samples, micro_batch = -(-strategy.batch_size // strategy.data_size), self.config.micro_batch
+        self.micro_batches = -(-samples // micro_batch) if micro_batch else 2 * mode.stages
+        strategy.micro_batch = micro_batch or -(-samples // self.micro_batches)
+        self.use(mode.algorithm)
+
+    def use(self, algorithm: Any) -> None:
+        """Sum over replicas and parts of layers by this algorithm; None leaves that of the process group."""
+        groups: list[Any] = [self.mesh.mesh.get_group(name) for name in ("data", "part")]
+        groups = [each for each in groups if isinstance(each, ProcessGroupHpcdl)]
+        for group in groups if algorithm else ():
+            group.set_algorithm(algorithm)
+        self.algorithm = algorithm or (groups[0].algorithm("allreduce") if groups else "auto")
+
+    @property
+    def summary(self) -> str:  # type: ignore[override]
+        """The mesh in words."""
+        mode = self.mode
+        words = f"{self.strategy.data_size} replicas x {mode.stages} stages x {mode.split} parts of layers"
+        return words + ", sharded optimiser" * bool(mode.shard)
+
+    @property
+    def replicas(self) -> Group:
+        """All ranks of a replica follow the same batches."""
+        return self._replicas
+
+    @property
+    def replicas_comm(self) -> MPI.Intracomm:
+        """The ranks that hold the same part of the same stage. Its first use is a collective call."""
+        comm, each = self.comm, self.mode.stages * self.mode.split
+        split = partial(watched(comm).Split, comm.rank % each, comm.rank)
+        return channel(comm).other(f"replicas of {each} ranks", cast("Callable[[], MPI.Intracomm]", split))
+
+    # ---- building ------------------------------------------------------------------------------------------------
+
+    def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
+        """Build the model, and keep this rank's stage, whose layers have the names that they have in the whole."""
+        whole = make_model(place=self.config.device is None)  # which then only looks where the model is
+        mode, has_spare_core = self.mode, cores_per_rank(self.comm) > 1
+        self.overlaps = mode.overlap == "on" or (mode.overlap == "auto" and (has_spare_core or not device.is_host))
+        given = [name for name, value in changed(mode) if value != "off"]
+        asked = [name for name in given if name in ("bucket_cap_mb", "overlap", "shard")]
+        for name in asked if self.strategy.data_size == 1 else ():
+            logger.info("%s applies among replicas, and these ranks are only one", flag(name))
+        with together(self.comm):  # one stage may not fit on its GPU
+            self.pipeline = Pipeline(
+                whole,
+                self.mesh,
+                loss=None,
+                # Exact sums have the same micro-batches on any stages, even too few to fill them.
+                micro_batches=max(self.micro_batches, mode.stages)
+                if self.strategy.is_reproducible
+                else self.micro_batches,
+                schedule=self.mode.pipeline_schedule,
+                pace=self.config.make_pace(),
+                device=None if self.config.device is None else device.name,
+                compress=self.compress,
+                bucket_cap_mb=mode.bucket_cap_mb,
+                overlap=self.overlaps,
+            )
+        self.model = self.strategy.model = skeleton(whole, self.pipeline.stage)
+        placed = zip(self.model._modules.items(), self.pipeline.stage_of, strict=True)
+        stage: OrderedDict[str, Any] = OrderedDict(layer for layer, number in placed if number == self.mesh.stage)
+        return nn.Sequential(stage)
+
+    def make_loss(self) -> Loss:
+        """Refuse a loss that a pipeline cannot run, and check its weights by forward passes through all stages."""
+        with together(self.comm, ValueError):
+            self._on_last_stage(self._try_loss)
+            if not self.pipeline.last:
+                self._try_loss(None)
+        batches = self.strategy.batches  # first for what the layers and the data tell
+        check_task(
+            self.strategy.task,
+            self.model,
+            batches,
+            self._replicas,
+            same_result=self.strategy.is_reproducible,
+            run_model=False,
+        )
+        found = self._on_last_stage(lambda whole: check_task(self.strategy.task, whole, batches, self._replicas))
+        # The loss may need larger micro-batches, which all stages must count alike.
+        batches.min_samples, size = watched(self.comm).bcast(
+            (batches.min_samples, batches.loading.micro_batch), self._leader
+        )
+        batches.loading = replace(batches.loading, micro_batch=size)
+        agreed = watched(self.comm).bcast(
+            found and replace(found, function=cross_entropy), self._leader
+        )  # which can be pickled
+        return replace(agreed, function=self.strategy.task.loss)  # type: ignore[no-any-return]
+
+    def _try_loss(self, whole: nn.Module | None) -> None:
+        """Run the loss up to its call of the model, and to its end on the ranks that can call the whole."""
+        data = self.strategy.batches.filler().data
+
+        def loss(model: Any) -> Any:
+            with seeded(0):
+                return self.strategy.task.loss(model, deepcopy(data))
+
+        try:
+            inputs = calls.input_of(loss, self.model)
+            calls.check_repeatable(inputs, calls.input_of(loss, self.model))
+            if whole is not None:
+                loss(calls.returning(whole(inputs), self.model))
+        except calls.UnsupportedLossError as error:
+            raise ValueError(str(error)) from error
+        except Exception as error:  # it may need training mode or gradients; a real fault comes again in the first step
+            logger.debug("the loss fails in evaluation mode: %s", error)
+
+    def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """With --shard, divide it among the replicas of this stage."""
+        if not self.mode.shard:
+            return optimizer
+        replicas = self.replicas_comm
+        options: dict[str, Any] = {"independent": independence(self.config)}
+        if self.strategy.is_reproducible:  # the unsharded run has no master weights
+            options["master_weights"] = False
+        with together(self.comm, ValueError):
+            try:
+                self.sharded_optimizer = ShardedStageOptimizer(optimizer, self.strategy.module, replicas, **options)
+            except TypeError as error:
+                raise ValueError(f"--shard optimizer: {error}") from error
+        return self.sharded_optimizer.sharded
+
+    @property
+    def random_stream(self) -> int:
+        """The parts of a split layer share one, as they compute on the same activations."""
+        return self.mesh.replica * self.mode.stages + self.mesh.stage
+
+    def gradients(self, optimizer: torch.optim.Optimizer) -> Gradients:
+        """Return this stage's gradients, with the norm of all stages."""
+        kind = ExactStageGradients if self.strategy.is_reproducible else StageGradients
+        return kind(self.strategy.module, self.model, self.pipeline, self.comm, self.strategy.scaler)
+
+    # ---- training ------------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """Clear the gradients that the optimiser does not reach."""
+        if self.sharded_optimizer:
+            self.sharded_optimizer.clear_split_gradients()
+
+    def to_first_stage(self, inputs: list[Any], count: int) -> list[Any]:
+        """Return the last stage's `count` values there and on the first stage, and None for each on the others."""
+        pipeline = self.pipeline
+        if pipeline.last and not pipeline.first:
+            pipeline.link.send(0, pack(inputs))
+        elif pipeline.first and not pipeline.last:
+            inputs = pipeline.link.receive(self.mode.stages - 1).value
+        return inputs if pipeline.first or pipeline.last else [None] * count
+
+    def before_use(self) -> None:
+        """Settle, through the strategy, whose method a subclass may replace."""
+        self.strategy.settle()
+
+    def settle(self) -> None:
+        """Give all replicas the first one's running statistics. With exact sums they have them."""
+        if self.strategy.data_size > 1 and not self.strategy.is_reproducible:
+            for buffer in self.strategy.module.buffers():
+                values = buffer.detach().contiguous()
+                dist.broadcast(values, group=self._replicas.group, group_src=0)
+                if not buffer.is_contiguous() and 0 not in buffer.stride():
+                    buffer.detach().copy_(values)
+
+    # ---- figures -------------------------------------------------------------------------------------------------
+
+    def evaluate(self, trial: int | None = None) -> dict[str, float]:
+        """Each replica evaluates its part of the test set on its last stage. The others hear of a trial's error."""
+        options = {} if trial is None else {"trial": trial}
+
+        def attempt(whole: nn.Module) -> dict[str, float] | TrialError:
+            try:
+                return self.strategy.evaluate_among(self._replicas, model=whole, **options)
+            except TrialError as error:
+                return error
+
+        found: dict[str, float] | TrialError = watched(self.comm).bcast(
+            self._on_last_stage(attempt, cast=True), self._leader
+        )
+        if isinstance(found, TrialError):
+            raise found
+        return found
+
+    def _on_last_stage(self, function: Callable[[nn.Module], T], *, cast: bool = False) -> T | None:
+        within = partial(autocast, self.config.precision if cast else "fp32", self.strategy.module)
+        return calls.on_last_stage(function, self.pipeline, self.model, within)
+
+    def spread(self) -> float:
+        """Return the largest difference of a parameter between replicas."""
+        values = nn.ParameterList(nn.Parameter(own(each.detach()), False) for each in self.strategy.module.parameters())
+        return max(self.strategy.group.gather(spread(values, self.replicas_comm)))
+
+    def hash_line(self) -> str:
+        """Hash the whole model on the first rank."""
+        digest = sha256_of_tensors(each for _, each in gathered(self.model, self.pipeline))
+        return f"sha256 of the model: {watched(self.comm).bcast(digest)}"
+
+    # ---- files ---------------------------------------------------------------------------------------------------
+
+    def stateful(self) -> dict[str, Any]:
+        """The model and the optimiser are saved by stage, in the layout of the whole."""
+        optimizer = self.sharded_optimizer or StagedOptimizer(self.strategy.learner.optimizer)
+        return {"model": StagedModel(self.model, self.pipeline), "optimizer": optimizer}
+
+    def load_state(self, per_rank: dict[str, Any] | None) -> None:
+        """Release b8bc976 saved each rank's optimiser as its own: on other stages its state starts anew."""
+        with together(self.comm):
+            if per_rank and per_rank.get("shape") == [*self.mesh.shape]:
+                load_stage_optimizer(self.strategy.learner.optimizer, per_rank["optimizer"])
+
+    def export(self, directory: Path) -> None:
+        """Send the tensors to rank 0 one at a time."""
+        state = Streamed(self.model.state_dict(), gathered(self.model, self.pipeline))
+        save_output(directory, self.model, self.strategy.task, comm=self.comm, state=state)
+
+
+class _Replicas:
+    """The ranks that hold the same part of the same stage, as a `Group`."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self.group, self.rank, self.size = mesh.mesh.get_group("data"), mesh.replica, mesh.shape[0]
+
+    def gather(self, value: T) -> list[T]:
+        values = [value] * self.size
+        if self.size > 1:
+            dist.all_gather_object(values, value, self.group)
+        return values
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Inside, random numbers follow from the seed; afterwards they continue as before."""
+    with keeping_random_states():
+        seed_all(seed)
+        yield

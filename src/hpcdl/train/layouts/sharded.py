@@ -1,0 +1,45 @@
+"""What the layouts share in which each rank updates one shard of the parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from hpcdl.compress import Method
+from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.train.data import GlobalBatch, MicroBatch
+from hpcdl.train.layouts.base import Layout
+from hpcdl.train.strategies.base import Strategy
+
+
+class ShardedLayout(Layout):
+    """It reduce-scatters the gradients itself after `scatter_by`. Otherwise other sums give it the gradient."""
+
+    scatters = False
+
+    def __init__(self, strategy: Strategy, mode: Any) -> None:
+        """`mode` is a `SyncConfig` or a `SameResultConfig`."""
+        super().__init__(strategy)
+        self.mode, self.overlap = mode, getattr(mode, "overlap", "off")
+
+    @property
+    def wants_overlap(self) -> bool:
+        """Whether the exchanges are to overlap computation. By default they do between nodes."""
+        return has_a_wire(self.comm) if self.overlap == "auto" else self.overlap in ("on", True)
+
+    def scatter_by(self, algorithm: Any, wire_dtype: str | None, method: Method | None) -> None:
+        """Before `setup`: average the gradients into the shards in this way. ConfigError if it cannot."""
+        self.scatters, self._algorithm, self._wire_dtype, self._method = True, algorithm, wire_dtype, method
+
+    def set_algorithm(self, algorithm: str, wire_dtype: str | None) -> None:
+        """Have later steps use this reduce-scatter and all-gather (a collective call)."""
+        raise NotImplementedError
+
+    def passes(self, batch: GlobalBatch) -> Sequence[MicroBatch]:
+        """Return the micro-batches that this rank runs forward and backward."""
+        return batch.micro_batches
+
+    def accumulating(self) -> AbstractContextManager[object]:
+        """Return the context of all passes but the last."""
+        return nullcontext()

@@ -1,0 +1,123 @@
+"""--shard optimizer: each rank updates one shard of the parameters, through `hpcdl.torch.ShardedOptimizer`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hpcdl.arrays.device import Device
+from hpcdl.logs import logger
+from hpcdl.torch.ddp.buckets import LEAST_BYTES
+from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.gradients import Gradients, Reduced
+from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.torch.sharded import ShardedOptimizer
+from hpcdl.train.layouts.sharded import ShardedLayout
+from hpcdl.train.migrations.released import of_resumed_run
+from hpcdl.train.strategies.base import MakeModel
+from hpcdl.train.sums.rules import independence, torch_dtype
+
+
+class ScatteredGradients(Gradients):
+    """`.grad` is this rank's term of the mean, and the optimiser has the mean of its shard. Nothing is gathered."""
+
+    def __init__(self, model: nn.Module, optimizer: ShardedOptimizer) -> None:
+        super().__init__(model)
+        self._optimizer = optimizer
+
+    def named(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield this rank's terms."""
+        with self._optimizer.local_gradients():
+            yield from super().named()
+
+    def scale(self, factor: float) -> None:
+        """Multiply this rank's terms, and the means that are on their way (a collective call)."""
+        with self._optimizer.scaling_gradients(factor):
+            for _, each in super().named():
+                each.mul_(factor)
+
+    def reduced(self) -> AbstractContextManager[Reduced]:
+        """Reduce-scatter, unless that is done."""
+        return self._optimizer.reduced_gradients()
+
+
+class ShardedOptimizerLayout(ShardedLayout):
+    """The optimiser reduces, updates and shares: on one node in a single pass, between nodes beside the computation."""
+
+    def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
+        """Give all ranks rank 0's buffers, unless the sums do; the optimiser does so with the parameters."""
+        model = super().setup(make_model, device)
+        if self.scatters:
+            broadcast_parameters([*model.named_buffers()], self.comm)
+        self._is_small = sum(each.nbytes for each in model.parameters() if not nn.parameter.is_lazy(each)) < LEAST_BYTES
+        return model
+
+    def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Shard it."""
+        options: dict[str, Any] = {"reduced": True, "overlap": self.wants_overlap and has_a_wire(self.comm)}
+        self._kept: dict[str, Any] = {}
+        if self.scatters:
+            self._kept = self._buckets()
+            options = {"algorithm": self._algorithm, "wire_dtype": torch_dtype(self._wire_dtype)}
+            options["broadcast_buffers"] = False
+            if self._kept["overlap"] and self.wants_overlap:
+                options |= {"overlap": True, "bucket_cap_mb": self._kept["bucket_cap_mb"]}
+        elif self.strategy.is_reproducible:  # the unsharded run has no master weights
+            options["master_weights"] = False
+        options["independent"] = independence(self.config)
+        try:
+            self._optimizer = sharded = ShardedOptimizer(optimizer, self.strategy.model, comm=self.comm, **options)
+        except TypeError as error:  # on all ranks
+            raise ValueError(f"--shard optimizer: {error}") from error
+        self.summary = "optimiser whole on every rank" if sharded.is_replicated else "sharded optimiser"
+        self.summary += ", one copy of the parameters per node" * sharded.shares_parameters
+        self.summary += ", overlap on" * (self.scatters and sharded.overlaps)
+        return sharded
+
+    def _buckets(self) -> dict[str, Any]:
+        """Return whether there may be buckets, and their cap. The bits depend on both, so a resumed run keeps them."""
+        saved = of_resumed_run(self.config, self.comm, lambda state: state.get("common") or {})
+        overlap, cap = self.overlap not in ("off", False), self.mode.bucket_cap_mb
+        if saved is None or cap is not None:
+            return {"overlap": overlap, "bucket_cap_mb": cap}
+        if self.overlap == "auto" and not saved.get("overlap", "bucket_cap_mb" in saved):  # releases saved neither
+            overlap = False
+            if has_a_wire(self.comm):
+                logger.info("the run began without overlap, and continues so: --overlap on changes only its rounding")
+        return {"overlap": overlap, "bucket_cap_mb": saved["bucket_cap_mb"] if "overlap" in saved else None}
+
+    def gradients(self, optimizer: torch.optim.Optimizer) -> Gradients:
+        """Return the shards' gradients, or the whole ones if other sums make them."""
+        model = self.strategy.model
+        return ScatteredGradients(model, self._optimizer) if self.scatters else Gradients(model)
+
+    def set_algorithm(self, algorithm: str, wire_dtype: str | None) -> None:
+        """Pass both to the optimiser."""
+        self._optimizer.set_algorithm(algorithm)
+        self._optimizer.set_wire_dtype(torch_dtype(wire_dtype))
+
+    def accumulating(self) -> AbstractContextManager[object]:
+        """Start no reduction."""
+        return self._optimizer.no_sync()
+
+    @property
+    def waited_s(self) -> float:
+        """The optimiser's waits for overlapped exchanges."""
+        return self._optimizer.waited_s
+
+    def end_step(self) -> None:
+        """Unless overlap was asked for, a small model's step includes its all-gather: there is nothing to hide."""
+        if self.scatters and self._is_small and self.overlap == "auto":
+            self.settle()
+
+    def settle(self) -> None:
+        """Complete the last all-gather."""
+        self._optimizer.wait_for_parameters()
+
+    def state(self) -> dict[str, Any]:
+        """Return the optimiser's buckets."""
+        return self._kept

@@ -1,0 +1,41 @@
+"""The training step. Every mode takes this one, with a layout and sums of its choice."""
+
+from __future__ import annotations
+
+from time import perf_counter
+from typing import Protocol, TypeVar
+
+from hpcdl.train.layouts.base import Layout
+from hpcdl.train.progress import StepResult
+from hpcdl.train.sums.base import Batch, Sums
+
+B = TypeVar("B", bound=Batch)
+
+
+class Update(Protocol):
+    """What turns gradients into new parameters: a `hpcdl.torch.learner.Learner`, or a server's worker."""
+
+    def zero_grad(self) -> None:
+        """Drop the gradients of the last step."""
+
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply the gradients."""
+
+    def update(self, loss: float) -> bool:
+        """Unscale, clip and step. Return False if loss scaling has skipped the step."""
+
+
+def step(layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
+    """Compute the gradient of a batch's mean loss, and update the parameters by it."""
+    began, waited_s = perf_counter(), layout.waited_s + sums.waited_s
+    update.zero_grad()
+    layout.begin_step()
+    totals = sums.accumulate(batch)
+    if totals.correction != 1:
+        update.scale_gradients(totals.correction)
+    taken = update.update(totals.mean_loss)
+    layout.end_step()
+    figures = {"loss": totals.loss if taken else 0.0, "counted": totals.targets * taken, "seen": totals.samples}
+    figures |= {"seconds": perf_counter() - began, "waited_s": layout.waited_s + sums.waited_s - waited_s}
+    figures |= layout.loss_terms(taken) | sums.end_step(taken)
+    return StepResult(batch.samples, figures, skipped=not taken, ends_epoch=batch.ends_epoch)

@@ -1,0 +1,162 @@
+"""Gradients are all-reduced in buckets during the last backward pass, by `hpcdl.torch.DistributedDataParallel`."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+import hpcdl
+from hpcdl.torch.ddp.buckets import FIXED_MB
+from hpcdl.torch.ddp.hooks import AllReduce, has_a_wire
+from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.train.config import SyncConfig
+from hpcdl.train.data import GlobalBatch
+from hpcdl.train.migrations.wrapped_model import offer_wrapper
+from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.sums.algorithm import RELEASED, algorithm_of, algorithm_state, name_of, resumed_algorithm
+from hpcdl.train.sums.base import Sums, Totals
+from hpcdl.train.sums.rules import gradient_dtype, report_idle_ranks, torch_dtype
+
+
+class AllReduceSums(Sums[GlobalBatch]):
+    """Each loss is weighted by its part of the global batch, so the gradients are summed, not averaged."""
+
+    compressed: Any = None
+    method: Any = None
+
+    def __init__(self, strategy: Strategy, mode: SyncConfig) -> None:
+        super().__init__(strategy)
+        self.mode, self.algorithm, self.wire_dtype = mode, algorithm_of(mode.algorithm), gradient_dtype(self.config)
+        self._targets = self._correction = 0.0
+
+    def attach(self, module: nn.Module) -> nn.Module:
+        """Wrap the model."""
+        mode = self.mode
+        self._wrapper = DistributedDataParallel(
+            module,
+            self.comm,
+            average=False,
+            algorithm=self.algorithm,
+            bucket_cap_mb=mode.bucket_cap_mb,
+            overlap={"on": True, "off": False}.get(str(mode.overlap), mode.overlap),
+            wire_dtype=torch_dtype(self.wire_dtype),
+            scaler=self.strategy.scaler,
+        )
+        self.reducer: Any = self._wrapper.reducer
+        offer_wrapper(self.strategy, self._wrapper)
+        return self._wrapper
+
+    def start(self) -> None:
+        """Turn on pacing, and say if ranks will be idle."""
+        strategy, comm = self.strategy, self.comm
+        report_idle_ranks(strategy.batch_size, strategy.micro_batch, comm.size)
+        if (pace := self.config.make_pace()).step_s:
+            count = -(-strategy.batch_size // (strategy.micro_batch or 1))
+            mine = len(range(comm.rank, count, comm.size)) if strategy.micro_batch else 1
+            pace.hold(strategy.model, comm.rank, passes=max(1, mine))
+
+    def _encoding(self) -> str:
+        """Say in which form gradients are sent, unless as they are."""
+        return f"in {self.wire_dtype} between nodes" if self.wire_dtype else ""
+
+    @property
+    def reduction(self) -> str:
+        """The algorithm and the form of the gradients, in words."""
+        name, how = name_of(self.algorithm), self._encoding()
+        return f"{name} {how}" if how and name != "auto" else how or name
+
+    @property
+    def summary(self) -> str:  # type: ignore[override]
+        """The all-reduce and its buckets, in words."""
+        reducer = self.reducer
+        buckets = f"buckets of {reducer.bucket_cap_mb or FIXED_MB:g} MiB"
+        if reducer.bucket_cap_mb is None and has_a_wire(self.comm):
+            buckets = f"{len(reducer.buckets)} bucket{'s' * (len(reducer.buckets) != 1)}"
+        return f"all-reduce {self.reduction}, {buckets}, overlap {'on' if reducer.overlap else 'off'}"
+
+    # ---- the step ------------------------------------------------------------------------------------------------
+
+    @property
+    def waited_s(self) -> float:
+        """Includes the waits for buckets."""
+        return self._waited_s + float(self.reducer.waited_s)
+
+    def accumulate(self, batch: GlobalBatch) -> Totals:
+        """Accumulate this rank's micro-batches, and reduce during the last one's backward pass."""
+        strategy, reducer = self.strategy, self.reducer
+        *earlier, last = batch.micro_batches or [strategy.batches.filler()]
+        seen = sum(each.samples for each in batch.micro_batches)
+        # The task's functions get the model itself, so what the wrapper does before a forward pass is done here.
+        reducer.settle()
+        if reducer.changes.may_have_new():
+            reducer.refresh()
+        losses, counted = [], 0.0
+        if earlier:
+            with self._wrapper.no_sync():
+                for micro in earlier:
+                    value, count = strategy.backward(micro, batch.samples, self._begin_backward)
+                    losses.append(value)
+                    counted += count
+        value, count = strategy.backward(last, batch.samples, partial(self._weigh, batch.samples, seen, counted))
+        loss = total_of([each * self._correction for each in losses] + [value])
+        return Totals(1.0, loss, loss * self._targets, counted + count, seen)
+
+    def _begin_backward(self, value: Tensor, count: float) -> Tensor:
+        """Start the reducer from the outermost backward pass: reentrant checkpoints run passes of their own."""
+        if not value.requires_grad:
+            raise TypeError("the loss does not depend on a trainable parameter: is it detached, or under no_grad()?")
+        value.register_hook(self.reducer.begin)  # type: ignore[no-untyped-call]
+        return value
+
+    def _weigh(self, samples: int, seen: int, counted: float, value: Tensor, count: float) -> Tensor:
+        """Before the last backward pass, when all valid targets are counted: make the gradient their mean.
+
+        The reduction then gets the true gradient, which compression and loss scaling need.
+        """
+        strategy, self._targets, self._correction = self.strategy, samples, 1.0
+        if not strategy.loss.counts_samples or strategy.task.train.is_stream:  # of indexed data rank 0 always has some
+            words = np.zeros(1 + self.comm.size)
+            words[0], words[1 + self.comm.rank] = counted + count, seen > 0
+            with self.waiting():
+                hpcdl.allreduce(words, self.comm)
+            self._targets = float(words[0])
+            self._correction = strategy.loss.correction(samples, self._targets)
+            if buffers := self.reducer.buffers:  # an idle rank's running statistics have not seen this batch
+                buffers.root = int(words[1:].argmax())
+        if self._correction != 1:
+            strategy.learner.scale_gradients(self._correction)
+            value = value * self._correction
+        return self._begin_backward(value, count)
+
+    # ---- checkpoints ---------------------------------------------------------------------------------------------
+
+    def settings(self) -> dict[str, Any]:
+        """A run with compression cannot resume without its residuals."""
+        return {"compression": None, "bucket_cap_mb": None}
+
+    def state(self) -> State:
+        """Return the algorithm and the size of the buckets."""
+        return State(algorithm_state(self.algorithm) | {"bucket_cap_mb": self.reducer.bucket_cap_mb}, {})
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Keep the run's algorithm and buckets, on which the bits depend, unless others were asked for."""
+        reducer = self.reducer
+        if reducer.bucket_cap_mb is None and (cap := replicated.get("bucket_cap_mb", FIXED_MB)) is not None:
+            reducer.resize(cap)
+        # The releases ran no schedule with compression or with 16 bits.
+        is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
+        saved = replicated.get("algorithm", RELEASED if is_plain else "auto")
+        kept = resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._use, "all-reduce")
+        self.algorithm = kept or self.algorithm
+
+    def _use(self, algorithm: str) -> None:
+        """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
+        reducer, dtype = self.reducer, gradient_dtype(self.config, algorithm)
+        if reducer.hook is reducer.allreduce:
+            made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
+            made.bind(reducer.buckets)
+            self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made

@@ -1,0 +1,61 @@
+"""The optimiser and its learning rate, as a compression method's declared needs ask for them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from hpcdl.logs import logger
+from hpcdl.train.migrations.released import of_resumed_run
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+    from torch.optim import Optimizer
+
+    from hpcdl.compress import Method
+    from hpcdl.train.config import TrainConfig
+    from hpcdl.train.config.recipe import Recipe
+RELEASED_RATE = 0.001
+
+
+def recipe_for(method: Method | None, recipe: Recipe) -> Recipe:
+    """Return the recipe to use: a method that keeps momentum steps by SGD, unless another optimiser is named."""
+    return replace(recipe, optimizer=recipe.optimizer or "sgd") if method and method.keeps_momentum else recipe
+
+
+def steps_without_momentum(method: Method | None, recipe: Recipe) -> bool:
+    """Whether the method has a constant momentum of its own, and SGD none. Otherwise it follows the optimiser."""
+    return bool(method and method.keeps_momentum) and recipe.optimizer == "sgd" and recipe.low_momentum is None
+
+
+def adjusted(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
+    """Adjust a new optimiser's groups, and return it."""
+    for group in optimizer.param_groups if method else ():
+        if steps_without_momentum(method, recipe):  # and so the decay would be that much weaker
+            group |= {"momentum": 0.0, "weight_decay": group["weight_decay"] / (1 - method.momentum)}
+    return optimizer
+
+
+def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> float | None:
+    """Return the method's factor of the default learning rate, if it has one (a collective call).
+
+    Earlier releases applied signSGD's with feedback too, and their runs continue so.
+    """
+    if method.rate_factor != 1:
+        return method.rate_factor
+    return of_resumed_run(config, comm, lambda saved: saved.get("common", {}).get("sign_rate", RELEASED_RATE)) or 1.0
+
+
+def with_rate_factor(method: Method, factor: float | None, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
+    """Multiply the learning rates by the factor, unless --lr has set them or Adam normalises its steps anyway."""
+    groups = [each for each in optimizer.param_groups if "betas" not in each and each.get("lr") is not None]
+    if factor not in (None, 1) and recipe.lr is None and groups:
+        for group in groups:
+            group["lr"] = group["lr"] * factor  # not in place: groups may share a tensor
+        logger.info(
+            "%s multiplies the optimiser's learning rate by %g, to %g: --lr sets it as it is",
+            method.name,
+            factor,
+            groups[0]["lr"],
+        )
+    return optimizer

@@ -1,0 +1,84 @@
+"""Gradients are summed as integers, which gives the same bits on any number of ranks."""
+
+from __future__ import annotations
+
+from time import perf_counter
+from typing import Any
+
+from torch import Tensor, nn
+
+from hpcdl.torch.exact import ExactGradients
+from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.train.config import MICRO_BATCHES, SameResultConfig
+from hpcdl.train.data import GlobalBatch, MicroBatch
+from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.sums.algorithm import algorithm_state, allreduce_to_build, name_of
+from hpcdl.train.sums.base import Sums, Totals
+
+
+def exact_micro_batch(strategy: Strategy) -> int:
+    """Return the size of the micro-batches of a reproducible run, which must not depend on the ranks."""
+    return strategy.config.micro_batch or -(-strategy.batch_size // MICRO_BATCHES)
+
+
+class ExactSums(Sums[GlobalBatch]):
+    """`hpcdl.torch.ExactGradients` deals the micro-batches out, more to faster ranks, and sums their gradients."""
+
+    exact: ExactGradients
+
+    def __init__(self, strategy: Strategy, mode: SameResultConfig) -> None:
+        super().__init__(strategy)
+        self.mode, self._pace, strategy.micro_batch = mode, self.config.make_pace(), exact_micro_batch(strategy)
+        self.summary = f"exact sums of micro-batches of {strategy.micro_batch}"
+
+    def attach(self, module: nn.Module) -> nn.Module:
+        """Give all ranks rank 0's model."""
+        broadcast_parameters(module, self.comm)
+        return module
+
+    def start(self) -> None:
+        """Make the sums."""
+        among = self.strategy.among
+        options: dict[str, Any] = {"seed": self.config.seed, "audit": self.mode.audit, "among": among}
+        self.algorithm = "auto" if among else allreduce_to_build(self.config, self.comm)
+        if self.algorithm != "auto":
+            options["algorithm"] = self.algorithm
+            self.summary += f" by {name_of(self.algorithm)}"
+        self.exact = self._make(**options)
+
+    def _make(self, **options: Any) -> ExactGradients:
+        return ExactGradients(self.strategy.module, self.comm, **options)
+
+    def _backward(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
+        return self.strategy.backward(micro, samples)
+
+    def accumulate(self, batch: GlobalBatch) -> Totals:
+        """Compute the micro-batches that this rank is dealt, again if the sums ask for that."""
+        began, computed_s, exact, strategy = perf_counter(), 0.0, self.exact, self.strategy
+        found = dict[int, tuple[Any, float]]()
+        for number in exact.parts(range(len(batch.sizes))):
+            ready = perf_counter()
+            found[number] = self._backward(batch.micro_batch(number), batch.samples)
+            exact.weigh(found[number][1])
+            if self._pace.step_s:  # which is for an even part of a batch
+                part = batch.sizes[number] * strategy.ranks / batch.samples
+                self._pace.wait((strategy.among or self.comm).rank, strategy.learner.steps, ready, part)
+            computed_s += perf_counter() - ready
+        self._waited_s += perf_counter() - began - computed_s
+        correction = strategy.loss.correction(batch.samples, exact.weight)
+        loss = total_of([found[number][0] for number in exact.counted]) * correction
+        targets = sum(found[number][1] for number in exact.counted)
+        return Totals(correction, loss, loss * exact.weight, targets, sum(batch.sizes[each] for each in exact.counted))
+
+    def settings(self) -> dict[str, Any]:
+        """The result depends on the micro-batches."""
+        return {"micro_batch": self.strategy.micro_batch}
+
+    def state(self) -> State:
+        """Return the fixed-point scales of the next step, and the algorithm."""
+        return State(self.exact.state_dict() | algorithm_state(self.algorithm), {})
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Resume to the same bits."""
+        self.exact.load_state_dict(replicated)

@@ -1,0 +1,43 @@
+"""Exact sums of a sharded model: `fully_shard` gathers the parameters, and each rank keeps its rows of the sums."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from hpcdl.torch.exact.shards import ShardGradients
+from hpcdl.train.config import SameResultConfig
+from hpcdl.train.data import MicroBatch
+from hpcdl.train.layouts.sharded_model.layout import ShardedModelLayout
+from hpcdl.train.strategies.base import Strategy
+from hpcdl.train.sums.exact import ExactSums
+
+
+class ExactShardSums(ExactSums):
+    """The passes are collective, so a rank that has no micro-batch left joins in with a filler."""
+
+    exact: ShardGradients
+
+    def __init__(self, strategy: Strategy, mode: SameResultConfig, layout: ShardedModelLayout) -> None:
+        super().__init__(strategy, mode)
+        self.layout = layout
+
+    def attach(self, module: nn.Module) -> nn.Module:
+        """The layout has given all ranks their rows of rank 0's model."""
+        return module
+
+    def _make(self, **options: Any) -> ShardGradients:
+        strategy = self.strategy
+        exact = ShardGradients(strategy.model, self.comm, lambda: self._pass(strategy.batches.filler(), 1), **options)
+        self.layout.sharded.divert_gradients(exact.take, exact.exchange)
+        return exact
+
+    def _backward(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
+        self.exact.begin_pass()
+        return self._pass(micro, samples)
+
+    def _pass(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
+        found = self.strategy.backward(micro, samples)
+        self.exact.exchange()
+        return found

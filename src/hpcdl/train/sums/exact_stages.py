@@ -1,0 +1,172 @@
+"""--mode pipeline --same-result: the bits of --same-result, on any number of stages and replicas."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+
+from hpcdl.comm.errors import together
+from hpcdl.comm.waits import watched
+from hpcdl.torch.exact.replay import seed_all
+from hpcdl.torch.exact.staged import StageGradients
+from hpcdl.torch.exact.sums import dense
+from hpcdl.torch.pipeline.stages import PassHooks, shared
+from hpcdl.torch.random_states import random_states, restore_random
+from hpcdl.torch.versions import VERSION
+from hpcdl.train.data import GlobalBatch, MicroBatch
+from hpcdl.train.layouts.pipeline import calls
+from hpcdl.train.layouts.pipeline.layout import PipelineLayout
+from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.sums.algorithm import algorithm_state, allreduce_to_build
+from hpcdl.train.sums.exact import exact_micro_batch
+from hpcdl.train.sums.stages import StageSums
+
+
+class ExactStageSums(StageSums):
+    """A micro-batch is computed as by one process, and the gradients of all are summed as integers.
+
+    So it takes along from stage to stage what one process would have: the state of the random number generators, the
+    memory layout of its tensors, and its gradients of tied weights so far.
+    """
+
+    def __init__(self, strategy: Strategy, layout: PipelineLayout) -> None:
+        super().__init__(strategy, layout)
+        strategy.micro_batch = size = exact_micro_batch(strategy)
+        layout.micro_batches = -(-strategy.batch_size // (size * strategy.data_size))
+
+    def _reduction(self) -> str:
+        return f"exact sums of micro-batches of {self.strategy.micro_batch}, "
+
+    def start(self) -> None:
+        """Make the sums."""
+        stage = cast("nn.Sequential", self.strategy.module)
+        names: dict[Tensor, str] = {each: name for name, each in self.strategy.model.named_parameters()}
+        self.tied = {names[each]: each for each in shared([self.strategy.model]) if not each.is_meta}
+        self._has_ties = bool(shared([self.strategy.model]))
+        placed = zip(self.strategy.model, self.layout.pipeline.stage_of, strict=True)  # type: ignore[call-overload]
+        holders = Counter(each for each, _ in {(each, number) for layer, number in placed for each in layer.buffers()})
+        self.layout.pipeline.link.keeps_strides = True
+        self.layout.pipeline.stage = stage  # the same layers, in the module whose calls the sums may repeat
+        replicas = self.layout.replicas_comm
+        self._sum_algorithm = allreduce_to_build(self.config, replicas)
+        with together(self.comm):
+            self.exact = StageGradients(
+                stage,
+                replicas,
+                self.comm,
+                passed_on=[each for each in self.tied.values() if not self.layout.pipeline.owns(each)],
+                shared=[name for name, each in stage.named_buffers() if holders[each] > 1],
+                seed=self.config.seed,
+                algorithm=self._sum_algorithm,
+            )
+        names_of_buffers = {each: name for name, each in self.strategy.model.named_buffers()}
+        self._gridded = [names[each] for each in stage.parameters() if each.requires_grad]
+        """The name in the whole model of each tensor that has a fixed-point scale here."""
+        self._gridded += [names_of_buffers[each] for each in stage.buffers()]
+
+    # ---- training ------------------------------------------------------------------------------------------------
+
+    def _passes(self, batch: GlobalBatch) -> tuple[float, float]:
+        exact, losses = self.exact, list[Tensor]()
+        for parts in exact.attempts(len(batch.sizes), batch.own):
+            losses = self._attempt(batch, parts)
+        self.layout.pipeline.sum_tied()
+        return total_of(losses if exact.counted else []), exact.weight * (self.layout.mesh.replica == 0)
+
+    def _attempt(self, batch: GlobalBatch, parts: list[int]) -> list[Tensor]:
+        """Run these micro-batches through the stages. The last one returns their weighted losses."""
+        exact, scaler, values = self.exact, self.strategy.learner.scaler, list[Tensor]()
+        micro_batches = [batch.micro_batch(part) for part in parts] if self.layout.pipeline.last else []
+
+        def weighted(number: int, micro: MicroBatch, model: Any) -> tuple[Tensor, float]:
+            seed_all(exact.seed_of(parts[number]))
+            return self.strategy.loss.weighted(model, micro, batch.samples)
+
+        def loss(number: int, output: Any) -> Tensor:
+            after_model = partial(restore_random, random_states(self.strategy.module), self.strategy.module)
+            value, count = weighted(
+                number, micro_batches[number], calls.returning(output, self.strategy.model, after_model)
+            )
+            exact.weigh(count)
+            values.append(value.detach())
+            return scaler.scale(value) if scaler else value
+
+        started: list[tuple[Any, Any]] = []
+        for number, micro in enumerate(micro_batches):
+            with self.strategy.learner.autocast():  # on a copy, as the loss may change its batch
+                given = calls.input_of(partial(weighted, number, deepcopy(micro)), self.strategy.model)
+            started.append((given, random_states(self.strategy.module)))
+        started = [each or (None, None) for each in self.layout.to_first_stage(started, len(parts))]
+        hooks = _AsInOneProcess(self, parts, [states for _, states in started])
+        self.layout.pipeline.passes([given for given, _ in started], loss, self._autocast, hooks)
+        return values
+
+    @contextmanager
+    def _autocast(self, number: int) -> Iterator[None]:
+        with self.strategy.learner.autocast():
+            # The uses of one cached cast would add their gradients in 16 bits, but only if they are on one stage.
+            if self._has_ties and self.config.precision != "fp32":
+                torch.set_autocast_cache_enabled(False)  # until autocast ends
+            yield
+
+    # ---- checkpoints ---------------------------------------------------------------------------------------------
+
+    def settings(self) -> dict[str, Any]:
+        """The result depends on the micro-batches."""
+        return {"micro_batch": self.strategy.micro_batch}
+
+    def state(self) -> State:
+        """Return the fixed-point scales of the next step by name: of a tied weight, those of its first stage."""
+        own = self.exact.state_dict()
+        every = watched(self.comm).allgather(dict(zip(self._gridded, own["grids"], strict=True)))
+        grids = {name: grid for each in reversed(every) for name, grid in each.items()}
+        return State(
+            {"version": VERSION, "steps": own["steps"], "grids": grids} | algorithm_state(self._sum_algorithm), {}
+        )
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Resume to the same bits, on any stages."""
+        grids = [replicated["grids"].get(name, 0) for name in self._gridded]
+        self.exact.load_state_dict(replicated | {"grids": grids, "seconds": {}})
+
+
+class _AsInOneProcess(PassHooks):
+    """Hands on a micro-batch's random state, and the gradients of tied weights."""
+
+    def __init__(self, sums: ExactStageSums, parts: list[int], states: list[Any]) -> None:
+        self._exact, self._pipeline, self._tied = sums.exact, sums.layout.pipeline, sums.tied
+        self._stage, self._parts, self._states = sums.strategy.module, parts, states
+
+    @contextmanager
+    def forward(self, number: int, note: dict[str, Any]) -> Iterator[None]:
+        with self._exact.forward(self._parts[number]), self._drawing(number, note):
+            yield
+
+    @contextmanager
+    def backward(self, number: int, note: dict[str, Any], inputs: list[Tensor]) -> Iterator[list[Any]]:
+        later, arrived = note.setdefault("tied", {}), dict[Tensor, Tensor]()
+        for each in inputs:  # autograd would give `.grad` the layout of the input
+            each.register_hook(partial(arrived.__setitem__, each))  # type: ignore[no-untyped-call]
+        with self._exact.backward(self._parts[number]), self._drawing(number, note):
+            yield [(each, later.pop(name)) for name, each in self._tied.items() if name in later]
+        while arrived:
+            each, gradient = arrived.popitem()
+            each.grad = gradient
+        for name, each in self._tied.items():
+            if each.grad is not None:
+                later[name], each.grad = dense(each.grad), None
+
+    @contextmanager
+    def _drawing(self, number: int, note: dict[str, Any]) -> Iterator[None]:
+        """Continue the random numbers of the stage before, or else this stage's own."""
+        restore_random(note.get("random") or self._states[number], self._stage)
+        yield
+        note["random"] = self._states[number] = random_states(self._stage)

@@ -1,0 +1,94 @@
+"""Gradients are reduce-scattered: each rank gets the mean of the shard that it updates."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from time import perf_counter
+from typing import Any
+
+import numpy as np
+
+import hpcdl
+from hpcdl.comm.channel import channel
+from hpcdl.torch.ddp.buffers import Buffers
+from hpcdl.torch.ddp.changes import Wrapped
+from hpcdl.train.config import SyncConfig
+from hpcdl.train.data import GlobalBatch
+from hpcdl.train.layouts.sharded import ShardedLayout
+from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, name_of, resumed_algorithm
+from hpcdl.train.sums.base import Sums, Totals
+from hpcdl.train.sums.compressed import settings_of
+from hpcdl.train.sums.rules import gradient_dtype, report_idle_ranks
+
+
+class ScatterSums(Sums[GlobalBatch]):
+    """The layout moves the shards. Checkpoints are interchangeable with those of `AllReduceSums`."""
+
+    def __init__(self, strategy: Strategy, mode: SyncConfig, layout: ShardedLayout) -> None:
+        super().__init__(strategy)
+        self.mode, self.layout = mode, layout
+        self.algorithm, self.wire_dtype = algorithm_of(mode.algorithm), gradient_dtype(self.config)
+        self.method = self.config.make_compression()
+        layout.scatter_by(self.algorithm, self.wire_dtype, self.method)
+
+    def start(self) -> None:
+        """Turn on pacing, and say if ranks will be idle."""
+        strategy = self.strategy
+        self._buffers = Buffers(Wrapped({"module": strategy.model}, ()), channel(self.comm).wire)
+        self._pace = self.config.make_pace()
+        report_idle_ranks(strategy.batch_size, strategy.micro_batch, self.comm.size)
+
+    @property
+    def summary(self) -> str:  # type: ignore[override]
+        """The reduce-scatter in words."""
+        narrow = f"gradients in {self.wire_dtype} between nodes, " if self.wire_dtype else ""
+        return f"{narrow}reduce-scatter {name_of(self.algorithm)}"
+
+    def accumulate(self, batch: GlobalBatch) -> Totals:
+        """Run this rank's micro-batches, and count the valid targets of all."""
+        began, strategy, size = perf_counter(), self.strategy, self.comm.size
+        # Losses are weighted to be summed, and the ranks' gradients are averaged. Multiplying the loss makes up for
+        # that at no cost, but float16 would overflow sooner than in the unsharded run.
+        factor = 1 if strategy.scaler else size
+        found, passes = [], self.layout.passes(batch)
+        for number, micro in enumerate(passes, 1):
+            with self.layout.accumulating() if number < len(passes) else nullcontext():
+                found.append(strategy.backward(micro, batch.samples, lambda value, _: value * factor))
+        counted, seen = sum(count for _, count in found), sum(each.samples for each in batch.micro_batches)
+        if self._pace.step_s:
+            self._pace.wait(self.comm.rank, strategy.learner.steps, began)
+        with self.waiting():
+            targets = self._count(counted, seen)
+        correction = strategy.loss.correction(batch.samples, targets)
+        loss = total_of([value for value, _ in found]) * correction / factor
+        return Totals(correction * (size // factor), loss, loss * targets, counted, seen)
+
+    def _count(self, counted: float, seen: int) -> float:
+        """Return the valid targets of all ranks, and give all the buffers of the first that has seen samples."""
+        words = np.zeros((3, self.comm.size))
+        words[:, self.comm.rank] = counted, seen > 0, self._buffers.checksum()
+        counts, have_seen, checksums = hpcdl.allreduce(words, self.comm)
+        self._buffers.root = int(have_seen.argmax())
+        self._buffers.broadcast(alike=bool((checksums == checksums[0]).all()))
+        return float(counts.sum())
+
+    def settings(self) -> dict[str, Any]:
+        """Return the compression. It has no state here, so any number of ranks can resume."""
+        return {"compression": self.method and settings_of(self.method, "flat")}
+
+    def state(self) -> State:
+        """Return the algorithm."""
+        return State(algorithm_state(self.algorithm) | {"bucket_cap_mb": None}, {})
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Keep the run's algorithm, on whose order of additions the bits depend, unless another was asked for."""
+        saved = replicated.get("algorithm", "auto")
+        resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._use, "algorithm")
+
+    def _use(self, algorithm: str) -> None:
+        """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
+        dtype = gradient_dtype(self.config, algorithm)
+        self.layout.set_algorithm(algorithm, dtype)
+        self.algorithm, self.wire_dtype = algorithm, dtype

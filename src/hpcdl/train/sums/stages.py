@@ -1,0 +1,129 @@
+"""Each stage of a pipeline sums its gradients over the replicas, as floats or compressed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from functools import partial
+from time import perf_counter
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+import hpcdl
+from hpcdl.comm.errors import together
+from hpcdl.train.data import GlobalBatch, MicroBatch
+from hpcdl.train.layouts.pipeline import calls
+from hpcdl.train.layouts.pipeline.layout import PipelineLayout, seeded
+from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.strategies.base import State, Strategy
+from hpcdl.train.sums import compressed_updates as updates
+from hpcdl.train.sums.algorithm import RELEASED, algorithm_state, name_of, resumed_algorithm
+from hpcdl.train.sums.base import Sums, Totals
+from hpcdl.train.sums.rules import gradient_rounding
+
+
+class StageSums(Sums[GlobalBatch]):
+    """The layout's `Pipeline` runs all passes of a step at once, and reduces during the last of them."""
+
+    def __init__(self, strategy: Strategy, layout: PipelineLayout) -> None:
+        super().__init__(strategy)
+        self.layout, self.compression = layout, updates.update_compression(self.config)
+        strategy.recipe = updates.recipe_with(self.compression, strategy.recipe, clips_sum=bool(self.config.clip_norm))
+        strategy.needs_same_ranks = self.compression is not None  # residuals are each rank's own
+        may_round = strategy.data_size > 1 and not strategy.is_reproducible
+        layout.compress = self.compression or (gradient_rounding(self.config, self.comm) if may_round else None)
+
+    def adjust(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+        """Leave the momentum to a method that keeps it."""
+        return updates.adjusted(self.compression, self.strategy.recipe, optimizer)
+
+    def _reduction(self) -> str:
+        buckets = (
+            f"buckets of {self.layout.mode.bucket_cap_mb:g} MiB, overlap {'on' if self.layout.overlaps else 'off'}, "
+        )
+        return buckets if self.strategy.data_size > 1 else ""
+
+    @property
+    def summary(self) -> str:  # type: ignore[override]
+        """The schedule and the reduction in words."""
+        layout = self.layout
+        schedule = f"{layout.mode.pipeline_schedule} with {layout.micro_batches} micro-batches"
+        return updates.described(f"{self._reduction()}{schedule}, {name_of(layout.algorithm)}", layout.compress)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Pass it on to the compression."""
+        if self.compression:
+            self.compression.begin_epoch(epoch)
+
+    def accumulate(self, batch: GlobalBatch) -> Totals:
+        """Run this replica's micro-batches through the stages. Rank 0 reports the totals of all."""
+        layout, pipeline, scaler = self.layout, self.layout.pipeline, self.strategy.scaler
+        began, computed_s = perf_counter(), pipeline.computed_s
+        self._before = self.compression and self.compression.state_dict()
+        if layout.compress:
+            pipeline.loss_scale = scaler.get_scale() if scaler else 1.0
+        total, targets = hpcdl.allreduce(np.array(self._passes(batch), np.float64), self.comm).tolist()
+        if layout.sharded_optimizer:
+            layout.sharded_optimizer.share_split_gradients()
+        busy_s = pipeline.computed_s - computed_s + (self.compression.seconds if self.compression else 0.0)
+        self._waited_s += max(0.0, perf_counter() - began - busy_s)  # overlap may have hidden the compression
+        correction = self.strategy.loss.correction(batch.samples, targets)
+        reported = (total * correction * targets, targets, batch.samples) if self.comm.rank == 0 else (0.0, 0.0, 0)
+        return Totals(correction, total * correction, *reported)
+
+    def _passes(self, batch: GlobalBatch) -> tuple[float, float]:
+        """Give the stage the gradient of the whole batch. Return this rank's terms of its loss and valid targets."""
+        strategy, pipeline, learner = self.strategy, self.layout.pipeline, self.strategy.learner
+        micro_batches = calls.from_first_part(batch.micro_batches, pipeline) if pipeline.last else []
+        values: list[Any] = []
+        counts: list[float] = []
+
+        def weighted(micro: MicroBatch, model: Any) -> tuple[Tensor, float]:
+            with seeded(micro.seed):
+                return strategy.loss.weighted(model, micro, batch.samples)
+
+        def loss(number: int, output: Any) -> Tensor:
+            value, count = weighted(micro_batches[number], calls.returning(output, strategy.model))
+            values.append(value.detach())
+            counts.append(count)
+            return learner.scaler.scale(value) if learner.scaler else value
+
+        with learner.autocast():  # on copies, as the loss may change its batch
+            inputs = [calls.input_of(partial(weighted, deepcopy(micro)), strategy.model) for micro in micro_batches]
+        pipeline.run(self.layout.to_first_stage(inputs, len(batch.own)), loss, lambda _: learner.autocast())
+        return (total_of(values), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
+
+    def end_step(self, taken: bool) -> dict[str, float]:
+        """Return the bytes that were sent. A skipped step leaves no residual: another stage may have overflowed."""
+        sums = updates.byte_sums(self.compression)
+        if self.compression and self._before and not taken:
+            self.compression.restore(self._before)
+        return sums
+
+    def figures(self, sums: Mapping[str, float]) -> dict[str, float]:
+        """Return the compression ratio and its time."""
+        return updates.byte_figures(sums)
+
+    def settings(self) -> dict[str, Any]:
+        """Return the compression, and with it the stages, by which residuals are kept."""
+        mode = self.layout.mode
+        stages = {"stages": mode.stages, "split": mode.split} if self.compression else {}
+        return updates.compression_settings(self.compression) | stages
+
+    def state(self) -> State:
+        """Return the algorithm, and this rank's residuals."""
+        residuals = {"compression": self.compression.state_dict()} if self.compression else {}
+        return State(algorithm_state(self.layout.algorithm), residuals)
+
+    def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
+        """Keep the run's algorithm unless another was asked for, and resume from the residuals."""
+        layout = self.layout
+        saved, before = replicated.get("algorithm", RELEASED), layout.algorithm
+        if not resumed_algorithm(layout.mode.algorithm, before, saved, layout.use, "all-reduce"):
+            layout.use(before)  # one of the groups may have accepted it
+        with together(self.comm):
+            if per_rank and self.compression:
+                self.compression.load_state_dict(per_rank["compression"])

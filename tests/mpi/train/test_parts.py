@@ -1,0 +1,153 @@
+"""Every layout, with every kind of sums that it takes, trains as a plain one-process loop on the global batch."""
+
+import re
+from dataclasses import replace
+
+import pytest
+from mpi4py import MPI
+from pages import ROOT
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+from safetensors.torch import load_file  # noqa: E402
+
+from hpcdl.train import Callback, ConfigError, fit  # noqa: E402
+from hpcdl.train.config.flat import from_options  # noqa: E402
+
+pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
+LAYOUTS = {
+    "replicated": {},
+    "sharded optimiser": {"shard": "optimizer"},
+    "sharded model": {"shard": "model"},
+    "stages": {"mode": "pipeline", "stages": 2},
+    "replicas of a stage": {"mode": "pipeline", "stages": 1},
+    "sharded replicas": {"mode": "pipeline", "stages": 1, "shard": "optimizer"},
+    "split layers": {"mode": "pipeline", "stages": 1, "split": 2},
+}
+SUMS = {
+    "floats": {},
+    "buckets": {"bucket_cap_mb": 2e-4, "overlap": "on"},
+    "compressed": {"compress": "topk", "compress_density": 1.0},
+    "exact": {"same_result": True},
+}
+REFUSED = [("sharded model", "buckets"), ("sharded model", "compressed"), ("split layers", "exact")]
+TOLERANCE = {"exact": 2e-6}
+"""Exact sums round each gradient; float64 sums differ from the loop's only by their order."""
+every_layout = pytest.mark.parametrize("layout", LAYOUTS)
+
+
+def case_for(seed, layout, **fixed):
+    """Stages need a Sequential and cannot split tied layers."""
+    if "mode" in LAYOUTS[layout]:
+        fixed |= {"batches": ("pair", "counted", "class weights")[seed % 3]}
+    return generate(seed, **fixed | ({"tied": False} if "split" in LAYOUTS[layout] else {}))
+
+
+def trained(case, comm, folder, options, callbacks=(), task=None):
+    """Return the result, with the model of --output."""
+    given = {name: value for name, value in case.options().items() if value is not None}
+    config = from_options({"epochs": 2, "device": "cpu", "output": folder / "output", **given, **options})
+    result = fit(task or case.task(), config, comm, callbacks=callbacks)
+    assert result.status == 0, result.problem
+    result.model = case.model()
+    result.model.load_state_dict(load_file(folder / "output" / "model.safetensors"))
+    return result
+
+
+def check_layout(comm, folder, layout, seed):
+    for number, sums in enumerate(SUMS):
+        case, options = case_for(seed + number, layout), LAYOUTS[layout] | SUMS[sums]
+        if (layout, sums) in REFUSED:
+            with pytest.raises(ConfigError, match="cannot be combined"):
+                from_options(options)
+            continue
+        if "compress" in options and options.get("stages", 1) * options.get("split", 1) == comm.size:
+            with pytest.raises(ValueError, match="are one replica"):
+                trained(case, comm, folder, options)
+            continue
+        expected, tolerance = plain_loop(case), TOLERANCE.get(sums, 1e-9)
+        saved = {"checkpoint": folder / f"{sums} {seed}", "resume": True}
+        # One rank begins, unsharded, wherever checkpoints are interchangeable.
+        if sums == "floats" and "mode" not in options:
+            if comm.rank == 0:
+                trained(case, MPI.COMM_SELF, folder, saved | {"max_steps": 2})
+            comm.Barrier()
+        else:
+            trained(case, comm, folder, options | saved | {"max_steps": 2})
+        result = trained(case, comm, folder, options | saved)
+        assert_same_model(result.model, expected.model, tolerance, (layout, sums, case))
+        assert [each.loss for each in result.history] == pytest.approx(expected.losses, rel=tolerance)
+        assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=tolerance)
+
+
+@every_layout
+def test_it_is_the_plain_loop_also_after_a_resume(comm, folder, layout):
+    check_layout(comm, folder, layout, 4 * [*LAYOUTS].index(layout))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.ranks(2, 4)
+@pytest.mark.parametrize("seed", range(11, 31, 4))
+@every_layout
+def test_it_is_the_plain_loop_for_all_kinds_of_tasks(comm, folder, layout, seed):
+    check_layout(comm, folder, layout, seed)
+
+
+class Logs(Callback):
+    def __init__(self):
+        self.records = []
+
+    def on_log(self, run, figures):
+        self.records.append(figures)
+
+
+def test_the_other_entries_of_a_loss_dict_are_logged_as_means_over_the_global_batch(comm, folder):
+    case = generate(0, batches="pair", container="tensors", padded=False, micro_batch=2)
+
+    def loss(model, batch):
+        mean = case.mean_loss(model, batch)[0]
+        return {"loss": mean, "twice": 2 * mean, "logits": torch.zeros(3)}
+
+    for options in ({}, LAYOUTS["stages"], SUMS["exact"]):
+        logs = Logs()
+        result = trained(case, comm, folder, options | {"log_every": 1}, [logs], replace(case.task(), loss=loss))
+        for figures in (*logs.records, *result.history):
+            assert figures.loss_twice == pytest.approx(2 * figures.loss) and "loss_logits" not in figures
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"shard": "optimizer"}, SUMS["compressed"], SUMS["exact"], {"shard": "optimizer", **SUMS["compressed"]}],
+    ids=str,
+)
+def test_the_moving_average_of_the_manual_takes_the_options_of_synchronous_training(comm, folder, options):
+    block = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/train-from-python.md").read_text(), re.DOTALL)
+    if comm.rank == 0:
+        (folder / "ema.py").write_text("import torch\n" + next(each for each in block if "class Averaged" in each))
+    comm.Barrier()
+    case, summaries = generate(3, batches="pair", tied=False), []
+    average = case.model()
+
+    def follow(model):
+        for ours, each in zip(average.parameters(), model.parameters(), strict=True):
+            ours.data.lerp_(each.data, 0.1)
+
+    class Summary(Callback):
+        def on_start(self, run):
+            summaries.append(run.strategy.summary)
+
+    plain_loop(case, after_step=follow)
+    options = options | {"mode": f"{folder / 'ema.py'}:Averaged", "checkpoint": folder / "saved", "resume": True}
+    trained(case, comm, folder, options | {"max_steps": 2})
+    assert_same_model(trained(case, comm, folder, options, [Summary()]).model, average, 2e-6)
+    words = {"shard": "sharded optimiser", "compress": "compressed by topk", "same_result": "exact sums"}
+    assert all((word in summaries[0]) == (name in options) for name, word in words.items())
+
+
+def test_a_strategy_with_a_step_of_its_own_refuses_them(comm, folder):
+    if comm.rank == 0:
+        (folder / "own.py").write_text("from hpcdl.train import Strategy\nclass Own(Strategy): pass")
+    comm.Barrier()
+    with pytest.raises(ConfigError, match=r"derive it from .*SyncStrategy"):
+        trained(generate(0), comm, folder, {"mode": f"{folder / 'own.py'}:Own", "shard": "optimizer"})
