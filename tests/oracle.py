@@ -219,18 +219,21 @@ def epoch_of(case, train, epoch):
     return td.DataLoader(train, case.batch_size, sampler=order, drop_last=case.drop_last)
 
 
-def plain_loop(case, epochs=2, after_step=lambda model: None):
+def plain_loop(case, epochs=2, after_step=lambda model: None, clip_value=None):
     """Train in one process on whole batches."""
     model, train, losses, steps = case.model(), case.train(), [], 0
-    optimizer = case.optimizer(model.parameters())
+    optimizer, norms = case.optimizer(model.parameters()), []
     for epoch in range(epochs):
         total = counted = 0.0
         for batch in epoch_of(case, train, epoch):
             optimizer.zero_grad()
             loss, count = case.mean_loss(model, batch)
             loss.backward()
+            norms.append(nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None]))
             if case.clip_norm:
                 nn.utils.clip_grad_norm_(model.parameters(), case.clip_norm)
+            if clip_value:
+                nn.utils.clip_grad_value_(model.parameters(), clip_value)
             optimizer.step()
             after_step(model)
             steps += 1
@@ -239,7 +242,7 @@ def plain_loop(case, epochs=2, after_step=lambda model: None):
         losses.append(total / counted)
     with torch.no_grad():
         metrics = {"test_loss": case.mean_loss(model, case.test())[0].item()}
-    return SimpleNamespace(model=model, losses=losses, metrics=metrics, steps=steps)
+    return SimpleNamespace(model=model, losses=losses, metrics=metrics, steps=steps, norms=[*map(float, norms)])
 
 
 def assert_same_model(model, expected, tolerance=1e-9, case=None):

@@ -31,6 +31,7 @@ EXAMPLES = {
     "warmup-epochs": " 1.5",
     "warmup-steps": " 3",
     "clip-norm": " 1.0",
+    "clip-value": " 1.0",
     "low-momentum": " 0.5",
     "servers": " 2",
     "split": " 2",

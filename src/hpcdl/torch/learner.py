@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import device_of
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
-from hpcdl.torch.gradients import Gradients
+from hpcdl.torch.gradients import Gradients, stored_values
 from hpcdl.torch.optim.scaler import GradScaler, is_finite
 
 PRECISIONS = {"fp32": None, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -64,11 +64,15 @@ class Learner:
         *,
         precision: str = "fp32",
         clip_norm: float | None = None,
+        clip_value: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
         """`loss` gives the model's mean loss over the samples that `backward` is given, which else is the loss."""
         self.model, self.optimizer, self.loss = model, optimizer, loss
         self.precision, self.clip_norm, self.scaler = precision, clip_norm, scaler
+        self.clip_value, self.measures_norm = clip_value, False
+        self.grad_norm: Tensor | float | None = None
+        """The norm of the last update's gradient before clipping, if that had `clip_norm` or `measures_norm`."""
         self.scheduler: Scheduler | None = None
         self.gradient_view = Gradients(model.module if isinstance(model, DistributedDataParallel) else model)
         """Where the gradients are. A layout that divides them among ranks replaces it."""
@@ -105,17 +109,25 @@ class Learner:
         self.gradient_view.scale(factor)
 
     def clip_gradients(self) -> None:
-        """Clip the whole gradient by its norm, with the formula of torch's `clip_grad_norm_`."""
+        """Clip the whole gradient by its norm and then by value, with the formulas of torch."""
         with self.gradient_view.reduced() as (values, norm):
+            if self.clip_norm or self.measures_norm:
+                self.grad_norm = length = norm()
             if self.clip_norm:
-                _shrink(values, self.clip_norm / (norm() + 1e-6))
+                _shrink(values, self.clip_norm / (length + 1e-6))
+            if self.clip_value:
+                _clamp(values, self.clip_value)
 
     def prepare_gradients(self) -> None:
         """Unscale and clip."""
         if self.scaler:
             self.scaler.unscale_(self.optimizer)
-        if self.clip_norm:
+        self.grad_norm = None
+        if self.clip_norm or self.clip_value:
             self.clip_gradients()
+        elif self.measures_norm:
+            with self.gradient_view.reduced() as (_, norm):
+                self.grad_norm = norm()
 
     def update(self, loss: float, *, rate: float = 1.0) -> bool:
         """Step by the gradients of this loss. Return False if loss scaling has skipped the step for an overflow.
@@ -155,6 +167,16 @@ class Learner:
     def gradients(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the gradients that this rank holds, by parameter name."""
         return self.gradient_view.named()
+
+
+def _clamp(values: Sequence[Tensor], limit: float) -> None:
+    """Clamp each element. An infinity becomes NaN, so that it is still seen as an overflow."""
+    for each in values:
+        whole = each.coalesce() if each.is_sparse else each
+        elements = torch.view_as_real(whole) if whole.is_complex() else stored_values(whole)
+        elements.nan_to_num_(math.nan, math.nan, math.nan).clamp_(-limit, limit)
+        if whole is not each:
+            each.copy_(whole)
 
 
 def _shrink(values: Sequence[Tensor], factor: Tensor | float) -> None:

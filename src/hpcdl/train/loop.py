@@ -323,16 +323,21 @@ class Run:
                 if progress.epoch_samples and not self.ends_inside_epoch:
                     yield self._end_epoch(progress.epoch + 1)
                 break
-            elif (result := self._step(results)) is None:
+            elif (result := self._step(results, logs)) is None:
                 break
             else:
                 if logs and progress.crossed(self.config.log_every):
-                    self.notify("on_log", strategy.recent_figures(self.meter.take_new()) | self.hyperparameters())
+                    norm = {} if self.learner.grad_norm is None else {"grad_norm": float(self.learner.grad_norm)}
+                    self.notify(
+                        "on_log", strategy.recent_figures(self.meter.take_new()) | self.hyperparameters() | norm
+                    )
                 self.notify("on_step", result)
         if strategy.runs_callbacks and not self.is_interrupted:
             strategy.settle()
 
-    def _step(self, results: Iterator[StepResult]) -> StepResult | None:
+    def _step(self, results: Iterator[StepResult], logs: bool) -> StepResult | None:
+        is_logged = logs and (self.progress.step + 1) % self.config.log_every == 0
+        self.learner.measures_norm = is_logged and self.strategy.runs_callbacks
         lr = self.learner.lr
         result = next(results, None)
         if result is not None:

@@ -102,6 +102,32 @@ class Logs(Callback):
         self.records.append(figures)
 
 
+@every_layout
+def test_clipping_by_value_and_the_logged_norm_are_those_of_the_plain_loop(comm, folder, layout):
+    for seed, sums in enumerate(("floats", "exact")):
+        if (layout, sums) not in REFUSED:
+            case, logs = case_for(seed, layout, clip_norm=[None, 0.3][seed], batch_size=12, padded=False), Logs()
+            expected, options = plain_loop(case, clip_value=0.02), {"clip_value": 0.02, "log_every": 1}
+            result = trained(case, comm, folder, LAYOUTS[layout] | SUMS[sums] | options, [logs])
+            assert_same_model(result.model, expected.model, TOLERANCE.get(sums, 1e-9), (layout, sums))
+            assert [each.grad_norm for each in logs.records] == pytest.approx(expected.norms, rel=1e-5)
+
+
+@every_layout
+def test_logging_the_norm_changes_no_bit(comm, folder, layout):
+    case, logs = case_for(1, layout, clip_norm=None, batch_size=12, dtype=torch.float32), Logs()
+    logged = trained(case, comm, folder, LAYOUTS[layout] | {"log_every": 2}, [logs])
+    assert_same_model(logged.model, trained(case, comm, folder, LAYOUTS[layout]).model, 0)
+    assert [each.grad_norm for each in logs.records] == pytest.approx(plain_loop(case).norms[1::2], rel=1e-4)
+
+
+def test_scaled_losses_are_clipped_after_unscaling(comm, folder):
+    case = generate(0, batches="pair", clip_norm=0.1, batch_size=12, padded=False, dtype=torch.float32)
+    for layout in ("replicated", "sharded optimiser"):
+        result = trained(case, comm, folder, LAYOUTS[layout] | {"precision": "fp16"})
+        assert_same_model(result.model, plain_loop(case).model, 1e-3, layout)
+
+
 def test_the_other_entries_of_a_loss_dict_are_logged_as_means_over_the_global_batch(comm, folder):
     case = generate(0, batches="pair", container="tensors", padded=False, micro_batch=2)
 

@@ -246,7 +246,7 @@ class BackupWorkersConfig(ServedConfig):
     """Rank 0 holds the parameters, and steps once enough gradients have arrived; those of stragglers are dropped."""
 
     name, strategy = "backup-workers", f"{STRATEGIES}.server_modes:BackupWorkersStrategy"
-    refuses = refusals.SERVED
+    refuses = refusals.SERVED | {"clip-value": "the server clips the mean gradient only by its norm: use --clip-norm"}
     backups: int = option(1, NATURAL, "number of workers that a step does not wait for")
 
     def check_ranks(self, ranks: int) -> None:

@@ -120,6 +120,9 @@ class TrainConfig:
         "fp32", one_of("fp32", "bf16", "fp16"), "dtype of forward and backward; parameters stay float32", group=COMPUTE
     )
     clip_norm: float | None = option(None, POSITIVE, "clip the norm of the averaged gradient", group=COMPUTE)
+    clip_value: float | None = option(
+        None, POSITIVE, "clip each element of the averaged gradient to [-X, X], after --clip-norm", group=COMPUTE
+    )
     threads: int | None = option(
         None,
         POSITIVE_INT.up_to(MOST_THREADS),

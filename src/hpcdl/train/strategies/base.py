@@ -163,6 +163,7 @@ class Strategy:
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Return what clips the gradients and steps the optimiser."""
         options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
+        options["clip_value"] = self.config.clip_value
         return Learner(self.module, optimizer, self.task.mean_loss, scaler=self.scaler, **options)
 
     def make_scheduler(self, optimizer: torch.optim.Optimizer) -> Scheduler | None:
