@@ -25,7 +25,7 @@ PAGES = {
     "hpcdl.testing": "How do I start a program on ranks [from a test](../how-to/test-your-own-mpi-code.md)?",
 }
 MORE = {
-    "hpcdl": ("running.plan.Plan", "running.plan.Work", "choosing.choice.Explanation"),
+    "hpcdl": ("runtime.plan.Plan", "runtime.plan.Work", "tuning.choice.Explanation"),
     "hpcdl.torch": ("backend.options",),
     "hpcdl.data": ("DataError", "Share", "part", "shares"),
     "hpcdl.tasks": ("images.ImageSet", "images.Part", "images.load"),
@@ -123,7 +123,7 @@ before the run starts. They also refuse an option without the mode, compression 
 
 def public(module: str) -> dict[str, Any]:
     """By name; modules have pages of their own."""
-    found = {name: getattr(import_module(module), name) for name in getattr(import_module(module), "__all__", ())}
+    found = {name: getattr(import_module(module), name) for name in vars(import_module(module)).get("__all__", ())}
     found |= {name: resolve_name(f"{module}.{name}") for name in MORE.get(module, ())}
     return {name: each for name, each in found.items() if not inspect.ismodule(each)}
 
@@ -142,7 +142,7 @@ def row(name: str, thing: Any) -> str:
         return f"| `{name}` | {DATA[name]} |"
     first = " ".join((inspect.getdoc(thing) or "").partition("\n\n")[0].split())
     sentence = re.split(r"(?<=\.) (?=[A-Z`])", first)[0].replace("|", "\\|")
-    return f"| `{name}{'' if name.startswith(('running', 'choosing')) else call(thing)}` | {sentence} |"
+    return f"| `{name}{'' if name.startswith(('runtime', 'tuning')) else call(thing)}` | {sentence} |"
 
 
 def page(module: str) -> str:

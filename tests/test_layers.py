@@ -99,9 +99,7 @@ def test_imports_go_down_only(module: str) -> None:
 
 
 def test_no_file_imports_itself_by_way_of_others() -> None:
-    """Callbacks and strategies are handed the training run, so their annotations may name it."""
-    allowed = ("hpcdl.train.loop", "types")
-    TopologicalSorter({name: [each[0] for each in imports(name) if each != allowed] for name in MODULES}).prepare()
+    TopologicalSorter({name: [each[0] for each in imports(name)] for name in MODULES}).prepare()
 
 
 def test_the_package_does_not_import_the_pytest_plugin_which_imports_it() -> None:

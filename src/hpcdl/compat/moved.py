@@ -100,5 +100,6 @@ NAMES = {
     "torch.optim.scaler": {"compat.torch_optim": "Row"},
     "train.classes.trainer": {"compat.train_classes": "apart diverged evaluate spread"},
     "train.task": {"train.task.definition": ALL},
+    "train.config.recipe": {"train.config.recipe_options": ALL},
 }
 """Names that a module used to have, by the module that has them now. Its `__getattr__` must call `old_name`."""

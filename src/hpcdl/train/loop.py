@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
@@ -19,13 +19,14 @@ from hpcdl.logs import logger
 from hpcdl.train.callbacks import Callback, Output, built_in
 from hpcdl.train.checkpoint import state
 from hpcdl.train.checkpoint.description import describe_run
-from hpcdl.train.config.recipe import momentum_of
+from hpcdl.train.config.recipe_options import momentum_of
 from hpcdl.train.data.shards import unite_shards
 from hpcdl.train.evaluation.trial import check_evaluation
 from hpcdl.train.migrations.released import continued, resumes_released
 from hpcdl.train.optim.optimizers import hyperparameters
 from hpcdl.train.optim.schedulers import after_evaluation
 from hpcdl.train.progress import Figures, Meter, Progress, StepResult
+from hpcdl.train.progress import Result as Result
 from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.ranks.placement import (
     AUTO,
@@ -48,30 +49,6 @@ if TYPE_CHECKING:
 
 INTERRUPTED = 75
 """The exit status EX_TEMPFAIL: try again."""
-
-
-@dataclass
-class Result:
-    """The outcome of a run.
-
-    - `model`: the task's model, trained.
-    - `history`: the figures of each epoch. The last may be of a part of one.
-    - `status`: 0 if all is well; 1 if the run failed, and `problem` says why; 75 if it was interrupted and can resume.
-    - `stopped_by`: why it ended before its last step, if it did.
-    - `lines`: a summary for people.
-    """
-
-    model: nn.Module
-    history: list[Figures]
-    status: int = 0
-    problem: str | None = None
-    stopped_by: str | None = None
-    lines: list[str] = field(default_factory=list)
-
-    def fail(self, problem: str | None) -> None:
-        """Make it a failure if there is a problem. The first problem is kept."""
-        if problem and not self.problem:
-            self.status, self.problem = 1, problem
 
 
 def fit(

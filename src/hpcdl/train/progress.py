@@ -1,10 +1,13 @@
-"""How far a run is, and what a step and an epoch came to."""
+"""How far a run is, and what a step, an epoch and the run came to."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from torch import nn
 
 
 class Figures(dict[str, Any]):
@@ -41,6 +44,30 @@ class StepResult:
     epoch: int | None = None
     is_sync_point: bool = True
     lr: float | None = None
+
+
+@dataclass
+class Result:
+    """The outcome of a run.
+
+    - `model`: the task's model, trained.
+    - `history`: the figures of each epoch. The last may be of a part of one.
+    - `status`: 0 if all is well; 1 if the run failed, and `problem` says why; 75 if it was interrupted and can resume.
+    - `stopped_by`: why it ended before its last step, if it did.
+    - `lines`: a summary for people.
+    """
+
+    model: nn.Module
+    history: list[Figures]
+    status: int = 0
+    problem: str | None = None
+    stopped_by: str | None = None
+    lines: list[str] = field(default_factory=list)
+
+    def fail(self, problem: str | None) -> None:
+        """Make it a failure if there is a problem. The first problem is kept."""
+        if problem and not self.problem:
+            self.status, self.problem = 1, problem
 
 
 @dataclass(slots=True)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from hpcdl.logs import logger
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.progress import StepResult
 
 RECENT_STEPS = 20
@@ -23,7 +23,7 @@ RECENT_STEPS = 20
 NARROWEST_BAR, WIDEST_BAR = 10, 30
 
 
-def fraction_done(run: Run) -> float | None:
+def fraction_done(run: RunState) -> float | None:
     """Return how much of the run is done; None if its length is unknown."""
     progress, samples = run.progress, run.task.train.length
     fractions = [progress.step / progress.max_steps] if progress.max_steps else []
@@ -35,12 +35,12 @@ def fraction_done(run: Run) -> float | None:
 class Recent:
     """What one rank knows of the last steps without asking the others: its own loss, the speed and the time left."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: RunState) -> None:
         self._began, self._done_before = perf_counter(), fraction_done(run)
         self._samples = deque([(self._began, run.progress.samples)], RECENT_STEPS + 1)
         self._losses = deque[tuple[float, float]](maxlen=RECENT_STEPS)
 
-    def add(self, run: Run, result: StepResult) -> None:
+    def add(self, run: RunState, result: StepResult) -> None:
         """Count a step."""
         self._samples.append((perf_counter(), run.progress.samples))
         if counted := float(result.sums.get("counted", 0)):
@@ -55,7 +55,7 @@ class Recent:
             found["loss"] = total / counted
         return found
 
-    def time_left(self, run: Run) -> str:
+    def time_left(self, run: RunState) -> str:
         """Return "0:01:20 left" at the pace so far, with evaluations and checkpoints; "" if that is unknown."""
         done, before = fraction_done(run), self._done_before
         if done is None or before is None or not before < done <= 1:

@@ -21,7 +21,8 @@ from hpcdl.train.callbacks import Callback
 from hpcdl.train.ranks.placement import describe
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Result, Run
+    from hpcdl.train.callbacks.base import RunState
+    from hpcdl.train.loop import Result
     from hpcdl.train.progress import Figures, StepResult
     from hpcdl.train.ranks.members import Change
 
@@ -66,7 +67,7 @@ class Console(Callback):
         self._columns = ""
         self._drawn_at, self._printed_at = -math.inf, perf_counter()
 
-    def on_start(self, run: Run) -> None:
+    def on_start(self, run: RunState) -> None:
         """Print the header, and show the bar."""
         self._recent, self._printed_at = Recent(run), perf_counter()
         if run.is_main and not run.strategy.has_joined:
@@ -77,7 +78,7 @@ class Console(Callback):
             if self._width and can_show_bar():
                 self._bar = self._open.enter_context(progress_bar(self._width))
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """Advance the bar."""
         if not (self._bar and self._recent):
             return
@@ -96,19 +97,19 @@ class Console(Callback):
         ]
         self._bar(fraction_done(run), words)
 
-    def on_log(self, run: Run, figures: Figures) -> None:
+    def on_log(self, run: RunState, figures: Figures) -> None:
         """Print a line if that was asked for, or if a long epoch leaves a log without news."""
         if run.is_main and (self._by_steps or (not self._bar and perf_counter() - self._printed_at > SILENCE_S)):
             left = self._recent.time_left(run) if self._recent and not self._bar else ""
             first = {name: figures[name] for name in ("loss", "lr") if name in figures}
             self._print_step(run, first | {name: each for name, each in figures.items() if name not in OF_EPOCHS}, left)
 
-    def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
+    def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
         """Print an evaluation that --eval-every has asked for."""
         if run.is_main and run.progress.ending_epoch is None and run.progress.crossed(run.config.eval_every):
             self._print_step(run, metrics)
 
-    def on_epoch(self, run: Run, figures: Figures) -> None:
+    def on_epoch(self, run: RunState, figures: Figures) -> None:
         """Print a row, below the names of its columns."""
         if not run.is_main:
             return
@@ -125,12 +126,12 @@ class Console(Callback):
         self._columns, self._printed_at = columns, perf_counter()
         print("  ".join(row[name].rjust(len(name)) for name in names), flush=True)
 
-    def on_change(self, run: Run, change: Change) -> None:
+    def on_change(self, run: RunState, change: Change) -> None:
         """Say which ranks have failed or joined."""
         if run.is_main:
             logger.warning("%s", change)
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Print the summary, and why the run has failed or stopped."""
         self._open.close()
         if not run.is_main:
@@ -156,7 +157,7 @@ class Console(Callback):
         """Remove the bar."""
         self._open.close()
 
-    def _print_step(self, run: Run, figures: Mapping[str, Any], left: str = "") -> None:
+    def _print_step(self, run: RunState, figures: Mapping[str, Any], left: str = "") -> None:
         """Print figures in one line, after the number of the step."""
         values = ", ".join(filter(None, [*(f"{name} {cell}" for name, cell in cells(figures).items()), left]))
         print(f"step {_out_of(run.progress.step, run.progress.max_steps)}: {values}", flush=True)
@@ -179,7 +180,7 @@ def _out_of(number: int, limit: int | None) -> str:
     return f"{number}/{limit}" if limit else str(number)
 
 
-def header(run: Run) -> str:
+def header(run: RunState) -> str:
     """Return all that the result depends on: a line each for the ranks, the task, the model, the recipe and MPI."""
     import torch
 
@@ -210,7 +211,7 @@ def header(run: Run) -> str:
     return "\n".join(", ".join(filter(None, words)) for words in lines)
 
 
-def _sums(run: Run) -> str:
+def _sums(run: RunState) -> str:
     """Say what adds up the ranks' numbers, and on GPUs how they travel."""
     from hpcdl.runtime import routes
 

@@ -19,7 +19,7 @@ from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.fields import SECONDS, SWITCH, ConfigError, Option, TooLargeError, flag
 from hpcdl.train.config.flat import from_options
 from hpcdl.train.config.modes import FAULTS
-from hpcdl.train.config.recipe import DECAYS
+from hpcdl.train.config.recipe_options import DECAYS
 from hpcdl.train.config.values import Words, convert, shown
 from hpcdl.train.task.options import REQUIRED, TaskOption, check_names
 

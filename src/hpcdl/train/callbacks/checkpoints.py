@@ -12,7 +12,7 @@ from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks.base import Callback
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.progress import Figures, StepResult
     from hpcdl.train.strategies.base import StopFlag
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class Divergence(Callback):
     """End a run whose loss is not finite, at its next log interval and before it would replace a good checkpoint."""
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """Ask all ranks, in the modes where that delays none. The others end with their epoch."""
         intervals = run.config.log_every, run.config.checkpoint_every
         if run.strategy.is_lockstep and any(map(run.progress.crossed, intervals)) and run.strategy.first_not_finite():
@@ -33,12 +33,12 @@ class Checkpointer(Callback):
     def __init__(self, folder: str | Path, every: int | None = None) -> None:
         self.folder, self.every = folder, every
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """Save if it is due, unless `on_epoch` is about to."""
         if run.progress.crossed(self.every) and not (result.ends_epoch or run.progress.done or run.is_stopping):
             _save(run, self.folder)
 
-    def on_epoch(self, run: Run, figures: Figures) -> None:
+    def on_epoch(self, run: RunState, figures: Figures) -> None:
         """Save, unless a diverged model would replace a good one."""
         if math.isfinite(figures.loss):
             _save(run, self.folder)
@@ -52,12 +52,12 @@ class Preemption(Callback):
         self._opened = ExitStack()
         self._flag: StopFlag | None = None
 
-    def on_start(self, run: Run) -> None:
+    def on_start(self, run: RunState) -> None:
         """Catch the signals."""
         if threading.current_thread() is threading.main_thread():
             self._flag = self._opened.enter_context(run.strategy.stop_flag())
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """Ask whether a signal has come."""
         if self._flag and result.is_sync_point and self._flag() and _save(run, self.folder):
             run.interrupt(self._flag.reason or "a signal")
@@ -68,7 +68,7 @@ class Preemption(Callback):
         self._opened.__exit__(error and type(error), error, error and error.__traceback__)  # type: ignore[arg-type]
 
 
-def _save(run: Run, folder: str | Path) -> bool:
+def _save(run: RunState, folder: str | Path) -> bool:
     try:
         run.save(folder)
     except CheckpointError as error:  # on all ranks

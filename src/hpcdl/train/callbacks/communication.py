@@ -23,8 +23,8 @@ from hpcdl.tuning.model import BUILT_IN
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.loop import Result, Run
-    from hpcdl.train.progress import StepResult
+    from hpcdl.train.callbacks.base import RunState
+    from hpcdl.train.progress import Result, StepResult
 
 KEPT_STEPS = 4096
 LEAST_S, LEAST_ON_ONE_NODE_S = 0.25, 3.0
@@ -43,7 +43,7 @@ class Communication(Callback):
         self._counted = 0
         """The steps that `_times` is the mean of."""
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """Note the nodes. Where not all ranks will be there at the end, measure the link now."""
         from hpcdl.comm.channel import channel
 
@@ -54,7 +54,7 @@ class Communication(Callback):
         if isinstance(run.config.mode, ServedConfig) or run.strategy.fails_alone:
             self._link = measure_link(comm)
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """Keep this rank's times; on a server, those of its workers."""
         sums = result.sums
         seconds, waited_s = sums.get("worked_s", sums.get("seconds", 0.0)), sums.get("waited_s", 0.0)
@@ -66,7 +66,7 @@ class Communication(Callback):
             waited_s = exposed_s if _is_unmeasured(run) else waited_s
         self._steps.append((run.progress.step, Step(seconds, waited_s, hidden_s)))
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Put the times and the advice ahead of the last lines (a collective call)."""
         result.lines[:0] = spared.summary(self._spared_before)
         if run.is_interrupted or not (times := self._times(run)):
@@ -76,7 +76,7 @@ class Communication(Callback):
         if self._meter and times.step_s:
             result.lines[:0] = [overlap_line(times)]
 
-    def _advice(self, run: Run, times: Times) -> list[str]:
+    def _advice(self, run: RunState, times: Times) -> list[str]:
         shapes = [tuple(each.shape) for each in run.model.parameters() if each.requires_grad]
         if isinstance(run.config.mode, PipelineConfig):  # a rank has only its stage
             shapes = [(run.strategy.parameters, 1)]
@@ -92,7 +92,7 @@ class Communication(Callback):
         )
         return advice(replace(observed, link=self._link or measure_link(run.comm)))
 
-    def _times(self, run: Run) -> Times | None:
+    def _times(self, run: RunState) -> Times | None:
         """Return the same on all ranks of the group; None if there are no steps to go by."""
         mode = run.config.mode
         if isinstance(mode, ServedConfig):
@@ -107,7 +107,7 @@ class Communication(Callback):
         self._counted = len(steps)
         return times
 
-    def _of_workers(self, run: Run, mode: ServedConfig) -> Times | None:
+    def _of_workers(self, run: RunState, mode: ServedConfig) -> Times | None:
         later = [step for _, step in self._steps][1:]
         seconds, waited_s = sum(each.seconds for each in later), sum(each.waited_s for each in later)
         updates = self._steps[-1][0] - self._steps[0][0] if later else 0
@@ -120,7 +120,7 @@ class Communication(Callback):
         return Times(seconds / count, waited_s / count, waited_s / count if is_free else None)
 
 
-def _is_unmeasured(run: Run) -> bool:
+def _is_unmeasured(run: RunState) -> bool:
     """Whether the exchange is inside the optimiser's step or the passes, and so timed by the flight recorder."""
     mode = run.config.mode
     return isinstance(mode, SyncConfig) and bool(mode.shard) and not hasattr(run.strategy.module, "reducer")

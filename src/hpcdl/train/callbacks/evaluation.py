@@ -12,11 +12,11 @@ from hpcdl.logs import logger
 from hpcdl.train.callbacks.base import Callback
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.progress import StepResult
 
 
-def require_test_set(run: Run, option: str) -> None:
+def require_test_set(run: RunState, option: str) -> None:
     """Raise ValueError if the task has no test set."""
     if run.task.test is None:
         raise ValueError(f"{option} requires a test set, but the task has none: return one from data()")
@@ -35,11 +35,11 @@ class Evaluator(Callback):
     def __init__(self, every: int) -> None:
         self.every = every
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """There must be a test set."""
         require_test_set(run, "--eval-every")
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """Evaluate if it is due."""
         if run.progress.crossed(self.every):
             run.evaluate()
@@ -68,7 +68,7 @@ class Best:
         is_obvious = self.metric in ("test_loss", "accuracy")
         logger.info("%s looks for %s%s", self.option, self.goal, other if self.is_guessed and not is_obvious else "")
 
-    def improves(self, run: Run, metrics: Mapping[str, float]) -> bool:
+    def improves(self, run: RunState, metrics: Mapping[str, float]) -> bool:
         """Note an evaluation, and return whether it is the best. The run fails if it lacks the metric."""
         if self.metric not in metrics:
             run.fail(missing_metric(self.option, self.metric, metrics))
@@ -104,24 +104,24 @@ class EarlyStopping(Callback):
         self.patience, self.waited = patience, 0
         self.best = Best(metric, maximise, "--early-stopping", is_guessed=is_guessed)
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """There must be a test set. A run that has stopped early stays stopped, unless it gets more patience."""
         require_test_set(run, self.best.option)
         self._stop_if_due(run)
 
-    def on_start(self, run: Run) -> None:
+    def on_start(self, run: RunState) -> None:
         """Say in which direction the metric is taken, unless --keep-best has."""
         if run.is_main and not run.config.keep_best:
             self.best.announce()
 
-    def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
+    def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
         """Count, and stop if it is due."""
         if run.is_extra_evaluation and self.best.metric in metrics:
             return
         self.waited = 0 if self.best.improves(run, metrics) else self.waited + 1
         self._stop_if_due(run)
 
-    def _stop_if_due(self, run: Run) -> None:
+    def _stop_if_due(self, run: RunState) -> None:
         if self.waited >= self.patience:
             since = self.best.metric if self.best.value is None else self.best
             run.stop(f"early stopping, as {self.waited} evaluation{'s' * (self.waited > 1)} did not improve on {since}")

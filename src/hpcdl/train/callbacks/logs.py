@@ -18,8 +18,8 @@ from hpcdl.train.checkpoint.state import unusable
 from hpcdl.train.config.flat import OPTIONS
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Result, Run
-    from hpcdl.train.progress import Figures
+    from hpcdl.train.callbacks.base import RunState
+    from hpcdl.train.progress import Figures, Result
     from hpcdl.train.ranks.members import Change
     from hpcdl.train.task.definition import Task
 
@@ -29,7 +29,7 @@ class Records(Callback):
 
     _is_open = False
 
-    def open(self, run: Run) -> None:
+    def open(self, run: RunState) -> None:
         """Begin the log, when this rank is first to write."""
         raise NotImplementedError
 
@@ -38,46 +38,46 @@ class Records(Callback):
         raise NotImplementedError
 
     @staticmethod
-    def settings(run: Run) -> dict[str, Any]:
+    def settings(run: RunState) -> dict[str, Any]:
         """Return the options of the run and of its task; None stands for a default."""
         settings = {**dict.fromkeys(OPTIONS), **run.task.options, **run.config.options(), **run.extra_settings}
         return settings | {"ranks": run.strategy.ranks}
 
-    def on_start(self, run: Run) -> None:
+    def on_start(self, run: RunState) -> None:
         """Begin the log."""
         self._is_mine(run)
 
-    def on_change(self, run: Run, change: Change) -> None:
+    def on_change(self, run: RunState, change: Change) -> None:
         """Begin it here if this rank has become the main one."""
         self._is_mine(run)
 
-    def on_log(self, run: Run, figures: Figures) -> None:
+    def on_log(self, run: RunState, figures: Figures) -> None:
         """Write a "train" record."""
         self._record(run, "train", run.progress.epoch + 1, figures)
 
-    def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
+    def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
         """Write an "eval" record of an evaluation by steps."""
         if run.progress.crossed(run.config.eval_every):
             self._record(run, "eval", run.progress.epoch + 1, metrics)
 
-    def on_epoch(self, run: Run, figures: Figures) -> None:
+    def on_epoch(self, run: RunState, figures: Figures) -> None:
         """Write an "epoch" record."""
         values = run.hyperparameters() | figures
         self._record(run, "epoch", int(values.pop("number")), values)
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Write an "end" record, if the mode has one."""
         if run.is_main and not run.is_interrupted and (outcome := run.strategy.outcome()):
             self._record(run, "end", run.progress.epoch, outcome)
 
-    def _is_mine(self, run: Run) -> bool:
+    def _is_mine(self, run: RunState) -> bool:
         """Return whether this rank writes, and open the log when it first does."""
         if run.is_main and not self._is_open:
             self._is_open = True
             self.open(run)
         return run.is_main
 
-    def _record(self, run: Run, kind: str, epoch: int, values: Mapping[str, float]) -> None:
+    def _record(self, run: RunState, kind: str, epoch: int, values: Mapping[str, float]) -> None:
         if self._is_mine(run):
             values = dict(values)
             if "samples_per_s" in values:
@@ -91,13 +91,13 @@ class _InFolder(Records):
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder)
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         comm = run.strategy.start_comm
         is_checked = comm.rank == 0 and not run.strategy.has_joined
         if problem := any_problem(comm, unusable("--log-dir", self.folder) if is_checked else None):
             raise ValueError(problem)
 
-    def _is_mine(self, run: Run) -> bool:
+    def _is_mine(self, run: RunState) -> bool:
         try:
             return super()._is_mine(run)
         except OSError as error:
@@ -110,7 +110,7 @@ class JsonLog(_InFolder):
 
     _file: TextIO | None = None
 
-    def open(self, run: Run) -> None:
+    def open(self, run: RunState) -> None:
         """Write the "start" record."""
         self._file = open(self.folder / "log.jsonl", "a", encoding="utf-8")  # noqa: SIM115 - see close
         self._put({"kind": "start", "time": time.time(), "step": run.learner.steps, "settings": self.settings(run)})
@@ -121,13 +121,13 @@ class JsonLog(_InFolder):
         place = {"kind": kind, "step": step, "epoch": epoch}
         self._put(place | finite | place)
 
-    def on_change(self, run: Run, change: Change) -> None:
+    def on_change(self, run: RunState, change: Change) -> None:
         """Write a "loss" record."""
         if self._is_mine(run):
             place = {"kind": "loss", "step": run.learner.steps, "epoch": run.progress.epoch + 1}
             self._put({**place, **change._asdict(), "lost": [*map(list, change.lost)]})
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Write an "end" or a "stop" record, if there is one."""
         super().on_end(run, result)
         if run.is_interrupted and self._is_mine(run):
@@ -160,7 +160,7 @@ class TensorBoard(_InFolder):
 
     _writer: Any = None
 
-    def open(self, run: Run) -> None:
+    def open(self, run: RunState) -> None:
         """Start a file, which supersedes the steps after the one that the run resumes from."""
         try:
             from tensorboardX import SummaryWriter

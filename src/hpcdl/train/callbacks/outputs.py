@@ -18,7 +18,8 @@ from hpcdl.train.export.staging import CANDIDATE, Replacement, earlier_of, has_m
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.loop import Result, Run
+    from hpcdl.train.callbacks.base import RunState
+    from hpcdl.train.progress import Result
 
 T = TypeVar("T")
 
@@ -40,7 +41,7 @@ class Output(Callback):
         self._replacement: Replacement | None = None
         """On the rank that has made it, until the run's outcome is known."""
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """Refuse a folder that cannot be written, before any work is done."""
         check_output(self.directory, run.strategy.start_comm, run.model)
         if not run.strategy.has_joined:
@@ -52,7 +53,7 @@ class Output(Callback):
                     *(self.directory, earlier),
                 )
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Write the model."""
         if run.is_interrupted or (run.history and not math.isfinite(run.history[-1].loss)):
             return
@@ -64,13 +65,13 @@ class Output(Callback):
         else:
             result.lines.append(f"the model is in {self._hand_over(run, result)}")
 
-    def _export(self, run: Run) -> None:
+    def _export(self, run: RunState) -> None:
         directory = Path(self.directory)
         run.export(directory / CANDIDATE if self._is_held else directory)
         if self._is_held:
             _on_writer(run, lambda: mark_candidate(directory, self._id))
 
-    def _hand_over(self, run: Run, result: Result) -> str:
+    def _hand_over(self, run: RunState, result: Result) -> str:
         """Put a held model in place if the run has succeeded. Return where the model is, in words."""
         directory = Path(self.directory)
         try:
@@ -84,11 +85,11 @@ class Output(Callback):
             result.fail(str(error))
         return f"{directory / CANDIDATE}, and the earlier one is still in {self.directory}"
 
-    def _replace(self, run: Run) -> None:
+    def _replace(self, run: RunState) -> None:
         self._replacement = Replacement(Path(self.directory))
         promote_candidate(self._replacement, run.model)
 
-    def conclude(self, run: Run, result: Result) -> None:
+    def conclude(self, run: RunState, result: Result) -> None:
         """Agree on whether any rank's `on_end` has failed the run since the model was replaced (a collective call)."""
         if self._has_replaced:
             self._has_replaced = False
@@ -129,7 +130,7 @@ class KeepBest(Output):
         super().__init__(directory)
         self.best = Best(metric, maximise, "--keep-best", is_guessed=is_guessed)
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """There must be a test set, and on a resume the best model so far."""
         require_test_set(run, self.best.option)
         super().on_setup(run)
@@ -142,12 +143,12 @@ class KeepBest(Output):
                 self.best.value = None
             self._is_held |= is_there
 
-    def on_start(self, run: Run) -> None:
+    def on_start(self, run: RunState) -> None:
         """Say in which direction the metric is taken."""
         if run.is_main:
             self.best.announce()
 
-    def on_evaluation(self, run: Run, metrics: Mapping[str, float]) -> None:
+    def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
         """Write the model if it is the best."""
         before = self.best.state_dict()
         if self.best.improves(run, metrics):
@@ -160,7 +161,7 @@ class KeepBest(Output):
                 self.best.load_state_dict(before)
                 run.fail(str(error))
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Say which model it is. If none was kept, write the last."""
         if self.best.value is None:
             if result.status == 0 and run.is_main:
@@ -190,5 +191,5 @@ def _of_rank_0(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     return found
 
 
-def _on_writer(run: Run, action: Callable[[], T]) -> T | None:
+def _on_writer(run: RunState, action: Callable[[], T]) -> T | None:
     return run.strategy.write(lambda comm: _of_rank_0(comm, action), "the model")

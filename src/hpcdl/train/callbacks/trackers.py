@@ -16,7 +16,8 @@ from hpcdl.logs import logger
 from hpcdl.train.callbacks.logs import Records, plain
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Result, Run
+    from hpcdl.train.callbacks.base import RunState
+    from hpcdl.train.progress import Result
 
 
 class Tracker(Protocol):
@@ -108,7 +109,7 @@ class ReportTo(Records):
         self._result: Result | None = None
         self._is_interrupted = False
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """Start the trackers' runs, and refuse this one if that fails."""
         comm = run.strategy.start_comm
         self._key = watched(comm).bcast(self._key or uuid.uuid4().hex)
@@ -129,7 +130,7 @@ class ReportTo(Records):
                 return f"--report-to {name}: {why}"
         return None
 
-    def open(self, run: Run) -> None:
+    def open(self, run: RunState) -> None:
         """Send the settings. A rank that takes over from a failed one connects first."""
         if problem := self._connect():
             logger.warning("%s", problem)
@@ -144,7 +145,7 @@ class ReportTo(Records):
             with self._sending(name):
                 tracker.log({f"{kind}/{key}": float(each) for key, each in {**values, "epoch": epoch}.items()}, step)
 
-    def on_end(self, run: Run, result: Result) -> None:
+    def on_end(self, run: RunState, result: Result) -> None:
         """Keep the result, which later callbacks may still make a failure."""
         super().on_end(run, result)
         self._result, self._is_interrupted = result, run.is_interrupted

@@ -14,8 +14,7 @@ from hpcdl.torch.checkpoint.loading import broadcast_state
 from hpcdl.torch.checkpoint.states import contents, digest, plain
 
 if TYPE_CHECKING:
-    from hpcdl.train.callbacks.base import Callback
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import Callback, RunState
     from hpcdl.train.ranks.group import Group
 
 
@@ -57,7 +56,7 @@ def _plain(name: str, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
     return plain(state, f"the state of {name}", table.reference), bool(table.tensors)
 
 
-def divided(states: dict[str, Any], every: Sequence[Any], run: Run) -> Divided:
+def divided(states: dict[str, Any], every: Sequence[Any], run: RunState) -> Divided:
     """Divide the states by all ranks' `digests` (a collective call). CheckpointError, on all, if one has a problem."""
     if problem := next((each for each in every if isinstance(each, str)), None):
         raise CheckpointError(problem)
@@ -85,7 +84,7 @@ def _state_of_others(state: dict[str, Any], has_dtensors: bool, group: Group) ->
     return next((each for each in group.gather(state if group.rank == 1 else None) if each is not None), None)
 
 
-def for_these_ranks(run: Run, saved: dict[str, Any], root: Any, where: object) -> dict[str, Any]:
+def for_these_ranks(run: RunState, saved: dict[str, Any], root: Any, where: object) -> dict[str, Any]:
     """Return the trainer's state with rank 0's in place of the states by rank that these ranks cannot take.
 
     A collective call, in which the main rank warns of each. `root` is what rank 0 has saved of its own.
@@ -109,11 +108,11 @@ def for_these_ranks(run: Run, saved: dict[str, Any], root: Any, where: object) -
     return saved | {"callbacks": saved["callbacks"] | states, "callbacks_by_rank": by_rank}
 
 
-def _has_same_ranks(run: Run, saved: dict[str, Any], entry: dict[str, Any]) -> bool:
+def _has_same_ranks(run: RunState, saved: dict[str, Any], entry: dict[str, Any]) -> bool:
     return bool(entry["ranks"] == run.strategy.group.size and (entry["states"] or saved["ranks"] == run.comm.size))
 
 
-def restored(run: Run, saved: dict[str, Any], own: Any, root: Any) -> dict[str, Any]:
+def restored(run: RunState, saved: dict[str, Any], own: Any, root: Any) -> dict[str, Any]:
     """Return this rank's states, from the trainer's replicated state, this rank's own, and on rank 0 that rank's."""
     states, rank = dict(saved["callbacks"]), run.strategy.group.rank
     for name, entry in saved.get("callbacks_by_rank", {}).items():

@@ -11,7 +11,7 @@ from hpcdl.torch.kinds import type_names, type_of
 from hpcdl.train.config.compression import SHARED
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
 
 FORMAT = "hpcdl training"
 LABELS = {"batch_size": "a global batch of", "micro_batch": "micro-batches of", "task_options": "task options"}
@@ -36,7 +36,7 @@ FLAGGED = (
 """Settings for which a message names the flag of hpcdl train that restores them."""
 
 
-def describe_run(run: Run) -> dict[str, Any]:
+def describe_run(run: RunState) -> dict[str, Any]:
     """Return the settings that must be the same to resume a run in any mode."""
     config, learner = run.config, run.learner
     # Without a scheduler, whoever resumes chooses the learning rate; without a decay, the length of the run.

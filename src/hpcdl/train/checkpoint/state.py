@@ -35,7 +35,7 @@ from hpcdl.train.ranks.randomness import separate_streams
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
 
 NEWEST_VERSION = 3
 """Version 3 adds callbacks' states by rank to version 2, and is written only for a run that has one."""
@@ -44,7 +44,7 @@ NEWEST_VERSION = 3
 # ---- where the run is ------------------------------------------------------------------------------------------------
 
 
-def position_of(run: Run) -> dict[str, Any]:
+def position_of(run: RunState) -> dict[str, Any]:
     """Return the state of the loop, the batches and the callbacks."""
     return {
         "progress": run.progress.state_dict(),
@@ -58,7 +58,7 @@ def position_of(run: Run) -> dict[str, Any]:
     }
 
 
-def go_to(run: Run, position: dict[str, Any]) -> None:
+def go_to(run: RunState, position: dict[str, Any]) -> None:
     """Load what `position_of` returned."""
     run.progress.load_state_dict(position["progress"])
     run.batches.load_state_dict(position["batches"])
@@ -73,7 +73,7 @@ def go_to(run: Run, position: dict[str, Any]) -> None:
 # ---- saving ----------------------------------------------------------------------------------------------------------
 
 
-def save(run: Run, folder: Path) -> Path:
+def save(run: RunState, folder: Path) -> Path:
     """Write a checkpoint (a collective call)."""
     strategy, state = run.strategy, run.strategy.state()
     shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
@@ -107,7 +107,7 @@ def _total(sums: Iterable[dict[str, float]]) -> dict[str, float]:
     return total.sums
 
 
-def _hyperparameters(run: Run) -> list[dict[str, Any]]:
+def _hyperparameters(run: RunState) -> list[dict[str, Any]]:
     groups = run.learner.optimizer.param_groups
     return [{name: value for name, value in each.items() if name not in ("params", "param_names")} for each in groups]
 
@@ -115,7 +115,7 @@ def _hyperparameters(run: Run) -> list[dict[str, Any]]:
 # ---- resuming --------------------------------------------------------------------------------------------------------
 
 
-def open_folder(run: Run, folder: Path, *, resumes: bool) -> None:
+def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
     """Make sure that checkpoints can be written there, and either resume from the folder or find it empty.
 
     The folder may be one checkpoint, to resume from that one.
@@ -165,7 +165,7 @@ def unusable(option: str, folder: Path) -> str | None:
     return None if os.access(folder, os.W_OK | os.X_OK) else f"{option} {folder}: Permission denied"
 
 
-def resume(run: Run, folder: Path) -> Checkpoint | None:
+def resume(run: RunState, folder: Path) -> Checkpoint | None:
     """Load the named checkpoint, or a folder's newest complete one if there is one (a collective call)."""
     strategy, learner, comm = run.strategy, run.learner, run.comm
     content = read_newest(folder, strategy.needs_same_ranks or None, comm)
@@ -215,7 +215,7 @@ def _own_sums(key: str, saved: dict[str, Any], own: dict[str, Any] | None, ranks
 
 
 @contextmanager
-def _read_as_saved(run: Run, content: Content) -> Iterator[None]:
+def _read_as_saved(run: RunState, content: Content) -> Iterator[None]:
     """For a run that the release has started, read the task as it did. A refusal inside undoes that."""
     strategy, learner = run.strategy, run.learner
     if run.task.is_released or not is_released(content.parts.get("sampler")):
@@ -244,7 +244,7 @@ def _read_as_saved(run: Run, content: Content) -> Iterator[None]:
         raise
 
 
-def _set_hyperparameters(run: Run, groups: list[dict[str, Any]]) -> None:
+def _set_hyperparameters(run: RunState, groups: list[dict[str, Any]]) -> None:
     mine = run.learner.optimizer.param_groups
     for number, group in enumerate(mine):
         if len(groups) == len(mine):
@@ -253,7 +253,7 @@ def _set_hyperparameters(run: Run, groups: list[dict[str, Any]]) -> None:
             group["lr"] = same[0]["lr"]  # a stage with other groups than rank 0's
 
 
-def _replay_schedule(run: Run, steps: int) -> None:
+def _replay_schedule(run: RunState, steps: int) -> None:
     """Bring the groups' hyperparameters to a step, for a checkpoint that has them only in each rank's own state."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimiser has not stepped
@@ -261,7 +261,7 @@ def _replay_schedule(run: Run, steps: int) -> None:
             run.learner.advance()
 
 
-def _go_to_released(run: Run, step: int, saved: dict[str, Any]) -> None:
+def _go_to_released(run: RunState, step: int, saved: dict[str, Any]) -> None:
     """The releases recorded only the step and the finished epochs."""
     progress = run.progress
     run.history[:] = map(Figures, saved["epochs"])
@@ -271,7 +271,7 @@ def _go_to_released(run: Run, step: int, saved: dict[str, Any]) -> None:
     run.strategy.locate()
 
 
-def accepted(content: Content, run: Run) -> Content:
+def accepted(content: Content, run: RunState) -> Content:
     """Return the checkpoint, migrated if a release wrote it (a collective call). Nothing is loaded yet.
 
     Raise CheckpointError, on all ranks, if it is of a newer format or of another run.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from hpcdl.survive.survivors import Survivors
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.task.definition import Task
 
 __all__ = ["Change", "Surviving", "handed_over"]
@@ -75,7 +75,7 @@ class _Changes(Callback):
     def __init__(self, trainer: Surviving) -> None:
         self._trainer = trainer
 
-    def on_change(self, run: Run, change: Change) -> None:
+    def on_change(self, run: RunState, change: Change) -> None:
         self._trainer.on_change(change)
 
 

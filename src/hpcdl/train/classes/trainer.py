@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.torch.checkpoint import Checkpoint
+    from hpcdl.train.callbacks.base import RunState
 
 
 class Teller(Protocol):
@@ -364,7 +365,7 @@ class _Between(Callback):
     call: Callable[[int], bool | None] | None = None
     has_stopped = False
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         if self.call and self.call(result.samples):
             self.has_stopped = True
             run.interrupt("on_step")

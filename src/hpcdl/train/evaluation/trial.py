@@ -18,7 +18,7 @@ from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.task.checks import eagerly, untouched
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
 
 GROWTH, SECONDS = 4, 2.0
 """A failed trial is repeated on this many times as many batches, for this long: AUC, say, needs both classes."""
@@ -38,7 +38,7 @@ class Outcome(NamedTuple):
     """Whether the error is of the whole set's metrics, and so may be gone with more samples."""
 
 
-def check_evaluation(run: Run) -> None:
+def check_evaluation(run: RunState) -> None:
     """Send a test batch through `predict`, `measure` and `metrics` (a collective call).
 
     Raise ConfigError, on all ranks, if they fail or give no metric that an option needs. The model, the data and all
@@ -74,7 +74,7 @@ def check_evaluation(run: Run) -> None:
         raise ConfigError(f"the evaluation fails on the first test samples, so nothing was trained: {outcome.error}")
 
 
-def _needed(run: Run) -> dict[str, str]:
+def _needed(run: RunState) -> dict[str, str]:
     """Return the name of the metric that each option needs."""
     watched = [best for each in run.callbacks if isinstance(best := getattr(each, "best", None), Best)]
     needed = {best.option: best.metric for best in watched}
@@ -85,7 +85,7 @@ def _needed(run: Run) -> dict[str, str]:
     return needed
 
 
-def _has_own_evaluation(run: Run) -> bool:
+def _has_own_evaluation(run: RunState) -> bool:
     """Whether a user's strategy or trainer evaluates in its own way, with other metrics or another model."""
     strategy = run.strategy
     methods = [getattr(strategy, name) for name in ("evaluate", "evaluate_among", "consensus")]
@@ -95,7 +95,7 @@ def _has_own_evaluation(run: Run) -> bool:
     )
 
 
-def _try(run: Run, batches: int) -> Outcome:
+def _try(run: RunState, batches: int) -> Outcome:
     strategy, task = run.strategy, run.strategy.host_task
     generators = own_generators(*strategy.model.modules(), task.loss, task.measure, task.predict, task.metrics)
     try:

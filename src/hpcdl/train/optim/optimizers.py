@@ -16,7 +16,7 @@ from hpcdl.torch.optim.decay import decay_groups, one_dimensional
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optim.light import light
 from hpcdl.train.config.fields import ConfigError
-from hpcdl.train.config.recipe import Recipe
+from hpcdl.train.config.recipe_options import RecipeOptions
 
 KINDS: dict[str, tuple[Any, float, dict[str, Any]]] = {
     "sgd": (torch.optim.SGD, 0.05, {"momentum": 0.9}),
@@ -30,7 +30,9 @@ LISTS = ("params", "param_names")
 """The entries of a group that have an item for each parameter."""
 
 
-def make_optimizer(recipe: Recipe, module: nn.Module, batch: int, own: Callable[..., Optimizer] | None) -> Optimizer:
+def make_optimizer(
+    recipe: RecipeOptions, module: nn.Module, batch: int, own: Callable[..., Optimizer] | None
+) -> Optimizer:
     """Return the task's optimiser with the recipe's settings, or the one that the recipe names."""
     scale = recipe.scale(batch)
     if own and recipe.optimizer is None:

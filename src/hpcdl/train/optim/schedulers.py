@@ -14,7 +14,14 @@ from torch.optim.optimizer import Optimizer
 from hpcdl.torch.optim.growth import BatchGrowth
 from hpcdl.torch.optim.schedules import GradualWarmup
 from hpcdl.train.config.fields import ConfigError, flag
-from hpcdl.train.config.recipe import CYCLE_EPOCHS, LOW_MOMENTUM, LOWEST, Recipe, default_milestones, momentum_of
+from hpcdl.train.config.recipe_options import (
+    CYCLE_EPOCHS,
+    LOW_MOMENTUM,
+    LOWEST,
+    RecipeOptions,
+    default_milestones,
+    momentum_of,
+)
 
 Updates = Callable[[float], int]
 POWER = 2
@@ -25,7 +32,11 @@ UNKNOWN_LENGTH = "the stream's length is unknown"
 
 
 def make_scheduler(
-    recipe: Recipe, optimizer: Optimizer, updates: Updates | None, growth: BatchGrowth, own: Callable[..., Any] | None
+    recipe: RecipeOptions,
+    optimizer: Optimizer,
+    updates: Updates | None,
+    growth: BatchGrowth,
+    own: Callable[..., Any] | None,
 ) -> LRScheduler | None:
     """Return the task's scheduler or the recipe's, inside the warm-up; None if the learning rate is constant."""
     if recipe.epoch_limit:
@@ -73,7 +84,7 @@ def _in_steps(updates: Updates | None, option: str, instead: str) -> Updates:
 
 
 def _of_recipe(
-    recipe: Recipe, optimizer: Optimizer, updates: Updates | None, growth: BatchGrowth, warmup: int
+    recipe: RecipeOptions, optimizer: Optimizer, updates: Updates | None, growth: BatchGrowth, warmup: int
 ) -> LRScheduler:
     rates = [group["lr"] for group in optimizer.param_groups]
     if recipe.schedule == "step" and recipe.falls and (updates or recipe.milestones):
@@ -121,7 +132,7 @@ def _of_recipe(
     )
 
 
-def _momenta(recipe: Recipe, optimizer: Optimizer) -> dict[str, Any]:
+def _momenta(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
     """Return a cycle's arguments: the momentum is highest where the learning rate is lowest."""
     if not (highest := momentum_of(optimizer)):
         return {"cycle_momentum": False}

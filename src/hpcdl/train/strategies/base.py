@@ -24,7 +24,7 @@ from hpcdl.train.config import ConfigError
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
 from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate
 from hpcdl.train.export.output import save_output
-from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.progress import Figures, Meter, Progress, Result, StepResult
 from hpcdl.train.ranks.consistency import spread
 from hpcdl.train.ranks.group import CommGroup, Group
 from hpcdl.train.ranks.placement import moved
@@ -36,8 +36,8 @@ from hpcdl.train.task.terms import mean_terms
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from hpcdl.torch.optim.growth import BatchGrowth
     from hpcdl.train.config import TrainConfig
-    from hpcdl.train.loop import Result, Run
     from hpcdl.train.task.definition import Task
 
 T = TypeVar("T")
@@ -68,6 +68,24 @@ class StopFlag(Protocol):
     reason: str | None
 
     def __call__(self) -> bool: ...
+
+
+class RunProgress(Protocol):
+    """What a strategy sees of its `Run`, which documents the members."""
+
+    device: Device
+    growth: BatchGrowth
+    history: list[Figures]
+    initial_rates: dict[str, Any]
+    meter: Meter
+    progress: Progress
+
+    @property
+    def is_stopping(self) -> bool: ...
+
+    def fail(self, problem: str) -> None: ...
+
+    def notify(self, event: str, *arguments: Any) -> None: ...
 
 
 class Strategy:
@@ -109,7 +127,7 @@ class Strategy:
     frozen: Iterable[nn.Module] = ()
     """The modules that stay in evaluation mode."""
 
-    run: Run
+    run: RunProgress
     model: nn.Module
     """The task's own model, as the task's functions get it. `setup` sets it."""
     module: nn.Module

@@ -35,7 +35,7 @@ from hpcdl.train.config import ConfigError, TrainConfig
 from hpcdl.train.config.modes import ServedConfig
 from hpcdl.train.data import Batches
 from hpcdl.train.optim.schedulers import OnPlateau
-from hpcdl.train.progress import Figures, StepResult
+from hpcdl.train.progress import Figures, Result, StepResult
 from hpcdl.train.ranks.group import Alone
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
 from hpcdl.train.strategies.own_steps import even_batches, own_scaler
@@ -52,7 +52,6 @@ from hpcdl.train.sums.compressed_updates import (
 from hpcdl.train.sums.rules import gradient_rounding
 
 if TYPE_CHECKING:
-    from hpcdl.train.loop import Result
     from hpcdl.train.task.definition import Task
 
 T = TypeVar("T")

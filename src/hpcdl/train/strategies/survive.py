@@ -37,6 +37,7 @@ from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
 from hpcdl.train.strategies.sync import SyncStrategy
 
 if TYPE_CHECKING:
+    from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task.definition import Task
 
@@ -66,6 +67,7 @@ class AmongSurvivors(Strategy):
     - `handed`: on a rank that joins, what `handed_over` returned.
     """
 
+    run: RunState
     fails_alone = True
     is_lockstep = False
     failed = False
