@@ -133,6 +133,7 @@ def main(action, folder, part=""):
             comm.Barrier()
             more = {"checkpoint": str(scratch / "middle"), "resume": True}
             resumed = outcome(options, scratch / "resumed", **more)
+            resumed.pop("sent", None)  # with --checkpoint the ranks ask for signals, at moments that depend on timing
             found[name] |= {f"resumed {key}": value for key, value in resumed.items()}
         comm.Barrier()
         if action == "record" and comm.rank == 0:

@@ -19,7 +19,7 @@ from hpcdl.train.task.mistakes import explain
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.train.loop import Run
+    from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.progress import StepResult
     from hpcdl.train.task.definition import Task
 
@@ -44,12 +44,12 @@ class FirstStep(Callback):
         logger.addFilter(self._hold)
         return self
 
-    def on_setup(self, run: Run) -> None:
+    def on_setup(self, run: RunState) -> None:
         """Keep out where a rank may fail alone, or does not hear of the first step."""
         if run.strategy.fails_alone or not run.strategy.runs_callbacks:
             self._end()
 
-    def on_step(self, run: Run, result: StepResult) -> None:
+    def on_step(self, run: RunState, result: StepResult) -> None:
         """From now on an error has its traceback."""
         if not self._is_over:
             self._end()
