@@ -1,4 +1,4 @@
-"""Imports go down only: no part of hpcdl imports from a floor above its own."""
+"""Imports go down only: each package of hpcdl has a level, and imports none above it."""
 
 import ast
 import multiprocessing
@@ -13,22 +13,18 @@ import pytest
 from pages import ROOT
 
 SOURCE = ROOT / "src" / "hpcdl"
-FLOORS = {
-    part: floor
-    for floor, parts in enumerate(
-        (
-            "errors collectives settings durations switches textfiles logs",
-            "arrays kernel tuning diagnostics",
-            "comm simulate",
-            "runtime",
-            "api __init__ preemption",  # __init__ is the public face
-            "data tasks torch horovod train compress sgd survive testing run launch",
-            "cli __main__",
-            "compat",
-        )
-    )
-    for part in parts.split()
-}
+LEVELS = [
+    *("errors", "durations", "switches", "settings", "logs", "textfiles", "data"),
+    *("collectives", "kernel", "arrays", "diagnostics", "tuning", "simulate", "comm", "runtime"),
+    *("api", "preemption", "__init__", "testing", "survive", "launch", "run"),
+    *("torch", "torch.optim", "torch.backend", "torch.checkpoint", "torch.exact", "torch.ddp", "torch.learner"),
+    *("torch.sharded", "torch.__init__", "horovod", "compress", "torch.pipeline", "sgd"),
+    *("tasks", "train", "cli", "__main__"),
+]
+"""From the lowest up. A module has the level of the longest name that fits, so "torch" is that folder's loose modules.
+
+A file of compat/ has no level: its imports count as those of whoever imports it.
+"""
 
 ABOUT_TORCH = ("torch", "horovod", "train", "compress", "sgd", "tasks", "launch", "compat")
 """They are of no use without it."""
@@ -65,6 +61,8 @@ def _imports(module: str) -> Iterator[tuple[str, str]]:
         for node in ast.walk(block)
     }
     for node in ast.walk(tree):
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
         where = "top" if node in tree.body else "types" if node in for_types else "down"
         if isinstance(node, ast.Import):
             yield from ((name.name, where) for name in node.names)
@@ -77,29 +75,61 @@ def _imports(module: str) -> Iterator[tuple[str, str]]:
 
 
 def part_of(module: str) -> str:
-    """The part of hpcdl that a module belongs to: a folder, or a file of its own."""
+    """The folder, or the file, in hpcdl/ that a module belongs to."""
     return module.split(".")[1] if "." in module else "__init__"
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_imports_go_down_only(module: str) -> None:
-    part = part_of(module)
-    assert part in FLOORS, f"{part} has no floor yet: give it one in {Path(__file__).name}"
-    for other, where in imports(module):
-        package = other.partition(".")[0]
-        if other.startswith("hpcdl.compat"):
-            continue  # old spellings come in anywhere
-        if package == "hpcdl":
-            assert FLOORS[part_of(other)] <= FLOORS[part], f"it imports upwards: {other}"
-            assert part != "collectives" or part_of(other) == part
-        elif part == "collectives":
-            assert package in sys.stdlib_module_names, f"it imports {other}"
-        if part not in ABOUT_TORCH and where == "top":
-            assert package not in ("torch", "cupy"), f"it imports {package} at its top"
+def level_of(module: str) -> int:
+    assert module in MODULES or part_of(module) == "kernel", f"{module} is an old path, or does not exist"
+    path = f"{module}.__init__".removeprefix("hpcdl.")
+    fitting = [each for each in LEVELS if f"{path}.".startswith(f"{each}.")]
+    assert fitting, f"{part_of(module)} has no level yet: give it one in {Path(__file__).name}"
+    return LEVELS.index(max(fitting, key=len))
+
+
+def needs(module: str) -> set[str]:
+    """The modules that one imports, with the imports of a file of compat/ in place of that file."""
+    found, seen, todo = set(), {module}, [module]
+    while todo:
+        for other in {name for name, _ in imports(todo.pop())} - seen:
+            seen.add(other)
+            if other.startswith("hpcdl.compat"):
+                todo.append(other)
+            else:
+                found.add(other)
+    return found
+
+
+def test_imports_go_down_only() -> None:
+    upwards = [
+        f"{module} imports {other}"
+        for module in MODULES
+        if part_of(module) != "compat"
+        for other in (module, *sorted(needs(module)))
+        if other.partition(".")[0] == "hpcdl" and level_of(other) > level_of(module)
+    ]
+    assert upwards == []
 
 
 def test_no_file_imports_itself_by_way_of_others() -> None:
     TopologicalSorter({name: [each[0] for each in imports(name)] for name in MODULES}).prepare()
+
+
+def test_the_schedules_need_only_the_standard_library() -> None:
+    needed = {other for module in MODULES if part_of(module) == "collectives" for other in needs(module)}
+    foreign = {each for each in needed if not each.startswith("hpcdl.collectives")}
+    assert {each for each in foreign if each.partition(".")[0] not in sys.stdlib_module_names} == set()
+
+
+def test_only_packages_about_torch_import_it_at_their_top() -> None:
+    eager = [
+        f"{module} imports {other}"
+        for module in MODULES
+        if part_of(module) not in ABOUT_TORCH
+        for other, where in imports(module)
+        if where == "top" and other.partition(".")[0] in ("torch", "cupy")
+    ]
+    assert eager == []
 
 
 def test_the_package_does_not_import_the_pytest_plugin_which_imports_it() -> None:
@@ -120,7 +150,8 @@ def heavy_modules() -> list[str]:
 
 
 def test_import_loads_neither_mpi_nor_torch() -> None:
-    code = f"import sys, hpcdl, hpcdl.collectives; print([name for name in {HEAVY} if name in sys.modules])"
+    light = "hpcdl, hpcdl.collectives, hpcdl.compress, hpcdl.sgd, hpcdl.train, hpcdl.cli.train"
+    code = f"import sys, {light}; print([name for name in {HEAVY} if name in sys.modules])"
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
     assert run.stdout.strip() == "[]"

@@ -1,6 +1,6 @@
 """Log lines that tell which rank says it, and on which host. The logger is "hpcdl", and is silent until configured.
 
-Floor 1. Nothing here starts MPI.
+Nothing here starts MPI.
 """
 
 from __future__ import annotations

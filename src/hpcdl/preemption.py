@@ -1,6 +1,6 @@
 """An orderly stop: a signal that reaches one rank becomes one decision of all ranks, at the same step.
 
-Floor 4. Importing this starts no MPI.
+Importing this starts no MPI.
 """
 
 from __future__ import annotations

@@ -318,7 +318,7 @@ FAULTS = [Fault(*row) for row in [
 
     # ---- compression
     ("sums of all ranks leave the range of float16",
-     "compress/wire.py", "mpi/compress/test_compress mpi/compress/test_compress_hook",
+     "torch/narrow_sums.py", "mpi/compress/test_compress mpi/compress/test_compress_hook",
      "15 - (self.size - 1).bit_length()",
      "15"),
     ("each rank's error is taken from the sum of all",

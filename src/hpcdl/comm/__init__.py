@@ -1,1 +1,1 @@
-"""Who takes part, and where they meet. Knows no arrays."""
+"""Communicators and their ranks: nodes, shared memory, the consistency check, agreed errors and the progress engine."""

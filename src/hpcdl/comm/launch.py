@@ -1,6 +1,6 @@
 """How this process was launched: the ranks that the launcher speaks of, the cores of the node.
 
-Floor 1. Nothing here starts MPI but what is given a communicator. HPCDL_DETECT=0 has the environment left alone.
+Nothing here starts MPI but what is given a communicator. HPCDL_DETECT=0 has the environment left alone.
 """
 
 from __future__ import annotations

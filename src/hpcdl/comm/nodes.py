@@ -1,6 +1,6 @@
 """Which ranks are on which node.
 
-Floor 1. Groups of ranks are tuples, ordered by their first rank.
+Groups of ranks are tuples, ordered by their first rank.
 """
 
 from __future__ import annotations

@@ -44,10 +44,12 @@ MODULES = {
     "sgd.stage_link": "torch.pipeline.link",
     "sgd.stream": "sgd",
     # torch
-    **_into("torch", "torch.checkpoint", "states"),
+    **_into("torch", "torch.checkpoint", "kinds states"),
     **_into("torch", "torch.ddp", "buckets hooks optimizer parallel reducer"),
     **_into("torch", "torch.exact", "audit sums"),
     **_into("torch", "torch.optim", "decay growth lars light scaler schedules"),
+    "torch.ddp.culprit": "torch.optim.culprit",
+    "torch.exact.reducer": "torch.ddp.exact",
     "torch.recipe": "torch.optim.light",
     "torch.seat": "launch.torch_patches",
     # train
@@ -95,6 +97,7 @@ NAMES = {
     "sgd.federated": {"sgd.federated.rounds": ALL},
     "sgd.federated.clients": {"sgd.averaging.pairs": "matching"},
     "sgd.server": {"sgd.server.servers": ALL, "sgd.server.serving": ALL},
+    "torch.exact": {"torch.ddp.exact": "ExactReducer"},
     "torch.optim.growth": {"compat.torch_optim": "split"},
     "torch.optim.light": {"compat.torch_optim": "lightened"},
     "torch.optim.scaler": {"compat.torch_optim": "Row"},

@@ -21,9 +21,9 @@ from hpcdl.compress.migrations import from_version_1, recut
 from hpcdl.compress.sketch import Sketch
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.ddp.buckets import Bucket
+from hpcdl.torch.ddp.exact import ExactReducer
 from hpcdl.torch.ddp.hooks import lanes
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
-from hpcdl.torch.exact import ExactReducer
 from hpcdl.torch.versions import VERSION, version_of
 
 if TYPE_CHECKING:

@@ -11,17 +11,17 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.runtime.signature import preferred
-from hpcdl.torch.calls import Calls, call, run
+from hpcdl.torch.calls import run
+from hpcdl.torch.narrow_sums import SHORT_TYPES as SHORT_TYPES
+from hpcdl.torch.narrow_sums import NarrowSums
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.runtime.plan import Plan
 
-SHORT_TYPES = (torch.bfloat16, torch.float16)
 
-
-class Wire:
+class Wire(NarrowSums):
     """The collectives of a compressor; all ranks make the same calls in the same order.
 
     A plan is bound once for each key, shape and type. What `gather` and `swap` give is theirs: the next call with the
@@ -32,17 +32,10 @@ class Wire:
     - `dtype`: torch.bfloat16 or torch.float16, in which `sum` sends floats and sparse methods send their values.
     """
 
-    dtype: torch.dtype | None = None
-
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any] = "auto", dtype: torch.dtype | None = None
     ) -> None:
-        from hpcdl.runtime.relay import relayed  # starts MPI
-
-        if dtype not in (None, *SHORT_TYPES):
-            raise ValueError(f"the wire's dtype must be torch.bfloat16, torch.float16 or None, got {dtype}")
-        self.comm, self.rank, self.size = comm, comm.rank, comm.size
-        self.algorithm, self._relayed, self.dtype = algorithm, relayed(algorithm), dtype
+        super().__init__(comm, algorithm, dtype)
         self.seconds = 0.0
         """How long the collectives have taken, with the time that this rank waited for others."""
         self._bound: dict[Hashable, tuple[Tensor, Plan]] = {}
@@ -64,40 +57,13 @@ class Wire:
         """Return this rank's share of the sum of a float vector, which travels in the wire's dtype."""
         return run(self.summing_to_shares(x), self._timed)
 
-    def summing_to_shares(self, x: Tensor) -> Calls[Tensor]:
-        """Return the calls of `sum_to_shares`."""
-        narrow, scale = yield from self._narrowing(x)
-        algorithm = preferred("direct", "auto") if self.algorithm == "auto" else self._relayed
-        yield call("reduce_scatter", narrow, self.comm, algorithm=algorithm)
-        return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
-
     def sum_to_root(self, x: Tensor, root: int) -> None:
         """Put the sum of a float vector, which travels in the wire's dtype, into that of one rank."""
         run(self.summing_to_root(x, root), self._timed)
 
-    def summing_to_root(self, x: Tensor, root: int) -> Calls[None]:
-        """Return the calls of `sum_to_root`."""
-        narrow, scale = yield from self._narrowing(x)
-        yield call("reduce", narrow, self.comm, root=root, algorithm=preferred("tree", self.algorithm))
-        if self.rank == root:
-            x.copy_(narrow).div_(scale)
-
-    def _narrowing(self, x: Tensor) -> Calls[tuple[Tensor, Tensor | float]]:
-        """Return a copy in the wire's dtype, and the factor that has brought it into that range."""
-        if self.dtype is not torch.float16 or x.dtype in SHORT_TYPES:
-            return x.to(self.dtype, copy=True), 1.0
-        largest = x.abs().amax().float()[None]
-        yield call("allreduce", largest, self.comm, op="max", algorithm=self.algorithm)
-        scale = self._scales(largest)[0]
-        return (x * scale).to(self.dtype), scale
-
     def float16_scales(self, largest: Tensor) -> Tensor:
         """Return powers of two, the same on all ranks, that keep sums of numbers up to `largest` below 2**15."""
         return self._scales(self.max(largest))
-
-    def _scales(self, largest: Tensor) -> Tensor:
-        room = 15 - (self.size - 1).bit_length() - torch.frexp(largest).exponent
-        return torch.ldexp(torch.ones_like(largest), room.clamp(-126, 126))
 
     def max(self, x: Tensor) -> Tensor:
         """Replace x by the element-wise maximum over the ranks."""

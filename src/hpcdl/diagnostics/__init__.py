@@ -1,1 +1,1 @@
-"""What is going on: what each rank has called, who is missing, and how a job ends."""
+"""The flight recorder, traces and the watchdog, and the ending of a job in which a rank has failed."""

@@ -1,6 +1,6 @@
 """How a rank that raises ends the whole job: else the others would wait for it for ever.
 
-Floor 1. Nothing here starts MPI: a rank that raises before it has is ended by its launcher.
+Nothing here starts MPI: a rank that raises before it has is ended by its launcher.
 """
 
 from __future__ import annotations

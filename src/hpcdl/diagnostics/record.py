@@ -1,6 +1,6 @@
 """The flight recorder: the last 1,000 operations of this process, always on.
 
-Floor 1. One costs less than a microsecond, so what is written down is what is at hand; words are made when it is read.
+One costs less than a microsecond, so what is written down is what is at hand; words are made when it is read.
 """
 
 from __future__ import annotations

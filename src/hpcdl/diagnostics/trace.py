@@ -1,6 +1,6 @@
 """HPCDL_TRACE=FILE: what every rank did when, in one file for Perfetto or chrome://tracing.
 
-Floor 2. Rank 0 writes for all; the others send it what has ended, once a second, through their watch. The file is an
+Rank 0 writes for all; the others send it what has ended, once a second, through their watch. The file is an
 array of events (Trace Event Format: "X" events, with microseconds since the beginning on rank 0's clock), and valid
 JSON after every write, so also if the job is killed.
 """

@@ -1,1 +1,1 @@
-"""How a call runs: the one road from what somebody asks for to the wire."""
+"""Runs a collective: compiles the call's signature into a plan, and executes it over a transport."""

@@ -1,8 +1,10 @@
-"""The states of the random number generators of torch, NumPy and Python, for a checkpoint."""
+"""The random number generators of torch, NumPy and Python: seed them, and save and restore their states."""
 
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from typing import Any
 
@@ -10,8 +12,30 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpcdl.arrays.device import Device, device_of
-from hpcdl.torch.checkpoint.states import plain
+from hpcdl.arrays.device import HOST, Device, device_of
+
+
+def seed_all(seed: int) -> None:
+    """Seed torch, NumPy and `random`, with 32 bits: torch's generator on the CPU drops all others."""
+    for generator in _generators():
+        generator.manual_seed(seed)
+    np.random.seed(seed)
+    random.seed(seed)
+
+
+@contextmanager
+def keeping_random_states() -> Iterator[None]:
+    """Afterwards random numbers continue as if none had been drawn inside."""
+    with ExitStack() as undo:
+        for generator in _generators():
+            undo.callback(generator.set_state, generator.get_state())
+        undo.callback(np.random.set_state, np.random.get_state())
+        undo.callback(random.setstate, random.getstate())
+        yield
+
+
+def _generators() -> tuple[torch.Generator, ...]:
+    return torch.default_generator, *torch.cuda.default_generators
 
 
 def gpus_of(model: nn.Module) -> list[Device]:
@@ -24,7 +48,7 @@ def random_states(model: nn.Module) -> dict[str, Any]:
     """Return this rank's states, with those of the model's GPUs, and of the current GPU if CUDA is in use."""
     states: dict[str, Any] = {
         "torch": torch.get_rng_state(),
-        "numpy": plain(np.random.get_state(legacy=False), "numpy"),
+        "numpy": _with_tensors(np.random.get_state(legacy=False)),
         "python": random.getstate(),
     }
     if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
@@ -32,6 +56,13 @@ def random_states(model: nn.Module) -> dict[str, Any]:
     if gpus := gpus_of(model):
         states["model_gpus"] = [each.random_state() for each in gpus]  # not by number: a rank may get another GPU
     return states
+
+
+def _with_tensors(state: Any) -> Any:
+    """Return NumPy's state with tensors for its arrays, which torch would not load without running code."""
+    if isinstance(state, dict):
+        return {key: _with_tensors(each) for key, each in state.items()}
+    return torch.tensor(state, device=HOST.name) if isinstance(state, np.ndarray) else state
 
 
 def restore_random(states: dict[str, Any], model: nn.Module) -> None:

@@ -1,1 +1,1 @@
-"""Which algorithm? Sizes and words in, a name out."""
+"""Chooses the algorithm for `algorithm="auto"`, by the cost model and by measured tuning tables."""

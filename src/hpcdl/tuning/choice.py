@@ -3,7 +3,7 @@
 `auto` never takes MPI's own all-reduce: MPI promises equal bits on all ranks, but not from run to run, and its
 non-blocking form could not be posted before all ranks have agreed.
 
-Floor 1. The module is not called choose, since importing it would then hide the function `hpcdl.choose`.
+The module is not called choose, since importing it would then hide the function `hpcdl.choose`.
 """
 
 from __future__ import annotations

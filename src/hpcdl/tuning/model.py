@@ -1,6 +1,6 @@
 """What an algorithm costs on a cluster: the one model that `auto`, hpcdl explain and hpcdl simulate go by.
 
-Where no tuning table has measured better, that is. Floor 1.
+Where no tuning table has measured better, that is.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tuning tables: which algorithm was measured to be the fastest, and what a message costs; as a JSON file. Floor 3.
+"""Tuning tables: which algorithm was measured to be the fastest, and what a message costs; as a JSON file.
 
 `hpcdl tune` makes them. A file holds the links and the rules, near to the shape of Open MPI's rule files:
 

@@ -1,4 +1,4 @@
-"""Sizes and times as people read them, and tables of them: 256 KiB, 3.21 us. Floor 0."""
+"""Sizes and times as people read them, and tables of them: 256 KiB, 3.21 us."""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.exact.among import Among, Everybody, try_gather
 from hpcdl.torch.exact.audit import picked, witnesses, wrong
 from hpcdl.torch.exact.binned import MOST_TERMS, BinnedSums
-from hpcdl.torch.exact.replay import keeping_random_states, seed_all
 from hpcdl.torch.private import version
+from hpcdl.torch.random_states import keeping_random_states, seed_all
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from hpcdl.comm.errors import together
 from hpcdl.torch.checkpoint.dtensors import is_spread
 from hpcdl.torch.checkpoint.files import CheckpointError
+from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.checkpoint.lazy import Shard, allocated, read_into
-from hpcdl.torch.kinds import core
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from hpcdl.torch.checkpoint.dtensors import is_spread, spread
 from hpcdl.torch.checkpoint.files import CheckpointError
+from hpcdl.torch.checkpoint.kinds import core, kinds, mismatch
 from hpcdl.torch.checkpoint.lazy import SavedTensor, allocated, read_into
 from hpcdl.torch.checkpoint.shards import is_sharded
-from hpcdl.torch.kinds import core, kinds, mismatch
 from hpcdl.torch.optimizer_state import parameters_of
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from ast import literal_eval
 from typing import Any
 
-from hpcdl.torch.kinds import CUSTOM, core, type_names, type_of
+from hpcdl.torch.checkpoint.kinds import CUSTOM, core, type_names, type_of
 
 
 def type_from_class_name(name: str, part: Any) -> str:

@@ -24,10 +24,10 @@ from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import GATHERED, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
 from hpcdl.torch.checkpoint.folder import begin, create, folder_of, is_checkpoint, numbered, numbers_in, writing
 from hpcdl.torch.checkpoint.integrity import is_intact
+from hpcdl.torch.checkpoint.kinds import kinds
 from hpcdl.torch.checkpoint.retention import note_named, prune
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.states import difference, digest, plain
-from hpcdl.torch.kinds import kinds
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.random_states import random_states
 from hpcdl.torch.versions import VERSION

@@ -2,3 +2,7 @@
 
 Start with core.py, the path from a gradient hook to a collective. reducer.py attaches the features to it.
 """
+
+from hpcdl.compat.imports import old_names
+
+__getattr__ = old_names(__name__)

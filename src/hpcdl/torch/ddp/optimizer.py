@@ -15,11 +15,11 @@ from torch.optim import LBFGS, Optimizer
 import hpcdl
 from hpcdl.comm.errors import alike, together
 from hpcdl.torch.ddp.changes import Changes
-from hpcdl.torch.ddp.culprit import places
 from hpcdl.torch.ddp.passes import StepReducer
 from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.ddp.steps import with_gradients
 from hpcdl.torch.objects import Named, compare_kinds, kinds_of
+from hpcdl.torch.optim.culprit import places
 
 if TYPE_CHECKING:
     from mpi4py import MPI

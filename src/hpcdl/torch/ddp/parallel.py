@@ -19,13 +19,13 @@ from hpcdl.errors import HpcdlError
 from hpcdl.torch.ddp import arguments
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
+from hpcdl.torch.ddp.exact import ExactReducer
 from hpcdl.torch.ddp.hooks import CommHook, GradBucket, has_a_wire
 from hpcdl.torch.ddp.join import Join, OptimizerStates
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.state import use_plain_keys, with_inner_versions
 from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.ddp.unused import UnusedWarning
-from hpcdl.torch.exact.reducer import ExactReducer
 from hpcdl.torch.nested import moved
 from hpcdl.torch.objects import Named, broadcast_parameters, copy_from_root
 from hpcdl.torch.optim.scaler import GradScaler

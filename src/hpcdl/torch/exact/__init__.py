@@ -1,7 +1,9 @@
 """Gradient sums in fixed point, which have the same bits on any number of ranks."""
 
+from hpcdl.compat.imports import old_names
 from hpcdl.torch.exact.among import Among
 from hpcdl.torch.exact.gradients import ExactGradients, allot
-from hpcdl.torch.exact.reducer import ExactReducer
 
 __all__ = ["Among", "ExactGradients", "ExactReducer", "allot"]
+
+__getattr__ = old_names(__name__)  # ExactReducer

@@ -20,9 +20,9 @@ from hpcdl.torch.exact.among import Among, Everybody, host_vector
 from hpcdl.torch.exact.audit import Row, picked, witnesses, wrong
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
-from hpcdl.torch.exact.replay import keeping_random_states, seed_all
 from hpcdl.torch.exact.sums import HostSums, WholeSums, floats
 from hpcdl.torch.objects import broadcast_parameters
+from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.torch.versions import VERSION, version_of
 
 if TYPE_CHECKING:

@@ -2,40 +2,17 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
+from hpcdl.torch.random_states import keeping_random_states as keeping_random_states
+from hpcdl.torch.random_states import seed_all as seed_all
+
 MOST_CALLS = 16
 """Of so many forward passes the arguments are kept, as an evaluation may run many that no backward pass follows."""
-
-
-def seed_all(seed: int) -> None:
-    """Seed torch, NumPy and `random`, with 32 bits: torch's generator on the CPU drops all others."""
-    for generator in _generators():
-        generator.manual_seed(seed)
-    np.random.seed(seed)
-    random.seed(seed)
-
-
-@contextmanager
-def keeping_random_states() -> Iterator[None]:
-    """Afterwards random numbers continue as if none had been drawn inside."""
-    with ExitStack() as undo:
-        for generator in _generators():
-            undo.callback(generator.set_state, generator.get_state())
-        undo.callback(np.random.set_state, np.random.get_state())
-        undo.callback(random.setstate, random.getstate())
-        yield
-
-
-def _generators() -> tuple[torch.Generator, ...]:
-    return torch.default_generator, *torch.cuda.default_generators
 
 
 class Replay:

@@ -21,16 +21,14 @@ from hpcdl.compat.imports import old_names
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import logger
 from hpcdl.torch.checksums import read
-from hpcdl.torch.ddp.culprit import Culprit as Culprit
-from hpcdl.torch.ddp.culprit import Witness, blame
 from hpcdl.torch.finite import is_finite as is_finite
+from hpcdl.torch.optim.culprit import Bucket, Source, Witness, blame
+from hpcdl.torch.optim.culprit import Culprit as Culprit
 from hpcdl.torch.private import found_inf, is_unscaled
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.torch.ddp.buckets import Bucket
-    from hpcdl.torch.ddp.changes import Source
     from hpcdl.torch.objects import Named
 
 

@@ -7,7 +7,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -25,12 +25,16 @@ from hpcdl.torch.pipeline.link import Link, Message, Packed, pack
 from hpcdl.torch.pipeline.replica_sum import ReplicaSum
 from hpcdl.torch.pipeline.replica_sum import own as own
 
-if TYPE_CHECKING:
-    from hpcdl.sgd.pace import Pace
-
 SCHEDULES = ("gpipe", "1f1b")
 ELEMENTWISE = (nn.ReLU, nn.GELU, nn.Tanh, nn.Sigmoid, nn.Dropout, nn.Identity)
 """Between two layers of which one is split by columns and the other by rows, each rank keeps its own part."""
+
+
+class Pace(Protocol):
+    """What makes a rank's passes last longer, such as `hpcdl.sgd.Pace`."""
+
+    def wait(self, rank: int, step: int, began: float, share: float) -> None:
+        """Sleep until the fraction `share` of the step has passed since `began`."""
 
 
 class Mesh(NamedTuple):

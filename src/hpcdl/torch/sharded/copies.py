@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hpcdl.torch.exact.replay import keeping_random_states
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors, hooks_of
+from hpcdl.torch.random_states import keeping_random_states
 from hpcdl.torch.sharded import wrapped
 
 MIN_LR = 0.01

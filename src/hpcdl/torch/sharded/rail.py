@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hpcdl.runtime.signature import preferred
 from hpcdl.torch.calls import Calls, call
+from hpcdl.torch.narrow_sums import NarrowSums
 from hpcdl.torch.sharded.layout import shifted
 
 if TYPE_CHECKING:
@@ -60,9 +61,7 @@ class Rail(NamedTuple):
         return bool(self.dtype) and flat.dtype in (torch.float32, torch.float64)
 
     def _reduce_scatter_narrow(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
-        from hpcdl.compress.wire import Wire  # that package imports this one
-
-        wire, size = Wire(self.comm, self.algorithm, self.dtype), self.comm.size
+        wire, size = NarrowSums(self.comm, self.algorithm, self.dtype), self.comm.size
         for parts in _common(flat, shards):
             total = yield from wire.summing_to_shares(torch.cat(parts))
             parts[self.comm.rank].copy_(total.div_(size))

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.torch.kinds import type_names, type_of
+from hpcdl.torch.checkpoint.kinds import type_names, type_of
 from hpcdl.train.config.compression import SHARED
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from hpcdl.logs import logger
-from hpcdl.torch.exact.replay import keeping_random_states, seed_all
+from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.train.data import Batches, Loading, MicroBatch, open_batches
 from hpcdl.train.evaluation.metrics import WholeSetMetrics
 from hpcdl.train.evaluation.predictions import on_host

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zlib import crc32
 
-from hpcdl.torch.exact.replay import seed_all
+from hpcdl.torch.random_states import seed_all
 
 
 def separate_streams(seed: int, stream: int, step: int = 0) -> None:

@@ -9,7 +9,7 @@ import numpy as np
 
 import hpcdl
 from hpcdl.sgd import DiLoCo
-from hpcdl.torch.ddp.culprit import is_finite
+from hpcdl.torch.finite import is_finite
 from hpcdl.torch.objects import check_consistent
 from hpcdl.train.config import DiLoCoConfig
 from hpcdl.train.progress import Figures

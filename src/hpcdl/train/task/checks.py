@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from hpcdl.data import DataError
 from hpcdl.logs import logger
-from hpcdl.torch.exact.replay import keeping_random_states, seed_all
+from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.samples import READY_BATCHES

@@ -5,7 +5,7 @@ from __future__ import annotations
 import cmath
 import math
 from collections.abc import Collection, Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from weakref import WeakSet
 
 import torch
@@ -15,9 +15,28 @@ from torch.optim import Optimizer
 from hpcdl.torch.finite import is_finite as is_finite
 
 if TYPE_CHECKING:
-    from hpcdl.torch.ddp.buckets import Bucket
-    from hpcdl.torch.ddp.changes import Source
+    from hpcdl.arrays.device import Device
     from hpcdl.torch.objects import Named
+
+
+class Source(Protocol):
+    """The owner of the gradients that a `Witness` sees, such as a reducer."""
+
+    def named_parameters(self) -> Named:
+        """Return the current parameters with their names."""
+
+
+class Bucket(Protocol):
+    """Gradients in one flat tensor. Each slot has the `name` of a parameter and the `view` of its gradient."""
+
+    @property
+    def flat(self) -> Tensor: ...
+
+    @property
+    def slots(self) -> list[Any]: ...
+
+    @property
+    def device(self) -> Device: ...
 
 
 class Culprit(NamedTuple):

@@ -1,0 +1,59 @@
+"""Sums of wide floats that travel in 16 bits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+import hpcdl
+from hpcdl.runtime.signature import preferred
+from hpcdl.torch.calls import Calls, call
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+SHORT_TYPES = (torch.bfloat16, torch.float16)
+
+
+class NarrowSums:
+    """The calls that sum float vectors over `comm` by `algorithm`, sent as `dtype` and scaled into its range."""
+
+    dtype: torch.dtype | None = None
+
+    def __init__(self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], dtype: torch.dtype | None) -> None:
+        from hpcdl.runtime.relay import relayed  # starts MPI
+
+        if dtype not in (None, *SHORT_TYPES):
+            raise ValueError(f"the wire's dtype must be torch.bfloat16, torch.float16 or None, got {dtype}")
+        self.comm, self.rank, self.size = comm, comm.rank, comm.size
+        self.algorithm, self._relayed, self.dtype = algorithm, relayed(algorithm), dtype
+
+    def summing_to_shares(self, x: Tensor) -> Calls[Tensor]:
+        """Return the calls whose result is this rank's share of the sum."""
+        narrow, scale = yield from self._narrowing(x)
+        algorithm = preferred("direct", "auto") if self.algorithm == "auto" else self._relayed
+        yield call("reduce_scatter", narrow, self.comm, algorithm=algorithm)
+        return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
+
+    def summing_to_root(self, x: Tensor, root: int) -> Calls[None]:
+        """Return the calls that put the sum into the vector of `root`."""
+        narrow, scale = yield from self._narrowing(x)
+        yield call("reduce", narrow, self.comm, root=root, algorithm=preferred("tree", self.algorithm))
+        if self.rank == root:
+            x.copy_(narrow).div_(scale)
+
+    def _narrowing(self, x: Tensor) -> Calls[tuple[Tensor, Tensor | float]]:
+        """Return a copy in the wire's dtype, and the factor that has brought it into that range."""
+        if self.dtype is not torch.float16 or x.dtype in SHORT_TYPES:
+            return x.to(self.dtype, copy=True), 1.0
+        largest = x.abs().amax().float()[None]
+        yield call("allreduce", largest, self.comm, op="max", algorithm=self.algorithm)
+        scale = self._scales(largest)[0]
+        return (x * scale).to(self.dtype), scale
+
+    def _scales(self, largest: Tensor) -> Tensor:
+        room = 15 - (self.size - 1).bit_length() - torch.frexp(largest).exponent
+        return torch.ldexp(torch.ones_like(largest), room.clamp(-126, 126))
