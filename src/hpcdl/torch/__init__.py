@@ -26,6 +26,7 @@ from hpcdl.torch.optim.scaler import Culprit, GradScaler
 from hpcdl.torch.optim.schedules import GradualWarmup, linear_scaled_lr
 from hpcdl.torch.sampler import ExactSampler
 from hpcdl.torch.sharded import ShardedOptimizer
+from hpcdl.torch.tested import warn_if_untested
 
 __all__ = [
     "LARS",
@@ -67,6 +68,7 @@ __all__ = [
     "zeros",
 ]
 
+warn_if_untested()
 backend.register()
 
 
