@@ -80,6 +80,7 @@ def test_what_never_existed_is_missing_as_usual(package: str) -> None:
 
 
 if __name__ == "__main__":
+    import_module("hpcdl.compat.compress_catalogue")  # ahead of hpcdl.compress, as a pickle of METHODS does
     check_attributes()
     check_names()
     check_imports()

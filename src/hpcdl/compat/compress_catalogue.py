@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.compress.catalogue import METHODS, maker
-
 if TYPE_CHECKING:
     from hpcdl.compress.method import Method
 
@@ -14,10 +12,12 @@ class _Location(str):
     """Where a method is defined, as "module.name". Calling it makes the method."""
 
     def __call__(self, *arguments: Any, **options: Any) -> Method:
+        from hpcdl.compress.catalogue import METHODS, maker  # whose package imports this file
+
         name = next(name for name, location in METHODS.items() if location == self)
         return maker(name)(*arguments, **options)
 
 
-def callable_locations() -> dict[str, str]:
+def callable_locations(methods: dict[str, str]) -> dict[str, str]:
     """Return the entries of the catalogue, with values that are equal to theirs and can be called."""
-    return {name: _Location(location) for name, location in METHODS.items()}
+    return {name: _Location(location) for name, location in methods.items()}

@@ -39,7 +39,7 @@ __all__ = [
     "make",
 ]
 
-METHODS.update(callable_locations())
+METHODS.update(callable_locations(METHODS))
 
 _ABOUT_TORCH = {
     "hook": ("Compression",),
