@@ -7,7 +7,8 @@ from typing import Any
 
 from hpcdl.diagnostics.addresses import LOOPBACK
 from hpcdl.diagnostics.listeners import bind, listen
-from hpcdl.launch.patching import after_import, around
+from hpcdl.launch.patching import after_import
+from hpcdl.launch.private import uses_agent_store, wrap_store_creation
 
 SILENT_S = 3600
 """torch's server never closes a silent connection, so the kernel is to keep it from the server for long."""
@@ -32,19 +33,13 @@ def confine(host: str, address: str | None, *, one_node: bool) -> None:
     if address:
         _addresses.setdefault(host, address)
     if _addresses and not patched:
-        after_import("torch", _patch)
-
-
-def _patch() -> None:
-    rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
-    if hasattr(rendezvous, "_create_c10d_store"):
-        rendezvous._create_c10d_store = around(rendezvous._create_c10d_store, _create_store)
+        after_import("torch", lambda: wrap_store_creation(_create_store))
 
 
 def _create_store(original: Any, given: dict[str, Any]) -> Any:
     rendezvous = sys.modules["torch.distributed.rendezvous"]
     host = given["hostname"]
-    if given["rank"] != 0 or host not in _addresses or rendezvous._torchelastic_use_agent_store():
+    if given["rank"] != 0 or host not in _addresses or uses_agent_store():
         return original(**given)
     try:
         descriptor, port = listening_descriptor(_addresses[host], given["port"])

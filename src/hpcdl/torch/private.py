@@ -1,9 +1,12 @@
-"""Parts of torch without a public name. Each is here as nothing public does the same; a newer torch may lack them."""
+"""Parts of torch without a public name. Each is here as nothing public does the same; a newer torch may lack them.
+
+tests/torch/test_private_names.py keeps them out of the other modules, and lists the few stable ones that are allowed.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import chain
 from operator import attrgetter, methodcaller
@@ -49,6 +52,31 @@ def found_inf(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) ->
 def is_unscaled(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> bool:
     """Has `unscale_` been called for this step? A second call raises."""
     return bool(scaler._per_optimizer_states[id(optimizer)]["stage"] is not OptState.READY)
+
+
+def has_scale(scaler: torch.amp.GradScaler) -> bool:
+    """Return whether the scaler has made its scale tensor, which it does for its first loss."""
+    return scaler._scale is not None
+
+
+def scale_of(scaler: torch.amp.GradScaler) -> torch.Tensor:
+    """Return the scale tensor itself. The public `get_scale` waits for its device."""
+    assert scaler._scale is not None
+    return scaler._scale
+
+
+def create_scale(scaler: torch.amp.GradScaler, device: torch.device) -> None:
+    """Make the scale tensor without a loss: `unscale_` raises if there is none."""
+    scaler._lazy_init_scale_growth_tracker(device)
+
+
+def drop_scale(scaler: torch.amp.GradScaler) -> None:
+    """Undo `create_scale`."""
+    scaler._scale = scaler._growth_tracker = None
+
+
+UNSCALES_IN_STEP = "_step_supports_amp_scaling"
+"""The attribute by which an optimiser asks torch's GradScaler to leave unscaling to its step."""
 
 
 def leaves_in(outputs: Any) -> list[Any]:
@@ -202,6 +230,55 @@ _HOOKS = [
 def hooks_of(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Return an optimiser's dicts of hooks by attribute name. Registering hooks is public, listing them is not."""
     return {name: getattr(optimizer, name) for name in _HOOKS}
+
+
+def hooks_at(optimizer: torch.optim.Optimizer, when: str, call: str) -> Iterable[Callable[..., Any]]:
+    """Return the "pre" or "post" hooks of an optimiser's method, for an override of it that must call them."""
+    hooks: dict[int, Callable[..., Any]] = getattr(optimizer, f"_optimizer_{call}_{when}_hooks")
+    return hooks.values()
+
+
+def run_hooks_around_step(optimizer: torch.optim.Optimizer) -> None:
+    """Have `step` of the optimiser's class call the step hooks, as `Optimizer.__init__` arranges."""
+    optimizer._patch_step_function()
+
+
+def mark_stepped(optimizer: Any) -> None:
+    """Record a step that bypassed `optimizer.step`. A scheduler of the optimiser warns otherwise."""
+    optimizer._opt_called = True
+
+
+def is_scheduler_wrapper(method: Any) -> bool:
+    """Return whether this is a scheduler's own wrapper of `step`. functools.wraps copies its mark to outer wrappers."""
+    inner = getattr(method, "__wrapped__", None)
+    return hasattr(method, "_wrapped_by_lr_sched") and not hasattr(inner, "_wrapped_by_lr_sched")
+
+
+def hide_from_schedulers(method: Any) -> None:
+    """Mark a replacement of an optimiser's `step` as wrapped already, so that a scheduler does not replace it."""
+    method._wrapped_by_lr_sched = True
+
+
+def call_override(module: torch.nn.Module) -> Any:
+    """Return what a call of the module runs instead of its hooks and `forward`, as after `compile()`; or None."""
+    return module._compiled_call_impl
+
+
+def set_call_override(module: torch.nn.Module, function: Any) -> None:
+    """Set what `call_override` returns, on a ScriptModule too."""
+    vars(module)["_compiled_call_impl"] = function
+
+
+def allgather_options() -> Any:
+    """Return the class of an all-gather's options, which torch.distributed does not export."""
+    return torch._C._distributed_c10d.AllgatherOptions
+
+
+def storage_info(file: str, offset: int, length: int) -> Any:
+    """Return the record by which torch's FileSystemReader finds a piece of a checkpoint."""
+    from torch.distributed.checkpoint.filesystem import _StorageInfo  # slow to import
+
+    return _StorageInfo(file, offset, length)
 
 
 def storage_users(tensor: torch.Tensor) -> int:

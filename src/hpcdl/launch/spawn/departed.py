@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from typing import Any
 
 from mpi4py import MPI
-from torch.distributed import distributed_c10d as c10d
 
 from hpcdl.diagnostics.record import WAITS
+from hpcdl.launch.private import process_groups
 
 STUCK_S = 3.0
 """A worker may end before its peers have finished their last collective, but not so long before they make progress."""
@@ -24,7 +23,7 @@ class Departed:
     def check(self, ranks: Collection[int]) -> None:
         """Abort what has waited too long for these ranks of COMM_WORLD, whose workers have ended."""
         earlier, self._since, now = self._since, {}, time.monotonic()
-        groups: list[Any] = [group for group in [*c10d._world.pg_map] if group.name() == "hpcdl"]
+        groups = [group for group in process_groups() if group.name() == "hpcdl"]
         for group in groups:
             for lane in (group._lane, *group._messages):
                 task = next(iter(lane.tasks.copy()), None)

@@ -27,6 +27,7 @@ from torch.distributed import distributed_c10d as c10d
 from hpcdl.diagnostics import ends
 from hpcdl.launch import children
 from hpcdl.launch.node import ABSENT_S, SAMPLE_S, Copy, Parent
+from hpcdl.launch.private import default_group_getter, process_groups, set_default_group_getter, set_group_count
 from hpcdl.launch.spawn import pickling as carry
 from hpcdl.launch.spawn.departed import Departed
 from hpcdl.launch.spawn.fresh import Fresh
@@ -174,7 +175,7 @@ class Worker:
                     "init_process_group waits for all spawned workers, but one has ended without calling it"
                 )
         # A store can outlive its worker. Keys are prefixed by the group's number, so new numbers avoid the old keys.
-        c10d._world.group_count = (self.node.meetings - 1) * GROUPS_PER_CALL
+        set_group_count((self.node.meetings - 1) * GROUPS_PER_CALL)
         if self.node.across:  # else a fast node could find the store of the previous spawn call
             request = self.node.across.Ibarrier()
             while not request.Test():
@@ -200,10 +201,10 @@ _leaving = threading.RLock()
 def _set_group_aside() -> None:
     if dist.is_initialized():
         _aside[:], c10d.GroupMember.WORLD = [c10d.GroupMember.WORLD], None
-        c10d._get_default_group = _default_group
+        set_default_group_getter(_default_group)
 
 
-_get_default_group = c10d._get_default_group
+_get_default_group = default_group_getter()
 
 
 def _default_group() -> Any:
@@ -214,7 +215,7 @@ def _default_group() -> Any:
 
 
 def _abort_groups() -> None:
-    for group in [*c10d._world.pg_map]:
+    for group in process_groups():
         if group.name() == "hpcdl":
             group.abort()
 

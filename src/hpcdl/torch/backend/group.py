@@ -16,7 +16,6 @@ import torch
 from mpi4py import MPI
 from torch import Tensor
 from torch import distributed as dist
-from torch._C._distributed_c10d import AllgatherOptions
 
 from hpcdl.comm.agreement import agree
 from hpcdl.diagnostics import watch
@@ -29,7 +28,7 @@ from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.progress import Health, Lane, MessageTask, Task
 from hpcdl.torch.backend.steps import Start, together
 from hpcdl.torch.backend.work import GroupWork, ReceiveWork, Together
-from hpcdl.torch.private import called_by_ddp, never_compiled, profiled
+from hpcdl.torch.private import allgather_options, called_by_ddp, never_compiled, profiled
 
 CLOSED = "this process group was destroyed"
 
@@ -167,14 +166,14 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def allgather(self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Collect all ranks' tensors, in a list."""
-        given = options_of(AllgatherOptions, opts, timeout)
+        given = options_of(allgather_options(), opts, timeout)
         into, mine = list_of(outputs), one(inputs)
         targets = destination(into, given)
         return self._run("all_gather", lambda to: calls.all_gather(self, targets, mine, to), [into], given, [mine])
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Collect all ranks' tensors in one, behind each other."""
-        given = options_of(AllgatherOptions, opts)
+        given = options_of(allgather_options(), opts)
         target = destination(output, given)
         return self._run(
             "all_gather_single", lambda to: calls.all_gather(self, target, mine, to), [output], given, [mine]
@@ -184,7 +183,7 @@ class ProcessGroupHpcdl(NamedGroup):
         self, output_lists: Sequence[Sequence[Tensor]], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
         """Collect several tensors of all ranks, in a list for each rank."""
-        given = options_of(AllgatherOptions, opts)
+        given = options_of(allgather_options(), opts)
         # There is a list for each rank, in which tensor i is what the rank has passed as input i.
         outputs = [list(each) for each in zip(*output_lists, strict=True)]
         return self._each("all_gather_coalesced", calls.all_gather, outputs, inputs, given)
@@ -193,7 +192,7 @@ class ProcessGroupHpcdl(NamedGroup):
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
         """Collect several tensors of all ranks, each in one behind each other."""
-        given = options_of(AllgatherOptions, opts)
+        given = options_of(allgather_options(), opts)
         return self._each("all_gather_single_coalesced", calls.all_gather, outputs, inputs, given)
 
     def reduce_scatter(

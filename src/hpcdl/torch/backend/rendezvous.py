@@ -10,8 +10,7 @@ from typing import Any
 from zlib import crc32
 
 from mpi4py import MPI
-from torch._C._distributed_c10d import PrefixStore, TCPStore
-from torch.distributed import DistBackendError, DistNetworkError
+from torch.distributed import DistBackendError, DistNetworkError, PrefixStore, TCPStore  # type: ignore[attr-defined]
 
 SHORTEST_NAP_S, LONGEST_NAP_S, POLLS_PER_S = 5e-4, 0.05, 10_000
 """A waiting rank sleeps a tenth of what it has waited, within these bounds; longer if the members together would

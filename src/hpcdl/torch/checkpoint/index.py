@@ -14,6 +14,7 @@ import torch
 from torch.distributed.checkpoint import filesystem, metadata
 
 from hpcdl.torch.checkpoint.files import CheckpointError
+from hpcdl.torch.private import storage_info
 
 INDEX = ".metadata"
 _RECORDS = ("torch.distributed.checkpoint.metadata", "torch.distributed.checkpoint.filesystem")
@@ -69,7 +70,7 @@ def _rebuilt(index: dict[str, Any], folder: Path) -> metadata.Metadata:
     for key, place in index["storage_data"].items():
         name, offset, length = (place.state[field] for field in ("relative_path", "offset", "length"))
         where = metadata.MetadataIndex(str(key.state["fqn"]), key.state.get("offset"))
-        places[where] = filesystem._StorageInfo(name, int(offset), int(length))
+        places[where] = storage_info(name, int(offset), int(length))
     for name in {place.relative_path for place in places.values()}:
         _file_in(folder, name)
     return metadata.Metadata(tensors, storage_data=places)

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from hpcdl.torch.private import call_override, set_call_override
 from hpcdl.torch.random_states import keeping_random_states as keeping_random_states
 from hpcdl.torch.random_states import seed_all as seed_all
 
@@ -26,9 +27,9 @@ class Replay:
     def record(self) -> None:
         """Keep the next forward pass."""
         # Not a hook: ScriptModules take none, and Module.compile() would trace it. Copies leave this attribute out.
-        if self._model._compiled_call_impl != self._called:
-            self._usual = self._model._compiled_call_impl
-            vars(self._model)["_compiled_call_impl"] = self._called
+        if (usual := call_override(self._model)) != self._called:
+            self._usual = usual
+            set_call_override(self._model, self._called)
 
     def run(self) -> None:
         """Run the kept passes, with the same random numbers each time."""
@@ -55,5 +56,5 @@ class Replay:
         return self._model(*args, **kwargs)
 
     def _unhook(self) -> None:
-        if self._model._compiled_call_impl == self._called:
-            vars(self._model)["_compiled_call_impl"] = self._usual
+        if call_override(self._model) == self._called:
+            set_call_override(self._model, self._usual)

@@ -24,7 +24,7 @@ from hpcdl.torch.checksums import read
 from hpcdl.torch.finite import is_finite as is_finite
 from hpcdl.torch.optim.culprit import Bucket, Source, Witness, blame
 from hpcdl.torch.optim.culprit import Culprit as Culprit
-from hpcdl.torch.private import found_inf, is_unscaled
+from hpcdl.torch.private import create_scale, drop_scale, found_inf, has_scale, is_unscaled, scale_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -99,15 +99,14 @@ class GradScaler(TorchGradScaler):
     def _unscale(self, optimizer: Optimizer) -> None:
         if not self.is_enabled():
             return
-        had_loss = self._scale is not None
+        had_loss = has_scale(self)
         if not had_loss:
             devices = (each.device for group in optimizer.param_groups for each in group["params"])
-            self._lazy_init_scale_growth_tracker(next(devices, _HOST))
+            create_scale(self, next(devices, _HOST))
         super().unscale_(optimizer)
-        assert self._scale is not None
         found = found_inf(self, optimizer)
-        scalars = [self._scale, *found.values()]
-        scale, *overflows = [each.item() for each in scalars] if self._scale.is_cpu else read(scalars)
+        scalars = [scale_of(self), *found.values()]
+        scale, *overflows = [each.item() for each in scalars] if scalars[0].is_cpu else read(scalars)
         self.announce()
         verdict = self._ask(optimizer if any(overflows) else None, scale if had_loss else None)
         found.clear()
@@ -136,8 +135,7 @@ class GradScaler(TorchGradScaler):
         # Reading the scale waits for its GPU, so only a skipped step does.
         before = self.get_scale() if self._reason else math.nan
         super().update(None if new_scale is None else float(new_scale))
-        assert self._scale is not None
-        self._scale.clamp_(min=self._min_scale)
+        scale_of(self).clamp_(min=self._min_scale)
         if self._reason:
             self._skips.append(self._reason)
             self._log(before)
@@ -177,7 +175,7 @@ class GradScaler(TorchGradScaler):
         said = [says, *((-math.inf, -math.inf) if scale is None else (scale, -scale))]
         says, largest, smallest = hpcdl.allreduce(np.array(said, np.float64), self._comm, op="max").tolist()
         if largest == -math.inf:
-            self._scale = self._growth_tracker = None
+            drop_scale(self)
             raise in_step(RuntimeError("no rank has scaled a loss: call scaler.scale(loss).backward()"))
         if largest != -smallest:
             raise in_step(

@@ -21,7 +21,7 @@ from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.gradients import Reduced
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.optimizer_state import parameters_of
-from hpcdl.torch.private import as_plain_tensors, hooks_of
+from hpcdl.torch.private import as_plain_tensors, hooks_at, hooks_of, mark_stepped, run_hooks_around_step
 from hpcdl.torch.sharded import heap, replicated, wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator, sharded_parameters
 from hpcdl.torch.sharded.gradients import Stage
@@ -134,7 +134,7 @@ class ShardedOptimizer(Optimizer):
         self.optimizer = optimizer
         """The wrapped optimiser. Its groups and its `state` are this one's."""
         vars(self).update(hooks_of(optimizer))  # a hook runs around these calls, whichever of the two it was given to
-        self._patch_step_function()
+        run_hooks_around_step(self)
         wrapped.forward_calls(optimizer, self)
 
     def __getattr__(self, name: str) -> Any:
@@ -227,7 +227,7 @@ class ShardedOptimizer(Optimizer):
             with torch.enable_grad():
                 result = None if closure is None else closure()
             self._step_shards(options)
-        self.optimizer._opt_called = True  # type: ignore[attr-defined]  # a scheduler of it warns otherwise
+        mark_stepped(self.optimizer)
         return result
 
     def _step_shards(self, options: dict[str, Any]) -> None:
@@ -372,18 +372,18 @@ class ShardedOptimizer(Optimizer):
 
         `hpcdl.torch.save_checkpoint` writes it by shard instead, without the memory for that.
         """
-        for hook in self._optimizer_state_dict_pre_hooks.values():
+        for hook in hooks_at(self, "pre", "state_dict"):
             hook(self)
         with self._ranks.call("state_dict()", stores_state=True):
             state = self._ranks.state.whole()
-        for post_hook in self._optimizer_state_dict_post_hooks.values():
+        for post_hook in hooks_at(self, "post", "state_dict"):
             state = post_hook(self, state) or state
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Keep this rank's shard of a whole state, of a sharded or a plain optimiser (a collective call)."""
         state_dict = state_dict.copy()
-        for hook in self._optimizer_load_state_dict_pre_hooks.values():
+        for hook in hooks_at(self, "pre", "load_state_dict"):
             state_dict = hook(self, state_dict) or state_dict
         with self._ranks.call("load_state_dict()"):
             with together(self._wire):
@@ -393,7 +393,7 @@ class ShardedOptimizer(Optimizer):
                 self._ranks.state.load(state_dict, own_kernels=False)
                 self._ranks.state.settle()
             self._ranks.access.survey()
-        for post_hook in self._optimizer_load_state_dict_post_hooks.values():
+        for post_hook in hooks_at(self, "post", "load_state_dict"):
             post_hook(self)
 
     def sharded_state_dict(self) -> dict[str, Any]:

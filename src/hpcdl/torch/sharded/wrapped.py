@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 import hpcdl
 from hpcdl.torch.objects import broadcast_optimizer_state
 from hpcdl.torch.optim.light import light
-from hpcdl.torch.private import hooks_of
+from hpcdl.torch.private import UNSCALES_IN_STEP, hide_from_schedulers, hooks_of, is_scheduler_wrapper
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -33,7 +33,7 @@ PER_ELEMENT = (
 )
 """What they keep in the parameter's shape. Any other entry is the program's."""
 FORWARDED = ("step", "state_dict", "load_state_dict", "add_param_group")
-NOT_FORWARDED = ("_sharded_by", "_step_supports_amp_scaling")
+NOT_FORWARDED = ("_sharded_by", UNSCALES_IN_STEP)
 """Attributes that the wrapper lacks. With the second, torch's GradScaler would leave unscaling to the step."""
 
 
@@ -49,11 +49,7 @@ def check(optimizer: Any) -> None:
         raise ValueError("an optimiser with differentiable=True cannot be sharded")
     for name in FORWARDED:
         method = vars(optimizer).get(name)
-        # A scheduler's wrapper marks itself, and functools.wraps copies that mark to a wrapper of it.
-        is_schedulers = hasattr(method, "_wrapped_by_lr_sched") and not hasattr(
-            getattr(method, "__wrapped__", None), "_wrapped_by_lr_sched"
-        )
-        if method and not is_schedulers:
+        if method and not is_scheduler_wrapper(method):
             raise TypeError(
                 f"{name} of this {type(optimizer).__name__} was replaced, and the replacement would not be called: "
                 "replace that of the ShardedOptimizer instead, or register a hook"
@@ -87,7 +83,7 @@ def forward_calls(optimizer: Optimizer, wrapper: Optimizer) -> None:
                 raise RuntimeError("this optimiser's state was sharded: keep the ShardedOptimizer, and use that")
             return getattr(sharded, name)(*args, **kwargs)
 
-        method._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # a scheduler would replace it
+        hide_from_schedulers(method)
         return method
 
     vars(optimizer).update({name: forwarded(name) for name in FORWARDED}, _sharded_by=owner)

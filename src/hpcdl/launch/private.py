@@ -1,0 +1,49 @@
+"""The private names of torch.distributed that the launcher needs; hpcdl/torch/private.py has the others.
+
+They stand apart because the launcher runs inside `import torch`, which hpcdl.torch itself may have begun.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from hpcdl.launch.patching import around
+
+
+def process_groups() -> list[Any]:
+    """Return all process groups of this process."""
+    return [*_c10d()._world.pg_map]
+
+
+def set_group_count(count: int) -> None:
+    """Set the number that the next process group gets, which prefixes its keys in the store."""
+    _c10d()._world.group_count = count
+
+
+def default_group_getter() -> Callable[[], Any]:
+    """Return the function by which torch's collectives find the default group."""
+    getter: Callable[[], Any] = _c10d()._get_default_group
+    return getter
+
+
+def set_default_group_getter(getter: Callable[[], Any]) -> None:
+    """Replace the function by which torch's collectives find the default group."""
+    _c10d()._get_default_group = getter
+
+
+def wrap_store_creation(wrapper: Callable[[Any, dict[str, Any]], Any]) -> None:
+    """Have `wrapper(original, arguments)` create the stores of env:// and tcp://, if this torch has that function."""
+    rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
+    if hasattr(rendezvous, "_create_c10d_store"):
+        rendezvous._create_c10d_store = around(rendezvous._create_c10d_store, wrapper)
+
+
+def uses_agent_store() -> bool:
+    """Return whether torchrun's agent serves the store, instead of rank 0."""
+    return bool(sys.modules["torch.distributed.rendezvous"]._torchelastic_use_agent_store())
+
+
+def _c10d() -> Any:
+    return sys.modules["torch.distributed.distributed_c10d"]
