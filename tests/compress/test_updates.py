@@ -151,3 +151,14 @@ def test_a_resumed_sender_sends_the_same_bytes_also_after_an_update_that_is_not_
 def test_a_bad_argument_is_refused_by_name(make_it, words):
     with pytest.raises(ValueError, match=words):
         make_it()
+
+
+def test_a_method_without_a_density_is_sent_in_its_encoding():
+    from hpcdl.compress.encodings import Largest, Values
+
+    class Tenth(Method):
+        def encoding(self):
+            return Largest(0.1, Values(torch.float32))
+
+    update = {"weight": torch.ones(50, 40)}
+    assert UpdateCompression(Tenth()).nbytes(update) < update["weight"].nbytes / 5

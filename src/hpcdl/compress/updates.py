@@ -233,7 +233,7 @@ class UpdateCompression:
         whole = Values(dtype if dtype.is_complex else self._dtype or dtype)
         if x.ndim < 2 or dtype.is_complex or isinstance(encoding := self._encoding(header), Values):
             return whole
-        if header.density == 1 and isinstance(encoding, Largest):  # also where its values have fewer bits
+        if isinstance(encoding, Largest) and encoding.density == 1:  # also where its values have fewer bits
             return whole
         return encoding if encoding.nbytes(x.shape) < whole.nbytes(x.shape) else whole
 
