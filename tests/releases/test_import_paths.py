@@ -38,7 +38,7 @@ def check_attributes() -> None:
     assert hpcdl.run.options is import_module("hpcdl.launch.options")
     for old, new in MODULES.items():
         package, _, name = f"hpcdl.{old}".rpartition(".")
-        if old != "collectives.clock" and package != "hpcdl.compat" and f"hpcdl.{old}" not in moved_strategies.MOVED:
+        if old != "collectives.clock" and package != "hpcdl.compat":
             assert getattr(import_module(package), name) is import_module(f"hpcdl.{new}"), old
 
 

@@ -1,1 +1,5 @@
-"""What the ranks do together in a step: one file for each way. `base.Strategy` is what they have in common."""
+"""What happens around the steps, by mode. `base.Strategy` is what the modes have in common."""
+
+from hpcdl.compat.imports import old_names
+
+__getattr__ = old_names(__name__)  # the modules that have moved

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from hpcdl.comm.errors import together
 from hpcdl.comm.waits import watched
-from hpcdl.torch.exact.replay import seed_all
+from hpcdl.torch.random_states import seed_all
 from hpcdl.torch.exact.staged import StageGradients
 from hpcdl.torch.exact.sums import dense
 from hpcdl.torch.pipeline.stages import PassHooks, shared

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from hpcdl.torch.exact.replay import seed_all
+from hpcdl.torch.random_states import seed_all
 from hpcdl.train.data import MicroBatch
 from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.base import Strategy

@@ -23,7 +23,7 @@ from hpcdl.comm.waits import watched
 from hpcdl.compress import UpdateCompression
 from hpcdl.logs import logger
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
-from hpcdl.torch.exact.replay import keeping_random_states, seed_all
+from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.learner import autocast
 from hpcdl.torch.pipeline.link import pack
