@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 import hpcdl
-from hpcdl.compat import moved_strategies
 from hpcdl.compat.moved import ALL, MODULES, NAMES
 
 PICKLED = {

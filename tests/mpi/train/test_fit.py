@@ -437,3 +437,11 @@ def test_the_end_of_a_run_and_a_resume_allocate_far_less_than_the_model(comm, fo
             run.strategy.report(1.0)
             run.resume(folder / mode)
         assert 0 < largest.elements <= 1 << 20
+
+
+@pytest.mark.parametrize("keep", [1, 3])
+def test_only_the_newest_checkpoints_are_kept(comm, folder, keep):
+    fit(task(), config({"max_steps": 5}, checkpoint=folder, checkpoint_every=1, keep_checkpoints=keep), comm)
+    comm.Barrier()
+    assert len([*folder.glob("checkpoint-*")]) == keep
+    assert Run(task(), config({"max_steps": 5}, checkpoint=folder, resume=True), comm).progress.step == 5

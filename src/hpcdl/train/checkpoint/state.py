@@ -94,7 +94,7 @@ def save(run: RunState, folder: Path) -> Path:
         sampler = watched(comm).bcast(shared)
         sampler |= {"ranks": comm.size, "common": state.replicated, "callbacks": callbacks.common}
         with strategy.consensus():
-            parts = strategy.stateful()
+            parts = strategy.stateful() | {"keep": run.config.keep_checkpoints}
             return save_checkpoint(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
 
     return strategy.write(write, f"the checkpoint of step {run.progress.step}") or folder

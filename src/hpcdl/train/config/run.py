@@ -162,6 +162,7 @@ class TrainConfig:
         group=OUTPUT,
     )
     checkpoint_every: int | None = option(None, POSITIVE_INT, "also write one every N steps", group=OUTPUT)
+    keep_checkpoints: int = option(2, POSITIVE_INT, "keep the newest N intact checkpoints", group=OUTPUT)
     resume: bool = option(False, SWITCH, "resume from the newest complete checkpoint, if there is one", group=OUTPUT)
     log_dir: str | Path | None = option(
         None, DIRECTORY, "append to DIR/log.jsonl, and write TensorBoard's scalars there", group=OUTPUT
@@ -179,6 +180,7 @@ class TrainConfig:
         check_combinations(self.options())
         for name, other in (("checkpoint_every", "checkpoint"), ("resume", "checkpoint"), ("keep_best", "output")):
             require(self, name, other)
+        require(self, "keep_checkpoints", "checkpoint")
 
     @property
     def mode_options(self) -> ModeConfig:

@@ -14,11 +14,10 @@ from torch import Tensor, nn
 
 from hpcdl.comm.errors import together
 from hpcdl.comm.waits import watched
-from hpcdl.torch.random_states import seed_all
 from hpcdl.torch.exact.staged import StageGradients
 from hpcdl.torch.exact.sums import dense
 from hpcdl.torch.pipeline.stages import PassHooks, shared
-from hpcdl.torch.random_states import random_states, restore_random
+from hpcdl.torch.random_states import random_states, restore_random, seed_all
 from hpcdl.torch.versions import VERSION
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.layouts.pipeline import calls

@@ -23,11 +23,11 @@ from hpcdl.comm.waits import watched
 from hpcdl.compress import UpdateCompression
 from hpcdl.logs import logger
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
-from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.learner import autocast
 from hpcdl.torch.pipeline.link import pack
 from hpcdl.torch.pipeline.stages import Mesh, Pipeline, mesh_of, own
+from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.train.config import PipelineConfig
 from hpcdl.train.config.fields import changed, flag
 from hpcdl.train.evaluation.evaluate import TrialError
