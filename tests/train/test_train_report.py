@@ -10,6 +10,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.cli.train import console  # noqa: E402
+from hpcdl.cli.train.bar import progress_bar  # noqa: E402
 from hpcdl.train.loop import Result  # noqa: E402
 from hpcdl.train.progress import Figures, Progress, StepResult  # noqa: E402
 from hpcdl.train.sums.compressed import Compressed  # noqa: E402
@@ -88,6 +89,14 @@ def test_the_bar_and_the_rows_fit_the_terminal(
     lines = re.split(r"[\r\n]", re.sub(r"\x1b\[[\d;?]*\w", "", capsys.readouterr().out))
     assert any(re.search(bar, line) for line in lines), lines
     assert ["epoch", *names.split()] in map(str.split, lines) and max(map(len, lines)) <= width
+
+
+@pytest.mark.skipif(not find_spec("rich"), reason="rich is not installed")
+def test_the_bar_passes_a_launcher_that_forwards_whole_lines(capsys: pytest.CaptureFixture[str]) -> None:
+    with progress_bar(40, by_lines=True) as update:
+        update(0.5, [("step 7", 0)])
+        forwarded = capsys.readouterr().out.rpartition("\n")[0]
+    assert "step 7" in forwarded and forwarded.rfind("\x1b[?25h") > forwarded.rfind("\x1b[?25l")  # the cursor shows
 
 
 def test_a_log_shows_all_figures_of_a_long_epoch(

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 RECENT_STEPS = 20
 """The bar's loss and speed are means over this many steps."""
 NARROWEST_BAR, WIDEST_BAR = 10, 30
+SEND_LINE = "\033[1A\n"
+"""Up and down again. Open MPI's mpiexec forwards a rank's output only when a line ends."""
 
 
 def fraction_done(run: RunState) -> float | None:
@@ -78,8 +80,13 @@ def can_show_bar() -> bool:
 
 
 @contextmanager
-def progress_bar(width: int) -> Iterator[Callable[[float | None, Sequence[tuple[str, int]]], None]]:
-    """Show a bar below all that is printed. Yield a function of the fraction done and of the words for `fitting`."""
+def progress_bar(
+    width: int, *, by_lines: bool = False
+) -> Iterator[Callable[[float | None, Sequence[tuple[str, int]]], None]]:
+    """Show a bar below all that is printed. Yield a function of the fraction done and of the words for `fitting`.
+
+    With `by_lines`, what is written arrives only with the end of a line.
+    """
     from rich.console import Console
     from rich.control import Control
     from rich.live import Live
@@ -89,21 +96,28 @@ def progress_bar(width: int) -> Iterator[Callable[[float | None, Sequence[tuple[
 
     console = Console(force_terminal=True, width=width, soft_wrap=True)
 
+    def send() -> None:
+        console.file.write(SEND_LINE * by_lines)
+        console.file.flush()
+
     def update(done: float | None, words: Sequence[tuple[str, int]]) -> None:
         text = "  ".join(fitting(words, width - 1))
         room = min(WIDEST_BAR, width - len(text) - 3)
         bar = [ProgressBar(1.0, done, room)] if done is not None and room >= NARROWEST_BAR else []
         line = Table.grid(padding=(0, 2))
         line.add_row(*bar, text)
-        live.update(line)
+        live.update(line, refresh=True)
+        send()
 
     def erase(record: logging.LogRecord) -> bool:
         """Make room for a line of the log. It stays on standard error, which may be a file."""
         console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
+        send()
         return True
 
     loggers = logger, logging.getLogger("py.warnings")
-    with Live(console=console, transient=True) as live:
+    with Live(console=console, transient=True, auto_refresh=False) as live:
+        console.show_cursor()  # a rank that is killed could not show it again
         for each in loggers:
             each.addFilter(erase)
         try:
@@ -111,3 +125,5 @@ def progress_bar(width: int) -> Iterator[Callable[[float | None, Sequence[tuple[
         finally:
             for each in loggers:
                 each.removeFilter(erase)
+            live.stop()
+            send()

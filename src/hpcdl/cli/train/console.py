@@ -76,7 +76,8 @@ class Console(Callback):
             for line in header(run).splitlines():
                 print(fill(line, self._width, subsequent_indent="  ") if self._width else line, flush=True)
             if self._width and can_show_bar():
-                self._bar = self._open.enter_context(progress_bar(self._width))
+                by_lines = MPI.get_vendor()[0] == "Open MPI"
+                self._bar = self._open.enter_context(progress_bar(self._width, by_lines=by_lines))
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Advance the bar."""
