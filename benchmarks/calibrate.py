@@ -176,7 +176,8 @@ def tuned_by(passes: Sequence[dict[str, Any]], place: Place) -> Table:
 OPENING = """# Prediction against measurement
 
 Measured by `make calibrate`. For each node layout it measures the cost of a message, a byte sent and a byte added, as
-`hpcdl tune` does. From these [the cost model](../../docs/explanation/cost-model.md) predicts every all-reduce, and
+`hpcdl tune` does. From these [the cost model](../../docs/how-to/choose-an-algorithm.md#the-cost-model)
+predicts every all-reduce, and
 `auto` chooses one. The measured times are of float32 in place, in turns on the same ranks: the median over blocks on
 the slowest rank. A shared machine's speed varies, so links and all-reduces are compared within passes of a few seconds,
 and the tables have medians over the passes. Between hosts both ends of each link are limited to its bandwidth.

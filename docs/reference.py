@@ -197,7 +197,10 @@ def combinations_page() -> str:
     for one, others in REFUSED.items():
         for other, why in others.items():
             rows.setdefault((other, why), []).append(f"`--{one}`")
-    table = [f"| `--{other}` | {', '.join(ones)} | {why} |" for (other, why), ones in rows.items()]
+    joined: dict[tuple[str, str], list[str]] = {}
+    for (other, why), ones in rows.items():
+        joined.setdefault((", ".join(ones), why), []).append(f"`--{other}`")
+    table = [f"| {', '.join(others)} | {ones} | {why} |" for (ones, why), others in joined.items()]
     return "\n".join([COMBINATIONS_HEAD, "| option | not with | reason |", "|---|---|---|", *table, ""])
 
 
