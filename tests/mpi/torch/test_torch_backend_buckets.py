@@ -53,7 +53,9 @@ def test_a_bucket_moves_with_its_views_and_the_memory_goes_with_it(
         return Path("/proc/self/maps").read_text().count("/dev/shm/torch_")
 
     monkeypatch.setattr(settings, "NODES", nodes)
-    world, before = begin(), mapped()
+    world = begin()
+    gc.collect()  # the buckets of earlier tests
+    before = mapped()
     bucket = torch.zeros(LENGTH)
     check(world, bucket, moved=True)
     address = bucket.data_ptr()
