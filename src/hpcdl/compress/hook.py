@@ -20,6 +20,8 @@ from hpcdl.compress.method import Method, Piece
 from hpcdl.compress.migrations import from_version_1, recut
 from hpcdl.compress.sketch import Sketch
 from hpcdl.compress.wire import Wire
+from hpcdl.diagnostics.record import traffic
+from hpcdl.kernel import thread_sent_bytes
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.exact import ExactReducer
 from hpcdl.torch.ddp.hooks import lanes
@@ -177,9 +179,9 @@ class Compression:
     def _compress(self, bucket: Bucket, factor: float, scale: float) -> None:
         """Have the method add up what is `factor` times the gradients, and give it the scale that they had."""
         began, waited, flat = perf_counter(), self.wire.seconds + self._all.seconds, bucket.flat.mul_(factor)
-        sent = hpcdl.sent_bytes()
+        sent = _sent_bytes()
         self._correction.prepare(bucket.slots, self._all)
-        self._told.sent_bytes += hpcdl.sent_bytes() - sent
+        self._told.sent_bytes += _sent_bytes() - sent
         exact, seen = None, partial(Sketch("error"), bins=self.look_bins or len(flat))
         if self.look:
             between = perf_counter()
@@ -228,9 +230,9 @@ class Compression:
 
     def _between_nodes(self, pieces: list[Piece], n: int) -> None:
         """Have the method reduce so many numbers, and count what is sent: not what travels inside a node."""
-        sent = hpcdl.sent_bytes()
+        sent = _sent_bytes()
         self.method.reduce(pieces, self.wire)
-        self._told.sent_bytes += hpcdl.sent_bytes() - sent
+        self._told.sent_bytes += _sent_bytes() - sent
         self._told.dense_bytes += 2 * (self.wire.size - 1) / self.wire.size * n * 4
 
     def _shortened(self, buckets: list[Bucket], divisor: float) -> float:
@@ -280,6 +282,11 @@ class Compression:
             )
         self.method.load_state_dict(state)
         self._recut = state.get("recut", False)
+
+
+def _sent_bytes() -> int:
+    """Return `hpcdl.sent_bytes()` without what other threads send from host memory beside an overlapped hook."""
+    return traffic.sent_bytes + thread_sent_bytes()
 
 
 def _is_compressed(flat: Tensor) -> bool:

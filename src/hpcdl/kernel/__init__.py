@@ -34,11 +34,12 @@ _chosen, _why = _load()
 NATIVE = not _why
 
 if TYPE_CHECKING:
-    from hpcdl.kernel.port_twin import Port, Program, Transfer, sent_bytes
+    from hpcdl.kernel.port_twin import Port, Program, Transfer, sent_bytes, thread_sent_bytes
     from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap
 else:
     _ports = _chosen if NATIVE else import_module("hpcdl.kernel.port_twin")
     Port, Program, Transfer, sent_bytes = _ports.Port, _ports.Program, _ports.Transfer, _ports.sent_bytes
+    thread_sent_bytes = getattr(_ports, "thread_sent_bytes", sent_bytes)  # an older build of the kernel lacks it
     Queue, Routine, Run = _chosen.Queue, _chosen.Routine, _chosen.Run
     address, overlap = _chosen.address, _chosen.overlap
 
@@ -55,6 +56,7 @@ __all__ = [
     "fixed_point",
     "overlap",
     "sent_bytes",
+    "thread_sent_bytes",
 ]
 
 

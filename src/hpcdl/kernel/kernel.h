@@ -152,6 +152,7 @@ typedef struct {
 extern PyTypeObject PortType, TransferType;
 int intern_port_names(void);
 PyObject *sent_bytes(PyObject *module, PyObject *args);
+PyObject *thread_sent_bytes(PyObject *module, PyObject *args);
 PyObject *port_begin(Port *, PyObject *code, PyObject *work, PyObject *buffers, long tag, int64_t patience_ns);
 Outcome outcome_of(PyObject *started);
 

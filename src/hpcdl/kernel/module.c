@@ -54,6 +54,7 @@ static PyModuleDef definition = {
         {"configure_shortcut", configure_shortcut, METH_VARARGS, NULL},
         {"remembered", remembered, METH_NOARGS, NULL},
         {"sent_bytes", sent_bytes, METH_NOARGS, NULL},
+        {"thread_sent_bytes", thread_sent_bytes, METH_NOARGS, NULL},
         {"add_fixed", add_fixed, METH_VARARGS, NULL},
         {"fixed_to_floats", fixed_to_floats, METH_VARARGS, NULL},
         {"instruction_sets", supported, METH_NOARGS, "Return those of this processor. The last one is used."},

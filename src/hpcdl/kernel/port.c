@@ -54,8 +54,13 @@ enum { FAILED = -1, STOOD, MOVED };
 /* ---- messages */
 
 static unsigned long long sent;
+static _Thread_local unsigned long long thread_sent;
 
 PyObject *sent_bytes(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) { return PyLong_FromUnsignedLongLong(sent); }
+
+PyObject *thread_sent_bytes(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) {
+    return PyLong_FromUnsignedLongLong(thread_sent);
+}
 
 static int call(PyObject *method) {
     PyObject *result = PyObject_CallNoArgs(method);
@@ -245,7 +250,10 @@ static int end(Port *port, Transfer *self) {
     int failed = 0;
     leave(port, self);
     port->transfers--;
-    if (self->lowest == self->highest) sent += self->running->sent_bytes;
+    if (self->lowest == self->highest) {
+        sent += self->running->sent_bytes;
+        thread_sent += self->running->sent_bytes;
+    }
     if (program->needs.count > SCRATCH && program->needs.of[SCRATCH].bytes && PyList_Check(port->spare) &&
         PyList_GET_SIZE(port->spare) < SPARE_BUFFERS && self->views[SCRATCH].len <= SPARE_BYTES)
         failed = PyList_Append(port->spare, PyTuple_GET_ITEM(self->buffers, SCRATCH));

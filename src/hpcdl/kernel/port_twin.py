@@ -46,11 +46,17 @@ HEADER, CLOCK = Struct("QQ"), Struct("q")
 _unfinished: set[Transfer] = set()
 """If one never ends, MPI may still use its buffers."""
 _sent = [0]
+_thread = threading.local()
 
 
 def sent_bytes() -> int:
     """Return the bytes of data that the transfers of this process have sent."""
     return _sent[0]
+
+
+def thread_sent_bytes() -> int:
+    """Return the part of `sent_bytes` whose transfers have ended on this thread, as its blocking calls do."""
+    return getattr(_thread, "sent", 0)
 
 
 class Program:
@@ -179,7 +185,9 @@ class Transfer:
             moved = True
         if gate >= 0:
             port.gates[gate] = number
-        _sent[0] += running.sent_bytes * (self.lowest == self.highest)
+        if self.lowest == self.highest:
+            _sent[0] += running.sent_bytes
+            _thread.sent = thread_sent_bytes() + running.sent_bytes
         self._end(port, program, buffers[SCRATCH] if len(buffers) > SCRATCH else None)
 
     def _look_at_watched(self, every_ns: int) -> None:

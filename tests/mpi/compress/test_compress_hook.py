@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
 import pytest
 from mpi4py import MPI
 from pretended import on_nodes
@@ -11,6 +14,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import Tensor, nn  # noqa: E402
 from training import SMALL, same  # noqa: E402
 
+import hpcdl  # noqa: E402
 from hpcdl.compress import DGC, Compression, Method, RandomK  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.optim.light import light  # noqa: E402
@@ -70,6 +74,26 @@ def test_gradients_come_in_the_end_whatever_the_nodes(comm: MPI.Intracomm, excha
             left = waiting(method, comm, "first.weight")
             assert left.any()
             assert torch.equal(came + left, whole.expand(12, -1))
+
+
+@pytest.mark.ranks(2)
+def test_what_another_thread_sends_meanwhile_is_not_counted(comm: MPI.Intracomm) -> None:
+    if MPI.Query_thread() != MPI.THREAD_MULTIPLE:
+        pytest.skip("needs MPI.THREAD_MULTIPLE")
+    counts = []
+    with on_nodes(comm, "1+1") as among, ThreadPoolExecutor(1) as thread:
+        for length in (1, 1000):
+            ddp, method = DistributedDataParallel(Layers(), among, overlap=False), dgc()
+
+            def reduce(*arguments: object, length: int = length, usual: Any = method.reduce) -> None:
+                thread.submit(hpcdl.allreduce, torch.ones(length), among).result()
+                usual(*arguments)
+
+            method.reduce = reduce  # type: ignore[method-assign]
+            compression = Compression(ddp, method)
+            ddp(inputs(0, comm.rank)).backward()
+            counts.append(compression.told().sent_bytes)
+    assert counts[0] == counts[1] > 0
 
 
 @pytest.mark.ranks(2)

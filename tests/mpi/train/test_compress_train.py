@@ -73,7 +73,7 @@ def test_a_resumed_training_goes_on_to_the_bit(comm: MPI.Intracomm, folder: Path
         assert densities[whole] == pytest.approx(warm_up if name == "dgc" else [1.0] * 16)
         for ours, all_ in zip(resumed.epochs, whole.epochs, strict=True):
             assert (ours.loss, ours.accuracy, ours.residual) == (all_.loss, all_.accuracy, all_.residual)
-            assert ours.ratio == pytest.approx(all_.ratio, rel=0.02, nan_ok=True)
+            assert ours.ratio == pytest.approx(all_.ratio, rel=1e-12, nan_ok=True)
 
 
 @pytest.mark.ranks(2)

@@ -121,7 +121,7 @@ class Overlap:
             while self._full:
                 yield self._full.pop(0)
         elif self._full and has_threads():
-            # The last has nothing to overlap but the ranks' agreement, whose bytes a compressor would count as its own.
+            # The last has nothing to overlap but the ranks' agreement.
             early = len(self._buckets) - (self._between_nodes and self._buckets[-1].device.is_host)
             while len(self.started) < early and not self._missing[len(self.started)]:
                 yield self._buckets[len(self.started)]
