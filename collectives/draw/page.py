@@ -93,9 +93,9 @@ def packed_schedule(schedule: Schedule) -> list[int]:
     """A schedule as numbers from 0 that are small and repeat, so that they deflate well.
 
     First the vector's length, in the largest unit that all spans are whole numbers of; how many rounds there are, and
-    how many messages in each. Then, of the messages one after the other, columns: the target, from the last one's
-    (modulo the ranks); the source, from its target; the span's begin, from the last one's (modulo the length); twice
-    the span's length, and one more if it is added.
+    how many messages in each. Then, of the messages one after the other, columns: the target, from the last one's;
+    the source, from its target; the span's begin, from the last one's end; twice the span's length, and one more if it
+    is added. The first three are distances round the ranks or the vector, as `_zigzag` codes them.
     """
     size = schedule.size
     place = {rank: place for place, rank in enumerate(schedule.group)}
@@ -103,15 +103,19 @@ def packed_schedule(schedule: Schedule) -> list[int]:
     unit = gcd(*edges(schedule, rounds)) or 1
     n = schedule.n // unit
     targets, sources, begins, lengths = [], [], [], []
-    last_target = last_begin = 0
+    last_target = last_end = 0
     for source, target, span, adds in chain.from_iterable(rounds):
-        begin = span.lo // unit
-        targets.append((place[target] - last_target) % size)
-        sources.append((place[source] - place[target]) % size)
-        begins.append((begin - last_begin) % n)
+        targets.append(_zigzag(place[target] - last_target, size))
+        sources.append(_zigzag(place[source] - place[target], size))
+        begins.append(_zigzag(span.lo // unit - last_end, n))
         lengths.append(2 * (span.size // unit) + adds)
-        last_target, last_begin = place[target], begin
+        last_target, last_end = place[target], span.hi // unit
     return [n, len(rounds), *map(len, rounds), *targets, *sources, *begins, *lengths]
+
+
+def _zigzag(distance: int, modulus: int) -> int:
+    """Code the shorter way round: 0, -1, 1, -2, ... become 0, 1, 2, 3, ..., whatever the modulus."""
+    return min(2 * (distance % modulus), 2 * (modulus - distance % modulus) - 1)
 
 
 @cache

@@ -149,14 +149,18 @@ def unpacked(family: dict[str, Any]) -> Iterator[tuple[int, list[tuple[int, ...]
     def numbers(count: int) -> list[int]:
         return [number() for _ in range(count)]
 
+    def signed(zigzag: int) -> int:
+        return -(zigzag + 1) // 2 if zigzag % 2 else zigzag // 2
+
     codes = iter(zlib.decompress(b64decode(family["packed"])))
     for size in family["sizes"]:
         n, count = numbers(2)
         rounds = [at for at, messages in enumerate(numbers(count)) for _ in range(messages)]
-        messages, target, lo = [], 0, 0
+        messages, target, hi = [], 0, 0
         for at, step, source, begin, length in zip(rounds, *(numbers(len(rounds)) for _ in range(4)), strict=True):
-            target, lo = (target + step) % size, (lo + begin) % n
-            messages.append((at, (target + source) % size, target, lo, lo + length // 2, length % 2))
+            target, lo = (target + signed(step)) % size, (hi + signed(begin)) % n
+            hi = lo + length // 2
+            messages.append((at, (target + signed(source)) % size, target, lo, hi, length % 2))
         yield size, messages
     assert next(codes, None) is None
 

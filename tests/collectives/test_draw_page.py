@@ -83,7 +83,6 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The page with everything in it, as a reader gets it."""
     written = tmp_path_factory.mktemp("page") / "page.html"
     written.write_text(page(evenly("ring", 5)), encoding="utf-8")
-    assert written.stat().st_size < 1 << 18
     return written
 
 
@@ -91,6 +90,10 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def reader(browser: Any, file: Path) -> Iterator[Reader]:
     yield Reader(browser, file)
     assert [entry for entry in browser.get_log("browser") if entry["level"] != "INFO"] == []
+
+
+def test_the_page_with_all_schedules_is_below_256_kib(file: Path) -> None:
+    assert file.stat().st_size < 1 << 18
 
 
 @pytest.mark.parametrize(

@@ -30,17 +30,18 @@ function unpack(codes, sizes) {
     return value + codes[next++] * scale;
   };
   const numbers = (count) => Array.from({ length: count }, number);
+  const moved = (from, zigzag, modulus) => (from + modulus + (zigzag % 2 ? -(zigzag + 1) : zigzag) / 2) % modulus;
   const schedules = new Map();
   for (const size of sizes) {
     const n = number(), counts = numbers(number());
     const all = counts.reduce((sum, count) => sum + count, 0);
     const [targets, sources, begins, lengths] = [numbers(all), numbers(all), numbers(all), numbers(all)];
-    let target = 0, lo = 0;
+    let target = 0, hi = 0;
     const messages = targets.map((step, index) => {
-      target = (target + step) % size;
-      lo = (lo + begins[index]) % n;
-      const source = (target + sources[index]) % size;
-      return { source, target, lo, hi: lo + (lengths[index] >> 1), adds: lengths[index] % 2 === 1 };
+      target = moved(target, step, size);
+      const source = moved(target, sources[index], size), lo = moved(hi, begins[index], n);
+      hi = lo + (lengths[index] >> 1);
+      return { source, target, lo, hi, adds: lengths[index] % 2 === 1 };
     });
     let begin = 0;
     const rounds = counts.map((count) => messages.slice(begin, begin += count));
