@@ -1,6 +1,7 @@
 """A ShardedOptimizer on GPUs follows a plain loop on the CPU."""
 
 from functools import partial
+from importlib import import_module
 
 import pytest
 
@@ -44,6 +45,7 @@ def test_a_checkpoint_moves_between_the_cpu_and_gpus(comm, folder, gpu, make):
 
 @kinds
 def test_overlapped_steps(comm, gpu, stream, make):
+    import_module("torch.distributed.optim")  # what that scripts must not make step() wait
     twins = Twins(comm, make, partial(Network, dtype=torch.float32), gpu, overlap=True, bucket_cap_mb=2e-4).train(3)
     assert type(twins.ours.expert.weight) is not torch.nn.Parameter  # it is on its way
     with torch.cuda.stream(torch.cuda.Stream()):

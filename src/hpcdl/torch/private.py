@@ -166,7 +166,9 @@ def has_compiled() -> bool:
     """Has torch.compile or TorchScript been at work in this process? Asking must not import the compiler."""
     frames = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
     scripts: Any = torch.jit._state._python_cu
-    return bool(frames or scripts.get_functions())
+    # Importing torch.distributed.optim, as for ZeroRedundancyOptimizer, scripts its optimisers and what they call.
+    by_import = tuple(f"__torch__.torch.{package}." for package in ("distributed", "optim", "autograd", "compiler"))
+    return bool(frames) or any(not each.qualified_name.startswith(by_import) for each in scripts.get_functions())
 
 
 def other_backends(name: str) -> dict[str, str]:
