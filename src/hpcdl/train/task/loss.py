@@ -20,27 +20,37 @@ if TYPE_CHECKING:
 
 COUNT_STEP = 2.0**-20
 """Counts are rounded to multiples of this, so that their float64 sum is the same in any order."""
+PROBABILITY_ERROR = 0.02
+"""How far from 1 the sum of soft labels may be: they may be 16-bit floats, or rounded to two decimals."""
 
 
 def cross_entropy(model: Callable[..., Any], batch: Any) -> Tensor:
-    """The default loss: cross-entropy for (inputs, labels), and the model's own `loss` for a dict of its arguments."""
+    """The default loss: cross-entropy for (inputs, labels), and the model's own `loss` for a dict of its arguments.
+
+    Labels are class indices, or class probabilities in the shape of the scores.
+    """
     if isinstance(batch, Mapping):
         return _own_loss(model(**batch))
     inputs, labels = _pair(batch)
+    scores = _scores(model(inputs))
     if labels.is_floating_point():
-        raise TypeError(
-            f"the default loss needs class indices as labels, got {labels.dtype}: convert them with .long(), "
-            "or define loss(model, batch) for regression or soft labels"
-        )
-    scores = _classes_last(_scores(model(inputs)), labels)
+        axis = _class_axis(scores, labels)
+        return nn.functional.cross_entropy(*(each.movedim(axis, -1).flatten(0, -2) for each in (scores, labels)))
+    scores = _classes_last(scores, labels)
     return nn.functional.cross_entropy(scores.flatten(0, -2), labels.flatten().long())
 
 
 def accuracy(model: Callable[..., Any], batch: Any) -> dict[str, Tensor]:
-    """The default metrics: the default loss, and the fraction of valid labels that are predicted."""
+    """The default metrics: the default loss, and the fraction of valid labels that are predicted.
+
+    Of class probabilities, the likeliest class is the label.
+    """
     output = model(**batch) if isinstance(batch, Mapping) else model(_pair(batch)[0])
     found = {"loss": cross_entropy(lambda *_, **__: output, batch)}
     scores, labels = _aligned(output, model, batch)
+    if not isinstance(batch, Mapping) and batch[1].is_floating_point():
+        axis = _class_axis(scores, batch[1])
+        scores, labels = scores.movedim(axis, -1), batch[1].argmax(axis)
     if isinstance(scores, Tensor) and labels is not None and scores.shape[:-1].numel() == labels.numel():
         right = scores.argmax(-1).flatten() == labels.flatten()
         found["accuracy"] = right.double().sum() / (labels != IGNORE_INDEX).double().sum()
@@ -72,6 +82,24 @@ def _pair(batch: Any) -> tuple[Any, Any]:
 
 def _scores(output: Any) -> Any:
     return output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", output)
+
+
+def _class_axis(scores: Tensor, labels: Tensor) -> int:
+    """Return the dimension over which soft labels add up to 1: the last, or else the second.
+
+    Raise TypeError for other floats, such as the targets of a regression, on which cross-entropy would learn nonsense.
+    """
+    got = f"{labels.dtype} of shape {tuple(labels.shape)} for scores of shape {tuple(scores.shape)}"
+    if labels.shape == scores.shape and labels.ndim > 1:
+        for axis in (-1, 1):
+            error = (labels.sum(axis, dtype=torch.float32) - 1).abs()
+            if labels.shape[axis] > 1 and bool((error <= PROBABILITY_ERROR).all() & (labels >= 0).all()):
+                return axis
+        got = f"{labels.dtype} values that are negative or do not add up to 1 over two or more classes"
+    raise TypeError(
+        f"the default loss needs class indices or class probabilities as labels, got {got}: convert indices with "
+        ".long(), or define loss(model, batch) for regression or several labels a sample"
+    )
 
 
 def _classes_last(scores: Any, labels: Any) -> Any:
