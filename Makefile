@@ -123,7 +123,7 @@ test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on e
 test-finetune: TESTS = tests/finetune
 # Install Transformers and its relatives, download distilgpt2 and fine-tune it for a few steps
 test-finetune: $(READY)
-	$(if $(VENV),$(PYTHON) -m pip install --quiet --constraint constraints.txt transformers peft datasets torchdata torchmetrics mlflow-skinny wandb)
+	$(if $(VENV),$(PYTHON) -m pip install --quiet --constraint constraints.txt transformers peft datasets torchdata torchmetrics trl mlflow-skinny wandb)
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
 # Simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks

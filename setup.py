@@ -60,7 +60,7 @@ setup(
         "impi": ["impi-rt>=2021"],
         "torch": torch,
         "train": [*torch, "rich>=13.0", "safetensors>=0.4"],
-        "finetune": [*torch, "rich>=13.0", "transformers>=5.0", "peft>=0.18"],  # for examples/tasks/finetune.py
+        "finetune": [*torch, "rich>=13.0", "transformers>=5.0", "peft>=0.18", "datasets>=5.0"],
         # With CUDA's own libraries: where there is only a driver, CuPy could not compile a kernel.
         "cuda12": ["cupy-cuda12x[ctk]>=14.0", *nccl, "nvidia-nccl-cu12"],
         "cuda13": ["cupy-cuda13x[ctk]>=14.0", *nccl, "nvidia-nccl-cu13"],

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,10 @@ from hpcdl.errors import HpcdlError
 
 class DataError(HpcdlError, ValueError):
     """Data that is missing, corrupt, or not the same on all ranks."""
+
+
+class Stored(Sequence[Any]):
+    """Samples in a file, which are the same at each reading. Their checksum is that of a list of them."""
 
 
 class Share(NamedTuple):

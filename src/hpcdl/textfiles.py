@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import io
 import os
 import re
 import stat
 import zlib
+from collections.abc import Iterator
 from importlib import import_module
 from os import PathLike
 
@@ -70,6 +72,27 @@ def read_text(file: str | PathLike[str], most: int | None = None) -> str:
             "for example by iconv -f WINDOWS-1252 -t UTF-8"
         ) from None
     return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_lines(file: str | PathLike[str]) -> Iterator[str]:
+    """Yield the lines of `read_text`, each with its end, without holding the file in memory. Raise what that raises."""
+    start = b""
+    if os.path.isfile(file):
+        with open(file, "rb") as opened:
+            start = opened.read(16)
+    if not start or start.startswith((*_UNSUPPORTED,)):  # a pipe cannot be opened twice
+        yield from io.StringIO(read_text(file))
+        return
+    opener = next((import_module(name).open for name, magic in _COMPRESSED.items() if re.match(magic, start)), open)
+    try:
+        with opener(file, "rb") as opened:
+            encoding = _encoding(opened.read(4096))
+        with opener(file, "rt", encoding=encoding) as lines:
+            yield lines.readline().removeprefix("\ufeff")
+            yield from lines
+    except Exception:
+        read_text(file)  # which names the cause and the line
+        raise
 
 
 def _encoding(data: bytes) -> str:

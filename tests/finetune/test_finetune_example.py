@@ -125,7 +125,7 @@ print(model(line, labels=line).loss.item() / pretrained(line, labels=line).loss.
 def test_the_output_generates_text_without_hpcdl(comm, folder, command):
     """The second run writes into the first one's folder: the adapter must not be loaded instead of the new model."""
     page = (ROOT / "docs" / "how-to" / "fine-tune.md").read_text("utf-8")
-    program = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1] + CHECK
+    program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[1] + CHECK
     if comm.rank == 0:
         (folder / "my.txt").write_bytes("\r\n\r\n".join(LINES[:2] * 10).encode("utf-16"))
     comm.Barrier()

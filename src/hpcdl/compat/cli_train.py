@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hpcdl.cli.arguments import number
 from hpcdl.cli.train.resolve import provisional, typed_value
-from hpcdl.cli.train.words import BUILT_IN, OPTIONS, CommandLine
+from hpcdl.cli.train.words import OPTIONS, CommandLine
 from hpcdl.train.config import MICRO_BATCHES, DGCConfig, PipelineConfig, SameResultConfig
 from hpcdl.train.config.fields import NATURAL, POSITIVE_FRACTION, POSITIVE_INT, ConfigError, Option, flag
 from hpcdl.train.config.flat import OWNERS
@@ -57,7 +57,7 @@ def _text(line: CommandLine, name: str, default: str = "") -> str:
 
 
 def _is_built_in(line: CommandLine) -> bool:
-    return line.task in BUILT_IN or (line.task is None and "config" not in line.flags)
+    return line.task in ("digits", "text") or (line.task is None and "config" not in line.flags)
 
 
 # ---- parsing ---------------------------------------------------------------------------------------------------------

@@ -359,7 +359,7 @@ def test_what_cannot_begin_is_said_once_with_status_2(train: Train, folder: Path
         "--data /nowhere": "no data '/nowhere'",
         "text --data {text} --block-size 300": "{text} is too short: ",
         "--block-size 8": "unrecognised option --block-size: neither hpcdl train nor the task digits has it",
-        "nothing": "the task must be a Python file such as task.py, or digits or text, got 'nothing'",
+        "nothing": "the task must be a Python file such as task.py, or digits, text or finetune, got 'nothing'",
         "--data {tiny} --log-dir /dev/null/here": "--log-dir /dev/null/here: Not a directory",
         "--data {tiny} --schedule step --grow-batch 63": "limit must be at least the first batch size (128), got 63",
         "--data {tiny} --checkpoint {full}": "--checkpoint: {full} holds checkpoints: pass --resume",

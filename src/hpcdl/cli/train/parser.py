@@ -28,8 +28,8 @@ ABOUT = """\
 Train a model on all ranks: mpiexec -n 4 hpcdl train task.py
 
 TASK is a Python file with the functions model() and data(), and optionally others such as loss(model, batch): see
-docs/how-to/train.md. The built-in tasks are digits (the default) and text. The arguments of a task's functions are
-options too: hpcdl train TASK --help lists them.
+docs/how-to/train.md. The built-in tasks are digits (the default), text and finetune. The arguments of a task's
+functions are options too: hpcdl train TASK --help lists them.
 """
 COMMON = (
     "epochs",

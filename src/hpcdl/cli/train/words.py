@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import hpcdl
-from hpcdl.train.config.fields import FILE, SWITCH, Option
+from hpcdl.train.config.fields import FILE, SWITCH, Option, listed
 from hpcdl.train.config.flat import OPTIONS as RUN_OPTIONS
 from hpcdl.train.config.values import BOOLEANS, Words
 
 TASKS = Path(hpcdl.__file__).parent / "tasks"
-BUILT_IN = ("digits", "text")
+BUILT_IN = ("digits", "text", "finetune")
 OPTIONS = RUN_OPTIONS | {
     "config": Option(
         "config", (str,), None, FILE, "read options from a TOML file, such as lr = 0.1; flags override the file", ""
@@ -90,5 +90,5 @@ def task_path(task: str | None) -> Path:
     if task is None or task in BUILT_IN:
         return TASKS / f"{task or BUILT_IN[0]}.py"
     if Path(task).suffix != ".py":
-        raise ValueError(f"the task must be a Python file such as task.py, or {' or '.join(BUILT_IN)}, got {task!r}")
+        raise ValueError(f"the task must be a Python file such as task.py, or {listed(BUILT_IN)}, got {task!r}")
     return Path(task)

@@ -12,6 +12,7 @@ import numpy as np
 from torch import Tensor, contiguous_format, strided
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from hpcdl.data import Stored
 from hpcdl.torch.objects import as_bytes
 
 HEAD_BYTES = 1 << 20
@@ -94,7 +95,7 @@ def _chunks(value: Any) -> Iterator[Any]:
         yield f"{value!r},".encode()
     elif isinstance(value, str) and not os.path.isabs(value):  # the files that samples name may move
         yield value.encode("utf-8", "surrogatepass") + b"\0"
-    elif type(value) in (list, range) or isinstance(value, tuple):
+    elif type(value) in (list, range) or isinstance(value, tuple | Stored):
         for each in value:
             yield from _chunks(each)
     elif type(value) is dict or isinstance(value, UserDict):

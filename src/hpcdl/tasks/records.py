@@ -1,0 +1,216 @@
+"""The records of a JSON, CSV or Parquet file, one at a time, each with its place in the file.
+
+`datasets` reads the binary formats. Its loaders of JSON and CSV cannot name a line, and take "NA" or "007" for values.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from importlib import import_module
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpcdl.data import DataError
+from hpcdl.textfiles import read_lines
+
+FORMATS = ("text", "json", "csv", "parquet")
+SUFFIXES = {".json": "json", ".jsonl": "json", ".ndjson": "json", ".csv": "csv", ".tsv": "csv", ".parquet": "parquet"}
+USUAL_COLUMNS = (("prompt", "completion"), ("messages",), ("conversations",), ("text",))
+"""What is looked for unless columns are named, in this order."""
+DELIMITERS = ",;\t|"
+HEAD_LINES = 20
+"""A table's header is among this many lines: titles may stand above it."""
+_GAP = re.compile(r"[\s,\ufeff]*")
+"""Between JSON records. Files that were joined have a byte order mark there."""
+
+
+class Record(NamedTuple):
+    """The columns to train on with their values, and all fields. Names are in lower case."""
+
+    place: str
+    columns: Sequence[str]
+    values: tuple[Any, ...]
+    fields: Mapping[str, Any]
+
+
+def library(name: str) -> Any:
+    """Import a library of the extra `finetune`, or raise DataError with how to get it."""
+    try:
+        return import_module(name)
+    except ImportError as error:
+        missing = isinstance(error, ModuleNotFoundError) and error.name == name
+        why = "is not installed" if missing else f"cannot be imported ({error})"
+        raise DataError(f"{name} {why}: pip install 'hpcdl[finetune]'") from None
+
+
+def format_of(path: Path, columns: Sequence[str]) -> str:
+    """Return one of FORMATS, by the file's suffix or else by its first line."""
+    if path.is_dir():
+        return "parquet"
+    if named := SUFFIXES.get(Path(re.sub(r"\.(gz|bz2|xz)$", "", path.name.lower())).suffix):
+        return named
+    if not path.is_file():  # a pipe can be read only once
+        return "text"
+    with path.open("rb") as file:
+        if file.read(5) == b"PAR1\x15":
+            return "parquet"
+    head = [*islice((line for line in read_lines(path) if line.strip()), HEAD_LINES)]
+    if re.match(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:', "".join(line[:200] for line in head)):
+        return "json"
+    header = _header(head[:1], columns)
+    return "csv" if columns or (header and len(header.names) > 1) else "text"
+
+
+def records(path: Path, format: str, columns: Sequence[str] = ()) -> Iterator[Record]:
+    """Yield the records. The first one settles the columns, unless they are named. Raise DataError with the place."""
+    rows = _csv(path, columns) if format == "csv" else _json(path, columns) if format == "json" else _arrow(path)
+    chosen: Sequence[str] = ()
+    for place, row in rows:
+        place = f"{path}, {place}"
+        if not isinstance(row, dict):
+            raise DataError(f'{place}: a record must be an object such as {{"text": "..."}}, got {row!r:.60}')
+        fields = {_key(name): value for name, value in row.items()}
+        chosen = chosen or _choose([name for name in row if row[name] is not None], columns) or _choose([*row], columns)
+        if not chosen:
+            raise DataError(f"{place}: {_no_columns([*row], columns)}")
+        if missing := [name for name in chosen if name not in fields]:
+            raise DataError(f"{place}: it has no {missing[0]}, as the first record has, but {_listed([*row])}")
+        yield Record(place, chosen, tuple(fields[name] for name in chosen), fields)
+
+
+def _key(name: str) -> str:
+    return name.replace("\ufeff", "").strip().lower()
+
+
+def _choose(names: Sequence[str], columns: Sequence[str]) -> Sequence[str]:
+    """Return the keys of the columns to train on; none if they are not among the names."""
+    keys = {*map(_key, names)}
+    return next((each for each in ([[*map(_key, columns)]] if columns else USUAL_COLUMNS) if keys >= {*each}), ())
+
+
+def _listed(names: Sequence[str]) -> str:
+    return f"{', '.join(map(repr, names)) or 'nothing':.200}"
+
+
+def _no_columns(names: Sequence[str], columns: Sequence[str]) -> str:
+    if columns:
+        return f"--column {','.join(columns)} is not among the columns {_listed(names)}"
+    return (
+        f"expected messages, prompt and completion, or text, got the columns {_listed(names)}. "
+        "Name a text by --column NAME, or a prompt and its answer by --column NAME,NAME; "
+        "--format text trains on the lines as they are"
+    )
+
+
+# ---- JSON ------------------------------------------------------------------------------------------------------------
+
+
+def _json(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the records, also from inside an object such as {"data": [...]}."""
+    for number, (place, value) in enumerate(_json_values(path)):
+        inner = []
+        if not number and isinstance(value, dict) and not _choose([*value], columns):
+            inner = [each for each in value.values() if isinstance(each, list) and each and isinstance(each[0], dict)]
+        if len(inner) == 1 and _choose([*inner[0][0]], columns):
+            yield from ((f"record {at}", each) for at, each in enumerate(inner[0], 1))
+        else:
+            yield place, value
+
+
+def _json_values(path: Path) -> Iterator[tuple[str, Any]]:
+    """Yield values that follow one another or stand in an array, each on one line or on several."""
+    lines, decoder = read_lines(path), json.JSONDecoder()
+    text, at, line, count, in_array = "", 0, 1, 0, False
+    while True:
+        start = _GAP.match(text, at).end()  # type: ignore[union-attr]
+        line, at = line + text.count("\n", at, start), start
+        if at == len(text):
+            text, at = next(lines, ""), 0
+            if not text:
+                break
+        elif text[at] == "[]"[in_array]:
+            at, in_array = at + 1, not in_array
+        else:
+            place = f"line {line}, record {count + 1}" if in_array else f"line {line}"
+            try:
+                value, end = decoder.raw_decode(text, at)
+            except json.JSONDecodeError as error:
+                # Twice as many lines each time, so that a long value is not parsed again for each of its lines.
+                more = "" if text[error.pos :].strip() else "".join(islice(lines, text.count("\n", at) + 1))
+                if not more:
+                    where = f"line {line + text.count(chr(10), at, error.pos)}, column {error.colno}"
+                    raise DataError(f"{path}, {place}: not valid JSON: {error.msg} ({where})") from None
+                done = text.rfind("\n", 0, at) + 1
+                text, at = text[done:] + more, at - done
+                continue
+            yield place, value
+            line, at, count = line + text.count("\n", at, end), end, count + 1
+    if in_array:
+        raise DataError(f"{path} ends inside its array, after {count} records: it is incomplete")
+
+
+# ---- tables ----------------------------------------------------------------------------------------------------------
+
+
+class _Header(NamedTuple):
+    line: int
+    names: list[str]
+    dialect: dict[str, Any]
+
+
+def _header(head: Sequence[str], columns: Sequence[str]) -> _Header | None:
+    """Return the first line that names the columns with one of the delimiters."""
+    for number, line in enumerate(head, 1):
+        for delimiter in DELIMITERS:
+            # A space at the start of an answer is part of it, unless the header has such spaces too.
+            dialect: dict[str, Any] = {"delimiter": delimiter, "skipinitialspace": f"{delimiter} " in line}
+            names = next(csv.reader([line[:10_000].replace("\0", "")], **dialect), [])
+            if _choose(names, columns):
+                return _Header(number, names, dialect)
+    return None
+
+
+def _csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
+    lines = read_lines(path)
+    head = [*islice(lines, HEAD_LINES)]
+    if not (first := next((line.strip() for line in head if line.strip()), "")):
+        return
+    if not (header := _header(head, columns)):
+        raise DataError(f"{path}: {_no_columns(first.split(max(DELIMITERS, key=first.count)), columns)}")
+    keys = [*map(_key, header.names)]
+    if twice := [name for name in _choose(keys, columns) if keys.count(name) > 1]:
+        raise DataError(f"{path}, line {header.line}: two columns are called {twice[0]}")
+    width = max(at for at, name in enumerate(keys, 1) if name)
+    csv.field_size_limit(2**31 - 1)
+    reader = csv.reader(chain(head[header.line :], lines), strict=True, **header.dialect)
+    remedy = f'Put a cell with {header.dialect["delimiter"]!r} or a line break in quotes, and write a quote as ""'
+    while True:
+        place = f"line {header.line + reader.line_num + 1}"
+        try:
+            row = next(reader, None)
+        except csv.Error as error:
+            raise DataError(f"{path}, {place}: not valid CSV: {error}. {remedy}") from None
+        if row is None:
+            return
+        if not "".join(row).strip() or [*map(_key, row)] == keys:  # files that were joined repeat the header
+            continue
+        if len(row) < width or "".join(row[len(keys) :]).strip():
+            raise DataError(f"{path}, {place}: it has {len(row)} cells, and the header {len(keys)}. {remedy}")
+        yield place, dict(zip(header.names, row, strict=False))
+
+
+def _arrow(path: Path) -> Iterator[tuple[str, Any]]:
+    """Yield the rows of a Parquet file, or of the folder that `save_to_disk` has written."""
+    datasets = library("datasets")
+    try:
+        rows = datasets.load_from_disk(str(path)) if path.is_dir() else datasets.Dataset.from_parquet(str(path))
+    except Exception as error:
+        what = "a folder that datasets' save_to_disk has written" if path.is_dir() else "a Parquet file"
+        raise DataError(f"{path} cannot be read as {what}: {error.__cause__ or error}") from error
+    if isinstance(rows, dict):
+        raise DataError(f"{path} has the splits {_listed([*rows])}: name one, as in --data {path / next(iter(rows))}")
+    yield from ((f"row {number}", row) for number, row in enumerate(rows, 1))
