@@ -154,7 +154,6 @@ COMPARISONS: tuple[tuple[str, str, Find], ...] = (
     ),
     ("small", "a plan of `auto`, short messages / MPI", against_mpi(AUTO, "plan")),
     ("small", "a call of `auto`, short messages / MPI", against_mpi(AUTO, "call")),
-    ("hosts", "`auto` between hosts / MPI", against_mpi(AUTO)),
     ("training", "added to a step of `mlp` by hpcdl's DDP / by gloo", added_against_gloo("ours")),
     ("backend", "the backend's all_reduce / gloo's", backend_against_gloo),
     ("backend", "added to a step under torch's DDP by the backend / by gloo", added_against_gloo("hpcdl")),
@@ -315,6 +314,10 @@ SECTIONS = {
 }
 
 
+SCOPE = (
+    "This page compares the algorithms with each other. For hpcdl's defaults, read [speed against MPI](speed.md) "
+    "and [training steps between hosts](steps.md), which are measured separately."
+)
 READING = (
     "A sum of float32. The competitors take turns in one run; a ratio is the median of the rounds' ratios, a time the "
     "median of the slowest rank's. MPI_Allreduce is called through mpi4py, and the better of its in-place and "
@@ -350,6 +353,7 @@ def introduction(measured: Outcomes) -> Iterator[str]:
     versions = {name: version for header in headers for name, version in header["versions"].items()}
     software = [*dict.fromkeys(header["mpi"] for header in headers), *(f"{name} {versions[name]}" for name in versions)]
     yield wrapped(f"{'; '.join(machines)}. {', '.join(software)}; no tuning table.") + "\n"
+    yield wrapped(SCOPE) + "\n"
     yield wrapped(READING) + "\n"
 
 

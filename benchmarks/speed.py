@@ -1,6 +1,7 @@
 """Measure the speed map and related costs under each MPI, and write speed.md with its pictures: `make bench`.
 
 Each job replaces its own entry in results/speed.json, so parts can be measured separately.
+The comparison with an earlier release is printed, and is not on the page.
 Use an idle machine: other load slows an MPI that spins more than hpcdl, which can show as a win.
 """
 
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 
 from results import MPIS
 from speed_picture import draw
-from speed_report import between_hosts, of, page
+from speed_report import against_release, between_hosts, of, page
 from speed_rows import HOSTS, MAP
 from standard import BENCHMARKS, FOLDERS, ROOT, Measurement, machine, missing, on_all_ranks
 
@@ -147,7 +148,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         draw([("", maps)], MAP, "on 2 ranks", file.with_name("speed-map.svg"))
     if bands := [band for layout in [*LAYOUTS][:3] if (band := between_hosts(known, *layout))[1]]:
         draw(bands, HOSTS, "between hosts", file.with_name("speed-hosts.svg"))
-    (options.folder / "speed.md").write_text(page(known, RELEASE), encoding="utf-8")
+    (options.folder / "speed.md").write_text(page(known), encoding="utf-8")
+    for line in against_release(known):
+        print(line)
     print(f"wrote {options.folder / 'speed.md'}")
     return int(failed)
 

@@ -16,6 +16,7 @@ from hpcdl.tuning.units import show_bytes
 
 Entry = Mapping[str, Any]
 SMALL = 16 << 10
+SUMMARY = ("geometric mean", "cells slower", "worst")
 MARGIN = 1.1
 """The factor from which a difference between two launches is listed."""
 
@@ -56,6 +57,12 @@ def listed(cells: Cells) -> str:
         for row, some in groupby(cells, lambda cell: cell["row"])
     ]
     return "; ".join(rows) or "none"
+
+
+def summary(cells: Cells) -> list[str]:
+    """Return the columns of `SUMMARY`."""
+    slower = sum(cell["ratio"] > 1 for cell in cells)
+    return [mean(cells), f"{slower} of {len(cells)}", listed([max(cells, key=lambda cell: cell["ratio"])])]
 
 
 def overview(entries: Sequence[Entry]) -> Iterator[str]:
@@ -100,13 +107,11 @@ def hosts(entries: Sequence[Entry]) -> Iterator[str]:
         cells = [*filter(is_in_map, entry["results"])]
         named = [cell for cell in entry["results"] if not is_in_map(cell)]
         where = layout(entry["ranks"], entry["variant"]), show_bytes(max(cell["size"] for cell in cells))
-        slower = f"{sum(cell['ratio'] > 1 for cell in cells)} of {len(cells)}"
-        worst = listed([max(cells, key=lambda cell: cell["ratio"])])
-        rows.append([*where, MPIS[entry["mpi"]], mean(cells), slower, worst, mean(named) if named else "-"])
+        rows.append([*where, MPIS[entry["mpi"]], *summary(cells), mean(named) if named else "-"])
     if rows:
         yield "## Between hosts"
         yield "![hpcdl's time over MPI's between hosts, by layout, call and size](speed-hosts.svg)"
-        yield table(["hosts", "up to", "against", "geometric mean", "cells slower", "worst", "short by name"], rows)
+        yield table(["hosts", "up to", "against", *SUMMARY, "short by name"], rows)
         yield wrapped(
             "Hosts are network namespaces on one machine, so all ranks share its cores, and with them the switch that "
             "delays each frame. The root of the broadcast rotates. MPI's root does not wait for the other ranks, "
@@ -177,25 +182,30 @@ def changes(current: Cells, release: Cells) -> Iterator[Entry]:
             yield {**cell, "ratio": cell["us"] / old["us"], "relative": cell["ratio"] / old["ratio"]}
 
 
-def more_ranks(entries: Sequence[Entry], release: str) -> Iterator[str]:
-    """Yield the comparison with the release, on more ranks."""
+def against_release(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield a line for each comparison with the release.
+
+    That runs in a separate launch, so single cells are noisy. One is listed if both its time and its ratio to MPI rose.
+    """
     runs = {(each["ranks"], each["mpi"], each["code"]): each["results"] for each in of(entries, "ranks")}
-    rows = []
     for (ranks, mpi, code), cells in runs.items():
-        if code == "current":
-            changed = list(changes(cells, runs.get((ranks, mpi, "release"), [])))
+        if code == "current" and (changed := list(changes(cells, runs.get((ranks, mpi, "release"), [])))):
             slower = [cell for cell in changed if min(cell["ratio"], cell["relative"]) > MARGIN]
-            compared = (mean(changed), listed(slower)) if changed else ("-", "-")
-            rows.append([ranks, MPIS[mpi], show_bytes(max(cell["size"] for cell in cells)), mean(cells), *compared])
+            yield f"{ranks} ranks, {MPIS[mpi]}: {mean(changed)} of the release's time; slower: {listed(slower)}"
+
+
+def more_ranks(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the summary of the map on more ranks."""
+    rows = []
+    for entry in of(entries, "ranks"):
+        if entry["code"] == "current":
+            cells = entry["results"]
+            longest = show_bytes(max(cell["size"] for cell in cells))
+            rows.append([entry["ranks"], longest, MPIS[entry["mpi"]], *summary(cells)])
     if rows:
         yield "## More ranks on one host"
-        yield wrapped(
-            f"Geometric means over the calls of the map, against MPI and against hpcdl's release `{release}`. The "
-            "ranks share the machine's cores. The release runs in a separate launch, so single cells are noisy. A cell "
-            "is listed if "
-            f"both its time and its ratio to MPI rose by more than {MARGIN - 1:.0%}."
-        )
-        yield table(["ranks", "under", "up to", "time / MPI's", "time / release's", "slower than the release"], rows)
+        yield "The calls of the map, on ranks that share the machine's cores."
+        yield table(["ranks", "up to", "against", *SUMMARY], rows)
 
 
 def setting(entries: Sequence[Entry]) -> Iterator[str]:
@@ -209,7 +219,7 @@ def setting(entries: Sequence[Entry]) -> Iterator[str]:
         yield wrapped(f"Measured on {days}: {machines}. {', '.join(dict.fromkeys(software))}; no tuning table.")
 
 
-def page(entries: Sequence[Entry], release: str) -> str:
+def page(entries: Sequence[Entry]) -> str:
     """Return the whole page."""
     failed = [each for each in entries if "problem" in each]
     paragraphs = [
@@ -224,7 +234,7 @@ def page(entries: Sequence[Entry], release: str) -> str:
         *hosts(entries),
         *other_calls(entries),
         *costs(entries),
-        *more_ranks(entries, release),
+        *more_ranks(entries),
         "## Method",
         wrapped(METHOD),
     ]

@@ -87,7 +87,9 @@ def invented(job: speed.Job, *_: object) -> dict[str, Any]:
     return job._asdict() | {"machine": "2 cores", "header": header, "results": cells}
 
 
-def test_parts_are_merged_and_losses_and_failures_are_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parts_are_merged_and_losses_and_failures_are_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
     monkeypatch.setattr(speed, "unavailable", lambda job: "")
     monkeypatch.setattr(speed, "measure", invented)
     for part in ("map", "ranks"):
@@ -99,7 +101,8 @@ def test_parts_are_merged_and_losses_and_failures_are_shown(tmp_path: Path, monk
     assert {entry["part"] for entry in entries.values()} == {"map", "ranks", "memory"}
     page = (tmp_path / "speed.md").read_text()
     assert "| MPICH | 0.51 | 71 | 1 | -1.0 us | `broadcast` 32 MiB (1.50) |" in page
-    assert "| 1.02 | `broadcast` 32 MiB (3.00) |" in page and "wrong result" in page
+    assert "| 3 | 32 MiB | MPICH | 0.51 | 1 of 72 | `broadcast` 32 MiB (1.50) |" in page and "wrong result" in page
+    assert "1.02 of the release's time; slower: `broadcast` 32 MiB (3.00)" in capsys.readouterr().out
     picture = ElementTree.parse(tmp_path / "speed-map.svg")
     texts = [(each.text, each.get("font-weight")) for each in picture.iter()]
     assert (texts.count(("0.50", None)), texts.count(("1.50", "bold"))) == (3 * 71, 3)
