@@ -151,6 +151,7 @@ STUDIES := large-batch compression recommended sgd-variants federated slow-links
 bench: ## run the study NAME, and write its page in benchmarks/results/; those between hosts need root
 	$(if $(filter $(NAME),speed standard $(FOLDERS) $(STUDIES)),,$(error NAME is one of speed standard $(FOLDERS) $(STUDIES), not $(NAME)))
 	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(STUDIES)),,bench-)$(NAME)
+	$(if $(filter $(NAME),speed steps racks),.venv/bin/python benchmarks/overview.py)
 
 $(FOLDERS:%=bench-%): bench-%:
 	@$(MAKE) --no-print-directory venv MPI=mpich
