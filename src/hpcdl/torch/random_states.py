@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -32,6 +33,12 @@ def keeping_random_states() -> Iterator[None]:
         undo.callback(np.random.set_state, np.random.get_state())
         undo.callback(random.setstate, random.getstate())
         yield
+
+
+def generator_states() -> tuple[object, ...]:
+    """Return the states that `keeping_random_states` keeps, in a form that `==` compares."""
+    of_torch = [each.get_state().numpy().tobytes() for each in _generators()]
+    return *of_torch, pickle.dumps(np.random.get_state()), random.getstate()
 
 
 def _generators() -> tuple[torch.Generator, ...]:

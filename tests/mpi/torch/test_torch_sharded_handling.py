@@ -7,6 +7,7 @@ import warnings
 from collections import defaultdict
 from functools import partial
 
+import numpy as np
 import pytest
 
 from hpcdl.errors import MismatchError
@@ -437,6 +438,46 @@ def test_a_dependence_of_large_tensors_or_on_an_overflow_is_found_at_the_start(c
         twins = Twins(comm, partial(Sometimes, counts=counts, statistic=statistic), two_large_layers)
     assert twins.optimizer.is_replicated and len(caught) == (comm.rank == 0)
     twins.train().check()
+
+
+class Drawing(Plain):
+    """It draws for each tensor from step `first` on, with as little effect as a converged power iteration has."""
+
+    def __init__(self, parameters, draw, first=1):
+        super().__init__(parameters)
+        self.draw, self.first, self.steps = draw, first, 0
+        self.generator, self.dice = torch.Generator(), random.Random(0)
+
+    @torch.no_grad()
+    def step(self):
+        self.steps += 1
+        for group, each in with_gradients(self):
+            noise = float(self.draw(self)) if self.steps >= self.first else 0
+            each.sub_(each.grad, alpha=group["lr"] * (1 + 1e-15 * noise))
+
+
+DRAWS = {
+    "torch": lambda _: torch.rand(()),
+    "numpy": lambda _: np.random.rand(),
+    "python": lambda _: random.random(),
+    "own generator": lambda self: torch.rand((), generator=self.generator),
+    "own dice": lambda self: self.dice.random(),
+}
+
+
+@pytest.mark.parametrize("source", DRAWS)
+def test_an_optimiser_that_draws_random_numbers_runs_whole_however_little_they_change(comm, source):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        twins = Twins(comm, partial(Drawing, draw=DRAWS[source]))
+    assert twins.optimizer.is_replicated and len(caught) == (comm.rank == 0)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_late_draw_is_refused_before_its_step(comm):
+    twins = Twins(comm, partial(Drawing, draw=DRAWS["torch"], first=8), two_large_layers).train(7)
+    with pytest.raises(RuntimeError, match="in step 8 its step draws random numbers"):
+        twins.train(1)
 
 
 @pytest.mark.filterwarnings("error")

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import copy
+import pickle
+import random
 import sys
 import threading
 import warnings
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from typing import Any, NamedTuple, TextIO
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors, hooks_of
-from hpcdl.torch.random_states import keeping_random_states
+from hpcdl.torch.random_states import generator_states, keeping_random_states
 from hpcdl.torch.sharded import wrapped
 
 MIN_LR = 0.01
@@ -31,6 +34,8 @@ class Outcome(NamedTuple):
     states: dict[Tensor, Any]
     shared: dict[str, Any]
     """What belongs to no parameter, by a description. Every rank must come to the same."""
+    drawn: object
+    """The states of the process's random generators if the steps have changed any, else None."""
 
 
 def copied(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
@@ -62,8 +67,11 @@ def cropped(tensor: Tensor, length: int) -> Tensor:
 
 
 @contextmanager
-def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[None]:
-    """Inside, the parameters have these values and no gradients. Prints, warnings and random draws leave no trace."""
+def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[Callable[[], object]]:
+    """Inside, the parameters have these values and no gradients. Prints, warnings and random draws leave no trace.
+
+    Yield a function that returns `Outcome.drawn`.
+    """
 
     def show(parameter: Tensor, data: Tensor, gradient: Tensor | None) -> None:
         with as_plain_tensors():
@@ -76,7 +84,8 @@ def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[None]:
         for each, data in values.items():
             undo.callback(show, each, each.data, each.grad)
             show(each, data, None)
-        yield
+        before = generator_states()
+        yield lambda: None if (now := generator_states()) == before else now
 
 
 class _Muted:
@@ -104,6 +113,15 @@ def shared_data(trial: Optimizer) -> dict[str, Any]:
     return shared
 
 
+def randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str | None:
+    """Say that the steps draw random numbers, if they do: each rank would draw other ones for its tensors.
+
+    The results on trial tensors need not show that, as where a power iteration converges from any start. Draws that do
+    not come again in the repetition were another thread's.
+    """
+    return "its step draws random numbers" if outcome.drawn and outcome.drawn == repeat().drawn else None
+
+
 def difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:
     """Say how two outcomes differ in these parameters or in what all share, if they do."""
     for each in parameters:
@@ -126,6 +144,10 @@ def _same(one: Any, other: Any, inside: tuple[int, ...] = ()) -> bool:
     if isinstance(one, Tensor):
         is_alike = (one.shape, one.dtype) == (other.shape, other.dtype)
         return is_alike and torch.allclose(one.to_dense(), other.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True)
+    if isinstance(one, torch.Generator):
+        return one.get_state().equal(other.get_state())
+    if type(one) in (random.Random, np.random.Generator, np.random.RandomState):
+        return pickle.dumps(one) == pickle.dumps(other)
     if isinstance(one, dict):
         return len(one) == len(other) and all(key in other and _same(one[key], other[key], inside) for key in one)
     if isinstance(one, list | tuple):

@@ -10,6 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -27,7 +28,7 @@ from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import wrapped
-from hpcdl.torch.sharded.copies import Outcome, copied, cropped, difference, isolated, shared_data, stand_in
+from hpcdl.torch.sharded.copies import Outcome, copied, cropped, difference, isolated, randomness, shared_data, stand_in
 from hpcdl.torch.sharded.probe import LARGEST, LOUD, USUAL, Probe, size_for
 from hpcdl.torch.sharded.update import HALVES
 
@@ -115,7 +116,10 @@ def _dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_we
     trained = [each for each in parameters if each.requires_grad and each.numel()]
     if not trained:
         return None
-    whole = _trial(optimizer, parameters, parameters, masters=False, loss=1.0)
+    with_all = partial(_trial, optimizer, parameters, parameters, masters=False, loss=1.0)
+    whole = with_all()
+    if problem := randomness(whole, with_all):
+        return problem
     if whole.shared["closure"] not in (0, len(SCALES)):
         return "its step calls the closure more than once"
     for number, half in enumerate((trained[::2], trained[1::2]) if len(trained) > 1 else (trained,)):
@@ -154,7 +158,7 @@ def _trial(
         calls.append(None)
         return torch.tensor(loss)
 
-    with isolated({each: cropped(each, LENGTH) for each in parameters}):
+    with isolated({each: cropped(each, LENGTH) for each in parameters}) as drawn:
         for each in parameters:
             each.data = noise(each) / 8 if each.requires_grad else each.data
         tensors = {each: stand_in(each, trial, each) if masters and each.dtype in HALVES else each for each in own}
@@ -165,9 +169,9 @@ def _trial(
                     if each in tensors:
                         tensors[each].grad = gradient.to_sparse(1) if needs_sparse(trial, each) else gradient
                 wrapped.step(trial, *[closure] * wrapped.takes_closure(trial))
-        values = {each: tensors.get(each, each).data for each in parameters}
+        values, draws = {each: tensors.get(each, each).data for each in parameters}, drawn()
     states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
-    return Outcome(values, states, shared_data(trial) | {"closure": len(calls)})
+    return Outcome(values, states, shared_data(trial) | {"closure": len(calls)}, draws)
 
 
 class _Cropping(TorchFunctionMode):

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from hpcdl.torch.checkpoint.lazy import mapped
 from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.sharded import wrapped
-from hpcdl.torch.sharded.copies import Outcome, copied, cropped, difference, isolated, shared_data, stand_in
+from hpcdl.torch.sharded.copies import Outcome, copied, cropped, difference, isolated, randomness, shared_data, stand_in
 
 USUAL, LARGEST = 1 << 14, 1 << 22
 """The elements of a tensor in every step's probe, and in any. In between, n elements have the chance USUAL / n."""
@@ -76,6 +76,8 @@ class Probe(NamedTuple):
         self, subjects: Sequence[Tensor], one: Callable[[], Outcome], other: Callable[[], Outcome]
     ) -> str | None:
         first = one()
+        if problem := randomness(first, one):
+            return problem
         problem = difference(first, other(), subjects)
         return None if problem and difference(first, one(), subjects) else problem  # a kernel may be nondeterministic
 
@@ -119,7 +121,7 @@ class Probe(NamedTuple):
         trial, generator = copied(self.optimizer, state), torch.Generator()
         values = {each: one.values.clone() for each, one in samples.items()}
         plain = {each: data for each, data in values.items() if data.dtype == each.dtype and data.device == each.device}
-        with isolated(plain):
+        with isolated(plain) as drawn:
             tensors = {each: each if each in plain else stand_in(each, trial, data) for each, data in values.items()}
             for each, tensor in tensors.items():
                 gradient = torch.randn(tensor.shape, generator=generator.manual_seed(self.seed), device="cpu")
@@ -130,8 +132,9 @@ class Probe(NamedTuple):
                 tensor.grad = gradient.to_sparse(1) if needs_sparse(trial, tensor) else gradient
             with wrapped.only(trial, tensors):
                 wrapped.step(trial, **self.options)
-            values = {each: tensor.data for each, tensor in tensors.items()}
-        return Outcome(values, {each: trial.state.get(tensor) for each, tensor in tensors.items()}, shared_data(trial))
+            values, draws = {each: tensor.data for each, tensor in tensors.items()}, drawn()
+        states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
+        return Outcome(values, states, shared_data(trial), draws)
 
 
 def size_for(step: int) -> int:
