@@ -75,7 +75,7 @@ REFUSALS = {
     "--audit 0.1": "--audit requires --same-result or --survive",
     "--slow-rank 1": "--slow-rank requires --step-time",
     "--max-steps 3 --warmup-steps 4": "--warmup-steps must be at most --max-steps (3), got 4",
-    "--mode my.py:Slow --same-result": "--same-result cannot be combined with --mode my.py:Slow",
+    "--mode my.py:Slow --survive": "--survive cannot be combined with --mode my.py:Slow",
     "--epoch 3": "unrecognised option --epoch: neither hpcdl train nor the task digits has it; did you mean --epochs?",
     "a.py b.py": "unrecognised argument b.py",
     "-x": "unrecognised argument -x",

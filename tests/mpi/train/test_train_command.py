@@ -120,7 +120,8 @@ def test_a_text_is_learnt_by_the_transformer_with_all_options_at_once(train: Tra
     assert [line["step"] for line in epochs] == [10 * epoch for epoch in range(1, 13)]  # 151 windows, 16 a step
     assert [(line["step"], line["epoch"]) for line in steps] == [(20 * n, 2 * n) for n in range(1, 7)]
     both = {"kind", "step", "epoch", "loss", "samples_per_s", "characters_per_s", "communication", "lr", "batch"}
-    assert steps[0].keys() == both and epochs[0].keys() == both | {"test_loss", "accuracy", "skipped"}
+    assert steps[0].keys() == both | {"grad_norm"}
+    assert epochs[0].keys() == both | {"test_loss", "accuracy", "skipped"}
     assert epochs[-1]["loss"] < steps[0]["loss"] / 3 and epochs[-1]["accuracy"] >= 0.9
     if find_spec("tensorboardX"):
         (events,) = (tmp_path / "log").glob("events.out.tfevents.*")

@@ -2,4 +2,4 @@
 
 from hpcdl.compat.imports import old_names
 
-__getattr__ = old_names(__name__)  # the modules that have moved
+__getattr__ = old_names("hpcdl.train.strategies.sharded")  # its earlier name, under which it had other modules
