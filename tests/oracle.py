@@ -219,14 +219,14 @@ def epoch_of(case, train, epoch):
     return td.DataLoader(train, case.batch_size, sampler=order, drop_last=case.drop_last)
 
 
-def plain_loop(case, epochs=2, after_step=lambda model: None, clip_value=None):
+def plain_loop(case, epochs=2, after_step=lambda model: None, clip_value=None, optimizers=None):
     """Train in one process on whole batches."""
     model, train, losses, steps = case.model(), case.train(), [], 0
-    optimizer, norms = case.optimizer(model.parameters()), []
+    optimizers, norms = optimizers(model.parameters()) if optimizers else [case.optimizer(model.parameters())], []
     for epoch in range(epochs):
         total = counted = 0.0
         for batch in epoch_of(case, train, epoch):
-            optimizer.zero_grad()
+            model.zero_grad()
             loss, count = case.mean_loss(model, batch)
             loss.backward()
             norms.append(nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None]))
@@ -234,7 +234,8 @@ def plain_loop(case, epochs=2, after_step=lambda model: None, clip_value=None):
                 nn.utils.clip_grad_norm_(model.parameters(), case.clip_norm)
             if clip_value:
                 nn.utils.clip_grad_value_(model.parameters(), clip_value)
-            optimizer.step()
+            for optimizer in optimizers:
+                optimizer.step()
             after_step(model)
             steps += 1
             if count:

@@ -29,7 +29,7 @@ Comm = TypeVar("Comm", bound="MPI.Comm")
 
 COLLECTIVES = ("allgather", "allreduce", "alltoall", "bcast", "gather", "scatter", "barrier", "Barrier")
 CONSTRUCTORS = ("Dup", "Split", "Split_type")
-_HELPERS = (__name__, "hpcdl.comm.errors", "hpcdl.train.ranks.group", "contextlib")
+_HELPERS = (__name__, "hpcdl.comm.errors", "hpcdl.torch.checkpoint.pending", "hpcdl.train.ranks.group", "contextlib")
 
 
 def watched(comm: Comm) -> Comm:

@@ -3,7 +3,14 @@
 from hpcdl.compat.imports import old_names
 from hpcdl.torch import backend
 from hpcdl.torch.backend import monitored_barrier
-from hpcdl.torch.checkpoint import Checkpoint, CheckpointError, load_checkpoint, save_checkpoint
+from hpcdl.torch.checkpoint import (
+    Checkpoint,
+    CheckpointError,
+    PendingCheckpoint,
+    load_checkpoint,
+    save_checkpoint,
+    start_checkpoint,
+)
 from hpcdl.torch.ddp.optimizer import DistributedOptimizer
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.exact import ExactGradients
@@ -40,6 +47,7 @@ __all__ = [
     "ExactSampler",
     "GradScaler",
     "GradualWarmup",
+    "PendingCheckpoint",
     "ShardedOptimizer",
     "SyncBatchNorm",
     "all_gather",
@@ -65,6 +73,7 @@ __all__ = [
     "reduce_scatter",
     "save_checkpoint",
     "scatter",
+    "start_checkpoint",
     "zeros",
 ]
 

@@ -16,6 +16,7 @@ from torch import nn
 
 from hpcdl.comm.errors import together
 from hpcdl.logs import logger
+from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks import Callback, Output, built_in
 from hpcdl.train.checkpoint import state
 from hpcdl.train.checkpoint.description import describe_run
@@ -38,12 +39,13 @@ from hpcdl.train.ranks.placement import (
 )
 from hpcdl.train.ranks.randomness import separate_streams
 from hpcdl.train.task.definition import Task, told
+from hpcdl.train.task.forward import checkpoint_activations, compile_model, require_compiler
 from hpcdl.train.task.training_mode import frozen_modules
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.torch.checkpoint import Checkpoint
+    from hpcdl.torch.checkpoint import Checkpoint, PendingCheckpoint
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.strategies.base import Strategy
 
@@ -121,6 +123,7 @@ class Run:
         self.stopped_by: str | None = None
         self.is_interrupted = False
         self._problem: str | None = None
+        self._saving: PendingCheckpoint | None = None
         self._is_checked = False
         self._metrics: dict[str, float] | None = None
         if task.scheduler and (schedule := config.recipe.schedule) != "constant":
@@ -146,6 +149,10 @@ class Run:
                 made = task.make() if model is None else model
                 if not isinstance(made, nn.Module):
                     raise TypeError(f"the model must be a torch.nn.Module, got {type(made).__name__}")
+            if config.activation_checkpointing:
+                checkpoint_activations(made)
+            if config.compile:
+                compile_model(made, is_divided=strategy.divides_model)
             frozen = [each for each in made.parameters() if not (each.requires_grad or nn.parameter.is_lazy(each))]
             self.frozen_parameters = sum(each.numel() for each in frozen)
             strategy.frozen = WeakSet(frozen_modules(made))  # a pipeline lets go of other stages
@@ -155,6 +162,10 @@ class Run:
             return made
 
         strategy.module = strategy.setup(make_model, self.device)
+        if config.compile:
+            with together(strategy.start_comm):
+                if self.device.is_host:
+                    require_compiler()
         if config.device == AUTO and self.device.is_host:
             report_idle_gpus(strategy.start_comm)
         if strategy.is_reproducible:
@@ -225,8 +236,26 @@ class Run:
 
     def save(self, folder: str | Path) -> Path:
         """Write a checkpoint and return its path (a collective call). CheckpointError, on all ranks, if that fails."""
+        self.finish_saving()
         self.last_checkpoint = state.save(self, Path(folder))
         return self.last_checkpoint
+
+    def start_saving(self, folder: str | Path) -> None:
+        """As `save`, but return while a thread writes the checkpoint. `finish_saving` completes it."""
+        self.finish_saving()
+        self._saving = state.start_saving(self, Path(folder))
+
+    def finish_saving(self, *, waits: bool = True) -> None:
+        """Complete a checkpoint that was started; without `waits` only if it is written (a collective call).
+
+        If that fails, so does the run.
+        """
+        if (saving := self._saving) and (waits or saving.is_written()):
+            self._saving = None
+            try:
+                self.last_checkpoint = saving.wait()
+            except CheckpointError as error:
+                self.fail(str(error))
 
     def resume(self, folder: str | Path) -> Checkpoint | None:
         """Load the newest complete checkpoint of a folder, or the one that is named (a collective call).
@@ -266,6 +295,7 @@ class Run:
         began = perf_counter()
         with ExitStack() as opened:
             opened.callback(self.batches.close)
+            opened.callback(lambda: self._saving and self._saving.close())
             for callback in self.callbacks:
                 opened.push(lambda kind, error, trace, each=callback: each.close(error))
             self.notify("on_start")
@@ -273,6 +303,7 @@ class Run:
                 for figures in self.train():
                     if not math.isfinite(figures.loss):
                         break
+                self.finish_saving()
                 result = self._result(perf_counter() - began)
                 self._end(result)
                 return self.strategy.finish(result)
@@ -309,6 +340,7 @@ class Run:
                         "on_log", strategy.recent_figures(self.meter.take_new()) | self.hyperparameters() | norm
                     )
                 self.notify("on_step", result)
+        self.finish_saving()
         if strategy.runs_callbacks and not self.is_interrupted:
             strategy.settle()
 

@@ -34,7 +34,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.sgd import LocalSGD  # noqa: E402
 from hpcdl.torch import LARS, GradualWarmup  # noqa: E402
-from hpcdl.torch.checkpoint import CheckpointError, files, load_checkpoint, save_checkpoint, saving  # noqa: E402
+from hpcdl.torch.checkpoint import CheckpointError, files, load_checkpoint, pending, save_checkpoint  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
 nn = torch.nn
@@ -575,13 +575,13 @@ def test_a_file_system_may_be_unable_to_sync_a_folder(
 def test_two_jobs_in_one_folder_write_into_none_of_each_others_checkpoints(
     comm: MPI.Intracomm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make = saving.begin
+    make = pending.begin
 
     def late(folder: Path, number: int) -> int:
         save(folder, MPI.COMM_SELF, 8)  # the other job has seen the same numbers
         return make(folder, number)
 
-    monkeypatch.setattr(saving, "begin", lambda *at: (monkeypatch.undo(), late(*at))[1])
+    monkeypatch.setattr(pending, "begin", lambda *at: (monkeypatch.undo(), late(*at))[1])
     assert save(folder, comm, 1).name == "checkpoint-000002"
     loaded = load_checkpoint(folder, model=tiny(), comm=comm)
     assert loaded and loaded.step == 1

@@ -9,50 +9,17 @@ from pages import ROOT
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from layouts import LAYOUTS, SUMS, case_for, trained  # noqa: E402
 from oracle import assert_same_model, generate, plain_loop  # noqa: E402
-from safetensors.torch import load_file  # noqa: E402
 
-from hpcdl.train import Callback, ConfigError, fit  # noqa: E402
+from hpcdl.train import Callback, ConfigError  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
-LAYOUTS = {
-    "replicated": {},
-    "sharded optimiser": {"shard": "optimizer"},
-    "sharded model": {"shard": "model"},
-    "stages": {"mode": "pipeline", "stages": 2},
-    "replicas of a stage": {"mode": "pipeline", "stages": 1},
-    "sharded replicas": {"mode": "pipeline", "stages": 1, "shard": "optimizer"},
-    "split layers": {"mode": "pipeline", "stages": 1, "split": 2},
-}
-SUMS = {
-    "floats": {},
-    "buckets": {"bucket_cap_mb": 2e-4, "overlap": "on"},
-    "compressed": {"compress": "topk", "compress_density": 1.0},
-    "exact": {"same_result": True},
-}
 REFUSED = [("sharded model", "buckets"), ("sharded model", "compressed"), ("split layers", "exact")]
 TOLERANCE = {"exact": 2e-6}
 """Exact sums round each gradient; float64 sums differ from the loop's only by their order."""
 every_layout = pytest.mark.parametrize("layout", LAYOUTS)
-
-
-def case_for(seed, layout, **fixed):
-    """Stages need a Sequential and cannot split tied layers."""
-    if "mode" in LAYOUTS[layout]:
-        fixed |= {"batches": ("pair", "counted", "class weights")[seed % 3]}
-    return generate(seed, **fixed | ({"tied": False} if "split" in LAYOUTS[layout] else {}))
-
-
-def trained(case, comm, folder, options, callbacks=(), task=None):
-    """Return the result, with the model of --output."""
-    given = {name: value for name, value in case.options().items() if value is not None}
-    config = from_options({"epochs": 2, "device": "cpu", "output": folder / "output", **given, **options})
-    result = fit(task or case.task(), config, comm, callbacks=callbacks)
-    assert result.status == 0, result.problem
-    result.model = case.model()
-    result.model.load_state_dict(load_file(folder / "output" / "model.safetensors"))
-    return result
 
 
 def check_layout(comm, folder, layout, seed):

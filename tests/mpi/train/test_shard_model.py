@@ -19,8 +19,8 @@ from hpcdl.compress.wire import Wire  # noqa: E402
 from hpcdl.errors import MismatchError  # noqa: E402
 from hpcdl.train import Recipe, Task  # noqa: E402
 from hpcdl.train.config import QSGDConfig, SyncConfig  # noqa: E402
-from hpcdl.train.layouts.sharded_model.blocks import blocks_of  # noqa: E402
 from hpcdl.train.layouts.sharded_model.quantised import QuantisedReduceScatter  # noqa: E402
+from hpcdl.train.task.blocks import blocks_of  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("world")]
 SHARDED = SyncConfig(shard="model")

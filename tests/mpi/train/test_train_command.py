@@ -106,7 +106,7 @@ def test_a_text_is_learnt_by_the_transformer_with_all_options_at_once(train: Tra
     assert done.returncode == 0, done.stdout + done.stderr
     for words in (
         "all-reduce in bfloat16 between nodes, buckets of 0.1 MiB, overlap on, task text (151 training and 16 test",
-        ", batch 16 in micro-batches of 4, AdamW, lr 0.01, momentum 0.9,",
+        ", batch 16 in micro-batches of 4, AdamW, lr 0.01, betas 0.9 0.999,",
     ):
         assert words in printed(done.stdout)[0]
     faster = rf"2 ranks trained {NUMBER} times as fast as one alone: {NUMBER} samples/s, not {NUMBER}"

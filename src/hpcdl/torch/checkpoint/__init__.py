@@ -11,7 +11,8 @@ node-local disks must run where it ran before. Shards are read by whichever rank
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.lazy import SavedTensor, Shard, read_into
 from hpcdl.torch.checkpoint.loading import Checkpoint, Content, load_checkpoint, load_content, read_newest
-from hpcdl.torch.checkpoint.saving import save_checkpoint
+from hpcdl.torch.checkpoint.pending import PendingCheckpoint
+from hpcdl.torch.checkpoint.saving import save_checkpoint, start_checkpoint
 from hpcdl.torch.checkpoint.shards import Sharded
 from hpcdl.torch.checkpoint.states import Stateful
 
@@ -19,6 +20,7 @@ __all__ = [
     "Checkpoint",
     "CheckpointError",
     "Content",
+    "PendingCheckpoint",
     "SavedTensor",
     "Shard",
     "Sharded",
@@ -28,4 +30,5 @@ __all__ = [
     "read_into",
     "read_newest",
     "save_checkpoint",
+    "start_checkpoint",
 ]

@@ -19,11 +19,15 @@ from hpcdl.torch.checkpoint.mapping import load_mapped
 
 FORMAT = "hpcdl checkpoint"
 MANIFEST, SHARED, GATHERED, SHARDED = "manifest.json", "model.pt", "ranks.pt", "sharded"
+FROZEN = "frozen.pt"
+"""The model's frozen weights, if they are kept apart. A folder's checkpoints share this file by hard links."""
+COMMON = (SHARED, FROZEN)
+"""The files that rank 0 reads for all."""
 KEEP = "keep"
 """An empty file that exempts its checkpoint from removal."""
 NEWEST_VERSION = 3
-"""Version 3 adds the table of DTensors to version 2, and is written only for a checkpoint that has one."""
-LISTED = re.compile(r"model\.pt|ranks\.pt|rank-\d+\.pt|shard-\d+\.bin|sharded/[^/]+")
+"""Version 3 adds DTensors, frozen.pt and several optimizers to version 2, and is written only with one of them."""
+LISTED = re.compile(r"model\.pt|frozen\.pt|ranks\.pt|rank-\d+\.pt|shard-\d+\.bin|sharded/[^/]+")
 """The files that a manifest may list."""
 CHUNK_BYTES = 4 << 20
 """How much of a file or a tensor is in memory at once."""

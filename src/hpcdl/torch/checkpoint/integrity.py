@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.comm.errors import together
-from hpcdl.torch.checkpoint.files import GATHERED, SHARED, CheckpointError, rank_file, read_manifest, verify
+from hpcdl.torch.checkpoint.files import COMMON, FROZEN, GATHERED, CheckpointError, rank_file, read_manifest, verify
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 REMEMBERED = 4096
-_verified: dict[Path, tuple[Any, ...]] = {}
+_verified: dict[object, tuple[Any, ...]] = {}
 """The files that this process has read and found intact, each with its status at that time."""
 
 
@@ -35,13 +35,18 @@ def verify_files(wire: MPI.Intracomm, path: Path, files: dict[str, Any], *, agai
     """
     with together(wire, Damaged):
         for name in _share(wire, files):
-            file, before = path / name, _verified.pop(path / name, None)
-            status = _status(file, files[name])
-            if again or status is None or status != before:
-                verify(file, files[name])
-            if len(_verified) >= REMEMBERED:
-                del _verified[next(iter(_verified))]
-            _verified[file] = status or ()
+            verify_file(path / name, files[name], again=again)
+
+
+def verify_file(file: Path, entry: dict[str, Any], *, again: bool) -> None:
+    """Raise CheckpointError unless a file matches its entry, and remember it if it does."""
+    key, status = _status(file, entry)
+    before = _verified.pop(key, None)
+    if again or status is None or status != before:
+        verify(file, entry)
+    for oldest in [*_verified][:1] if len(_verified) >= REMEMBERED else ():  # a background save may add one meanwhile
+        _verified.pop(oldest, None)
+    _verified[key] = status or ()
 
 
 def is_intact(wire: MPI.Intracomm, path: Path) -> bool:
@@ -60,15 +65,18 @@ def replicated_files(files: dict[str, Any]) -> dict[str, Any]:
 
 def _share(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
     """Return this rank's share. Where it can, a rank verifies what it wrote: the disk may be its node's own."""
-    names = [name for name in (SHARED, GATHERED) if name in files] if wire.rank == 0 else []
+    names = [name for name in (*COMMON, GATHERED) if name in files] if wire.rank == 0 else []
     by_rank = [name for name in files if name.startswith(("rank-", "shard-"))]
     names += [name for name in by_rank if int(Path(name).stem.partition("-")[2]) % wire.size == wire.rank]
     return names + [name for name in files if "/" in name][wire.rank :: wire.size]
 
 
-def _status(file: Path, entry: dict[str, Any]) -> tuple[Any, ...] | None:
+def _status(file: Path, entry: dict[str, Any]) -> tuple[object, tuple[Any, ...] | None]:
+    """Return what identifies a file, and what changes with its content."""
     try:
         status = file.stat()
     except OSError:
-        return None
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, entry
+        return file, None
+    if file.name == FROZEN:  # each link changes its ctime; a save reads it again before it adds one
+        return (status.st_dev, status.st_ino), (status.st_size, status.st_mtime_ns, entry)
+    return file, (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, entry)

@@ -7,12 +7,15 @@ from typing import Any
 import torch
 from torch.optim import Optimizer, lr_scheduler
 
+from hpcdl.torch.optim.joint import JointOptimizer
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optim.schedules import GradualWarmup
 from hpcdl.torch.optimizer_state import parameters_of
 
 CUSTOM = "custom"
 """The type of an object that derives from nothing that torch or hpcdl offers. Its class may be renamed."""
+ADDED_BY_LOADING = "differentiable"
+"""torch adds this to the defaults of an optimiser that loads a state."""
 OURS = {"lars": LARS, "gradualwarmup": GradualWarmup}
 WRAPPERS = {"module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"}
 """The attributes under which DistributedDataParallel, torch.compile and torch's other wrappers keep a module."""
@@ -28,6 +31,8 @@ def type_of(part: Any) -> str:
     """Return the id of the algorithm of torch or hpcdl that the object is or derives from, such as "sgd"."""
     if hasattr(part, "sharded_state_dict"):  # its state has the layout of the optimiser that it wraps
         part = getattr(part, "optimizer", part)
+    if isinstance(part, JointOptimizer):
+        return " + ".join(map(type_of, part.members))
     for name, kind in OURS.items():
         if isinstance(part, kind):
             return name
@@ -67,7 +72,7 @@ def mismatch(saved: dict[str, Any], ours: dict[str, Any]) -> tuple[str, str] | N
     if saved["type"] != ours["type"]:
         names = type_names()
         return f"kind {names.get(saved['type'], saved['type'])}", f"kind {names.get(ours['type'], ours['type'])}"
-    if "options" in saved and "options" in ours and not {*saved["options"]} <= {*ours["options"]}:
+    if "options" in saved and "options" in ours and not {*saved["options"]} <= {*ours["options"], ADDED_BY_LOADING}:
         return f"a kind with {', '.join(saved['options'])}", f"a kind with {', '.join(ours['options'])}"
     if "groups" not in saved or "groups" not in ours:
         return None

@@ -23,7 +23,7 @@ from hpcdl.comm.errors import together
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, spread
-from hpcdl.torch.checkpoint.files import SHARED, CheckpointError
+from hpcdl.torch.checkpoint.files import COMMON, CheckpointError
 from hpcdl.torch.checkpoint.mapping import load_mapped
 
 if TYPE_CHECKING:
@@ -198,13 +198,13 @@ def _mapped_at(path: Path, tensors: list[Tensor]) -> int | None:
 def fill(tensors: Sequence[SavedTensor], path: Path, wire: MPI.Intracomm) -> None:
     """Read the tensors into their destinations; a collective call.
 
-    All ranks list the tensors of model.pt in the same order: rank 0 reads and broadcasts them. The others are read by
-    the ranks that need them.
+    All ranks list the tensors of the common files in the same order: rank 0 reads and broadcasts them. The others are
+    read by the ranks that need them.
     """
     from mpi4py import MPI
 
-    common = [each for each in tensors if each.extents[0].file == SHARED]
-    own = [each for each in tensors if each.extents[0].file != SHARED and each.destinations]
+    common = [each for each in tensors if each.extents[0].file in COMMON]
+    own = [each for each in tensors if each.extents[0].file not in COMMON and each.destinations]
     wanted = np.array([bool(each.destinations) for each in common], np.uint8)
     with waiting(wire, "Allreduce"):
         wire.Allreduce(MPI.IN_PLACE, wanted, MPI.BOR)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -18,12 +18,23 @@ from hpcdl.comm.waits import waiting
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint.dtensors import with_torch
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, with_dtensors
-from hpcdl.torch.checkpoint.files import GATHERED, MANIFEST, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
+from hpcdl.torch.checkpoint.files import (
+    COMMON,
+    FROZEN,
+    GATHERED,
+    MANIFEST,
+    NEWEST_VERSION,
+    SHARDED,
+    SHARED,
+    CheckpointError,
+    rank_file,
+)
 from hpcdl.torch.checkpoint.fitting import fitted, with_destinations
 from hpcdl.torch.checkpoint.folder import complete_in, names_checkpoint, numbered, numbers_in
 from hpcdl.torch.checkpoint.integrity import Damaged, manifest_of, replicated_files, verify_files
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_in
 from hpcdl.torch.checkpoint.migrations import kinds_from_version_1
+from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
 from hpcdl.torch.checkpoint.retention import note_named
 from hpcdl.torch.checkpoint.shards import is_sharded, with_shards
 from hpcdl.torch.optimizer_state import load_state
@@ -32,8 +43,6 @@ from hpcdl.torch.versions import version_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-    from hpcdl.torch.checkpoint.states import Stateful
 
 
 class Checkpoint(NamedTuple):
@@ -62,16 +71,16 @@ def load_checkpoint(
     folder: str | Path,
     *,
     model: nn.Module,
-    optimizer: Stateful | None = None,
-    scheduler: Stateful | None = None,
-    scaler: Stateful | None = None,
+    optimizer: Several = None,
+    scheduler: Several = None,
+    scaler: Several = None,
     per_rank: bool | None = True,
     comm: MPI.Comm | None = None,
 ) -> Checkpoint | None:
     """Load the newest complete checkpoint and return its `Checkpoint`, or None if there is none. A collective call.
 
     `folder` may also be one checkpoint. That one is then loaded, and no other if it is missing or corrupt.
-    No file of a checkpoint can run code.
+    No file of a checkpoint can run code. Several optimizers, schedulers or scalers are passed as they were saved.
 
     With the same number of ranks training continues bit for bit as if it had not been interrupted. With another number
     only the replicated state can be loaded, and only if asked to, by `per_rank=False`, or by None, which takes the rest
@@ -120,14 +129,15 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
     wire, saved = channel(comm).wire, content.parts
     # The model is the last to change, as it alone cannot refuse its state any more.
     order = ("optimizer", "scheduler", "scaler", "model")
-    wanted = {name: parts[name] for name in order if parts.get(name) is not None}
+    with together(wire, CheckpointError):
+        wanted = named_parts({name: parts.get(name) for name in order})
     if own := [name for name in wanted if name in content.lacking]:
         _refuse(wire, f"{content.path}: each rank has saved its own {' and '.join(own)}: start as many ranks")
     with together(wire, CheckpointError):
         if content.version == 1:
             saved = saved | {"kinds": kinds_from_version_1(saved.get("kinds", {}), wanted)}
         states, spread = fitted(content.path, saved, wanted)
-    if content.version >= 3:
+    if TABLE in saved:
         with together(wire, CheckpointError):
             needed = {name: states[name] for name in (*wanted, "sampler", "extra") if name in states}
             states |= with_dtensors(needed, saved[TABLE], wanted["model"], wire.size)
@@ -164,11 +174,17 @@ def _load_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, torch.Tensor
         with_torch(spread, path, wire.size, reader)
 
 
-def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intracomm) -> AbstractContextManager[None]:
+@contextmanager
+def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intracomm) -> Iterator[None]:
     """Have a ShardedOptimizer's ranks load a model that is the same for all into their one copy of its parameters."""
-    overwriting = getattr(parts.get("optimizer"), "overwriting_parameters", None)
-    is_common = all(extent.file == SHARED for each in saved_in(states["model"]) for extent in each.extents)
-    return overwriting() if overwriting and all(wire.allgather(is_common)) else nullcontext()
+    optimizers = [part for name, part in parts.items() if role_of(name) == "optimizer"]
+    sharing = [each for each in optimizers if hasattr(each, "overwriting_parameters")]
+    saved = saved_in(states["model"])
+    is_common = all(extent.file in COMMON for each in saved for extent in each.extents)
+    with ExitStack() as entered:
+        for each in sharing if sharing and all(wire.allgather(is_common)) else ():
+            entered.enter_context(each.overwriting_parameters())
+        yield
 
 
 def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
@@ -239,6 +255,8 @@ def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
         parts = with_shards(open_tensors(path / SHARED)) if first else {}
         if first and not isinstance(parts.get("model"), dict):
             raise CheckpointError(f"{path / SHARED} holds no model")
+        if first and FROZEN in files:
+            parts["model"].update(open_tensors(path / FROZEN)["model"])
         own = open_tensors(path / rank_file(wire.rank)) if has_file else {}
         gathered = open_tensors(path / GATHERED) if first and per_rank and GATHERED in files else {}
     parts = broadcast_state(wire, parts)
@@ -261,11 +279,12 @@ def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
 def _eager(parts: dict[str, Any]) -> dict[str, Any]:
     """Give a destination to all tensors but those of the model, the optimizer's state and the table of DTensors."""
     large = ("model", "buffers", "optimizer", TABLE)
-    eager = {name: part if name in large else allocated(part) for name, part in parts.items()}
-    if isinstance(optimizer := eager.get("optimizer"), dict):
-        eager["optimizer"] = {
-            key: mapped(value, _if_scalar) if key == "state" else allocated(value) for key, value in optimizer.items()
-        }
+    eager = {name: part if role_of(name) in large else allocated(part) for name, part in parts.items()}
+    for name, part in eager.items():
+        if role_of(name) == "optimizer" and isinstance(part, dict):
+            eager[name] = {
+                key: mapped(value, _if_scalar) if key == "state" else allocated(value) for key, value in part.items()
+            }
     return eager
 
 

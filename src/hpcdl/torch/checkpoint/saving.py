@@ -5,9 +5,8 @@ from __future__ import annotations
 import io
 import os
 import re
-import shutil
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import nullcontext
+from functools import partial
 from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,10 +21,12 @@ from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, with_torch
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import GATHERED, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
-from hpcdl.torch.checkpoint.folder import begin, create, folder_of, is_checkpoint, numbered, numbers_in, writing
-from hpcdl.torch.checkpoint.integrity import is_intact
+from hpcdl.torch.checkpoint.folder import folder_of, is_checkpoint
+from hpcdl.torch.checkpoint.frozen import FrozenWeights
 from hpcdl.torch.checkpoint.kinds import kinds
-from hpcdl.torch.checkpoint.retention import note_named, prune
+from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
+from hpcdl.torch.checkpoint.pending import PendingCheckpoint, snapshot
+from hpcdl.torch.checkpoint.retention import note_named
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.states import difference, digest, plain
 from hpcdl.torch.optimizer_state import parameters_of
@@ -35,8 +36,6 @@ from hpcdl.torch.versions import VERSION
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.torch.checkpoint.states import Stateful
-
 GATHERED_BYTES = 32 << 10
 """A rank's state of at most this size needs no file of its own. The random states take 14 KiB."""
 
@@ -45,14 +44,15 @@ def save_checkpoint(
     folder: str | Path,
     *,
     model: nn.Module,
-    optimizer: Stateful | None = None,
-    scheduler: Stateful | None = None,
-    scaler: Stateful | None = None,
+    optimizer: Several = None,
+    scheduler: Several = None,
+    scaler: Several = None,
     step: int = 0,
     sampler: Any = None,
     extra: Any = None,
     comm: MPI.Comm | None = None,
     keep: int = 2,
+    share_frozen: bool = False,
 ) -> Path:
     """Write a new checkpoint of all ranks, and remove all but the newest `keep` intact ones; a collective call.
 
@@ -64,6 +64,9 @@ def save_checkpoint(
     from it; a warning says so, and names the first difference. Buffers, such as running statistics, may differ without
     that. A model under `fully_shard` resumes on any number of ranks; they must all see the folder.
 
+    Several optimizers, schedulers or scalers go in a list or a dict. With `share_frozen`, parameters that need no
+    gradient are left out of model.pt, and the folder's checkpoints share one file of them while they do not change.
+
     A model or an optimizer with the methods of `Sharded` is saved by shard, and resumes on any number of ranks.
 
     The random states of torch (also on the model's GPUs and the current one), NumPy and `random` are each rank's own,
@@ -72,19 +75,58 @@ def save_checkpoint(
     ranks of its mesh must pass, is saved whole and comes back sharded, on any number of ranks. If a rank fails, all
     raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are as they were.
     """
+    given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
+    own = {"sampler": sampler, "extra": extra}
+    return _begin(Path(folder), given, own, step, keep, comm, share_frozen=share_frozen, background=False).wait()
+
+
+def start_checkpoint(
+    folder: str | Path,
+    *,
+    model: nn.Module,
+    optimizer: Several = None,
+    scheduler: Several = None,
+    scaler: Several = None,
+    step: int = 0,
+    sampler: Any = None,
+    extra: Any = None,
+    comm: MPI.Comm | None = None,
+    keep: int = 2,
+    share_frozen: bool = False,
+) -> PendingCheckpoint:
+    """As `save_checkpoint`, but copy the state and return while a thread writes it; a collective call.
+
+    Training may go on at once. All ranks must later call `wait()` of the result, which completes the checkpoint. If the
+    job is killed before that, the earlier checkpoints are as they were. Each rank needs host memory for what it writes.
+    Frozen weights that are shared, and the DTensors of `fully_shard`, are saved before this returns.
+    """
+    given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
+    own = {"sampler": sampler, "extra": extra}
+    return _begin(Path(folder), given, own, step, keep, comm, share_frozen=share_frozen, background=True)
+
+
+def _begin(
+    folder: Path,
+    given: dict[str, Any],
+    mine: dict[str, Any],
+    step: int,
+    keep: int,
+    comm: MPI.Comm | None,
+    *,
+    share_frozen: bool,
+    background: bool,
+) -> PendingCheckpoint:
+    """Do all of a save but its manifest."""
     from hpcdl.comm.channel import channel  # starts MPI
 
-    wire, folder = channel(comm).wire, Path(folder)
-    first = wire.rank == 0
+    wire, table = channel(comm).wire, DTensorTable()
+    first, model = wire.rank == 0, given["model"]
     with together(wire, CheckpointError):
-        step, keep = _whole("step", step, 0), _whole("keep", keep, 1)
+        step, keep, given = _whole("step", step, 0), _whole("keep", keep, 1), named_parts(given)
     alike(wire, "step and keep", (step, keep), CheckpointError)
-
-    given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
-    given = {name: part for name, part in given.items() if part is not None}
-    table = DTensorTable()
+    alike(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
     with together(wire, CheckpointError):
-        mine = {name: plain(value, name, table.reference) for name, value in (("sampler", sampler), ("extra", extra))}
+        mine = {name: plain(value, name, table.reference) for name, value in mine.items()}
         parts, compared, spread = _states(given, first, table)
     apart = _apart(wire, compared | mine) if wire.size > 1 else []
     if own := [name for name in given if name in apart]:
@@ -98,36 +140,48 @@ def save_checkpoint(
     sharded: dict[str, Any] = {name: part for name, part in given.items() if is_sharded(part)}
     if table.prepare(model, wire):
         sharded[TABLE] = table
-    shards = ShardWriter(wire, sharded)
+    with together(wire, CheckpointError) if sharded else nullcontext():
+        sharded = {name: plain(part.sharded_state_dict(), name) for name, part in sharded.items()}
+    frozen = _take_frozen(wire, model, parts, sharded) if share_frozen and "model" not in apart else None
+    shards = ShardWriter(wire, sharded, None if background else SHARED)  # collecting a model takes messages
     own_state = {name: part for name, part in (compared | parts).items() if name in apart and not first}
     own_state |= {name: value for name, value in mine.items() if name in apart or first}
     with together(wire, CheckpointError):
         own_state["random"] = random_states(model)
+        packed = None if first else _packed(own_state)
+    contents = {rank_file(wire.rank): own_state} if packed is None else {}
+    if gathered := {rank: each for rank, each in enumerate(wire.gather(packed) or ()) if each}:
+        contents[GATHERED] = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in gathered.items()}
+    contents |= {SHARED: parts | shards.states} if first else {}
 
-    folder = _folder(wire, folder)
-    with together(wire, CheckpointError):
-        visible = numbers_in(folder)
-    number = 1 + max(wire.allgather(max(visible, default=0)))
-    prune(wire, folder, keep, visible)
-    with ExitStack() as locks:
+    is_newest = TABLE in sharded or frozen or any(name != role_of(name) for name in given)
+    manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if is_newest else VERSION, "step": step}
+    pending = PendingCheckpoint(wire, _folder(wire, folder), keep, manifest | {"ranks": wire.size, "apart": apart})
+    with pending.removed_on_error():
+        pending.create_on_other_disks(needs_one_disk=bool(spread))
+        if frozen:
+            pending.written |= frozen.save(pending.path)
+            pending.manifest["frozen"] = frozen.digest
+        if spread:
+            pending.written |= _write_spread(wire, pending.path, spread)
         with together(wire, CheckpointError):
-            if first:
-                number = begin(folder, number)
-                locks.enter_context(writing(numbered(folder, number)))
-        number = wire.bcast(number)
-        version = NEWEST_VERSION if TABLE in sharded else VERSION
-        manifest = {"format": files.FORMAT, "version": version, "step": step, "ranks": wire.size, "apart": apart}
-        path = numbered(folder, number)
-        with _removed_on_error(wire, path, needs_one_disk=bool(spread)):
-            written = _write_states(wire, path, parts, own_state, shards)
-            if spread:
-                written |= _write_spread(wire, path, spread)
-            _complete(wire, path, manifest, written)
-            # The next save reads it back, but by then it would be the only one.
-            if keep == 1 and not is_intact(wire, path):
-                raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
-    prune(wire, folder, keep, visible, new=number)
-    return path
+            if background:
+                shards.detach(snapshot)
+                pending.write_in_background(partial(_write_own, pending.path, snapshot(contents), shards))
+            else:
+                pending.written |= _write_own(pending.path, contents, shards)
+        pending.written |= shards.collect_model(pending.path)
+    return pending
+
+
+def _take_frozen(
+    wire: MPI.Intracomm, model: nn.Module, parts: dict[str, Any], sharded: dict[str, Any]
+) -> FrozenWeights | None:
+    """Take the frozen weights out of the model's state, which is in one of these two dicts."""
+    states = sharded if "model" in sharded else parts
+    frozen = FrozenWeights(wire, model, states["model"], is_sharded=states is sharded)
+    states["model"] = frozen.rest
+    return frozen if frozen.names else None
 
 
 def _folder(wire: MPI.Intracomm, path: Path) -> Path:
@@ -138,52 +192,13 @@ def _folder(wire: MPI.Intracomm, path: Path) -> Path:
     return folder_of(path) if wire.bcast(is_named) else path
 
 
-@contextmanager
-def _removed_on_error(wire: MPI.Intracomm, path: Path, *, needs_one_disk: bool) -> Iterator[None]:
-    """Create the checkpoint's directory on the disks that lack rank 0's, and remove them all if writing fails."""
-    deletes = first = wire.rank == 0  # one rank on each disk: the one that created the directory there
-    try:
-        with together(wire, CheckpointError):
-            if not first and not path.exists():
-                if needs_one_disk:
-                    raise CheckpointError(f"{path} is not seen by all ranks, as a sharded model needs it")
-                deletes = create(path)
-        yield
-    except CheckpointError:
-        if deletes:
-            shutil.rmtree(path, ignore_errors=True)
-        wire.Barrier()
-        raise
-
-
-def _complete(wire: MPI.Intracomm, path: Path, manifest: dict[str, Any], written: dict[str, Any]) -> None:
-    """Write the manifest, with the entries of all ranks."""
-    entries = {name: entry for each in wire.gather(written) or () for name, entry in each.items()}
-    with together(wire, CheckpointError):
-        if wire.rank == 0:
-            files.write_manifest(path, {**manifest, "files": entries})
-
-
-def _write_states(
-    wire: MPI.Intracomm, path: Path, parts: dict[str, Any], own: dict[str, Any], shards: ShardWriter
-) -> dict[str, Any]:
-    """Write the common state and each rank's own. Return the manifest's entries for the files of this rank."""
-    first = wire.rank == 0
-    with together(wire, CheckpointError):
-        written = shards.write_own(path)
-        packed = None if first else _packed(own)
-        if packed is None:
-            written[rank_file(wire.rank)] = files.write_tensors(path / rank_file(wire.rank), own)
-        if written and not first:
-            files.sync(path)
-    gathered = {rank: each for rank, each in enumerate(wire.gather(packed) or ()) if each}
-    with together(wire, CheckpointError):
-        if gathered:
-            arrays = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in gathered.items()}
-            written[GATHERED] = files.write_tensors(path / GATHERED, arrays)
-        if first:
-            written[SHARED] = files.write_tensors(path / SHARED, parts | shards.states)
-    return written | shards.collect_model(path)
+def _write_own(path: Path, contents: dict[str, Any], shards: ShardWriter) -> dict[str, Any]:
+    """Write this rank's files, without a message to any other. Return the manifest's entries."""
+    written = shards.write_own(path)
+    written |= {name: files.write_tensors(path / name, content) for name, content in contents.items()}
+    if written and SHARED not in written:  # rank 0 does so before the manifest
+        files.sync(path)
+    return written
 
 
 class _SmallFile(io.BytesIO):
@@ -196,7 +211,7 @@ class _SmallFile(io.BytesIO):
 
 def _packed(state: dict[str, Any]) -> bytearray | None:
     """Return a small state as `torch.save` writes it, and None for a large one."""
-    if {"model", "optimizer"} & state.keys():
+    if {"model", "optimizer"} & {*map(role_of, state)}:
         return None
     torch.save(state, file := _SmallFile())
     if file.tell() > GATHERED_BYTES:
@@ -253,7 +268,7 @@ def _state(name: str, part: Any, spread: dict[str, Tensor], table: DTensorTable)
     has_parameters = name != "model" and bool(parameters_of(part))
 
     def stand_in(place: str, tensor: Tensor) -> Any:
-        if place not in entries and not (has_parameters and re.match(rf"{name}\.state\.\d+\b", place)):
+        if place not in entries and not (has_parameters and re.match(rf"{re.escape(name)}\.state\.\d+\b", place)):
             return table.reference(place, tensor)
         spread[place] = tensor
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")

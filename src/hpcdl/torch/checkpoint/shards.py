@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -24,7 +24,6 @@ from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import SHARED, CheckpointError, shard_file
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, Shard, chunks_of, mapped, open_tensors
-from hpcdl.torch.checkpoint.states import plain
 from hpcdl.torch.objects import as_bytes
 
 if TYPE_CHECKING:
@@ -81,17 +80,18 @@ class ShardWriter:
     so that model.pt holds the whole model for whoever opens it with `torch.load`.
     """
 
-    def __init__(self, wire: MPI.Intracomm, parts: dict[str, Any]) -> None:
+    def __init__(self, wire: MPI.Intracomm, parts: dict[str, Any], model_file: str | None = SHARED) -> None:
+        """`parts` are this rank's states by shard. Without a `model_file` a model is saved as an optimizer is."""
         self.states: dict[str, Any] = {}
         """On rank 0: the united states, for model.pt."""
         self._wire, self._values = wire, list[Tensor]()
         self._to_write: list[int] = []
         self._to_collect: list[tuple[tuple[Any, ...], _Offer]] = []
-        self._has_model = "model" in parts
+        self._model_file = model_file if "model" in parts else None
         if not parts:
             return
         with together(wire, CheckpointError):
-            mine = {name: mapped(plain(part.sharded_state_dict(), name), self._offer) for name, part in parts.items()}
+            mine = {name: mapped(part, self._offer) for name, part in parts.items()}
         every = wire.gather(mine)
         self._files: list[list[int]] = [[] for _ in every or ()]
         self._file_bytes = [0] * len(self._files)
@@ -99,6 +99,11 @@ class ShardWriter:
             if every:
                 self.states = self._united(every, ())
         self._to_write = wire.scatter(self._files)
+
+    def detach(self, copied: Callable[[Tensor], Tensor]) -> None:
+        """Keep copies of the shards that this rank is to write, so that training may change the originals."""
+        for number in self._to_write:
+            self._values[number] = copied(self._values[number])
 
     def write_own(self, path: Path) -> dict[str, Any]:
         """Write this rank's shard file, if it has one. Return the manifest's entries."""
@@ -112,26 +117,26 @@ class ShardWriter:
         return {name: files.write(path / name, fill)} if self._to_write else {}
 
     def collect_model(self, path: Path) -> dict[str, Any]:
-        """Write the model's shards over their placeholders in model.pt, collectively. Return the manifest's entries."""
-        if not self._has_model:
+        """Write the model's shards over their placeholders in its file, collectively. Return the manifest's entries."""
+        if not (name := self._model_file):
             return {}
         wire, entries = self._wire, {}
         with together(wire, CheckpointError):
-            extents = self._placeholders(path) if wire.rank == 0 else []
+            extents = self._placeholders(path / name) if wire.rank == 0 else []
         offers = wire.bcast([offer for _, offer in self._to_collect])
         private = wire.Dup()  # collectives that are under way have receives posted on the wire
         chunks = self._chunks(private, offers)
         with together(wire, CheckpointError):
             try:
                 if wire.rank == 0:
-                    with files.naming(path / SHARED), open(path / SHARED, "r+b") as file:
+                    with files.naming(path / name), open(path / name, "r+b") as file:
                         for extent, offer in zip(extents, offers, strict=True):
                             for chunk in chunks_of(extent, offer.dtype):
                                 file.seek(chunk.offset)
                                 file.write(next(chunks).data)
                         file.flush()
                         os.fsync(file.fileno())
-                    entries[SHARED] = files.entry_of(path / SHARED)
+                    entries[name] = files.entry_of(path / name)
             finally:
                 for _ in chunks:  # the other ranks send here, and rank 0 receives the rest after an error
                     pass
@@ -170,7 +175,7 @@ class ShardWriter:
         shape, dtype = offers[0].shape, offers[0].dtype
         if not math.prod(shape):
             return torch.empty(shape, dtype=dtype, device=HOST.name)
-        if place[0] == "model":
+        if place[0] == "model" and self._model_file:
             self._to_collect += [(place, offer) for offer in offers]
             # Pages of zeros that are never written take no memory.
             return torch.from_numpy(np.zeros(math.prod(shape) * dtype.itemsize, np.uint8)).view(dtype).view(shape)
@@ -182,14 +187,14 @@ class ShardWriter:
         return {EXTENTS: extents, "shape": shape, "dtype": dtype}
 
     def _placeholders(self, path: Path) -> list[Extent]:
-        """Return where each shard of the model belongs in model.pt."""
-        content, extents = open_tensors(path / SHARED), []
+        """Return where each shard of the model belongs in this file."""
+        content, extents = open_tensors(path), []
         for place, offer in self._to_collect:
             saved: Any = content
             for key in place:
                 saved = saved[key]
             offset = saved.extents[0].offset + offer.start * offer.dtype.itemsize
-            extents.append(Extent(SHARED, offset, offer.start, offer.stop))
+            extents.append(Extent(path.name, offset, offer.start, offer.stop))
         return extents
 
     def _chunks(self, wire: MPI.Intracomm, offers: list[_Offer]) -> Iterator[NDArray[np.uint8]]:

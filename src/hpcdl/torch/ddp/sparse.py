@@ -13,6 +13,7 @@ import hpcdl
 from hpcdl.torch.ddp.agreement import Report, Verdict
 from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.ddp.core import BucketReducer
+from hpcdl.torch.optim.joint import JointOptimizer
 
 
 class SparseGradients:
@@ -94,7 +95,8 @@ class SparseGradients:
 
 def needs_sparse(optimizer: Optimizer, parameter: Tensor) -> bool:
     """Return whether the optimiser takes only sparse gradients: SparseAdam, or one whose state is sparse."""
-    if isinstance(optimizer, optim.SparseAdam):
+    member = optimizer.member_of.get(parameter) if isinstance(optimizer, JointOptimizer) else optimizer
+    if isinstance(member, optim.SparseAdam):
         return True
     state = optimizer.state.get(parameter, {}) if isinstance(optimizer.state, dict) else None  # else it is sharded
     return isinstance(state, dict) and any(isinstance(each, Tensor) and each.is_sparse for each in state.values())

@@ -24,6 +24,7 @@ from hpcdl.errors import in_step
 from hpcdl.logs import warn
 from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.objects import tensor_problem
+from hpcdl.torch.optim.joint import members_of
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors
@@ -54,7 +55,7 @@ class Trial:
 
     def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
         self._optimizer, self._wire, self._master_weights = optimizer, wire, master_weights
-        self._is_known = self._is_decided = wrapped.class_of(optimizer) in KNOWN
+        self._is_known = self._is_decided = all(wrapped.class_of(each) in KNOWN for each in members_of(optimizer))
         self._has_warned = False
 
     def is_independent(self) -> bool:

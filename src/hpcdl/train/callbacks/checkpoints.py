@@ -35,13 +35,15 @@ class Checkpointer(Callback):
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Save if it is due, unless `on_epoch` is about to."""
+        if result.is_sync_point:
+            run.finish_saving(waits=False)
         if run.progress.crossed(self.every) and not (result.ends_epoch or run.progress.done or run.is_stopping):
-            _save(run, self.folder)
+            _save(run, self.folder, background=run.config.background_save)
 
     def on_epoch(self, run: RunState, figures: Figures) -> None:
         """Save, unless a diverged model would replace a good one."""
         if math.isfinite(figures.loss):
-            _save(run, self.folder)
+            _save(run, self.folder, background=run.config.background_save)
 
 
 class Preemption(Callback):
@@ -68,9 +70,9 @@ class Preemption(Callback):
         self._opened.__exit__(error and type(error), error, error and error.__traceback__)  # type: ignore[arg-type]
 
 
-def _save(run: RunState, folder: str | Path) -> bool:
+def _save(run: RunState, folder: str | Path, *, background: bool = False) -> bool:
     try:
-        run.save(folder)
+        (run.start_saving if background else run.save)(folder)
     except CheckpointError as error:  # on all ranks
         run.fail(str(error))
         return False

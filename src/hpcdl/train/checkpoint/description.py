@@ -17,7 +17,7 @@ FORMAT = "hpcdl training"
 LABELS = {"batch_size": "a global batch of", "micro_batch": "micro-batches of", "task_options": "task options"}
 """How a setting is called in a message, unless by its key."""
 FLAGGED = (
-    *("batch_size", "micro_batch", "bucket_cap_mb", "wire_dtype", "every", "fragments"),
+    *("batch_size", "micro_batch", "bucket_cap_mb", "wire_dtype", "every", "fragments", "ema"),
     *(
         "schedule",
         "warmup_epochs",
@@ -51,6 +51,7 @@ def describe_run(run: RunState) -> dict[str, Any]:
         "drop_last": run.batches.loading.drop_last or None,
         "optimizer": type_of(getattr(learner.optimizer, "optimizer", learner.optimizer)),
         "precision": config.precision,
+        "ema": config.ema,
         "task_scheduler": bool(run.task.scheduler and learner.scheduler) or None,
         **rates,
     }

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from hpcdl.comm.errors import alike, any_problem, together
 from hpcdl.comm.waits import watched
@@ -16,9 +16,11 @@ from hpcdl.torch.checkpoint import (
     Checkpoint,
     CheckpointError,
     Content,
+    PendingCheckpoint,
     load_content,
     read_newest,
     save_checkpoint,
+    start_checkpoint,
 )
 from hpcdl.torch.checkpoint.folder import folder_of, names_checkpoint
 from hpcdl.torch.checkpoint.loading import broadcast_state
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
 
     from hpcdl.train.callbacks.base import RunState
 
+T = TypeVar("T")
 NEWEST_VERSION = 3
 """Version 3 adds callbacks' states by rank to version 2, and is written only for a run that has one."""
 
@@ -75,6 +78,15 @@ def go_to(run: RunState, position: dict[str, Any]) -> None:
 
 def save(run: RunState, folder: Path) -> Path:
     """Write a checkpoint (a collective call)."""
+    return _write(run, folder, save_checkpoint) or folder
+
+
+def start_saving(run: RunState, folder: Path) -> PendingCheckpoint | None:
+    """Begin a checkpoint that a thread writes (a collective call)."""
+    return _write(run, folder, start_checkpoint)
+
+
+def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     strategy, state = run.strategy, run.strategy.state()
     shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
     states = shared.pop("callbacks")
@@ -89,15 +101,15 @@ def save(run: RunState, folder: Path) -> Path:
         shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
         own["callbacks"] = callbacks.own
 
-    def write(comm: MPI.Intracomm) -> Path:
+    def write(comm: MPI.Intracomm) -> T:
         # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
         sampler = watched(comm).bcast(shared)
         sampler |= {"ranks": comm.size, "common": state.replicated, "callbacks": callbacks.common}
         with strategy.consensus():
-            parts = strategy.stateful() | {"keep": run.config.keep_checkpoints}
-            return save_checkpoint(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
+            parts = strategy.stateful() | {"keep": run.config.keep_checkpoints, "share_frozen": True}
+            return saver(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
 
-    return strategy.write(write, f"the checkpoint of step {run.progress.step}") or folder
+    return strategy.write(write, f"the checkpoint of step {run.progress.step}")
 
 
 def _total(sums: Iterable[dict[str, float]]) -> dict[str, float]:

@@ -173,7 +173,7 @@ class SurviveConfig(SameResultConfig):
     """As --same-result, and continue to the same model when ranks fail. Needs Open MPI 5 and mpiexec --with-ft ulfm."""
 
     name, strategy = "survive", f"{STRATEGIES}.survive:SurviveStrategy"
-    refuses = refusals.INTEGER_SUMS | {"shard": "a failed rank's shard would be lost"}
+    refuses = refusals.SURVIVORS
     replace: bool = option(
         False, SWITCH, "start a new rank for each failed one; needs mpiexec --prtemca state_base_recoverable 1"
     )

@@ -210,8 +210,12 @@ class RecipeOptions:
         """Return the optimiser and the options that were set, in one line."""
         given = [each for each in changed(self) if each[0] not in ("epochs", "optimizer", "lr", "momentum")]
         more = "".join(f", {name.replace('_', ' ')} {value}" for name, value in given)
-        name, lr = type(optimizer).__name__, optimizer.param_groups[0].get("lr")
-        return f"{name}, lr {'its own' if lr is None else format(lr, 'g')}, momentum {momentum_of(optimizer):g}{more}"
+        name = " + ".join(type(each).__name__ for each in getattr(optimizer, "members", [optimizer]))
+        lr, betas = map(optimizer.param_groups[0].get, ("lr", "betas"))
+        momentum = (
+            f"betas {' '.join(f'{each:g}' for each in betas)}" if betas else f"momentum {momentum_of(optimizer):g}"
+        )
+        return f"{name}, lr {'its own' if lr is None else format(lr, 'g')}, {momentum}{more}"
 
 
 def default_milestones(length: int) -> tuple[int, ...]:

@@ -10,6 +10,7 @@ OWN_STEPS = {
     "bucket-cap-mb": "buckets serve to reduce gradients during backward, and the mode exchanges after the step",
     "overlap": "there is nothing to send during backward, as the mode exchanges after the step",
     "compare": "a single rank would train differently",
+    "ema": "there is no one model after each step to average",
 }
 CLIENTS = {name: why for name, why in OWN_STEPS.items() if name not in ("same-result", "survive")}
 NO_ALLREDUCE = {"algorithm": "the mode has no all-reduce"}
@@ -19,6 +20,7 @@ SERVED = OWN_STEPS | {
     "shard": "the servers hold the optimiser, and --servers shards it",
     "bucket-cap-mb": "buckets are those of an all-reduce, and a gradient is pushed as one message",
     "overlap": "a server needs the whole gradient for an update, and no other worker waits for it",
+    "background-save": "the servers have no common step at which to complete the checkpoint",
     **NO_ALLREDUCE,
 }
 NO_MOMENTUM = dict.fromkeys(
@@ -30,6 +32,12 @@ INTEGER_SUMS = {
     "wire-dtype": f"how a rank's sum is rounded {BY_SAMPLES}",
     "bucket-cap-mb": "buckets only serve to overlap, and exact sums start after the last micro-batch",
     "overlap on": "the ranks can only agree on the fixed-point scale once all micro-batches are done",
+    "compile": "which kernels a rank compiles depends on the micro-batches that it has seen, and so on the world size",
+}
+SURVIVORS = INTEGER_SUMS | {
+    "shard": "a failed rank's shard would be lost",
+    "ema": "a rank that joins would lack the average",
+    "background-save": "a rank that fails meanwhile would leave the checkpoint incomplete",
 }
 
 STAGES = {

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 DATA, COMPUTE, EVALUATION, OUTPUT = "data", "device and precision", "evaluation", "checkpoints, logs and output"
 DEVICE = Rule("cpu, cuda, cuda:N or auto", DEVICE_NAME.fullmatch, "DEVICE")
 METRIC = Rule("a metric's name, optionally after min: or max:", re.compile(r"(m(in|ax):)?[^:]+").fullmatch, "METRIC")
+DECAY = Rule("a number above 0 and below 1", lambda value: 0 < value < 1, "DECAY")
 TRACKERS = Rule("mlflow, wandb or mlflow,wandb", re.compile(r"(mlflow|wandb)(,(mlflow|wandb))?").fullmatch, "NAMES")
 LOWER_IS_BETTER = re.compile(r"loss|error|perplexity|(^|_)(ppl|r?mse|mae|mape|nll|[wc]er|bp[cb])($|_)", re.IGNORECASE)
 DISTANCE = re.compile(
@@ -123,6 +124,13 @@ class TrainConfig:
     clip_value: float | None = option(
         None, POSITIVE, "clip each element of the averaged gradient to [-X, X], after --clip-norm", group=COMPUTE
     )
+    activation_checkpointing: bool = option(
+        False,
+        SWITCH,
+        "keep only the inputs of the model's blocks, and recompute the rest in backward: less memory, the same result",
+        group=COMPUTE,
+    )
+    compile: bool = option(False, SWITCH, "compile the training passes with torch.compile", group=COMPUTE)
     threads: int | None = option(
         None,
         POSITIVE_INT.up_to(MOST_THREADS),
@@ -134,6 +142,12 @@ class TrainConfig:
     eval_every: int | None = option(None, POSITIVE_INT, "also evaluate every N steps", group=EVALUATION)
     eval_batch_size: int | None = option(
         None, POSITIVE_INT, "samples in one forward pass of the evaluation (default: --micro-batch)", group=EVALUATION
+    )
+    ema: float | None = option(
+        None,
+        DECAY,
+        "evaluate and output an exponential moving average of the parameters with this decay, such as 0.999",
+        group=EVALUATION,
     )
     keep_best: str | None = option(
         None,
@@ -163,6 +177,9 @@ class TrainConfig:
     )
     checkpoint_every: int | None = option(None, POSITIVE_INT, "also write one every N steps", group=OUTPUT)
     keep_checkpoints: int = option(2, POSITIVE_INT, "keep the newest N intact checkpoints", group=OUTPUT)
+    background_save: bool = option(
+        False, SWITCH, "train on while a thread writes a checkpoint, from a copy in host memory", group=OUTPUT
+    )
     resume: bool = option(False, SWITCH, "resume from the newest complete checkpoint, if there is one", group=OUTPUT)
     log_dir: str | Path | None = option(
         None, DIRECTORY, "append to DIR/log.jsonl, and write TensorBoard's scalars there", group=OUTPUT
@@ -180,7 +197,8 @@ class TrainConfig:
         check_combinations(self.options())
         for name, other in (("checkpoint_every", "checkpoint"), ("resume", "checkpoint"), ("keep_best", "output")):
             require(self, name, other)
-        require(self, "keep_checkpoints", "checkpoint")
+        for name in ("keep_checkpoints", "background_save"):
+            require(self, name, "checkpoint")
 
     @property
     def mode_options(self) -> ModeConfig:

@@ -10,7 +10,9 @@ from torch import nn
 
 from hpcdl.comm.errors import together
 from hpcdl.comm.waits import watched
-from hpcdl.torch.checkpoint import CheckpointError, load_checkpoint
+from hpcdl.torch.checkpoint import CheckpointError, load_content, read_newest
+from hpcdl.torch.optim.average import MovingAverage
+from hpcdl.torch.optim.light import light
 from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, plain_name, unwrapped
 
@@ -52,10 +54,15 @@ def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
             except Exception as error:
                 raise ValueError(f"--from {path}: {' '.join(str(error).split())}") from error
         return Loaded(path)
-    checkpoint = load_checkpoint(path, model=model, per_rank=False, comm=comm)
-    if checkpoint is None:
+    content = read_newest(path, False, comm)
+    if content is None:
         raise CheckpointError(f"--from {path} has neither a checkpoint nor a model that --output has written")
-    run = checkpoint.sampler.get("run", {}) if isinstance(checkpoint.sampler, dict) else {}
+    saved = content.parts.get("sampler")
+    run = saved.get("run", {}) if isinstance(saved, dict) else {}
+    average = light(MovingAverage)(model.parameters(), run["ema"]) if run.get("ema") else None
+    checkpoint = load_content(content, {"model": model, "optimizer": [None, average]}, comm)
+    if average:  # as the run evaluated it
+        average.apply()
     seed = {"seed": run["seed"]} if "seed" in run else {}
     return Loaded(checkpoint.path, checkpoint.step, {**run.get("task_options", {}), **seed})
 

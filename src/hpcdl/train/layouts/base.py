@@ -27,6 +27,8 @@ class Layout:
     summary = ""
     """The layout in words; nothing for a replicated model."""
     scaler_type = GradScaler
+    divides_model = False
+    """Whether the model is never run as a whole without exchanges between its blocks."""
 
     def __init__(self, strategy: Strategy) -> None:
         self.strategy, self.config, self.comm = strategy, strategy.config, strategy.comm
@@ -104,6 +106,10 @@ class Layout:
     def stateful(self) -> dict[str, Any]:
         """Return what a checkpoint saves in place of the model and the optimiser, if they are divided."""
         return {}
+
+    def saved(self, average: torch.optim.Optimizer) -> Any:
+        """Return what a checkpoint saves in place of a further optimiser, with state for the model's parameters."""
+        return average
 
     def state(self) -> dict[str, Any]:
         """Return what else a checkpoint keeps; the same on all ranks."""

@@ -110,8 +110,11 @@ class ShardedOptimizerLayout(ShardedLayout):
         return self._optimizer.waited_s
 
     def end_step(self) -> None:
-        """Unless overlap was asked for, a small model's step includes its all-gather: there is nothing to hide."""
-        if self.scatters and self._is_small and self.overlap == "auto":
+        """Unless overlap was asked for, a small model's step includes its all-gather: there is nothing to hide.
+
+        So does a compiled model's, whose kernels would not wait for the parameters.
+        """
+        if self.config.compile or (self.scatters and self._is_small and self.overlap == "auto"):
             self.settle()
 
     def settle(self) -> None:

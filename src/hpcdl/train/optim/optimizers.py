@@ -13,6 +13,7 @@ from torch.optim.optimizer import Optimizer
 
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.optim.decay import decay_groups, one_dimensional
+from hpcdl.torch.optim.joint import JointOptimizer
 from hpcdl.torch.optim.lars import LARS
 from hpcdl.torch.optim.light import light
 from hpcdl.train.config.fields import ConfigError
@@ -88,9 +89,15 @@ def _call(own: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
     inner = module.module if isinstance(module, DistributedDataParallel) else module
     wants_names = next(iter(signature(own).parameters), None) == "named_parameters"
     made: object = own([*inner.named_parameters()] if wants_names else inner.parameters())
-    if not isinstance(made, Optimizer):
-        raise ConfigError(f"the task's optimizer() must return a torch optimiser, got a {type(made).__name__}")
-    return made
+    members: list[Any] = [*made] if isinstance(made, list | tuple) and made else [made]
+    for each in members:
+        if not isinstance(each, Optimizer):
+            got = type(made).__name__ + ("" if each is made else f" with a {type(each).__name__}")
+            raise ConfigError(f"the task's optimizer() must return a torch optimiser or a list of them, got a {got}")
+    try:
+        return JointOptimizer(members) if members[1:] else members[0]
+    except ValueError as error:
+        raise ConfigError(f"the task's optimizer(): {error}") from error
 
 
 def _set_weight_decay(optimizer: Optimizer, weight_decay: float) -> None:

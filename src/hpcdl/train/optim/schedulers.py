@@ -136,6 +136,10 @@ def _momenta(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
     """Return a cycle's arguments: the momentum is highest where the learning rate is lowest."""
     if not (highest := momentum_of(optimizer)):
         return {"cycle_momentum": False}
+    if not {"momentum", "betas"} & optimizer.defaults.keys():
+        if recipe.low_momentum is not None:
+            raise ConfigError("--low-momentum cannot be combined with optimisers that have different kinds of momentum")
+        return {"cycle_momentum": False}
     low = min(LOW_MOMENTUM, highest) if recipe.low_momentum is None else recipe.low_momentum
     if low > highest:
         raise ConfigError(f"--low-momentum must be at most the momentum ({highest:g}), got {low:g}")

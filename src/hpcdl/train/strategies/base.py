@@ -115,6 +115,9 @@ class Strategy:
     takes_sync_options = False
     """Whether a subclass of the user's can be given the options of --mode sync and --same-result."""
 
+    divides_model = False
+    """Whether the model is never run as a whole without exchanges between its blocks."""
+
     among: Among | None = None
     """Who takes part in exact sums, if that may change."""
     scaler: GradScaler | None = None
@@ -141,6 +144,11 @@ class Strategy:
             raise ConfigError(
                 f"{type(self).__name__} cannot take options such as --shard, --compress and --same-result: derive it "
                 "from hpcdl.train.strategies.sync.SyncStrategy"
+            )
+        if config.ema and not self.takes_sync_options:
+            raise ConfigError(
+                f"--ema cannot be combined with {type(self).__name__}: derive it from "
+                "hpcdl.train.strategies.sync.SyncStrategy"
             )
         if (algorithm := getattr(config.mode_options, "algorithm", None)) and not self.fails_alone:
             require_algorithm(algorithm, comm)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +12,8 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import Device
 from hpcdl.torch.learner import Learner
+from hpcdl.torch.optim.average import MovingAverage
+from hpcdl.torch.optim.light import light
 from hpcdl.train.config import ModeConfig, PipelineConfig, SameResultConfig, SyncConfig
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
 from hpcdl.train.parts import make_parts
@@ -49,6 +51,8 @@ class SyncStrategy(Strategy):
     default_mode: ModeConfig = SyncConfig()
     """The options of a subclass that is given none."""
     module: Any
+    moving_average: MovingAverage | None = None
+    """That of --ema. It is evaluated and exported, while `model` keeps the trained values."""
     algorithm, compressed, exact, method, reduction, wire_dtype = (_OfParts() for _ in range(6))
     mesh, pipeline, sharded, hash_line = (_OfParts() for _ in range(4))
 
@@ -65,6 +69,7 @@ class SyncStrategy(Strategy):
             )
             self.name = " ".join(kinds) or self.name
         self.layout, self.sums = make_parts(self, mode)
+        self.divides_model = self.layout.divides_model
 
     # ---- building ------------------------------------------------------------------------------------------------
 
@@ -101,8 +106,10 @@ class SyncStrategy(Strategy):
         return learner
 
     def start(self) -> None:
-        """Start the sums."""
+        """Start the sums and the moving average."""
         self.sums.start()
+        if self.config.ema:
+            self.moving_average = light(MovingAverage)(self.model.parameters(), self.config.ema)
         self.summary = self._parts_in_words()
 
     def _parts_in_words(self) -> str:
@@ -122,7 +129,10 @@ class SyncStrategy(Strategy):
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take one step on a global batch."""
-        return step(self.layout, self.sums, self.learner, batch)
+        result = step(self.layout, self.sums, self.learner, batch)
+        if self.moving_average and not result.skipped:
+            self.moving_average.step()
+        return result
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
         """Run a micro-batch forward and backward on the layout."""
@@ -142,7 +152,11 @@ class SyncStrategy(Strategy):
 
     def evaluate(self) -> dict[str, float]:
         """Evaluate on the layout."""
-        return self.layout.evaluate()
+        with self._averaged():
+            return self.layout.evaluate()
+
+    def _averaged(self) -> AbstractContextManager[object]:
+        return self.moving_average.applied() if self.moving_average else nullcontext()
 
     def try_evaluation(self, batches: int) -> dict[str, float]:
         """Evaluate the first batches on the layout."""
@@ -175,7 +189,10 @@ class SyncStrategy(Strategy):
 
     def stateful(self) -> dict[str, Any]:
         """A divided model or optimiser is saved in the layout of the whole."""
-        return super().stateful() | self.layout.stateful()
+        parts = super().stateful() | self.layout.stateful()
+        if self.moving_average:
+            parts["optimizer"] = [parts["optimizer"], self.layout.saved(self.moving_average)]
+        return parts
 
     def state(self) -> State:
         """Return the state of both parts."""
@@ -191,4 +208,5 @@ class SyncStrategy(Strategy):
 
     def export(self, directory: Path) -> None:
         """Write the whole model."""
-        self.layout.export(directory)
+        with self._averaged():
+            self.layout.export(directory)

@@ -58,7 +58,7 @@ class Task:
     measure: Measuring = accuracy
     """Of a model and a test batch: metrics by name, each a mean or (sum, count); "loss" may be one of them."""
     optimizer: Optimizing | None = None
-    """Builds the optimiser from the parameters."""
+    """Builds the optimiser from the parameters, or a list of several for different ones."""
     epochs: int = 5
     """The default number of epochs."""
     checksum: int = 0

@@ -69,6 +69,7 @@ class PipelineLayout(Layout):
 
     pipeline: Pipeline
     overlaps = False
+    divides_model = True
     compress: UpdateCompression | None = None
     """What the sum over replicas is sent in. The sums set it before `setup`."""
     sharded_optimizer: ShardedStageOptimizer | None = None
@@ -288,6 +289,10 @@ class PipelineLayout(Layout):
         with together(self.comm):
             if per_rank and per_rank.get("shape") == [*self.mesh.shape]:
                 load_stage_optimizer(self.strategy.learner.optimizer, per_rank["optimizer"])
+
+    def saved(self, average: torch.optim.Optimizer) -> Any:
+        """It is saved as the optimiser is."""
+        return StagedOptimizer(average)
 
     def export(self, directory: Path) -> None:
         """Send the tensors to rank 0 one at a time."""

@@ -61,6 +61,7 @@ class ShardedModelLayout(ShardedLayout):
     """torch's `fully_shard` over hpcdl's backend. Forward and backward passes are collective."""
 
     scaler_type = ShardScaler
+    divides_model = True
     _method: Method | None = None
     _quantised: QuantisedReduceScatter | None = None
     _overlap: Overlap | None = None
@@ -211,6 +212,10 @@ class ShardedModelLayout(ShardedLayout):
     def stateful(self) -> dict[str, Any]:
         """The model and the optimiser are saved by shard."""
         return {"model": SavedModel(self.model), "optimizer": StagedOptimizer(self.strategy.learner.optimizer)}
+
+    def saved(self, average: torch.optim.Optimizer) -> Any:
+        """It is saved as the optimiser is."""
+        return StagedOptimizer(average)
 
     def export(self, directory: Path) -> None:
         """Send rank 0 one tensor at a time. `save_pretrained` gets all at once, in temporary files."""

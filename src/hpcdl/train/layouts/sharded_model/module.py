@@ -22,10 +22,11 @@ from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checkpoint.lazy import mapped
 from hpcdl.torch.objects import broadcast_parameters
-from hpcdl.train.layouts.sharded_model.blocks import blocks_of, check_shardable, replicated_in
+from hpcdl.train.layouts.sharded_model.blocks import check_shardable, replicated_in
 from hpcdl.train.layouts.sharded_model.casts import Casts
 from hpcdl.train.layouts.sharded_model.prefetch import Prefetch
 from hpcdl.train.layouts.sharded_model.shards import scatter
+from hpcdl.train.task.blocks import blocks_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI

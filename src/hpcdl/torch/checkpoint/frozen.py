@@ -1,0 +1,98 @@
+"""A model's frozen weights in a file of their own, which is written once and then linked into each checkpoint."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+
+from hpcdl.comm.errors import together
+from hpcdl.logs import warn
+from hpcdl.torch.checkpoint import files
+from hpcdl.torch.checkpoint.files import FROZEN, CheckpointError
+from hpcdl.torch.checkpoint.folder import candidates
+from hpcdl.torch.checkpoint.integrity import verify_file
+from hpcdl.torch.checkpoint.lazy import Shard, mapped
+from hpcdl.torch.checkpoint.shards import ShardWriter
+from hpcdl.torch.checkpoint.states import digest
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+LEAST_BYTES = 1 << 20
+"""Fewer frozen bytes than these stay in model.pt."""
+
+
+class FrozenWeights:
+    """Takes the frozen parameters out of a model's state, and saves them. All calls are collective."""
+
+    def __init__(self, wire: MPI.Intracomm, model: nn.Module, state: dict[str, Any], *, is_sharded: bool) -> None:
+        """`state` is this rank's state dict of the model, or its shards."""
+        self._wire, self._is_sharded = wire, is_sharded
+        with together(wire, CheckpointError):
+            names = _frozen_names(model, state)
+        self.names: list[str] = wire.bcast(names)
+        self._own = {name: state[name] for name in self.names if name in state}
+        self.rest = copy.copy(state)
+        """The state with the name of the file in place of each of them."""
+        self.rest.update(dict.fromkeys(self._own, FROZEN))
+        self.digest = ""
+        """Tells these values from others. `save` sets it."""
+
+    def save(self, path: Path) -> dict[str, Any]:
+        """Link an earlier checkpoint's file into this one, or else write it. Return the manifest's entries."""
+        wire, first = self._wire, self._wire.rank == 0
+        with together(wire, CheckpointError):
+            mine = digest(mapped(self._own, _with_start)) if first or self._is_sharded else b""
+        self.digest = hashlib.sha256(b"".join(wire.allgather(mine))).hexdigest()
+        with together(wire, CheckpointError):
+            entry = self._linked(path) if first else None
+        if wire.bcast(entry is not None):
+            return {FROZEN: entry} if first else {}
+        shards = ShardWriter(wire, {"model": self._own} if self._is_sharded else {}, FROZEN)
+        with together(wire, CheckpointError):
+            content = shards.states or {"model": self._own}
+            written = {FROZEN: files.write_tensors(path / FROZEN, content)} if first else {}
+        return written | shards.collect_model(path)
+
+    def _linked(self, path: Path) -> dict[str, Any] | None:
+        """Return the entry of the file that was linked; None if the newest one of these values is unusable."""
+        for earlier in candidates(path.parent):
+            manifest = {}
+            with suppress(CheckpointError, OSError):
+                manifest = files.read_manifest(earlier)
+            if manifest.get("frozen") != self.digest or FROZEN not in manifest["files"]:
+                continue
+            entry: dict[str, Any] = manifest["files"][FROZEN]
+            try:
+                verify_file(earlier / FROZEN, entry, again=True)
+                os.link(earlier / FROZEN, path / FROZEN)
+            except CheckpointError as error:
+                warn(f"{error}; the frozen weights are written again")
+            except OSError as error:
+                warn(f"each checkpoint in {path.parent} gets a copy of the frozen weights: link: {error.strerror}")
+            else:
+                return entry
+            break
+        return None
+
+
+def _frozen_names(model: nn.Module, state: dict[str, Any]) -> list[str]:
+    held = model.state_dict(keep_vars=True)
+    elsewhere = {name for name, each in state.items() if isinstance(each, Tensor) and each.is_meta}  # in sharded/
+    frozen = {
+        name: each
+        for name, each in held.items()
+        if isinstance(each, nn.Parameter) and not (each.requires_grad or nn.parameter.is_lazy(each))
+        if name not in elsewhere
+    }
+    return [*frozen] if sum(each.numel() * each.element_size() for each in frozen.values()) >= LEAST_BYTES else []
+
+
+def _with_start(value: Any) -> Any:
+    return {"values": value.values, "place": (value.start, *value.shape)} if isinstance(value, Shard) else value

@@ -1,0 +1,163 @@
+"""A checkpoint from the creation of its directory to its manifest. Its files may be written by a thread meanwhile.
+
+The thread only writes: all messages between ranks come from the thread that calls the methods.
+"""
+
+from __future__ import annotations
+
+import copy
+import shutil
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from hpcdl.arrays.device import HOST
+from hpcdl.comm.errors import together
+from hpcdl.logs import warn
+from hpcdl.torch.checkpoint import files
+from hpcdl.torch.checkpoint.files import CheckpointError
+from hpcdl.torch.checkpoint.folder import begin, create, numbered, numbers_in, writing
+from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
+from hpcdl.torch.checkpoint.retention import prune
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+Entries = dict[str, Any]
+"""The manifest's entries for the files that one rank has written."""
+
+
+class PendingCheckpoint:
+    """A checkpoint that `start_checkpoint` has begun. It counts once all ranks have called `wait`."""
+
+    def __init__(self, wire: MPI.Intracomm, folder: Path, keep: int, manifest: dict[str, Any]) -> None:
+        self._wire, self._keep, self.manifest = wire, keep, manifest
+        self.written: Entries = {}
+        self._job: Future[Entries] | None = None
+        self._lock, self._error, self._is_complete = ExitStack(), "", False
+        self._deletes = first = wire.rank == 0  # one rank on each disk: the one that creates the directory there
+        with together(wire, CheckpointError):
+            self._visible = numbers_in(folder)
+        number = 1 + max(wire.allgather(max(self._visible, default=0)))
+        prune(wire, folder, keep, self._visible)
+        with together(wire, CheckpointError):
+            if first:
+                number = begin(folder, number)
+                self._lock.enter_context(writing(numbered(folder, number)))
+        self._number = wire.bcast(number)
+        self.path = numbered(folder, self._number)
+        """Its directory."""
+        self._reminder = weakref.finalize(self, _remind, self.path if first else None, self._lock)
+
+    def is_written(self) -> bool:
+        """Return whether all ranks have written their files, so that `wait` takes little time (a collective call)."""
+        return all(self._wire.allgather(self._job is None or self._job.done()))
+
+    def wait(self) -> Path:
+        """Complete the checkpoint, remove surplus older ones, and return its path (a collective call).
+
+        Raise CheckpointError, on all ranks, if it could not be written. The earlier ones are then as they were.
+        """
+        if self._error:
+            raise CheckpointError(self._error)
+        if not self._is_complete:
+            with self.removed_on_error():
+                self._complete()
+            self._is_complete = True
+            self.close()
+            prune(self._wire, self.path.parent, self._keep, self._visible, new=self._number)
+        return self.path
+
+    def close(self) -> None:
+        """Let go of it, without a message to other ranks. If it is incomplete, the next save removes it."""
+        self._reminder.detach()
+        if self._job:
+            self._job.exception()  # waits
+        self._lock.close()
+
+    # ---- for saving.py -------------------------------------------------------------------------------------------
+
+    def create_on_other_disks(self, *, needs_one_disk: bool) -> None:
+        """Create the directory where a rank does not see rank 0's (a collective call)."""
+        with together(self._wire, CheckpointError):
+            if self._wire.rank and not self.path.exists():
+                if needs_one_disk:
+                    raise CheckpointError(f"{self.path} is not seen by all ranks, as a sharded model needs it")
+                self._deletes = create(self.path)
+
+    def write_in_background(self, write: Callable[[], Entries]) -> None:
+        """Have a thread write this rank's files."""
+        pool = ThreadPoolExecutor(1, "hpcdl-checkpoint")
+        self._job = pool.submit(_read_back, write, self.path)
+        pool.shutdown(wait=False)
+
+    @contextmanager
+    def removed_on_error(self) -> Iterator[None]:
+        """Remove the directory on all disks if the ranks raise a CheckpointError inside."""
+        try:
+            yield
+        except BaseException as error:
+            self._error = str(error) or type(error).__name__
+            self.close()
+            if isinstance(error, CheckpointError):
+                if self._deletes:
+                    shutil.rmtree(self.path, ignore_errors=True)
+                self._wire.Barrier()
+            raise
+
+    def _complete(self) -> None:
+        wire, path = self._wire, self.path
+        with together(wire, CheckpointError):
+            self.written |= self._job.result() if self._job else {}
+        entries = {name: entry for each in wire.gather(self.written) or () for name, entry in each.items()}
+        with together(wire, CheckpointError):
+            if wire.rank == 0:
+                files.write_manifest(path, {**self.manifest, "files": entries})
+        # The next save reads it back, but by then it would be the only one.
+        if self._keep == 1 and not is_intact(wire, path):
+            raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
+
+
+def _read_back(write: Callable[[], Entries], path: Path) -> Entries:
+    """Write the files and verify them, which spares the next save that."""
+    written = write()
+    for name, entry in written.items():
+        verify_file(path / name, entry, again=True)
+    return written
+
+
+def _remind(path: Path | None, lock: ExitStack) -> None:
+    lock.close()
+    if path:
+        with suppress(Exception):  # a warning may have been made an error, which nobody could catch here
+            warn(f"{path} was never completed: call wait() of what start_checkpoint returns, on all ranks")
+
+
+def snapshot(state: Any) -> Any:
+    """Return a copy of a state in host memory, which training does not change. Tied tensors stay tied."""
+    copies: dict[object, Tensor] = {}
+
+    def copied(value: Any) -> Any:
+        if isinstance(value, Tensor) and not value.is_meta:
+            key: object = id(value)
+            with suppress(RuntimeError):  # a sparse tensor has no address
+                key = value.device, value.data_ptr(), value.shape, value.stride(), value.dtype, value.is_conj()
+            if key not in copies:
+                copies[key] = value.detach().to(HOST.name, copy=True)
+            return copies[key]
+        if isinstance(value, dict):
+            kept = copy.copy(value)  # a module's state has attributes too
+            for name, each in value.items():
+                kept[name] = copied(each)
+            return kept
+        return type(value)(map(copied, value)) if type(value) in (list, tuple, set) else value
+
+    try:
+        return copied(state)
+    finally:
+        copies.clear()  # the function refers to itself, and so would keep them until a garbage collection
