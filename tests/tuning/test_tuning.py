@@ -203,14 +203,14 @@ def sizes(*rows: tuple[int, str]) -> dict[str, Any]:
 WRONG: list[tuple[str, dict[str, Any], str]] = [  # which part is changed, and how
     ("table", {"format": "other"}, 'lacks "format": "hpcdl-tuning-1"'),
     ("table", {"format": "hpcdl-tuning-9"}, "hpcdl-tuning-9 is newer than hpcdl-tuning-3"),
-    ("table", {"format": "hpcdl-tuning-2"}, "KeyError: 'cuda_ipc'"),
+    ("table", {"format": "hpcdl-tuning-2"}, "it lacks the entry 'cuda_ipc'"),
     ("table", {"format": "hpcdl-tuning-2", "cuda_ipc": [{"nodes": [2], "verdict": "yes", "gpu": ""}]}, "got 'yes'"),
     (
         "table",
         {"format": "hpcdl-tuning-2", "cuda_ipc": [{"nodes": [], "verdict": "faster", "gpu": ""}]},
         "nodes must be",
     ),
-    ("table", {"made": {}}, "KeyError: 'date'"),
+    ("table", {"made": {}}, "it lacks the entry 'date'"),
     ("links", {"under": {"alpha": 0, "beta": 0, "gamma": 0}}, "under"),
     ("link", {"beta": "fast"}, "fast"),
     ("link", {"alpha": -1}, "links must be finite"),
@@ -230,7 +230,7 @@ WRONG: list[tuple[str, dict[str, Any], str]] = [  # which part is changed, and h
     ("rule", sizes((1, "ring")), "the first from_bytes must be 0, got 1"),
     ("rule", sizes(), "sizes must be ascending, got []"),
     ("rule", sizes((0, "ring"), (9, "ring"), (9, "ring")), "sizes must be ascending, got [(0,"),
-    ("rule", {"sizes": [{"from_bytes": 0}]}, "KeyError: 'algorithm'"),
+    ("rule", {"sizes": [{"from_bytes": 0}]}, "it lacks the entry 'algorithm'"),
     ("rule", {"measured": {"ring": [[9, 1.0], [8, 1.0]]}}, "sizes must be ascending, got"),
     ("rule", {"measured": {"ring": 7}}, "TypeError"),
 ]

@@ -295,7 +295,7 @@ class Run:
         began = perf_counter()
         with ExitStack() as opened:
             opened.callback(self.batches.close)
-            opened.callback(lambda: self._saving and self._saving.close())
+            opened.callback(lambda: self._saving.close() if self._saving else None)
             for callback in self.callbacks:
                 opened.push(lambda kind, error, trace, each=callback: each.close(error))
             self.notify("on_start")

@@ -244,7 +244,9 @@ def parse(text: str, source: str = "?") -> Table:
         verdicts = data["cuda_ipc"] if form == WITH_IPC else data.get("cuda_ipc", ()) if form == WITH_TOPOLOGY else ()
         ipc = dict(_ipc(**entry) for entry in verdicts)
         cabled = topology(data["topology"]) if form == WITH_TOPOLOGY else None
-    except (AttributeError, KeyError, TypeError, OverflowError) as error:
+    except KeyError as error:
+        raise ValueError(f"it lacks the entry {error}") from error
+    except (AttributeError, TypeError, OverflowError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
     if unknown := sorted(fitted.keys() - {"inside", "between", "memory"}):
         raise ValueError(f"the links are inside, between and memory, got {', '.join(unknown)}")

@@ -149,7 +149,7 @@ def _begin(
     with together(wire, CheckpointError):
         own_state["random"] = random_states(model)
         packed = None if first else _packed(own_state)
-    contents = {rank_file(wire.rank): own_state} if packed is None else {}
+    contents: dict[str, Any] = {rank_file(wire.rank): own_state} if packed is None else {}
     if gathered := {rank: each for rank, each in enumerate(wire.gather(packed) or ()) if each}:
         contents[GATHERED] = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in gathered.items()}
     contents |= {SHARED: parts | shards.states} if first else {}
