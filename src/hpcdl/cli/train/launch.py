@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from hpcdl.train.strategies.base import Strategy
     from hpcdl.train.task.definition import Task
 
+PROGRESS_BARS = ("HF_HUB_DISABLE_PROGRESS_BARS", "HF_DATASETS_DISABLE_PROGRESS_BARS")
+"""With these only rank 0 shows the bars of Transformers and its relatives."""
 MAY_DIFFER = ("log_dir", "data")
 """These may lie elsewhere on each rank. The data is compared by its content."""
 
@@ -65,6 +67,8 @@ def load(comm: MPI.Intracomm, line: CommandLine, early: Request, threads: int | 
     """
     with together(comm, Refused):
         require_torch()
+    for name in PROGRESS_BARS if comm.rank else ():  # before the task imports these libraries
+        os.environ.setdefault(name, "1")
     from hpcdl.train.loop import prepared
     from hpcdl.train.migrations.released import resumes_released
     from hpcdl.train.task.definition import load_functions, read

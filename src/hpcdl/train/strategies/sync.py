@@ -51,7 +51,7 @@ class SyncStrategy(Strategy):
     default_mode: ModeConfig = SyncConfig()
     """The options of a subclass that is given none."""
     module: Any
-    moving_average: MovingAverage | None = None
+    _built_in_ema: MovingAverage | None = None
     """That of --ema. It is evaluated and exported, while `model` keeps the trained values."""
     algorithm, compressed, exact, method, reduction, wire_dtype = (_OfParts() for _ in range(6))
     mesh, pipeline, sharded, hash_line = (_OfParts() for _ in range(4))
@@ -109,7 +109,7 @@ class SyncStrategy(Strategy):
         """Start the sums and the moving average."""
         self.sums.start()
         if self.config.ema:
-            self.moving_average = light(MovingAverage)(self.model.parameters(), self.config.ema)
+            self._built_in_ema = light(MovingAverage)(self.model.parameters(), self.config.ema)
         self.summary = self._parts_in_words()
 
     def _parts_in_words(self) -> str:
@@ -130,8 +130,8 @@ class SyncStrategy(Strategy):
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take one step on a global batch."""
         result = step(self.layout, self.sums, self.learner, batch)
-        if self.moving_average and not result.skipped:
-            self.moving_average.step()
+        if self._built_in_ema and not result.skipped:
+            self._built_in_ema.step()
         return result
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
@@ -156,7 +156,7 @@ class SyncStrategy(Strategy):
             return self.layout.evaluate()
 
     def _averaged(self) -> AbstractContextManager[object]:
-        return self.moving_average.applied() if self.moving_average else nullcontext()
+        return self._built_in_ema.applied() if self._built_in_ema else nullcontext()
 
     def try_evaluation(self, batches: int) -> dict[str, float]:
         """Evaluate the first batches on the layout."""
@@ -190,8 +190,8 @@ class SyncStrategy(Strategy):
     def stateful(self) -> dict[str, Any]:
         """A divided model or optimiser is saved in the layout of the whole."""
         parts = super().stateful() | self.layout.stateful()
-        if self.moving_average:
-            parts["optimizer"] = [parts["optimizer"], self.layout.saved(self.moving_average)]
+        if self._built_in_ema:
+            parts["optimizer"] = [parts["optimizer"], self.layout.saved(self._built_in_ema)]
         return parts
 
     def state(self) -> State:
