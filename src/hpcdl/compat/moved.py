@@ -28,6 +28,9 @@ MODULES = {
     "seat.groups": "launch.torch_patches",
     "seat.spawn": "launch.spawn.processes",
     "survive.training": "train.classes.surviving",
+    "compress.migrations": "compat.compress_states",
+    "sgd.averaging.migrations": "compat.averaging_states",
+    "torch.checkpoint.migrations": "compat.checkpoint_kinds",
     # collectives
     **_into("collectives", "collectives.algorithms", "binary_blocks by_node direct doubling halving ring tree"),
     **_into("collectives", "collectives.timing", "clock cost predict"),

@@ -15,6 +15,7 @@ from torch import nn
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import alike, together
 from hpcdl.comm.waits import waiting
+from hpcdl.compat.checkpoint_kinds import kinds_from_version_1
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint.dtensors import with_torch
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, with_dtensors
@@ -33,7 +34,6 @@ from hpcdl.torch.checkpoint.fitting import fitted, with_destinations
 from hpcdl.torch.checkpoint.folder import complete_in, names_checkpoint, numbered, numbers_in
 from hpcdl.torch.checkpoint.integrity import Damaged, manifest_of, replicated_files, verify_files
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_in
-from hpcdl.torch.checkpoint.migrations import kinds_from_version_1
 from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
 from hpcdl.torch.checkpoint.retention import note_named
 from hpcdl.torch.checkpoint.shards import is_sharded, with_shards

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import log2, prod
+from math import prod
 from typing import Any, NamedTuple
 
 from hpcdl.collectives import Link
@@ -20,8 +20,8 @@ from hpcdl.tuning.units import show_seconds
 MUCH = 1 / 3
 LEAST_GAIN, MOST_OPTIONS, FACTOR = 1.15, 6, 4
 """An option is named if it is expected to gain this much; intervals and batches are tried FACTOR times as large."""
-CPU_S = {"wire_dtype": 1e-9, "powersgd": 15e-9, "topk": 10e-9, "dgc": 7e-9, "chunked": 20e-9}
-"""To compress one parameter: within a factor of two of benchmarks/results/compression.md, but for chunked."""
+ROUNDING_S = 1e-9
+"""To round one parameter to 16 bits."""
 
 
 class Step(NamedTuple):
@@ -160,7 +160,8 @@ def _changes(run: Observed, options: Mapping[str, Any]) -> Iterator[dict[str, An
         # DGC would replace the task's own optimiser.
         sparse = "dgc" if name == "sync" and options.get("optimizer") in ("sgd", "lars") else "topk"
         yield from ({"compress": method} for method in (("chunked",) if name == "diloco" else ("powersgd", sparse)))
-    if options.get("compress") in ("dgc", "topk") and len(sizes) > 1 and min(sizes) == max(sizes) > 1:
+    gains_by_node = "compress" in options and COMPRESSIONS[options["compress"]].gains_by_node
+    if gains_by_node and len(sizes) > 1 and min(sizes) == max(sizes) > 1:
         yield {"exchange": "by_node"}
     if options.get("algorithm", "auto") != "auto":
         yield {"algorithm": "auto"}
@@ -208,9 +209,9 @@ def _cost(run: Observed, options: Mapping[str, Any]) -> _Cost:
     mode, nodes = _config(run, options).mode, run.nodes
     links, n = BUILT_IN._replace(between=run.link), sum(map(prod, run.parameters))
     summed, gathered, calls = _payload(run, options)
-    new = [options.get("compress") if "compress" not in run.options else None]
-    new += ["wire_dtype"] * ("wire_dtype" in options and "wire_dtype" not in run.options)
-    cpu_s = n * sum(CPU_S.get(str(each), 0.0) for each in new)
+    cpu_s = n * ROUNDING_S * ("wire_dtype" in options and "wire_dtype" not in run.options)
+    if "compress" in options and "compress" not in run.options:
+        cpu_s += n * COMPRESSIONS[options["compress"]].cpu_s
     link = run.link if len(nodes.sizes) > 1 else links.inside
 
     def collective(kind: str, nbytes: float) -> float:
@@ -266,11 +267,7 @@ def _payload(run: Observed, options: Mapping[str, Any]) -> tuple[float, float, i
         by_node = options.get("exchange") != run.options.get("exchange")
         return 4 * n / run.ratio * ((len(run.nodes.sizes) - 1) / (ranks - 1) if by_node else 1), 0, 3
     vectors, settings = width * (n - in_matrices), _config(run, options).mode.compress
-    if method == "powersgd":
-        factors = width * sum(min(rows * columns, settings.rank * (rows + columns)) for rows, columns in matrices)
-        return (vectors + factors, 0, 4) if "mode" not in options else (0, vectors + factors, 1)
-    if method == "chunked":
-        nbytes = (2 - log2(settings.density) + settings.value_bits) / 8
-    else:
-        nbytes = 4 + (2 if method == "dgc" else width)
-    return vectors, settings.density * in_matrices * nbytes, 2
+    nbytes = settings.expected_bytes(matrices, width)
+    if not settings.is_linear:
+        return vectors, nbytes, 2
+    return (vectors + nbytes, 0, 4) if "mode" not in options else (0, vectors + nbytes, 1)

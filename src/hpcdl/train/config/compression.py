@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, make_dataclass
 from importlib.resources import files
 from inspect import signature
+from math import log2, prod
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from hpcdl.compress.catalogue import LARGEST_BLOCK, METHODS, defaults, make, maker
@@ -53,9 +54,19 @@ class CompressionConfig:
         "optimizer"
     )
     """Why --shard model cannot use it; nothing if it can."""
+    cpu_s: ClassVar[float] = 0.0
+    """For the advice: the time for one parameter, within a factor of two of benchmarks/results/compression.md."""
+    gains_by_node: ClassVar[bool] = False
+    """For the advice: whether --exchange by_node saves bytes."""
+    is_linear: ClassVar[bool] = False
+    """For the advice: whether the ranks' payloads are summed on the way, and not gathered."""
 
     def __post_init__(self) -> None:
         check_fields(self, PREFIX)
+
+    def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
+        """For the advice: a rank's payload for matrices of these shapes, if numbers travel in `width` bytes."""
+        return width * sum(map(prod, matrices))
 
     def make(self, **shared: Any) -> Method:
         """Return a new method with these options, and with those of `shared` that it takes and that are not None."""
@@ -69,10 +80,15 @@ class DGCConfig(CompressionConfig):
     """Deep Gradient Compression: send the largest elements of the accumulated momentum; steps by SGD."""
 
     name = "dgc"
+    cpu_s, gains_by_node = 7e-9, True
     density: float = option(0.001, POSITIVE_FRACTION, DENSITY)
     nesterov: bool = option(False, SWITCH, "use Nesterov momentum")
     warmup_epochs: int = option(4, NATURAL, "epochs over which the density falls to its final value")
     masking: bool = option(True, SWITCH, "clear the momentum of the elements that were sent")
+
+    def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
+        """An index and 16 bits for each element that is sent."""
+        return self.density * super().expected_bytes(matrices, 4 + 2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +96,12 @@ class TopKConfig(CompressionConfig):
     """Send the largest elements, with error feedback."""
 
     name = "topk"
+    cpu_s, gains_by_node = 10e-9, True
     density: float = option(0.01, POSITIVE_FRACTION, DENSITY)
+
+    def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
+        """An index and a number for each element that is sent."""
+        return self.density * super().expected_bytes(matrices, 4 + width)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,10 +109,15 @@ class ChunkedConfig(CompressionConfig):
     """Send the largest elements of each chunk in a few bits each, with error feedback (SparseLoCo)."""
 
     name = "chunked"
+    cpu_s = 20e-9  # an estimate
     density: float = option(1 / 16, POSITIVE_FRACTION, DENSITY)
     value_bits: int = option(2, one_of(1, 2, 4), "bits for each value that is sent")
     chunk: int = option(4096, CHUNK, "the most elements in a chunk")
     decay: float = option(1.0, FRACTION, "multiply the residual by this before each use")
+
+    def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
+        """A coded gap and a few bits for each element that is sent."""
+        return self.density * super().expected_bytes(matrices, 1) * (2 - log2(self.density) + self.value_bits) / 8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,8 +178,13 @@ class PowerSGDConfig(CompressionConfig):
     """Send a low-rank approximation of each matrix, with error feedback."""
 
     name = "powersgd"
+    cpu_s, is_linear = 15e-9, True
     why_not_by_mpi = ""
     rank: int = option(4, BLOCK, "rank of the approximation")
+
+    def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
+        """Two factors for each matrix."""
+        return width * sum(min(rows * columns, self.rank * (rows + columns)) for rows, columns in matrices)
 
 
 @dataclass(frozen=True, kw_only=True)
