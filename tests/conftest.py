@@ -43,6 +43,7 @@ TRAINING = re.compile(
     r"tests/(train|torch|compress|finetune)/|tests/mpi/(train|torch|compress|sgd|horovod)/(?!test_torch_backend)"
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
+FIRST_CASE = "first_case_in_ci"
 LEFT_OUT = pytest.StashKey[int]()
 
 
@@ -55,12 +56,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "thorough: left to make test-all, as are all tests on other than 2 or 3 ranks")
     config.addinivalue_line("markers", "exhaustive: thorough, and left out of CI, whose tests run the same branches")
+    config.addinivalue_line("markers", "first_case_in_ci: CI leaves its other cases to make test-all")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_rank():
         return
     chosen = {item for item in items if not (config.option.ci and is_exhaustive(item))}
+    if config.option.ci:
+        chosen -= all_but_first([item for item in items if item in chosen and item.get_closest_marker(FIRST_CASE)])
     if not config.option.all:
         quick = {item for item in items if not is_thorough(item)}
         quick -= later_cases([item for item in items if item in quick], config.args)
@@ -73,9 +77,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def later_cases(items: list[pytest.Item], arguments: list[str]) -> set[pytest.Item]:
     """All but the first case of each test that trains, unless its file was asked for by name."""
-    named, first = {Path(each.partition("::")[0]).name for each in arguments}, {}
-    training = [item for item in items if TRAINING.match(item.nodeid) and item.path.name not in named]
-    return {item for item in training if first.setdefault(item.nodeid.partition("[")[0], item) is not item}
+    named = {Path(each.partition("::")[0]).name for each in arguments}
+    return all_but_first([item for item in items if TRAINING.match(item.nodeid) and item.path.name not in named])
+
+
+def all_but_first(items: list[pytest.Item]) -> set[pytest.Item]:
+    first = {}
+    return {item for item in items if first.setdefault(item.nodeid.partition("[")[0], item) is not item}
 
 
 def pytest_collection_finish() -> None:

@@ -74,8 +74,9 @@ on_slurm() {
 on_gpus_and_with_libraries() {
     once make test-gpu ARGS="--durations=10 $ci"
     # Another transport and order of kernels, for the tests that they can change.
-    once make test-gpu MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 \
-        TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,pipeline,torchdevice}.py)"
+    local aware=(tests/gpu/test_{arrays,collectives,ddp,handoff,ipc}.py)
+    [ "$ci" ] || aware+=(tests/gpu/test_{backend,commands,pipeline,torchdevice}.py)
+    once make test-gpu MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 TESTS="${aware[*]}"
     exhaustive make test-gpu MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
     exhaustive make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     exhaustive make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py

@@ -124,6 +124,7 @@ print("done")
 
 
 @pytest.mark.skipif(os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 10 << 30, reason="needs 10 GiB")
+@pytest.mark.exhaustive
 def test_more_than_two_to_the_31_elements_are_summed(tmp_path):
     done = run_ranks(2, "-c", LONG, cwd=tmp_path, timeout_s=200)
     assert done.returncode == 0 and done.stdout.count("done") == 2, done.stderr

@@ -106,6 +106,7 @@ def test_lost_and_joining_ranks_and_stops_do_not_change_the_model(data: str, tmp
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_whoever_is_killed_at_whatever_message_and_replaced_or_not_the_model_is_one(data: str) -> None:
     words, chance = f"--data {data} --batch-size 48 --epochs 3", Random(0)
     sha = trained(1, f"{words} --same-result").stdout.splitlines()[-1]

@@ -18,15 +18,16 @@ from hpcdl.cli.selftest.cases import Case, Shelf, cases
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.first_case_in_ci
 def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
     found = every_two(comm)
     assert len(found) > 150
     check_all(comm, [*found, *cases(here_on(comm), ["barrier"])])
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(3)
 @pytest.mark.timeout(240)
+@pytest.mark.exhaustive
 def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.Intracomm) -> None:
     shelf = Shelf(comm, comm.size)
     for algorithm in hpcdl.algorithms():
@@ -80,6 +81,7 @@ def check_reused(comm: MPI.Intracomm, algorithms: Sequence[str]) -> None:
 
 
 @pytest.mark.ranks(1, 2, 3, 4)
+@pytest.mark.first_case_in_ci
 def test_a_plan_is_right_again_and_again(comm: MPI.Intracomm) -> None:
     check_reused(comm, [*collectives.names(comm.size), "native", "shared"])
     for nodes in SHAPES.get(comm.size, ())[-3:]:
@@ -116,6 +118,7 @@ def sums(comm: MPI.Intracomm, algorithms: Sequence[str]) -> dict[str, bytes]:
 
 
 @pytest.mark.ranks(2, 3, 4)
+@pytest.mark.first_case_in_ci
 def test_the_bits_do_not_depend_on_the_pieces(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """On the wire, through the staging area and in place: pieces so short that there are many, or none at all."""
     able = {"": [*collectives.names(comm.size), "shared"]}

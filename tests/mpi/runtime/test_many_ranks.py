@@ -49,6 +49,7 @@ def check_counts(sizes, rank, root, cases):
     ],
     ids=sum,
 )
+@pytest.mark.first_case_in_ci
 def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
     from scale_played import COLLECTIVES
 

@@ -95,6 +95,7 @@ def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mod
 @pytest.mark.timeout(120)
 @pytest.mark.ranks(3)
 @every_mode
+@pytest.mark.first_case_in_ci
 def test_every_method_learns_on_fewer_bytes(comm, mode):
     mode = deterministic(mode, comm)
     for name, kind in COMPRESSIONS.items():
@@ -215,6 +216,7 @@ def test_options_of_dgcs_momentum_are_refused_where_the_optimiser_keeps_it(comm)
 @pytest.mark.thorough
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize(("stages", "split"), [(2, 1), (1, 2)])
+@pytest.mark.first_case_in_ci
 def test_replicas_of_stages_and_of_split_layers_compress_their_sum(comm, stages, split):
     mode = PipelineConfig(stages=stages, split=split)
     plain, dense = run(mode, comm), run(replace(mode, compress=TopKConfig(density=1.0)), comm)
@@ -251,6 +253,7 @@ def test_fp16_learns_from_gradients_that_would_vanish_without_loss_scaling(comm,
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("name", ["local", "gossip", "parameter-server", "backup-workers", "pipeline"])
 @pytest.mark.thorough
+@pytest.mark.first_case_in_ci
 def test_a_growing_batch_is_that_of_the_synchronous_mode_also_after_a_resume(comm, folder, name, drop_last):
     mode = replace(MODES[name], **{"every": 1} if name in ("local", "gossip") else {})
     recipe = {"epochs": 4, "schedule": "step", "milestones": (1, 2), "gamma": 0.5, "grow_batch": 18}

@@ -77,6 +77,7 @@ def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", ["cnn", "gpt"])
 @pytest.mark.parametrize("limit", [["--max-steps", 4], pytest.param([], marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.first_case_in_ci
 def test_the_examples_are_trained_in_every_mode(train: Train, name: str, limit: list[object]) -> None:
     for mode in MODES:
         backups = ["--backups", 0] * (mode == "backup-workers")

@@ -81,6 +81,7 @@ def test_clipping_by_value_and_the_logged_norm_are_those_of_the_plain_loop(comm,
 
 
 @every_layout
+@pytest.mark.first_case_in_ci
 def test_logging_the_norm_changes_no_bit(comm, folder, layout):
     case, logs = case_for(1, layout, clip_norm=None, batch_size=12, dtype=torch.float32), Logs()
     logged = trained(case, comm, folder, LAYOUTS[layout] | {"log_every": 2}, [logs])

@@ -53,6 +53,7 @@ def small():
         (4, PipelineConfig(stages=1, split=2, shard="optimizer")),
     ],
 )
+@pytest.mark.first_case_in_ci
 def test_they_train_as_a_plain_loop(comm, folder, seed, mode):
     """The last batch leaves a replica idle."""
     case = generate(seed, batches="pair", samples=17, batch_size=8, micro_batch=2, drop_last=False, tied=seed != 1)
@@ -167,8 +168,8 @@ def uneven(optimizer, dtype=torch.float64):
     return Task("uneven", make, (X.to(dtype), Y), None, optimizer=optimizer)
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(4)
+@pytest.mark.exhaustive
 def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop(comm, folder):
     task = uneven(lambda parameters: torch.optim.AdamW(parameters, lr=0.01))
     layouts = [(1, 2, True), (1, 2, True), (2, 1, False), (2, 2, True), (1, 2, False), (1, 2, True), (2, 1, True)]
@@ -189,6 +190,7 @@ def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop
 @pytest.mark.thorough
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.first_case_in_ci
 def test_sharding_split_layers_halves_the_state_and_a_resume_changes_no_bit(comm, folder, dtype):
     """16-bit parameters get master weights, so only the others have the bits of the unsharded run."""
 

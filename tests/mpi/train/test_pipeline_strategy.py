@@ -39,6 +39,7 @@ def loaded(model, folder):
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.thorough
+@pytest.mark.first_case_in_ci
 def test_awkward_tasks_train_as_in_a_plain_loop(comm, folder, seeds):
     for seed in seeds:
         case = generate(3 * seed + seed // 5, batches=BATCHES[seed % len(BATCHES)])
