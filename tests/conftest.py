@@ -55,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "thorough: left to make test-all, as are all tests on other than 2 or 3 ranks")
-    config.addinivalue_line("markers", "exhaustive: thorough, and left out of CI, whose tests run the same branches")
+    config.addinivalue_line("markers", "exhaustive: thorough, and left out of CI for its time")
     config.addinivalue_line("markers", "first_case_in_ci: CI leaves its other cases to make test-all")
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, Optional
 
 import pytest
+from pages import ROOT
 from train_lines import request
 
-from hpcdl.cli.train.words import YIELDING
+from hpcdl.cli.train.words import OPTIONS, YIELDING
 from hpcdl.train.config import ConfigError, TrainConfig
 
 if TYPE_CHECKING:
@@ -156,6 +158,11 @@ def test_a_task_keeps_an_argument_that_is_named_like_a_newer_flag(name, typed, v
     found = request(f"task.py --{name} {typed}", data=eval(f"lambda {name}=None: None"))
     assert (found.task_options, found.config) == ({name: value}, TrainConfig())
     assert f"--hpcdl.{name.replace('_', '-')}" in found.notes[0]
+
+
+def test_every_flag_that_the_last_release_lacks_yields_to_a_task():
+    released = json.loads((ROOT / "tests/releases/b33d3a6.json").read_text())["commands"]["train"]
+    assert {name for name in OPTIONS if f"--{name.replace('_', '-')}" not in released} <= {*YIELDING}
 
 
 def clashing(seed=0, split=0.5, gamma=2.0, checkpoint="gpt2", max_steps=1, device="phone"):
