@@ -24,7 +24,7 @@ MIB = 1 << 20
 def main() -> int:
     """Measure, and write the page."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="saves of each kind, in turns")
+    parser.add_argument("--rounds", type=int, default=5, help="saves of each kind, in turns")
     parser.add_argument("--steps", type=int, default=8, help="after each save")
     parser.add_argument("--folder", type=Path, default=HERE.parent / "results", help="where the page is written")
     options = parser.parse_args()
@@ -42,6 +42,7 @@ def main() -> int:
         bytes_ratio=found["bytes"]["further"] / found["bytes"]["trained"],
         table=table(["save", "training waits, s", f"the save and {options.steps} steps, s"], rows),
         pause_ratio=times["background"][0] / times["blocking"][0],
+        first_pause=found["times"]["background"][0][0],
         commit=commit(),
         machine=f"{os.cpu_count()} cores of {platform.machine()}",
     )

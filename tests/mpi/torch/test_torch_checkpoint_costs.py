@@ -5,6 +5,7 @@ import gc
 import os
 import shutil
 import threading
+import time
 
 import pytest
 from mpi4py import MPI
@@ -15,7 +16,7 @@ from torch import nn, optim  # noqa: E402
 from torch.testing import assert_close  # noqa: E402
 
 from hpcdl.torch import CheckpointError, ShardedOptimizer, load_checkpoint, save_checkpoint, start_checkpoint  # noqa: E402
-from hpcdl.torch.checkpoint import files  # noqa: E402
+from hpcdl.torch.checkpoint import files, removal  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -149,6 +150,46 @@ def test_training_goes_on_while_the_state_of_the_start_is_written(comm, folder, 
     assert (loaded.step, loaded.extra) == (2, [1.0])
     assert_close(other["model"].state_dict(), expected["model"].state_dict(), rtol=0, atol=0)
     assert_close(*(each["optimizer"].state_dict()["state"] for each in (other, expected)), rtol=0, atol=0)
+
+
+def test_saves_in_the_background_reuse_memory_and_each_holds_its_own_state(comm, folder, monkeypatch):
+    model, write, addresses = adapted(0), files.write_tensors, []
+
+    def noting(path, content):
+        if "model" in content:
+            addresses.append(content["model"]["0.weight"].data_ptr())
+            held.append(content)  # so that the allocator cannot return the same address
+        return write(path, content)
+
+    def start(number):
+        model[0].weight.fill_(number)
+        extra = [torch.full((3,), number), torch.full((3,), -number), torch.eye(2).to_sparse() * number]
+        return start_checkpoint(folder / str(number), model=model, extra=extra, comm=comm)
+
+    held = []
+    monkeypatch.setattr(files, "write_tensors", noting)
+    with torch.inference_mode():
+        start(1).wait()
+    start(2).wait()
+    for pending in [start(3), start(4)]:  # two at once
+        pending.wait()
+    assert addresses[:1] == addresses[1:2] and len(addresses) == 4 * (comm.rank == 0)
+    for number in range(1, 5):
+        extra = load_checkpoint(folder / str(number), model=(other := adapted(1)), comm=comm).extra
+        assert (other[0].weight == number).all()
+        assert [each.to_dense().sum().item() for each in extra] == [3 * number, -3 * number, 2 * number]
+
+
+def test_the_space_of_a_checkpoint_removed_in_the_background_is_free_before_the_next_save(comm, folder, monkeypatch):
+    close, write, events = removal._close, files.write_tensors, []
+    monkeypatch.setattr(removal, "_close", lambda *given: (time.sleep(0.2), close(*given), events.append("freed")))
+    for _ in range(2):
+        path = start_checkpoint(folder, model=adapted(0), comm=comm, keep=1).wait()
+    assert [*folder.iterdir()] == [path]
+    comm.Barrier()
+    monkeypatch.setattr(files, "write_tensors", lambda *given: events.append("written") or write(*given))
+    save_checkpoint(folder, model=adapted(0), comm=comm, keep=1)
+    assert events[:1] == ["freed"] * (comm.rank == 0)
 
 
 def test_a_checkpoint_that_nobody_waits_for_is_reported_and_removed_by_the_next(comm, folder, recwarn):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import os
 import re
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -76,16 +75,6 @@ def is_abandoned(path: Path) -> bool:
             return is_free and all(map(UNFINISHED.fullmatch, os.listdir(path)))
     except OSError:
         return False
-
-
-def remove(path: Path) -> None:
-    """Remove a checkpoint. Of a symbolic link, only the link."""
-    if path.is_symlink():
-        path.unlink(missing_ok=True)
-    else:
-        # The manifest goes first: else a checkpoint that is half removed would look corrupt.
-        (path / MANIFEST).unlink(missing_ok=True)
-        shutil.rmtree(path, ignore_errors=True)
 
 
 # ---- a checkpoint in place of its folder ---------------------------------------------------------------------------

@@ -5,7 +5,6 @@ The thread only writes: all messages between ranks come from the thread that cal
 
 from __future__ import annotations
 
-import copy
 import shutil
 import weakref
 from collections.abc import Callable, Iterator
@@ -14,9 +13,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
-
-from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import together
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
@@ -24,6 +20,7 @@ from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.folder import begin, create, numbered, numbers_in, writing
 from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.retention import prune
+from hpcdl.torch.checkpoint.snapshot import Snapshot
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -70,7 +67,7 @@ class PendingCheckpoint:
                 self._complete()
             self._is_complete = True
             self.close()
-            prune(self._wire, self.path.parent, self._keep, self._visible, new=self._number)
+            prune(self._wire, self.path.parent, self._keep, self._visible, self._number, in_background=bool(self._job))
         return self.path
 
     def close(self) -> None:
@@ -90,10 +87,10 @@ class PendingCheckpoint:
                     raise CheckpointError(f"{self.path} is not seen by all ranks, as a sharded model needs it")
                 self._deletes = create(self.path)
 
-    def write_in_background(self, write: Callable[[], Entries]) -> None:
-        """Have a thread write this rank's files."""
+    def write_in_background(self, write: Callable[[], Entries], snapshot: Snapshot) -> None:
+        """Have a thread write this rank's files, and then release the snapshot that they come from."""
         pool = ThreadPoolExecutor(1, "hpcdl-checkpoint")
-        self._job = pool.submit(_read_back, write, self.path)
+        self._job = pool.submit(_read_back, write, snapshot, self.path)
         pool.shutdown(wait=False)
 
     @contextmanager
@@ -123,9 +120,10 @@ class PendingCheckpoint:
             raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
 
 
-def _read_back(write: Callable[[], Entries], path: Path) -> Entries:
+def _read_back(write: Callable[[], Entries], snapshot: Snapshot, path: Path) -> Entries:
     """Write the files and verify them, which spares the next save that."""
     written = write()
+    snapshot.release()
     for name, entry in written.items():
         verify_file(path / name, entry, again=True)
     return written
@@ -136,28 +134,3 @@ def _remind(path: Path | None, lock: ExitStack) -> None:
     if path:
         with suppress(Exception):  # a warning may have been made an error, which nobody could catch here
             warn(f"{path} was never completed: call wait() of what start_checkpoint returns, on all ranks")
-
-
-def snapshot(state: Any) -> Any:
-    """Return a copy of a state in host memory, which training does not change. Tied tensors stay tied."""
-    copies: dict[object, Tensor] = {}
-
-    def copied(value: Any) -> Any:
-        if isinstance(value, Tensor) and not value.is_meta:
-            key: object = id(value)
-            with suppress(RuntimeError):  # a sparse tensor has no address
-                key = value.device, value.data_ptr(), value.shape, value.stride(), value.dtype, value.is_conj()
-            if key not in copies:
-                copies[key] = value.detach().to(HOST.name, copy=True)
-            return copies[key]
-        if isinstance(value, dict):
-            kept = copy.copy(value)  # a module's state has attributes too
-            for name, each in value.items():
-                kept[name] = copied(each)
-            return kept
-        return type(value)(map(copied, value)) if type(value) in (list, tuple, set) else value
-
-    try:
-        return copied(state)
-    finally:
-        copies.clear()  # the function refers to itself, and so would keep them until a garbage collection

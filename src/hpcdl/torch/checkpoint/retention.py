@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 from hpcdl.comm.errors import together
 from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync
-from hpcdl.torch.checkpoint.folder import complete_in, folder_of, is_abandoned, numbered, numbers_in, remove
+from hpcdl.torch.checkpoint.folder import complete_in, folder_of, is_abandoned, numbered, numbers_in
 from hpcdl.torch.checkpoint.integrity import is_intact
+from hpcdl.torch.checkpoint.removal import finish_removals, remove, start_removal
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -41,19 +42,30 @@ def note_named(path: Path, *, saves: bool) -> None:
         _to_protect.setdefault(folder, set()).update(own, later)
 
 
-def prune(wire: MPI.Intracomm, folder: Path, keep: int, visible: list[int], new: int | None = None) -> None:
+def prune(
+    wire: MPI.Intracomm,
+    folder: Path,
+    keep: int,
+    visible: list[int],
+    new: int | None = None,
+    *,
+    in_background: bool = False,
+) -> None:
     """Remove unfinished checkpoints, and all but `keep` complete ones (a collective call).
 
     `visible` are the numbers that this rank saw before the save, and `new` is the checkpoint that it has written.
+    `in_background` leaves it to a thread to free the disk space, and the next call waits for that.
     """
     first = wire.rank == 0
     with together(wire, CheckpointError):
+        finish_removals()
         counted = _counted(folder) if first else []
     surplus = _surplus(wire, folder, wire.bcast(counted), keep, new)
     with together(wire, CheckpointError):
         for number in visible if first else ():
             if number in surplus or is_abandoned(numbered(folder, number)):
-                remove(numbered(folder, number))
+                is_older = new is not None and number < new  # no save takes such a number again
+                (start_removal if in_background and is_older else remove)(numbered(folder, number))
         # Where rank 0 has seen nothing it may have moved to another node, and the others' files are all that is left.
         remaining = numbers_in(folder) if first and (visible or new is not None) else None
     remaining = wire.bcast(remaining)

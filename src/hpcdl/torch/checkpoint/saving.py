@@ -25,9 +25,10 @@ from hpcdl.torch.checkpoint.folder import folder_of, is_checkpoint
 from hpcdl.torch.checkpoint.frozen import FrozenWeights
 from hpcdl.torch.checkpoint.kinds import kinds
 from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
-from hpcdl.torch.checkpoint.pending import PendingCheckpoint, snapshot
+from hpcdl.torch.checkpoint.pending import PendingCheckpoint
 from hpcdl.torch.checkpoint.retention import note_named
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
+from hpcdl.torch.checkpoint.snapshot import Snapshot
 from hpcdl.torch.checkpoint.states import difference, digest, plain
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.random_states import random_states
@@ -97,8 +98,9 @@ def start_checkpoint(
     """As `save_checkpoint`, but copy the state and return while a thread writes it; a collective call.
 
     Training may go on at once. All ranks must later call `wait()` of the result, which completes the checkpoint. If the
-    job is killed before that, the earlier checkpoints are as they were. Each rank needs host memory for what it writes.
-    Frozen weights that are shared, and the DTensors of `fully_shard`, are saved before this returns.
+    job is killed before that, the earlier checkpoints are as they were. Each rank needs host memory for what it writes,
+    and keeps it for the next such save while the model lives. Frozen weights that are shared, and the DTensors of
+    `fully_shard`, are saved before this returns.
     """
     given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     own = {"sampler": sampler, "extra": extra}
@@ -166,8 +168,9 @@ def _begin(
             pending.written |= _write_spread(wire, pending.path, spread)
         with together(wire, CheckpointError):
             if background:
-                shards.detach(snapshot)
-                pending.write_in_background(partial(_write_own, pending.path, snapshot(contents), shards))
+                snapshot = Snapshot(model)
+                shards.detach(snapshot.of)
+                pending.write_in_background(partial(_write_own, pending.path, snapshot.of(contents), shards), snapshot)
             else:
                 pending.written |= _write_own(pending.path, contents, shards)
         pending.written |= shards.collect_model(pending.path)

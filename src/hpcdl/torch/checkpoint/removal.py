@@ -1,0 +1,54 @@
+"""Removing a checkpoint, at once or with a thread that frees its disk space."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from threading import Thread
+
+from hpcdl.torch.checkpoint.files import MANIFEST
+
+HELD_FILES = 64
+"""At most this many files of a checkpoint, the largest, are held open."""
+
+_removals: list[Thread] = []
+
+
+def remove(path: Path) -> None:
+    """Remove a checkpoint. Of a symbolic link, only the link."""
+    if path.is_symlink():
+        path.unlink(missing_ok=True)
+    else:
+        # The manifest goes first: else a checkpoint that is half removed would look corrupt.
+        (path / MANIFEST).unlink(missing_ok=True)
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def start_removal(path: Path) -> None:
+    """Remove a checkpoint's names now. Freeing an open file's blocks is left to its last `close`, here in a thread."""
+    held: list[int] = []
+    with suppress(OSError):
+        files = [] if path.is_symlink() else [each for each in path.iterdir() if each.is_file()]
+        for file in sorted(files, key=lambda each: -each.stat().st_size)[:HELD_FILES]:
+            held.append(os.open(file, os.O_RDONLY))
+    try:
+        remove(path)
+    finally:
+        _removals.append(Thread(target=_close, args=(held, path), name="hpcdl-checkpoint"))
+        _removals[-1].start()
+
+
+def finish_removals() -> None:
+    """Wait until the space of all removed checkpoints is free."""
+    while _removals:
+        _removals.pop().join()
+
+
+def _close(held: list[int], path: Path) -> None:
+    for descriptor in held:
+        with suppress(OSError):
+            os.close(descriptor)
+    with suppress(OSError):
+        path.rmdir()  # NFS keeps an open file under another name
