@@ -63,7 +63,8 @@ class Timer(Callback):
             self.times[KINDS[(window - 1) % 3]].append(max(run.comm.allgather(mine)))
         self._began = perf_counter()
         if (kind := KINDS[window % 3]) != "none":
-            (run.save if kind == "blocking" else run.start_saving)(self.folder)
+            # A folder each, as a save reads the one before it back unless a thread has done so.
+            (run.save if kind == "blocking" else run.start_saving)(self.folder / kind)
         self._waited = perf_counter() - self._began
 
 

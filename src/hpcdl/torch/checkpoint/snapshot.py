@@ -23,8 +23,9 @@ class Snapshot:
     """Copies states to host memory. It reuses that of the model's last snapshot: page faults cost more than copying."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._model = weakref.ref(model)
-        self._free: Buffers = _released.pop(model, defaultdict(list))
+        owner = next(model.children(), model)  # a divided model comes in a new wrapper each time
+        self._owner = weakref.ref(owner)
+        self._free: Buffers = _released.pop(owner, defaultdict(list))
         self._used: Buffers = defaultdict(list)
 
     def of(self, state: Any) -> Any:
@@ -33,8 +34,8 @@ class Snapshot:
 
     def release(self) -> None:
         """Leave the memory to the model's next snapshot. The copies must not be read afterwards."""
-        if (model := self._model()) is not None:
-            _released[model] = self._used
+        if (owner := self._owner()) is not None:
+            _released[owner] = self._used
         self._free, self._used = defaultdict(list), defaultdict(list)
 
     def _copied(self, value: Any, copies: dict[object, Tensor]) -> Any:
