@@ -8,7 +8,7 @@ from beside import side_by_side
 from hpcdl.testing import run_ranks
 
 PROGRAM = """
-import sys, time
+import sys, threading, time
 import mpi4py
 mpi4py.rc.thread_level = "funneled" if sys.argv[1] == "funneled" else "multiple"
 from mpi4py import MPI
@@ -21,6 +21,9 @@ time.sleep(0.3 * rank)
 diloco.step()
 print(round(model.weight.mean().item(), 3))
 if sys.argv[1] == "finalize":
+    def first_in_finalize(*_):
+        print("threads:", [each.name for each in threading.enumerate() if each.name == "hpcdl engine"])
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=first_in_finalize), True)
     MPI.Finalize()
 """
 
@@ -32,5 +35,7 @@ def test_it_ends_cleanly_with_the_same_model():
         done = run_ranks(2, "-c", PROGRAM, how, timeout_s=200)
         assert (done.returncode, done.stdout.count("1.0")) == (0, 2), done.stderr
         assert ("cannot overlap" in done.stderr) == (how == "funneled"), done.stderr
+        # MPICH has stopped locking by then, and aborts if a thread was inside one of its calls.
+        assert done.stdout.count("threads: []") == 2 * (how == "finalize"), done.stdout
 
     side_by_side(run, ["exit", "finalize", "funneled"])

@@ -30,7 +30,7 @@ from hpcdl.comm.meeting import Message, Prepared, Queued, Started, code_of, new_
 from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.opening import Opening
 from hpcdl.comm.pending import keep_past_exit
-from hpcdl.comm.progress import Sequel, engine, in_flight, wait, without_blocking
+from hpcdl.comm.progress import Sequel, engine, in_flight, stop_before_finalize, wait, without_blocking
 from hpcdl.comm.queues import Queues
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
 from hpcdl.diagnostics import watch
@@ -371,6 +371,7 @@ def _first_use() -> None:
     _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, known: known.close())
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _finalizing()), True)
+    stop_before_finalize()
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
     # is freed here, since a dead rank would let a collective call hang.
     atexit.register(_at_exit)

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import wraps
 from itertools import count
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -289,6 +290,22 @@ class Engine:
 
 
 engine = Engine()
+
+
+def stop_before_finalize() -> None:
+    """Make `MPI.Finalize` stop the engine first.
+
+    MPI's own hook, an attribute of COMM_SELF, comes too late for MPICH. It switches its locks off before that, so a
+    thread that is inside a call leaves one locked, and the job aborts.
+    """
+    finalize = MPI.Finalize
+
+    @wraps(finalize)
+    def stop_and_finalize() -> None:
+        engine.stop()
+        finalize()
+
+    MPI.Finalize = stop_and_finalize
 
 
 def has_threads() -> bool:
