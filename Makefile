@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -106,6 +106,11 @@ test-numpy: $(READY)
 # Test the torch layer with the oldest versions that setup.py promises, in .venv-oldest: minutes
 test-oldest:
 	bash tests/oldest.sh $(ARGS)
+
+# Test the torch layer with the newest torch that hpcdl is tested with, in .venv-newest: a minute
+test-newest:
+	@$(MAKE) --no-print-directory venv MPI=mpich
+	bash tests/newest.sh $(ARGS)
 
 # Mutation testing: list the mutants that the tests miss: an hour
 planted: $(READY)

@@ -15,17 +15,7 @@ if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; the
     "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest pytest-timeout hypothesis tensorboardX safetensors tomli \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
     "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
-    # On x86_64 this torch is linked with 3 GB of CUDA's libraries, none of which is called where there is no GPU: others
-    # with the same names and functions do.
-    (
-        cd "$venv"/lib/python*/site-packages/torch/lib
-        rm -f libtorch_nvshmem.so
-        nm -D --undefined-only libtorch_{cuda,cpu,python}.so 2>/dev/null |
-            sed -nE '/ U cuda/d; s/^ +U ((cu|nccl|_Z.*nvshmem)[^@]*).*/int \1(void) { return 0; }/p' | sort -u > stubs.c
-        for name in $(ldd libtorch_python.so | sed -n 's/ => not found//p' | sort -u); do
-            gcc -shared -w -fno-builtin stubs.c -o "$name" -Wl,-soname,"$name" -Wl,--default-symver
-        done
-    )
+    bash tests/cuda_stubs.sh "$venv"
     touch "$venv/.prepared"
 fi
 [ "${1:-}" != --prepare ] || exit 0

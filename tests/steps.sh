@@ -21,7 +21,8 @@ once() {  # a failure does not stop later steps, so that one run shows everythin
 # overlaps; only the editable installations, which write into src/, come one after the other.
 set_up() {
     local status=0
-    limited bash tests/oldest.sh --prepare &  # if this fails, make test-oldest tries again and reports it
+    # If these fail, make test-oldest and test-newest try again and report it.
+    (limited bash tests/oldest.sh --prepare; limited bash tests/newest.sh --prepare) &
     if limited make venv; then
         limited make venv MPI=openmpi &  # tests that lose ranks start Open MPI's, whatever MPI runs the others
         "$@"
@@ -92,6 +93,7 @@ all_but_make_test() {
     once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)
     beside "once make test-thorough MPI=openmpi TESTS='${programs[*]}'" once make test-oldest
+    once make test-newest
     once make survive-demo MPI=openmpi
     once make torch-suite
     beside on_slurm on_gpus_and_with_libraries
