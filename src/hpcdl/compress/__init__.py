@@ -4,6 +4,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from hpcdl.compat.compress_catalogue import callable_locations
+from hpcdl.compat.imports import old_name
 from hpcdl.compress.catalogue import METHODS, make
 
 if TYPE_CHECKING:
@@ -55,4 +56,4 @@ def __getattr__(name: str) -> object:
     modules = classes | {each: module for module, names in _ABOUT_TORCH.items() for each in names}
     if name in modules:
         return getattr(import_module(f"hpcdl.compress.{modules[name]}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return old_name(__name__, name)
