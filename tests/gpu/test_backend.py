@@ -13,7 +13,8 @@ import torch.distributed as dist  # noqa: E402
 from gpu_training import assert_same, late, network, numbers, train  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
-import hpcdl.torch  # noqa: E402, F401  # makes the backend known
+import hpcdl.torch  # noqa: E402  # makes the backend known
+from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.comm.cuda import mpi_reads_devices  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")
@@ -268,3 +269,25 @@ def test_torchs_wrappers_train_to_the_cpus_weights(world, comm, gpu, stream, nam
     found, right = (TRAININGS[name](device, comm.rank) for device in (gpu, "cpu"))
     # A real GPU rounds its products otherwise, by 16 bits with the hook. A gradient that is not reduced is 0.01 off.
     assert_same(found, right, name, tolerance=5e-4)
+
+
+def test_later_messages_do_not_make_a_call_wait_for_later_kernels_and_keep_their_order(comm, world, gpu, torchdevice):
+    x, y, on_host = torch.ones(100_003, device=gpu), torch.ones(5, device=gpu), torch.full((5,), 3.0)
+    hpcdl.allreduce(torch.ones(1, device=gpu), comm)
+    if comm.rank:  # so that rank 0 starts its messages before the call can begin
+        comm.Barrier()
+    first = hpcdl.iallreduce(x, comm)
+    torch.cuda._sleep(60 * 10**9)  # polls see it running for 30 s
+    y *= 2
+    computed = device_of(y).record(torch.cuda.current_stream())
+    received = [torch.zeros(5, device=gpu), torch.zeros(5)]
+    works = [dist.irecv(each, 0) for each in received] if comm.rank else [dist.isend(each, 1) for each in (y, on_host)]
+    if not comm.rank:
+        comm.Barrier()
+    first.wait()
+    waited = computed.query()
+    comm.Barrier()
+    torch.cuda.current_stream().synchronize()
+    for work in works:
+        work.wait()
+    assert not waited and [each[0].item() for each in received] == [2 * comm.rank, 3 * comm.rank]

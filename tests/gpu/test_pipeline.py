@@ -3,6 +3,7 @@
 import gc
 import random
 from contextlib import nullcontext
+from functools import partial
 
 import numpy as np
 import pytest
@@ -151,11 +152,11 @@ def test_native_waits_for_the_kernels_that_fill_its_array(comm, library, library
 # ---- waits
 
 
-@pytest.mark.parametrize("handed_over", [False, True])
-def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(
-    comm, gpu, torchdevice, transport, handed_over
-):
+@pytest.mark.parametrize("how", ["plain", "handed over", "queued"])
+def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(comm, gpu, torchdevice, transport, how):
     import torch
+
+    from hpcdl.torch import calls
 
     other, x, y = comm.Dup(), torch.ones(LONG, device=gpu), torch.ones(LONG, device=gpu)
     for own in (comm, other):
@@ -166,22 +167,48 @@ def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(
     torch.cuda._sleep(60 * 10**9)  # polls see it running for 30 s
     y *= 2
     computed = device_of(y).record(torch.cuda.current_stream())
-    if handed_over:
+    if how == "handed over":
         operation = begin(NAMELESS, 0, 0, None)
         steps = hpcdl.runtime.call.steps(channel(other), operation, hpcdl.runtime.call.Asked("allreduce", y, "sum"))
-        second = Work((handoff := Handoff(y)).steps(steps), operation)
+        finish = Work((handoff := Handoff(y)).steps(steps), operation).wait
+    elif how == "queued":
+        queue = calls.CallQueue(channel(other))
+        finish = partial(queue.wait, queue.add((each for each in [calls.call("allreduce", y, other)]), y))
     else:
-        second = hpcdl.iallreduce(y, comm)
+        finish = hpcdl.iallreduce(y, comm).wait
     if not comm.rank:
         comm.Barrier()
     first.wait()
     waited = computed.query()
     comm.Barrier()
     torch.cuda.current_stream().synchronize()
-    second.wait()
-    if handed_over:
+    finish()
+    if how == "handed over":
         handoff.join()
     assert not waited and (read(x) == 2).all() and (read(y) == 4).all()
+
+
+def test_a_later_call_of_unknown_length_does_not_make_an_earlier_one_wait(comm, gpu, torchdevice, transport):
+    import torch
+
+    other, x, y = comm.Dup(), torch.ones(LONG, device=gpu), torch.ones(LONG + comm.rank, device=gpu)
+    for own in (comm, other):
+        hpcdl.allreduce(torch.ones(1, device=gpu), own)
+    if comm.rank == 0:
+        first = hpcdl.iallreduce(x, comm)
+        torch.cuda._sleep(60 * 10**9)
+    y *= 2
+    computed = device_of(y).record(torch.cuda.current_stream())
+    second = hpcdl.iallgatherv(y, other)
+    for _ in range(20):  # the lengths are exchanged before the first call can begin
+        second.drive()
+        comm.Barrier()
+    if comm.rank:
+        first = hpcdl.iallreduce(x, comm)
+    first.wait()
+    waited = comm.bcast(computed.query())
+    torch.cuda.current_stream().synchronize()
+    assert not waited and (read(x) == 2).all() and read(second.result()).tolist() == [2] * (2 * LONG + 1)
 
 
 def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):

@@ -58,7 +58,7 @@ WAITS = [Fault(*row) for row in [
      "pass"),
     ("handed-over steps make the stream wait ahead of an earlier call",
      "arrays/handoff.py", "gpu/test_pipeline",
-     "if not (at_once or due.Test()):",
+     "if not due.Test():",
      "if False:"),
     ("a plan's runs overtake the kernels of its making",
      "runtime/device_call.py", "gpu/test_pipeline",

@@ -122,17 +122,17 @@ class Handoff:
     def _record(self, device: Device) -> None:
         self._done[device] = device.record(device.communication_stream())
 
-    def steps(self, steps: Generator[Any, None, Result], *, at_once: bool = False) -> Generator[Any, None, Result]:
+    def steps(self, steps: Generator[Any, None, Result]) -> Generator[Any, None, Result]:
         """Return a generator's steps, each of which is taken inside `entered`, whichever thread drives them.
 
-        Unless they begin `at_once`, a request may come first: for the data, while earlier calls still need the stream.
+        A request may come first: for the data, while earlier calls still need the stream.
         """
-        return self._steps(steps, at_once) if self._ready else steps
+        return self._steps(steps) if self._ready else steps
 
-    def _steps(self, steps: Generator[Any, None, Result], at_once: bool) -> Generator[Any, None, Result]:
+    def _steps(self, steps: Generator[Any, None, Result]) -> Generator[Any, None, Result]:
         try:
             with self._claimed() as due:
-                if not (at_once or due.Test()):
+                if not due.Test():
                     yield due
                 while True:
                     with self.entered():

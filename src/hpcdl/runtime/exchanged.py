@@ -31,6 +31,9 @@ from hpcdl.runtime.turn import Turn
 class Pieces(ABC):
     """One rank's arguments of a call in the form "", "i" or "plan_". Making it raises if the rank cannot take part."""
 
+    turn: Turn | None = None
+    """Of a non-blocking call on a GPU that allocates its result after the exchange."""
+
     root = 0
     needs_exchange = True
     received: list[int] | None = None
@@ -81,7 +84,8 @@ class Pieces(ABC):
             return lambda: arrays
         if not is_on_device(self.x):
             return self._taken
-        return partial(self._taken_on_device, Turn(device_of(family(self.x)[1])))
+        self.turn = Turn(device_of(family(self.x)[1]))
+        return partial(self._taken_on_device, self.turn)
 
     def _taken(self) -> Arrays:
         return Arrays(self.own, self.collective, *self.arrays(), self.root)
@@ -167,6 +171,8 @@ def _started(own: Channel, operation: Operation, pieces: Pieces, taken: Callable
 
     execution = None
     try:
+        if pieces.turn is not None:
+            yield from pieces.turn.until_due(own.look)
         (arrays, execution), alike = yield from together_alike(own, number, prepare, lambda made: bool(made[0].nccl))
         if not alike:
             arrays, execution = yield from together(own, number, partial(executed, arrays, "mixed"))
@@ -176,3 +182,6 @@ def _started(own: Channel, operation: Operation, pieces: Pieces, taken: Callable
     except BaseException as error:
         own.interrupt(error, taken, execution)
         raise
+    finally:
+        if pieces.turn is not None:
+            pieces.turn.claim.leave()

@@ -23,13 +23,18 @@ class Turn:
         with self.device.on(stream := self.device.communication_stream()):
             self._ready.wait(stream)
 
+    def until_due(self, look: Callable[[], object]) -> Steps:
+        """Join the queue for the stream, and wait until `begin` delays no earlier call. `claim.leave` must follow."""
+        if self.caller != self.device.communication_stream():
+            self.claim.enter()
+            yield from until(self.claim.is_due, look)
+
     def take(self, steps: Steps, look: Callable[[], object]) -> Steps:
         """Take each of the steps under the communication stream, then order what they launched before the caller."""
         device, stream = self.device, self.device.communication_stream()
         try:
+            yield from self.until_due(look)
             if self.caller != stream:
-                self.claim.enter()
-                yield from until(self.claim.is_due, look)
                 self.begin()
             while True:
                 with device.on(stream):

@@ -59,12 +59,34 @@ def run(calls: Calls[T], through: Callable[[Callable[[], object]], object] = lam
         through(each.make)
 
 
+class _Gate:
+    """A wait for the communication stream, with the methods of a `Work`."""
+
+    def __init__(self, due: Any) -> None:
+        self._due, self._error = due, ""
+
+    def go_on(self, passed: Callable[[Any], bool]) -> bool:
+        if self._error:
+            raise HpcdlError(self._error)
+        try:
+            return passed(self._due)
+        except HpcdlError as error:
+            self._error = str(error)
+            raise
+
+    def wait(self) -> None:
+        from hpcdl.comm.progress import wait
+
+        wait(self._due)
+
+
 @dataclass(eq=False)
 class Ticket:
     """A generator in a `CallQueue`."""
 
-    works: Generator[tuple[Work, bool], None, Event | None]
-    work: Work | None = None
+    works: Generator[Any, None, Event | None]
+    """Yields each `Work` and whether it is the last; before those, perhaps a request from `Handoff.steps`."""
+    work: Work | _Gate | None = None
     is_ending: bool = False
     """Whether `work` is its last."""
     is_done: bool = False
@@ -90,7 +112,7 @@ class CallQueue:
 
     def add(self, calls: Calls[None], like: Tensor) -> Ticket:
         """Run a generator after the earlier ones, and after the kernels on the tensor's current stream."""
-        ticket = Ticket(Handoff(like).steps(_started(calls, device_of(like)), at_once=True))
+        ticket = Ticket(Handoff(like).steps(_started(calls, device_of(like))))
         with self._lock:
             if self._error is None:
                 self._tickets.append(ticket)
@@ -178,7 +200,8 @@ def _resume(ticket: Ticket) -> None:
         return
     try:
         with outside_modes():
-            ticket.work, ticket.is_ending = next(ticket.works)
+            step = next(ticket.works)
+        ticket.work, ticket.is_ending = step if isinstance(step, tuple) else (_Gate(step), False)
     except StopIteration as end:
         ticket.work, ticket.event, ticket.is_done = None, end.value, True
 

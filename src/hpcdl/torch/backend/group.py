@@ -81,12 +81,13 @@ class ProcessGroupHpcdl(NamedGroup):
             task.operation[ENDED] = now()
             raise
 
-    def _message(self, name: str, start: Callable[[], Steps], outputs: Sequence[Tensor], work: Any) -> Any:
+    def _message(self, name: str, turn: messages.Turn, steps: Steps, outputs: Sequence[Tensor], work: Any) -> Any:
         """Start a message, at once: it waits for no collective."""
         operation = begin(About(name, self.channel.key), 0, 0, None)
         operation[WAITS] = 0
         lane = Lane(self._health)
-        task = MessageTask(start(), operation, self.timeout_s, lambda _: self._elsewhere(name), outputs)
+        task = MessageTask(steps, operation, self.timeout_s, lambda _: self._elsewhere(name), outputs)
+        task.around(turn.held)
         self._put(lane, task)
         with profiled(name.partition(" ")[0], outputs):
             task.begin() if task.devices else lane.advance()  # posts it, unless it has to wait for a GPU
@@ -333,7 +334,8 @@ class ProcessGroupHpcdl(NamedGroup):
         name = f"send of {moves.name_of(tensor)} to rank {rank}, tag {tag}"
         work: GroupWork = self._message(
             name,
-            lambda: messages.send(self, tensor, rank, tag),
+            turn := messages.Turn(self.unposted_sends),
+            messages.send(self, turn, tensor, rank, tag),
             [tensor],
             lambda lane, task: GroupWork(lane, task, [tensor]),
         )
@@ -354,7 +356,8 @@ class ProcessGroupHpcdl(NamedGroup):
         target = destination(tensor)
         work: ReceiveWork = self._message(
             f"recv of {moves.name_of(tensor)} from {whom}, tag {tag}",
-            lambda: messages.receive(self, target, rank, tag, source),
+            turn := messages.Turn(self.unposted_receives),
+            messages.receive(self, turn, target, rank, tag, source),
             [tensor],
             lambda lane, task: ReceiveWork(lane, task, [tensor], source),
         )

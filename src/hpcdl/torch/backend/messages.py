@@ -79,31 +79,31 @@ def awaited(requests: list[Any]) -> Steps:
         raise
 
 
-def send(group: NamedGroup, tensor: Tensor, rank: int, tag: int) -> Steps:
+def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int) -> Steps:
     """One message."""
     flat = Flat(tensor)
     mailbox, nbytes = mailbox_of(group, flat), len(flat.bytes)
-    with Turn(group.unposted_sends) as turn:
-        yield from mailbox.before_send()
-        if not turn.Test():
-            yield turn
-        requests = [group.comm.Isend(mailbox.buffer(piece), rank, tag) for piece in messages(nbytes)]
+    yield from mailbox.before_send()
+    if not turn.Test():
+        yield turn
+    requests = [group.comm.Isend(mailbox.buffer(piece), rank, tag) for piece in messages(nbytes)]
+    turn.leave()
     traffic.sent_bytes += nbytes
     yield from awaited(requests)
     mailbox.release()
 
 
-def receive(group: NamedGroup, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
+def receive(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
     """One message, from this rank or from any (MPI.ANY_SOURCE), and who has sent it."""
     flat = Flat(tensor, read=False)
     mailbox, pieces = mailbox_of(group, flat), messages(len(flat.bytes))
     # All pieces are posted at once, or a later receive would get one; but they must come from the rank of the first.
     known = 1 if rank == MPI.ANY_SOURCE else len(pieces)
-    with Turn(group.unposted_receives) as turn:
-        yield from mailbox.before_receive()
-        if not turn.Test():
-            yield turn
-        receives = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[:known]]
+    yield from mailbox.before_receive()
+    if not turn.Test():
+        yield turn
+    receives = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[:known]]
+    turn.leave()
     yield from awaited(receives)
     rank = receives[0].source
     if known < len(pieces):
@@ -118,14 +118,21 @@ class Turn:
     """A place among the messages that MPI has yet to get: it matches by order, and one may wait for a GPU."""
 
     def __init__(self, unposted: deque[object]) -> None:
-        self._unposted = unposted
+        self._unposted, self._has_left = unposted, False
 
-    def __enter__(self) -> Turn:
+    def held(self, steps: Steps) -> Steps:
+        """Take the place before a message's first step, and give it up at the latest after its last."""
         self._unposted.append(self)
-        return self
+        try:
+            yield from steps
+        finally:
+            self.leave()
 
-    def __exit__(self, *_: object) -> None:
-        self._unposted.remove(self)
+    def leave(self) -> None:
+        """Note that the message is posted."""
+        if not self._has_left:
+            self._has_left = True
+            self._unposted.remove(self)
 
     def Test(self) -> bool:
         """Return whether all earlier ones are posted."""

@@ -53,8 +53,7 @@ class Task:
     ) -> None:
         """`tensors` are all that it reads or writes. The steps are ordered after the caller's kernels on them."""
         if any_gpu_in_use():
-            # A message takes its place among the others in its first step, which therefore must not be put off.
-            steps, self.devices = on_devices(steps, *tensors, at_once=isinstance(self, MessageTask))
+            steps, self.devices = on_devices(steps, *tensors)
         self._steps: Steps | None = steps
         self._work: Work | None = None
         operation[NEEDED:] = [0]
@@ -135,6 +134,11 @@ class Task:
 
 class MessageTask(Task):
     """A send or a receive. As with gloo its time counts from wait(): it may be posted long before the peer's."""
+
+    def around(self, outer: Callable[[Steps], Steps]) -> None:
+        """Wrap all its steps, the wait for the communication stream included."""
+        assert self._steps is not None
+        self._steps = outer(self._steps)
 
     def started(self) -> None:
         """It is posted."""

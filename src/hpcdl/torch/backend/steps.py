@@ -43,7 +43,7 @@ def caught_up(device: Device) -> Steps:
     yield Passed(device.record(device.current_stream()))
 
 
-def on_devices(steps: Steps, *tensors: Any, at_once: bool = False) -> tuple[Steps, Sequence[Device]]:
+def on_devices(steps: Steps, *tensors: Any) -> tuple[Steps, Sequence[Device]]:
     """Return the steps, to run on the communication stream after the caller's kernels so far, and the tensors' GPUs.
 
     They end when the devices have finished, so the result is there for every stream and thread.
@@ -57,4 +57,4 @@ def on_devices(steps: Steps, *tensors: Any, at_once: bool = False) -> tuple[Step
         for device in devices:
             yield from caught_up(device)
 
-    return handoff.steps(finished(), at_once=at_once), devices
+    return handoff.steps(finished()), devices
