@@ -18,6 +18,7 @@ LOSS, OPTIMIZER = "hpcdl calls loss(model, batch)", "hpcdl calls optimizer(param
 MISTAKES = [
     ("loss = torch.nn.CrossEntropyLoss(label_smoothing=0.1)", "", "task.py:5: TypeError in loss()", LOSS),
     ("loss = torch.nn.CrossEntropyLoss()", "--tested", "task.py:5: TypeError in ", LOSS),
+    ("loss = torch.nn.CrossEntropyLoss()", "--mode parameter-server", "task.py:5: TypeError in loss()", LOSS),
     ("def loss(batch): pass", "", "task.py:5: TypeError in loss(): loss() takes 1", LOSS),
     ("def loss(model, batch):\n return model(batch[0])", "", "task.py:5: TypeError in loss(): loss() must", LOSS),
     ("def loss(scores, y):\n return (scores - y).sum()", "--shard optimizer", "6 | return (scores - y).sum()", LOSS),

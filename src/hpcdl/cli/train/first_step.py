@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 
 from hpcdl.cli.agreed import Refused, complain
 from hpcdl.comm.errors import any_problem
-from hpcdl.comm.waits import waiting
+from hpcdl.comm.waits import waiting, watched
 from hpcdl.diagnostics.ends import wait_until_read
 from hpcdl.logs import logger, speaker
 from hpcdl.train.callbacks import Callback
+from hpcdl.train.config.modes import ServedConfig
+from hpcdl.train.task.checks import recurring_error
 from hpcdl.train.task.mistakes import explain
 
 if TYPE_CHECKING:
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from hpcdl.train.progress import StepResult
     from hpcdl.train.task.definition import Task
 
+WHOLE = "PYTHONDEVMODE=1 shows the whole traceback"
 PATIENCE_S, TURN_S, TURNS = 3.0, 0.2, 25
 """How long a rank that has failed waits for the others to fail too. Later ranks wait longer, so that one reports."""
 
@@ -45,8 +48,14 @@ class FirstStep(Callback):
         return self
 
     def on_setup(self, run: RunState) -> None:
-        """Keep out where a rank may fail alone, or does not hear of the first step."""
-        if run.strategy.fails_alone or not run.strategy.runs_callbacks:
+        """Keep out where a rank may fail alone, or does not hear of the first step. Refuse a sure mistake first."""
+        strategy = run.strategy
+        if strategy.fails_alone or isinstance(run.config.mode, ServedConfig):
+            is_suspect = self._comm.rank == 0 and strategy.loss.failed_check and not self._is_over
+            error = recurring_error(self._task, strategy.model, strategy.batches) if is_suspect else None
+            if text := watched(self._comm).bcast(error and explain(error, self._task)):
+                raise Refused(f"{text}\n{WHOLE}")
+        if strategy.fails_alone or not strategy.runs_callbacks:
             self._end()
 
     def on_step(self, run: RunState, result: StepResult) -> None:
@@ -60,7 +69,7 @@ class FirstStep(Callback):
         logger.removeFilter(self._hold)
         try:
             if error and not self._is_over and (text := explain(error, self._task)):
-                raise Refused(self._agreed(f"{text}\nPYTHONDEVMODE=1 shows the whole traceback")) from error
+                raise Refused(self._agreed(f"{text}\n{WHOLE}")) from error
         finally:
             self._failed.Free()
 

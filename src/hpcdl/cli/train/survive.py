@@ -31,6 +31,8 @@ def has_parent() -> bool:
 
 def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
     """Train as one of the first ranks of a run with --survive. This ends the process, unless it raises Refused."""
+    from hpcdl.cli.train.first_step import FirstStep  # imports torch
+
     made: list[AmongSurvivors] = []
 
     def make_strategy(config: Any) -> AmongSurvivors:
@@ -38,7 +40,8 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
         return made[0]
 
     try:
-        run = build(comm, request, task, make_strategy)
+        with FirstStep(comm, task) as first_step:
+            run = build(comm, request, task, make_strategy, watchers=[first_step])
     except Refused:
         for strategy in made:
             strategy.survivors.close()

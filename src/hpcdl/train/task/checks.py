@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -86,6 +86,7 @@ def check_task(
         except Exception as error:  # the loss may need training mode, gradients or a certain batch size
             if batches.samples.is_unbatched:
                 raise DataError(f"{READY_BATCHES} ({type(error).__name__} in the loss: {error})") from error
+            loss = replace(loss, failed_check=True)
             if is_split:
                 note = "the loss could not be checked on a small batch (%s: %s)"
                 logger.info(note, type(error).__name__, error, extra={"may_recur": True})
@@ -103,6 +104,20 @@ def check_task(
     if warning and is_split and group.rank == 0:
         logger.warning("%s", warning)
     return Loss(**agreed | {"function": task.loss})
+
+
+def recurring_error(task: Task, model: nn.Module, batches: Batches) -> Exception | None:
+    """Return the loss's error in training mode, if it is of a kind that no other batch size would avoid."""
+    try:
+        copied, data = deepcopy((model, batches.probes[0].whole[1]))
+    except Exception:
+        return None
+    with suppress(Exception), eagerly(), keeping_random_states():
+        try:
+            task.loss(copied.train(), data)
+        except (TypeError, AttributeError, NameError) as error:
+            return error
+    return None
 
 
 def _check_batch_norm(model: nn.Module, batches: Batches, is_split: bool) -> None:

@@ -146,6 +146,8 @@ class Loss:
     """Whether the count is what the function's call of torch's cross-entropy divides by."""
     terms: Terms = field(default_factory=Terms, compare=False, repr=False)
     """The other entries of the dicts that the function has returned to `weighted`."""
+    failed_check: bool = field(default=False, compare=False)
+    """Whether the function raised an error in `check_task`."""
 
     @property
     def counts_samples(self) -> bool:
