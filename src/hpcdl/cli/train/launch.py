@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpcdl.cli.agreed import Refused, refuse_if
+from hpcdl.cli.launch import terminal
 from hpcdl.cli.train.parser import require_torch
 from hpcdl.cli.train.resolve import Request, provisional, resolve
 from hpcdl.cli.train.words import CommandLine, task_path
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 PROGRESS_BARS = ("HF_HUB_DISABLE_PROGRESS_BARS", "HF_DATASETS_DISABLE_PROGRESS_BARS")
-"""With these only rank 0 shows the bars of Transformers and its relatives."""
+"""With these only rank 0 shows the bars of Transformers and its relatives, and only on a terminal."""
 MAY_DIFFER = ("log_dir", "data")
 """These may lie elsewhere on each rank. The data is compared by its content."""
 
@@ -67,7 +68,7 @@ def load(comm: MPI.Intracomm, line: CommandLine, early: Request, threads: int | 
     """
     with together(comm, Refused):
         require_torch()
-    for name in PROGRESS_BARS if comm.rank else ():  # before the task imports these libraries
+    for name in PROGRESS_BARS if comm.rank or terminal() is None else ():  # before the task imports these libraries
         os.environ.setdefault(name, "1")
     from hpcdl.train.loop import prepared
     from hpcdl.train.migrations.released import resumes_released
