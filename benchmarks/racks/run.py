@@ -1,7 +1,7 @@
 """What `auto` takes on 64 to 2,048 nodes, simulated by SimGrid: python benchmarks/racks/run.py
 
 Writes benchmarks/results/racks.md and .json. Needs smpirun (Debian: libsimgrid-dev), no MPI and no quiet machine.
-The whole map takes about 20 minutes of one core. Each simulation is cached by its input, so a second run only repeats
+The whole map takes about half an hour of one core. Each simulation is cached by its input, so a second run only repeats
 those whose schedule has changed.
 """
 
