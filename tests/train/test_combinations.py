@@ -32,6 +32,7 @@ EXAMPLES = {
     "warmup-steps": " 3",
     "clip-norm": " 1.0",
     "clip-value": " 1.0",
+    "ema": " 0.9",
     "low-momentum": " 0.5",
     "servers": " 2",
     "split": " 2",
