@@ -127,3 +127,14 @@ def test_collectives_work_where_a_gpu_is_the_default_device(comm, gpu):
             assert (read(hpcdl.allreduce(torch.ones(n), comm)) == comm.size).all()
         assert read(hpcdl.allgatherv(torch.ones(comm.rank), comm)).sum() == sum(range(comm.size))
         assert (read(hpcdl.allreduce(torch.ones(4, 2, device="cpu").t(), comm)) == comm.size).all()
+
+
+def test_a_request_for_the_stream_can_be_awaited_after_another_thread_has_finished_its_steps(library):
+    x = library.ones(1000)
+    earlier = Handoff(x).steps(each for each in ["in flight"])
+    next(earlier)
+    library.work()
+    later = Handoff(x).steps(each for each in ())
+    request = next(later)
+    assert [*earlier, *later] == []
+    assert request.Test()

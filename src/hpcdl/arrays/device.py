@@ -147,7 +147,11 @@ class Claim:
 
     def is_due(self) -> bool:
         """Return whether the stream may be made to wait for the call's events."""
-        return self._claims[0] is self or all(event.query() for event in self._ready)
+        try:
+            first = self._claims[0]
+        except IndexError:  # another thread has finished the call
+            return True
+        return first is self or all(event.query() for event in self._ready)
 
     def leave(self) -> None:
         """Note that the call launches nothing more."""
