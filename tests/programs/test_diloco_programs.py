@@ -12,6 +12,7 @@ import sys, threading, time
 import mpi4py
 mpi4py.rc.thread_level = "funneled" if sys.argv[1] == "funneled" else "multiple"
 from mpi4py import MPI
+sys.stdout.reconfigure(line_buffering=True, write_through=False)  # whole lines, also under PYTHONUNBUFFERED
 import torch, hpcdl.sgd
 model, rank = torch.nn.Linear(1000, 300, False), MPI.COMM_WORLD.rank
 diloco = hpcdl.sgd.DiLoCo(model, every=1, outer_lr=1, outer_momentum=0, algorithm="ring")

@@ -329,8 +329,10 @@ class Sequel:
             action = self._action.pop()  # one thread gets it
         except IndexError:
             return False
-        del in_flight[self]
-        action()
+        try:
+            action()
+        finally:
+            del in_flight[self]
         return True
 
     def is_neglected(self, before_ns: int) -> bool:

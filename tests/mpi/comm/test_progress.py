@@ -162,6 +162,22 @@ def test_calls_outlive_their_communicator_which_is_freed_after_them(comm, new, u
         assert not own.wire
 
 
+@pytest.mark.ranks(2)
+def test_a_deferred_action_is_in_flight_until_it_has_ended(comm):
+    """The engine's thread may take it, so an empty `in_flight` would otherwise not mean that all is freed."""
+    seen, is_made = [], threading.Event()
+
+    def action():
+        is_made.wait()
+        seen.append(sequel in progress.in_flight)
+
+    sequel = progress.Sequel((), action)
+    is_made.set()
+    while not seen or sequel in progress.in_flight:
+        progress.drive_all()
+    assert seen == [True]
+
+
 @on_ranks
 def test_a_communicator_may_be_freed_while_a_request_of_the_programs_is_pending(comm, new):
     """MPICH then reports the Free from inside another call, in which ours would abort it."""
