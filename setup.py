@@ -1,5 +1,6 @@
 """What hpcdl is called, what it needs and what may be added; the tools' settings are in pyproject.toml."""
 
+import sys
 from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
@@ -27,11 +28,13 @@ docs = ["sphinx>=8.1", "myst-parser>=4.0", "furo>=2024.8", "sphinx-copybutton>=0
 # Optional: without a compiler the package installs all the same, and runs on NumPy. The vector instructions are chosen
 # at run time, so a build on a login node serves every compute node. Fused multiply-adds would change the bits.
 folder = Path("src/hpcdl/kernel")
+# A short call is some hundred calls of Python's C API; without the PLT each saves a jump.
+linking = ["-fvisibility=hidden", *(["-fno-plt"] if sys.platform == "linux" else [])]
 kernel = Extension(
     "hpcdl.kernel._native",
     sources=sorted(map(str, folder.glob("*.c"))),
     depends=sorted(map(str, folder.glob("*.h"))),
-    extra_compile_args=["-std=gnu11", "-O2", "-g0", "-fno-fast-math", "-ffp-contract=off", "-fvisibility=hidden"],
+    extra_compile_args=["-std=gnu11", "-O2", "-g0", "-fno-fast-math", "-ffp-contract=off", *linking],
     optional=True,
 )
 

@@ -67,6 +67,9 @@ class _NoPort:
 class Channel(watch.Counted):
     """The private side of one communicator."""
 
+    # What every call reads. Python looks a slot up several times faster than an entry of a large instance dictionary.
+    __slots__ = ("barrier", "cache", "interrupted", "opening", "port", "rank")
+
     opening: Opening | None
     """The set-up, until it has ended. Before that only `rank` and `size` are known."""
     queues: Queues | None = None
@@ -86,6 +89,7 @@ class Channel(watch.Counted):
     def __init__(self, comm: MPI.Intracomm, *, blocking: bool) -> None:
         """Start the set-up, without waiting for any rank. With `blocking`, the caller will wait for it next."""
         super().__init__()
+        self.interrupted = False
         self._comm, self.rank, self.size = comm, comm.rank, comm.size
         self._blocking_calls = counts_of(comm)
         self.lock = threading.Lock()
@@ -262,7 +266,7 @@ class Channel(watch.Counted):
 
     def close(self) -> None:
         """The user's communicator is being freed. Free all that is bound to it, once its calls have completed."""
-        Last.pair = object(), None
+        latest[0] = object(), None
         if self._comm:
             self.wait_until_open()  # Open MPI crashes if it is still duplicating that communicator
             self._free_after_calls()
@@ -316,10 +320,9 @@ _keyval = MPI.KEYVAL_INVALID
 _first = threading.Lock()
 
 
-class Last:
-    """The communicator that was asked for last, and its channel: to ask MPI takes half a microsecond."""
-
-    pair: tuple[object, Any] = object(), None  # in one, as several threads ask
+latest: list[tuple[object, Any]] = [(object(), None)]
+"""The communicator that was asked for last, and its channel: to ask MPI takes half a microsecond. The two are one
+element, as several threads ask."""
 
 
 def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
@@ -328,7 +331,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     Unless this `waits`, the channel may still be `opening`.
     """
     known: Any
-    last, known = Last.pair
+    last, known = latest[0]
     if comm is last and not known.interrupted:
         return known  # type: ignore[no-any-return]
     given, comm = comm, MPI.COMM_WORLD if comm is None else comm
@@ -342,7 +345,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     if known.interrupted:
         refuse()
     if known.opening is None:
-        Last.pair = given, known
+        latest[0] = given, known
     return known  # type: ignore[no-any-return]
 
 

@@ -34,6 +34,7 @@ typedef struct {
         Py_ssize_t message, byte;
     } *watched;
     PyObject *buffers, **tests; /* the method Test of each request that has not completed */
+    PyObject *few_tests[4];     /* where they stand if they fit; more would take this past the 512 bytes of pymalloc */
     Run *runs[QUEUES];
     unsigned long long number, lowest, highest;
     long long met_ns, watched_ns;
@@ -111,7 +112,7 @@ static int post(const Port *port, Transfer *self, const Line *line) {
 }
 
 /* Returns whether the message has ended, or -1. */
-static int test(Transfer *self, Py_ssize_t message) {
+static inline int test(Transfer *self, Py_ssize_t message) {
     int done = self->tests[message] ? call(self->tests[message]) : 1;
     if (done > 0) Py_CLEAR(self->tests[message]);
     return done;
@@ -154,7 +155,7 @@ static int go_on_in(Transfer *self, Program *next) {
     PyObject **tests = PyMem_Calloc(next->messages, sizeof(PyObject *));
     if (!tests) return PyErr_NoMemory(), -1;
     memcpy(tests, self->tests, Py_MIN(next->messages, self->running->messages) * sizeof(PyObject *));
-    PyMem_Free(self->tests);
+    if (self->tests != self->few_tests) PyMem_Free(self->tests);
     self->tests = tests;
     Py_SETREF(self->running, (Program *)Py_NewRef((PyObject *)next));
     return 1;
@@ -219,7 +220,7 @@ static int execute(Port *port, Transfer *self, const Line *line, Patience patien
     case WAIT: {
         int done = test(self, line->what);
         for (Py_ssize_t more = patience.ns ? 0 : line->lo; more && !done; more--) done = test(self, line->what);
-        return done < 0 || look_at_watched(self, WATCH_NS) ? -1 : done;
+        return done < 0 || (self->watching && look_at_watched(self, WATCH_NS)) ? -1 : done;
     }
     case WATCH: return watch(self, line);
     case CALL: return call_function(self, line);
@@ -279,12 +280,12 @@ static int step(Port *port, Transfer *self, Patience patience) {
     int done = 1;
     while (done > 0 && self->line < self->running->count) {
         const Line *line = &self->running->lines[self->line];
-        int kind = line->kind; /* a CALL may free its line */
-        self->listening = kind == WAIT;
+        bool is_long = line->kind == MOVE && line->routine->work_bytes > LONG_WORK_BYTES; /* a CALL may free its line */
+        self->listening = line->kind == WAIT;
         if ((done = execute(port, self, line, patience, &moved)) <= 0) break;
         self->line++;
         moved = true;
-        if (kind == MOVE && PyErr_CheckSignals()) done = -1;
+        if (is_long && PyErr_CheckSignals()) done = -1;
     }
     if (done > 0 && end(port, self)) done = -1;
     self->stepping = false;
@@ -333,7 +334,8 @@ static int advance(Port *port, PyObject *started, int64_t patience_ns) {
 static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers, long tag, uint64_t number) {
     Transfer *self = (Transfer *)TransferType.tp_alloc(&TransferType, program->needs.count);
     if (!self) return NULL;
-    if (!(self->tests = PyMem_Calloc(program->messages, sizeof(PyObject *)))) PyErr_NoMemory();
+    self->tests = program->messages <= COUNT(self->few_tests) ? self->few_tests : PyMem_Calloc(program->messages, sizeof(PyObject *));
+    if (!self->tests) PyErr_NoMemory();
     if (!self->tests || acquire_buffers(&program->needs, buffers, self->views)) {
         Py_DECREF(self);
         return NULL;
@@ -422,8 +424,8 @@ static void port_free(PyObject *object) {
 static void transfer_free(PyObject *object) {
     Transfer *self = (Transfer *)object;
     for (int i = 0; i < QUEUES; i++) Py_XDECREF(self->runs[i]);
-    PyMem_Free(self->tests);
-    PyMem_Free(self->watched);
+    if (self->tests != self->few_tests) PyMem_Free(self->tests);
+    if (self->watched) PyMem_Free(self->watched);
     Py_TYPE(object)->tp_free(object);
 }
 

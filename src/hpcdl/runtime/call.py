@@ -17,7 +17,7 @@ from numpy import ndarray
 
 from hpcdl.arrays.host import Array
 from hpcdl.comm.agreement import agree, answered, together
-from hpcdl.comm.channel import PLAIN, Channel, Last, channel
+from hpcdl.comm.channel import PLAIN, Channel, channel, latest
 from hpcdl.comm.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, OFFERING, PRIVATE, WHERE, Message, Started, ask
 from hpcdl.comm.progress import engine, in_flight, wait
 from hpcdl.diagnostics.record import ABOUT, CAME, ENDED, NEEDED, NUMBER, WAITS, About, Operation, begin, now
@@ -52,7 +52,7 @@ class Asked(NamedTuple):
 
 def run(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Any:
     """Make a blocking call, and return its result."""
-    last, own = Last.pair
+    last, own = latest[0]
     if comm is not last or own.interrupted:
         own = channel(comm)
     if not in_flight:
@@ -111,7 +111,7 @@ def _go_on(own: Channel, compiled: Compiled, buffers: tuple[Any, ...], operation
 
 def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Work:
     """Start a non-blocking call."""
-    last, own = Last.pair
+    last, own = latest[0]
     if comm is not last or own.interrupted:
         own = channel(comm, False)
     held = (x, out) if type(x) is ndarray and type(out) in _NUMPY_OR_NONE else (storage_of(x), storage_of(out))
@@ -374,7 +374,7 @@ def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
 
 def barrier(comm: MPI.Comm | None) -> None:
     """All ranks have called it: that is what every check finds out."""
-    last, own = Last.pair
+    last, own = latest[0]
     if comm is not last or own.interrupted:
         own = channel(comm)
     try:
