@@ -192,12 +192,19 @@ static void note(Transfer *self, uint64_t lowest, uint64_t highest) {
     self->highest = Py_MAX(self->highest, highest);
 }
 
+/* Whether the other ranks can end a run without another move of this one. */
+static bool has_done_its_part(const Run *run) {
+    return !run || !run->routine || (run->waiting && run->routine->chunks == 1 && run->instruction == run->routine->count - 1);
+}
+
 static bool join(const Port *port, Transfer *self, Patience patience, bool *moved) {
+    /* To wait for the INWARD run first would cost a rank that shares its core two more context switches. */
+    const Run *outward = self->runs[OUTWARD];
+    if (outward && outward->state == PENDING && crowded && patience.ns && has_done_its_part(self->runs[INWARD]))
+        queue_sleep(port->queues[OUTWARD], outward, Py_MIN(patience.ns, FOLLOW_NS));
     for (int queue = 0; queue < QUEUES; queue++) {
         const Run *run = self->runs[queue];
         if (!run) continue;
-        if (run->state == PENDING && queue == OUTWARD && crowded && patience.ns)
-            queue_sleep(port->queues[queue], run, Py_MIN(patience.ns, FOLLOW_NS));
         if (run->state == PENDING) *moved |= work_on(port->queues[queue], run, patience);
         if (run->state == PENDING) return false;
         note(self, run->lowest, run->highest);
