@@ -7,7 +7,7 @@ behind the network.
 
 from __future__ import annotations
 
-from time import thread_time_ns
+from time import monotonic_ns, thread_time_ns
 
 from mpi4py import MPI
 
@@ -17,6 +17,9 @@ BUSY = 2.5
 """A round has moved data if it takes this many times as long as an idle one."""
 DRIFT = 1.0005
 """The estimate of an idle round rises by this factor while none is as short: more connections make MPI slower."""
+AWAY_NS = 500_000
+"""Pumping ends once its thread was off the processor for this long. An MPI that is set to yield when it is idle gives
+a computing thread a whole time slice at each call, and the switches would pass for work."""
 UNUSED_TAG = 32_767
 """A probe that finds a message makes no progress."""
 
@@ -30,13 +33,14 @@ class Pump:
     def __call__(self) -> bool:
         """Return whether MPI was still busy at the end."""
         probe, before = MPI.COMM_SELF.Iprobe, thread_time_ns()
+        away = monotonic_ns() - before
         for _ in range(MOST_ROUNDS):
             for _ in range(PROBES):
                 probe(0, UNUSED_TAG)
             after = thread_time_ns()
             took, before = after - before, after
             self._idle_ns = min(max(took, 1000), DRIFT * self._idle_ns)
-            if took < BUSY * self._idle_ns:
+            if took < BUSY * self._idle_ns or monotonic_ns() - after > away + AWAY_NS:
                 return False
         return True
 
