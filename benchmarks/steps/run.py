@@ -65,7 +65,7 @@ def measure(job: Job) -> dict[str, Any]:
         words += ["--rounds", str(job.rounds), *["--padded"] * (job.layout != "2x1")]
         unbound = ["--bind-to", "none"] if job.mpi == "openmpi" else []
         # Linux shares the cores by session, and Open MPI leaves rank 0 in its caller's.
-        command = hosts.mpiexec(job.mpi, folder, each, words, GLOO, unbound)
+        command = hosts.mpiexec(job.mpi, folder, each, words, GLOO, unbound, own_cores=job.layout == "2x1")
         done = subprocess.run(command, timeout=1800, start_new_session=True)
         if done.returncode:
             raise RuntimeError(f"{job.key}: status {done.returncode}")

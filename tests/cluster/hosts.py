@@ -118,8 +118,13 @@ class Hosts:
         argv: Sequence[str],
         env: Any = (),
         extra: Sequence[str] = (),
+        *,
+        own_cores: bool = False,
     ) -> list[str]:
-        """What to run for argv to run in so many ranks on every host, or on each, under the MPI of that bin/."""
+        """What to run for argv to run in so many ranks on every host, or on each, under the MPI of that bin/.
+
+        With `own_cores` each rank will bind itself to a core of its own, so Open MPI keeps its default of not yielding.
+        """
         counts = dict(enumerate([per_host] * self.count if isinstance(per_host, int) else per_host, 1))
         most = max(counts.values())
         if mpi == "mpich":
@@ -134,7 +139,7 @@ class Hosts:
             mapping = f"ppr:{most}:node" if min(counts.values()) == most else "slot"
             options = ["--prtemca", "plm_ssh_agent", HERE, "--host", places, "--map-by", mapping]
             # Without yielding a message takes 8 ms where ranks outnumber cores.
-            settings = "pml ob1  btl tcp,self,sm  btl_tcp_if_include eth0  mpi_yield_when_idle 1"
+            settings = f"pml ob1  btl tcp,self,sm  btl_tcp_if_include eth0  mpi_yield_when_idle {not own_cores:d}"
             options += [word for setting in settings.split("  ") for word in ("--mca", *setting.split())]
         elif mpi == "impi":
             ours = {"FI_PROVIDER": "tcp", "I_MPI_FABRICS": "shm:ofi", "I_MPI_PIN": "0"}
