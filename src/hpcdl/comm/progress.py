@@ -30,7 +30,7 @@ NEGLECTED_NS = 1_000_000
 """A call is neglected if nobody waits for it so long after its start."""
 FIRST_LOOK_S, LAST_LOOK_S = 1e-3, 16e-3
 """The time between two looks for neglected calls doubles while there is none, as each look takes the GIL."""
-POLL_NS, POLLED_NS, TURNS = 1_000_000, 12_000_000, 4
+POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
 """The least time between two polls; for how long one keeps the thread away; the most turns of one."""
 FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""

@@ -24,8 +24,9 @@ FIXED_MB = 25.0
 FIXED_BYTES = int(FIXED_MB * MIB)
 """The size of buckets that do not overlap a wire, and whose hook may keep state by bucket."""
 
-LEAST_BYTES, PARTS = 1 * MIB, 24
-"""Between nodes, a bucket takes at most this part of the gradients, unless it would be smaller than that."""
+LEAST_BYTES, PARTS, FIRST_PARTS = 1 * MIB, 8, 24
+"""Between nodes, a bucket takes at most the first of these parts of the gradients, and the first bucket the second,
+unless they would be smaller than these bytes. Each costs the core that computes about 0.5 ms."""
 
 
 class Caps(NamedTuple):
@@ -47,7 +48,8 @@ def default_caps(nbytes: int, nodes: int) -> Caps:
     if nodes == 1:
         return Caps(FIXED_BYTES)
     least = min(FIXED_BYTES, max(LEAST_BYTES, nodes * LEAST_BYTES // 8))
-    return Caps(min(FIXED_BYTES, max(least, nbytes // PARTS)), last=least // 4)
+    each, first = (min(FIXED_BYTES, max(least, nbytes // parts)) for parts in (PARTS, FIRST_PARTS))
+    return Caps(each, first, least // 4)
 
 
 class Slot(NamedTuple):

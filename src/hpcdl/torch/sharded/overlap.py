@@ -140,7 +140,7 @@ def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> li
     sizes = sorted(each.nbytes for each in parameters)
     # Each half of the exchange sends half as much as an all-reduce, and a call takes as much processor time.
     each, first, last = default_caps(sum(sizes), nodes)
-    caps = Caps(max(2 * each, LEAST_CAP_BYTES), first and 2 * first, last and 2 * last)
+    caps = Caps(max(2 * (first or each), LEAST_CAP_BYTES), last=last and 2 * last)
     if owners:  # with fewer than two typical tensors for each rank, a bucket would keep only some of the links busy
         typical = next(size for size, total in zip(sizes, accumulate(sizes), strict=True) if 2 * total >= sum(sizes))
         caps = Caps(max(caps.each, 2 * owners * typical))
