@@ -73,7 +73,7 @@ class Played(MPI.Intracomm):
         self.rank, self.size = rank, sum(sizes)
         self._cards = np.array(
             [
-                f'{rank} host{node} \n1\n[{rank},"host{node}",1,0,"",["127.0.0.1"]]\n0\n0\n'
+                f'{rank} host{node} \n10\n[{rank},"host{node}",1,0,"",["127.0.0.1"]]\n0\n0\n'
                 for rank, node in enumerate(np.repeat(range(len(sizes)), sizes).tolist())
             ],
             f"S{CARD_BYTES}",

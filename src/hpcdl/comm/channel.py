@@ -119,7 +119,7 @@ class Channel(watch.Counted):
         self.wire = watched((yield from duplicating))
         known = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
         self.members, self.peers, self.nodes, self.table = known.members, known.peers, known.nodes, known.table
-        self.switch_order = known.order
+        self.switch_order, self.over_tcp = known.order, known.over_tcp
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
         self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
         self.shape = Shape(tuple(map(len, self.nodes)), not self.no_memory)

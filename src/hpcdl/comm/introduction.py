@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Generator
+from functools import cache
+from glob import glob
 from typing import Any, NamedTuple
 
 from mpi4py import MPI
@@ -23,6 +25,9 @@ from hpcdl.tuning import table
 CARD_BYTES = ROW_BYTES + 128
 """Room for what a rank says."""
 
+RDMA_DEVICES = ("/dev/infiniband/uverbs*", "/dev/cxi[0-9]*")
+"""Those of InfiniBand, RoCE, Omni-Path and EFA; and of Slingshot."""
+
 ALONE = '[0,"",0,0,"",[]]'
 """What a rank that has nobody to be asked by says of itself."""
 
@@ -34,6 +39,8 @@ class Introduction(NamedTuple):
     """The processes, by rank."""
     peers: list[watch.Peer]
     has_kernel: list[bool]
+    over_tcp: bool
+    """Whether some rank has no device for RDMA."""
     nodes: Nodes
     can_share: bool
     """Whether the ranks of each node see the same /dev/shm and processes."""
@@ -48,7 +55,7 @@ class Introduction(NamedTuple):
 def own_card() -> str:
     """Return what this process says of itself."""
     own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
-    return f"{os.getpid()} {_node()}\n{kernel.NATIVE:d}\n{own.card() if own else ALONE}"
+    return f"{os.getpid()} {_node()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{own.card() if own else ALONE}"
 
 
 def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
@@ -59,7 +66,7 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
     try:
         card += f"\n{len(pickled)}\n{bool(settings.TOPOLOGY):d}\n{' '.join(spare.name for spare in spares)}"
         rows = [row.split("\n") for row in (yield from exchange(wire, card, CARD_BYTES))]
-        members, kernels, cards, lengths, topologies, offers = zip(*rows, strict=True)
+        members, flags, cards, lengths, topologies, offers = zip(*rows, strict=True)
         found = queues.choose(spares, offers, members) if wants_queues else None
     finally:
         queues.keep(spares)
@@ -75,8 +82,14 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
         topology, order = racks.network(addresses, nodes, tuned.topology if tuned else None)
         tuned = table.with_topology(tuned, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
-    peers, has_kernel = [*map(watch.parse, cards)], [each == "1" for each in kernels]
-    return Introduction(members, peers, has_kernel, nodes, can_share, tuned, found, order)
+    peers, has_kernel = [*map(watch.parse, cards)], [each[0] == "1" for each in flags]
+    over_tcp = any(each[1] == "0" for each in flags)
+    return Introduction(members, peers, has_kernel, over_tcp, nodes, can_share, tuned, found, order)
+
+
+@cache
+def _has_rdma() -> bool:
+    return any(map(glob, RDMA_DEVICES))
 
 
 def _node() -> str:

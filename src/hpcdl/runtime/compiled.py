@@ -217,7 +217,7 @@ def _write_schedule(
     if len(own.nodes) > 1 and call.kind in HOST:
         lanes = min(own.shape.sizes) if algorithm.name.startswith("by_node") and not algorithm.own else 1
         segment_bytes = segment_between_nodes(
-            call.collective, algorithm, len(own.nodes), vectors.n * script.itemsize // lanes
+            call.collective, algorithm, len(own.nodes), vectors.n * script.itemsize // lanes, tcp=own.over_tcp
         )
     route = Route(call.kind == "device", segment_bytes, call.collective == "allreduce", ballot)
     wide_on_gpus = route.devices and widens(call.dtype, call.op) and 2 < size <= messages.PEERS

@@ -16,7 +16,7 @@ from hpcdl.collectives import Algorithm, Copy, Program, Reduce, Round, Send, Spa
 from hpcdl.kernel.instructions import Operand
 from hpcdl.runtime.ballot import Ballot
 from hpcdl.runtime.script import RECEIVE, SCRATCH, SEND, Piece, Region, Script, whole_lines
-from hpcdl.runtime.streamed import EAGER_BYTES, Stream
+from hpcdl.runtime.streamed import EAGER_BYTES, MOST_EAGER, Stream
 
 MESSAGE_BYTES = 4 << 20
 """Longer messages are cut, on all ranks alike: MPI counts may be C ints, and what goes through pinned memory is copied
@@ -31,8 +31,7 @@ STAGES, FORWARDED_BYTES, PIPELINED_BYTES = 64, 32 << 10, 512 << 10
 """Between nodes a vector is cut into this many segments, so that one can move on while the next arrives. They have at
 least the first length in a broadcast down a chain or tree, where each hop costs a segment's time, and elsewhere the
 second: where the processor is the limit, a ring takes a quarter longer with 128 KiB."""
-MOST_STAGES = 1024
-"""Such a broadcast keeps its segments within EAGER_BYTES, up to this many."""
+BOTH_WAYS = ("allreduce", "reduce_scatter", "allgather")
 AHEAD = 16
 """The rounds by which a message between nodes may start early."""
 
@@ -66,10 +65,16 @@ class Route(NamedTuple):
     """For a streamed all-reduce whose shares follow the network."""
 
 
-def segment_between_nodes(collective: str, algorithm: Algorithm, nodes: int, nbytes: int) -> int:
-    """Return the bytes of a segment of host arrays on several nodes."""
+def segment_between_nodes(collective: str, algorithm: Algorithm, nodes: int, nbytes: int, *, tcp: bool) -> int:
+    """Return the bytes of a segment of host arrays on several nodes.
+
+    Over TCP a long message waits for its receiver's consent, which is queued behind the data that flows the other way.
+    So where both directions are busy, segments are short enough to need none.
+    """
     if collective == "broadcast" and nodes > 2 and algorithm.name.endswith(("chain", "tree")):
-        return whole_lines(max(FORWARDED_BYTES, min(EAGER_BYTES, nbytes // STAGES), nbytes // MOST_STAGES))
+        return whole_lines(max(FORWARDED_BYTES, min(EAGER_BYTES, nbytes // STAGES), nbytes // MOST_EAGER))
+    if tcp and collective in BOTH_WAYS and nbytes <= MOST_EAGER * EAGER_BYTES:
+        return min(EAGER_BYTES, PIPELINED_BYTES)
     return max(PIPELINED_BYTES, whole_lines(nbytes // STAGES))
 
 
@@ -203,7 +208,7 @@ class Reducing:
         pair = size == 2 and not algorithm.own  # one addition, so there are no partial sums
         self._wide_wire = self._wide and (vectors.summed or not (algorithm.raw or pair))
         self._segment = max(1, min(segment_bytes, longest_bytes) // (4 if self._wide_wire else script.itemsize))
-        self._window = WINDOW * min(4, max(1, segment_bytes // longest_bytes))
+        self._window = WINDOW * min(16, max(1, segment_bytes // longest_bytes))
         self._block, self._stripes = max(1, vectors.n), 1
         self._partial: Region | None = None
         if vectors.summed:

@@ -20,13 +20,13 @@ from hpcdl.tuning.short import PIECES
 SEGMENTS, SHORTEST_BYTES, EAGER_BYTES = 16, 32 << 10, 60 << 10
 """A rank's equal share is cut into this many segments, if they are within these lengths. From 64 KiB on, Open MPI over
 TCP waits for the receiver's consent, and a call takes up to 1.7 times as long."""
-MOST_SEGMENTS, LONGEST_BYTES = 128, 256 << 10
-"""A share of more such segments is cut into longer ones."""
+MOST_SEGMENTS, MOST_EAGER, LONGEST_BYTES = 128, 1024, 256 << 10
+"""If a share has more such segments than the first number, and the vector than the second, they are made longer."""
 WINDOW = 2
 """The steps by which the sums follow the terms. TCP shares a link unevenly between connections, and the more they have
 queued, the longer some links idle at the end: with 16, a call on equal links takes a tenth longer."""
 POLLED_BYTES = 4 << 20
-"""A persistent plan sends this much of its vector at its start, so that it needs few polls."""
+"""A persistent plan, and any call of two ranks, sends this much at its start, so that it needs few polls."""
 WAITING_BYTES = 24 << 20
 """While a node is late, the owners exchange this much of the vector before it comes."""
 
@@ -73,11 +73,13 @@ class Stream:
         script, ballot, itemsize = self._script, self._ballot, self._source.itemsize
         parties, nbytes = len(ballot.group) if ballot else len(parts), sum(parts) * itemsize
         wanted = min(EAGER_BYTES, max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS))))
-        wanted = wanted if nbytes <= parties * MOST_SEGMENTS * wanted else LONGEST_BYTES
+        wanted = wanted if nbytes <= max(parties * MOST_SEGMENTS, MOST_EAGER) * wanted else LONGEST_BYTES
         segment = -(-(longest_bytes if devices else min(wanted, longest_bytes)) // itemsize)
         segment = segment if ballot else min(segment, max(parts))
         self._count, self._slot_bytes = -(-max(parts) // segment), whole_lines(segment * itemsize)
         window = widest = 0 if devices else WINDOW
+        if parties == 2 and not devices:  # one connection has the link to itself
+            window = widest = max(WINDOW, POLLED_BYTES // self._slot_bytes // parties - 1)
         slots = min(self._count, window + 1) * len(self._senders)
         if ballot:  # the same scratch whoever is spared
             slots = max(parties * (WINDOW + 1), min(2 * nbytes, WAITING_BYTES) // self._slot_bytes)

@@ -1,0 +1,31 @@
+"""How long vectors are cut between nodes: by the kind of network, the same on all ranks, and to the same bits."""
+
+import numpy as np
+import pytest
+from pretended import on_nodes
+
+import hpcdl
+from hpcdl.comm import introduction
+from hpcdl.runtime.script import Script
+
+pytestmark = pytest.mark.ranks(2, 3)
+
+
+@pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
+def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatch, collective):
+    post, lengths, longest, results = Script.post, [], [], []
+
+    def noting(script, kind, place, length, peer):
+        lengths.append(length * script.itemsize)
+        return post(script, kind, place, length, peer)
+
+    monkeypatch.setattr(Script, "post", noting)
+    for has_rdma in (False, comm.rank == 0, True):
+        monkeypatch.setattr(introduction, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
+        x = np.random.default_rng(comm.rank).normal(size=1_700_001).astype("f4")
+        with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
+            results.append(getattr(hpcdl, collective)(x, nodes, algorithm="ring").tobytes())
+        longest.append(max(lengths))
+        lengths.clear()
+    assert [each < 64 << 10 for each in longest] == [True, True, False]
+    assert results[0] == results[1] == results[2]
