@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed bench-standard frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -81,11 +81,11 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  $(TRAIN) task.py' \
 	  '      a model and data of your own; examples/tasks/moons.py is such a file' \
 	  '  make test' \
-	  '      test the library, in about seven minutes' \
+	  '      test the library, in about five minutes' \
 	  '  docs/tutorial/first-allreduce.md' \
 	  '      the tutorial: from a first sum to a first job'
 
-test: $(READY) ## test the library on 2 and 3 ranks: about seven minutes
+test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
 	$(PYTHON) -m pytest $(TESTS) $(ARGS)
 
 # Run only the tests of test-thorough that make test leaves out
@@ -134,7 +134,7 @@ test-finetune: $(READY)
 
 # Simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks
 scale: $(READY)
-	$(PYTHON) benchmarks/scale.py $(ARGS)
+	$(PYTHON) benchmarks/scale/run.py $(ARGS)
 
 cluster-test: $(READY) ## bring up four hosts and SLURM, and run every job of jobs/ on them; needs root, minutes
 	HPCDL_TEST_CLUSTER=1 $(PYTHON) -m pytest -rs tests/cluster $(ARGS)
@@ -151,77 +151,72 @@ format: $(READY) ## format the code
 	$(PYTHON) -m ruff format .
 
 NAME    ?= speed
-FOLDERS := $(patsubst benchmarks/%/run.py,%,$(wildcard benchmarks/*/run.py))
-STUDIES := large-batch compression recommended sgd-variants federated slow-links frameworks scale calibrate survive-cost
+STUDIES := $(subst _,-,$(patsubst benchmarks/%/run.py,%,$(wildcard benchmarks/*/run.py)))
+# These have a target of the same name below. The others, but speed, are run by bench-%.
+TARGETS := large-batch compression recommended sgd-variants federated slow-links frameworks scale calibrate survive-cost survive-soak
 
-bench: ## run the study NAME, and write its page in benchmarks/results/; those between hosts need root
-	$(if $(filter $(NAME),speed standard $(FOLDERS) $(STUDIES)),,$(error NAME is one of speed standard $(FOLDERS) $(STUDIES), not $(NAME)))
-	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(STUDIES)),,bench-)$(NAME)
+bench: ## run the study benchmarks/NAME, and write its page in benchmarks/results/; those between hosts need root
+	$(if $(filter $(NAME),$(STUDIES)),,$(error NAME is one of $(STUDIES), not $(NAME)))
+	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(TARGETS)),,bench-)$(NAME) $(if $(filter survive-%,$(NAME)),MPI=openmpi)
 	$(if $(filter $(NAME),speed steps racks),.venv/bin/python benchmarks/overview.py)
 
-$(FOLDERS:%=bench-%): bench-%:
+FOLDER = benchmarks/$(subst -,_,$*)
+$(patsubst %,bench-%,$(filter-out speed $(TARGETS),$(STUDIES))): bench-%:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
-	@$(if $(wildcard benchmarks/$*/requirements.txt),for venv in .venv .venv-openmpi; do \
-	  $$venv/bin/python -m pip install --quiet --constraint constraints.txt -r benchmarks/$*/requirements.txt || exit; done)
-	.venv/bin/python benchmarks/$*/run.py $(ARGS)
+	@$(if $(wildcard $(FOLDER)/requirements.txt),for venv in .venv .venv-openmpi; do \
+	  $$venv/bin/python -m pip install --quiet --constraint constraints.txt -r $(FOLDER)/requirements.txt || exit; done)
+	.venv/bin/python $(FOLDER)/run.py $(ARGS)
 
 # The collectives against three MPIs, 15 minutes. Intel MPI's wheel does not exist for every platform.
 bench-speed:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
 	@$(MAKE) --no-print-directory venv MPI=impi || echo 'Intel MPI could not be installed; measuring without it'
-	.venv/bin/python benchmarks/speed.py $(ARGS)
-
-# Under Intel MPI too where there is a .venv-impi.
-# Measure the standard set, half an hour, and write benchmarks/results/standard.md
-bench-standard:
-	@$(MAKE) --no-print-directory venv MPI=mpich
-	@$(MAKE) --no-print-directory venv MPI=openmpi
-	.venv/bin/python benchmarks/standard.py $(ARGS)
+	.venv/bin/python benchmarks/speed/run.py $(ARGS)
 
 # Train with large batches, LARS and 16 bits, a quarter of an hour, and write benchmarks/results/large-batch.md
 large-batch: $(READY)
-	$(PYTHON) benchmarks/large_batch.py $(ARGS)
+	$(PYTHON) benchmarks/large_batch/run.py $(ARGS)
 
 # Train with each method of compression, a quarter of an hour, and write benchmarks/results/compression.md
 compression: $(READY)
-	$(PYTHON) benchmarks/compression.py $(ARGS)
+	$(PYTHON) benchmarks/compression/run.py $(ARGS)
 
 # Train with DGC and LARS against dense LARS, ten minutes, and write benchmarks/results/recommended.md
 recommended: $(READY)
-	$(PYTHON) benchmarks/recommended.py $(ARGS)
+	$(PYTHON) benchmarks/recommended/run.py $(ARGS)
 
 # Train in every mode, without and with a straggler, a quarter of an hour, and write benchmarks/results/sgd-variants.md
 sgd-variants: $(READY)
-	$(PYTHON) benchmarks/sgd_variants.py $(ARGS)
+	$(PYTHON) benchmarks/sgd_variants/run.py $(ARGS)
 
 # Train federated rounds with and without compression, two minutes, and write benchmarks/results/federated.md
 federated: $(READY)
-	$(PYTHON) benchmarks/federated.py $(ARGS)
+	$(PYTHON) benchmarks/federated/run.py $(ARGS)
 
 # Train by DiLoCo on four hosts with slow links (root), 35 minutes, and write benchmarks/results/slow-links.md
 slow-links: $(READY)
-	$(PYTHON) benchmarks/slow_links.py $(ARGS)
+	$(PYTHON) benchmarks/slow_links/run.py $(ARGS)
 
 # Train with Lightning, Transformers and others over gloo and hpcdl, ten minutes, and write benchmarks/results/frameworks.md
 frameworks:
 	python3 -m venv .venv-frameworks
 	.venv-frameworks/bin/python -m pip install --quiet --constraint constraints.txt --editable '.[mpich,torch]' \
 	  lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 pytorch-ignite==0.5.5 deepspeed==0.20.3
-	.venv-frameworks/bin/python benchmarks/frameworks.py
+	.venv-frameworks/bin/python benchmarks/frameworks/run.py
 
 # Inject one failure of each kind and continue; with MPI=openmpi
 survive-demo: $(READY)
-	$(PYTHON) benchmarks/survive_soak.py --demo
+	$(PYTHON) benchmarks/survive_soak/run.py --demo
 
 # Kill a rank at every message, and 200 at random; long, with MPI=openmpi; ARGS=--hosts needs root
 survive-soak: $(READY)
-	$(PYTHON) benchmarks/survive_soak.py $(ARGS)
+	$(PYTHON) benchmarks/survive_soak/run.py $(ARGS)
 
 # Time all-reduces among survivors without failures; on four hosts, with MPI=openmpi and root
 survive-cost: $(READY)
-	$(PYTHON) benchmarks/survive_cost.py $(ARGS)
+	$(PYTHON) benchmarks/survive_cost/run.py $(ARGS)
 
 # Run torch's own distributed tests over this backend, beside gloo; minutes
 torch-suite: $(READY)
@@ -240,7 +235,7 @@ pictures: $(READY)
 
 # Measure links and all-reduces here and on four hosts (root), predict them, and write benchmarks/results/prediction.md
 calibrate: $(READY)
-	$(PYTHON) benchmarks/calibrate.py $(ARGS)
+	$(PYTHON) benchmarks/calibrate/run.py $(ARGS)
 
 clean: ## remove caches and build products; the environments .venv* stay
 	rm -rf build dist site src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage*

@@ -9,17 +9,19 @@ import json
 import math
 import runpy
 import subprocess
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, NamedTuple
 
-from reporting import commit
-from results import MPIS
-from speed_picture import show_ratio, text
-from speed_report import Entry, is_in_map, layout, of
-from speed_rows import EXTRA, LONG_BYTES, MAP
+sys.path.append(str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.reporting import commit
+from benchmarks.speed.picture import show_ratio, text
+from benchmarks.speed.report import Entry, is_in_map, layout, of
+from benchmarks.speed.rows import EXTRA, LONG_BYTES, MAP
+from benchmarks.standard.report import MPIS
 from hpcdl.tuning.units import show_bytes
 
 RESULTS = Path(__file__).resolve().with_name("results")

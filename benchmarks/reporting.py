@@ -6,13 +6,13 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-TEMPLATES = Path(__file__).with_name("templates")
+HERE = Path(__file__).parent
 
 
 def commit() -> str:
     """Return the commit that is being measured, or "unknown" outside a git checkout."""
     try:
-        done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=TEMPLATES, capture_output=True, text=True)
+        done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=HERE, capture_output=True, text=True)
     except OSError:
         return "unknown"
     return done.stdout.strip() or "unknown"

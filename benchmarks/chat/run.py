@@ -16,10 +16,9 @@ from pydoc_data.topics import topics
 from statistics import median
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent))
+sys.path.append(str(HERE.parents[1]))
 
-from reporting import commit, table  # noqa: E402
-
+from benchmarks.reporting import commit, table  # noqa: E402
 from hpcdl.testing import run_ranks  # noqa: E402
 
 MODEL, RANKS, BATCH_SIZE = "HuggingFaceTB/SmolLM2-135M-Instruct", 2, 4

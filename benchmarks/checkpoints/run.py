@@ -12,10 +12,9 @@ from pathlib import Path
 from statistics import median
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent))
+sys.path.append(str(HERE.parents[1]))
 
-from reporting import commit, table  # noqa: E402
-
+from benchmarks.reporting import commit, table  # noqa: E402
 from hpcdl.testing import run_ranks  # noqa: E402
 
 MIB = 1 << 20

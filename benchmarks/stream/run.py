@@ -15,11 +15,11 @@ from statistics import median
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parent))
+sys.path.append(str(HERE.parents[1]))
 
-from reporting import commit, table  # noqa: E402
-from results import MPIS  # noqa: E402
-from standard import FOLDERS, ROOT, Hosts, machine, missing, run, variables  # noqa: E402
+from benchmarks.reporting import commit, table  # noqa: E402
+from benchmarks.standard.report import MPIS  # noqa: E402
+from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine, missing, run, variables  # noqa: E402
 
 GLOO = {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": "29611", "GLOO_SOCKET_IFNAME": "eth0"}
 LINKS = {100: (2, 5), 1000: (25, 3)}

@@ -10,8 +10,8 @@ import pytest
 
 from hpcdl.tuning.model import BUILT_IN, Shape, candidates, predict
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
-from calibrate import SIZES, Place, cases, report
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+from benchmarks.calibrate.run import SIZES, Place, cases, report
 
 HERE = Place((4,))
 NAMES = candidates("allreduce", Shape((4,), memory=True), "private")

@@ -5,10 +5,10 @@ import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-import overview
-from overview import Cell, Panel
+from benchmarks import overview
+from benchmarks.overview import Cell, Panel
 
 
 def test_a_loss_is_drawn_counted_and_named():

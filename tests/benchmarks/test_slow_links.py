@@ -7,10 +7,10 @@ from importlib.util import find_spec
 import pytest
 from pages import ROOT
 
-sys.path.append(str(ROOT / "benchmarks"))
+sys.path.append(str(ROOT))
 
-import slow_links_report as report
-from slow_links_report import DILOCO, FAR, NEAR, ONE_NODE, POWERSGD, SLOW, SYNC, UNLIMITED
+from benchmarks.slow_links import report
+from benchmarks.slow_links.report import DILOCO, FAR, NEAR, ONE_NODE, POWERSGD, SLOW, SYNC, UNLIMITED
 
 RESULTS = ROOT / "benchmarks" / "results"
 

@@ -11,13 +11,13 @@ import pytest
 import hpcdl
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
-sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 # Modules that start MPI are imported inside the tests that run on ranks.
-import speed  # noqa: E402
-import speed_data  # noqa: E402
-from speed_rows import GROUPS, MAP, SIZES  # noqa: E402
-from speed_timing import WrongResultError, block  # noqa: E402
+from benchmarks.speed import data as speed_data  # noqa: E402
+from benchmarks.speed import run as speed  # noqa: E402
+from benchmarks.speed.rows import GROUPS, MAP, SIZES  # noqa: E402
+from benchmarks.speed.timing import WrongResultError, block  # noqa: E402
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
@@ -38,7 +38,7 @@ def test_one_wrong_element_is_noticed(factor: float) -> None:
 
 @pytest.mark.ranks(2, 3)
 def test_every_row_passes_its_check() -> None:
-    import speed_map
+    from benchmarks.speed import map as speed_map
 
     for row in filter(speed_map.available, GROUPS["all"]):
         assert speed_map.measure(row, 1024, budget_s=0)["rounds"] == 3
@@ -46,7 +46,7 @@ def test_every_row_passes_its_check() -> None:
 
 @pytest.mark.ranks(3)
 def test_the_expected_results_are_those_of_mpi() -> None:
-    from speed_cases import collective, comm
+    from benchmarks.speed.cases import collective, comm
 
     for row in ("alltoall", "gather", "scatter"):
         contender = collective(row, 30, ours=False)
@@ -61,7 +61,7 @@ def test_the_expected_results_are_those_of_mpi() -> None:
     ("row", "good_calls"), [("allreduce", 0), ("float16", 1), ("fresh_torch", 1), ("allgather", 1)]
 )
 def test_a_wrong_result_on_one_rank_stops_all(row: str, good_calls: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    import speed_map
+    from benchmarks.speed import map as speed_map
 
     name = "allgather" if row == "allgather" else "allreduce"
     real, results = getattr(hpcdl, name), []

@@ -18,11 +18,11 @@ from hpcdl.cli.bench.report import plot
 from hpcdl.cli.main import parse
 from hpcdl.testing import run_ranks
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-import results
-import standard
-from results import AUTO, COMPARISONS, MIB, NATIVE, SECTIONS, SHARED, Outcome, compare
+from benchmarks.standard import report as results
+from benchmarks.standard import run as standard
+from benchmarks.standard.report import AUTO, COMPARISONS, MIB, NATIVE, SECTIONS, SHARED, Outcome, compare
 
 
 def row(size: int, algorithm: str, times: list[float], buffers: str = "private") -> Any:

@@ -15,12 +15,12 @@ from pages import ROOT
 
 from hpcdl.testing import run_ranks
 
-sys.path.append(str(ROOT / "benchmarks"))
+sys.path.append(str(ROOT))
 
-import compression
-import recommended
-import sgd_variants
-from compression_report import write
+from benchmarks.compression import run as compression
+from benchmarks.compression.report import write
+from benchmarks.recommended import run as recommended
+from benchmarks.sgd_variants import run as sgd_variants
 
 # ---- compression -----------------------------------------------------------------------------------------------------
 
@@ -62,8 +62,8 @@ def test_the_compression_page_has_what_was_measured(tmp_path: Path) -> None:
 WORK = """
 import sys
 from pathlib import Path
-sys.path.insert(0, sys.argv[1])
-import compression
+sys.path.append(sys.argv[1])
+from benchmarks.compression import run as compression
 from hpcdl.tasks import digits, images
 from hpcdl.train.task.definition import Samples, Task
 found = images.load(sys.argv[2])
@@ -79,7 +79,7 @@ compression.work([*runs, compression.Run("images", "topk", 1e30)], Path(sys.argv
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 def test_what_is_asked_for_is_trained(tmp_path: Path) -> None:
     images, results = write_images(tmp_path / "images", train=300), tmp_path / "results.jsonl"
-    words = ["-c", WORK, str(ROOT / "benchmarks"), str(images), str(results)]
+    words = ["-c", WORK, str(ROOT), str(images), str(results)]
     done = run_ranks(2, *words, timeout_s=100, env={"HPCDL_NODES": "1+1"})
     assert done.returncode == 0, done.stderr
     first, *lines = map(json.loads, results.read_text().splitlines())

@@ -145,8 +145,9 @@ class Hosts:
             ours = {"FI_PROVIDER": "tcp", "I_MPI_FABRICS": "shm:ofi", "I_MPI_PIN": "0"}
             if sum(counts.values()) > len(os.sched_getaffinity(0)):
                 ours |= {"I_MPI_THREAD_YIELD": "2", "I_MPI_SPIN_COUNT": "1"}
-            places = ",".join(f"{ADDRESSES}{number}:{count}" for number, count in counts.items())
-            options = ["-bootstrap", "ssh", "-bootstrap-exec", HERE, "-iface", "eth0", "-hosts", places]
+            options = ["-bootstrap", "ssh", "-bootstrap-exec", HERE, "-iface", "eth0"]
+            # It ignores the counts in a list of hosts, and would fill each host's cores.
+            options += ["-hosts", ",".join(f"{ADDRESSES}{number}" for number in counts), "-ppn", str(most)]
         else:
             raise ValueError(f"mpi is mpich, openmpi or impi, not {mpi!r}")
         variables = [f"{name}={value}" for name, value in (ours | dict(env)).items()]

@@ -12,9 +12,9 @@ from ulfm import needs_ulfm
 
 from cluster.hosts import Hosts, missing
 
-sys.path.append(str(ROOT / "benchmarks"))
+sys.path.append(str(ROOT))
 
-import survive_soak
+from benchmarks.survive_soak import run as survive_soak
 
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [

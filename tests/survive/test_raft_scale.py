@@ -9,8 +9,8 @@ from pages import ROOT
 from hpcdl.survive import raft
 from hpcdl.survive.raft_timers import Timers
 
-sys.path.append(str(ROOT / "benchmarks"))
-from elections import simulate
+sys.path.append(str(ROOT))
+from benchmarks.elections.run import simulate
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -21,10 +21,10 @@ from hpcdl.survive.exchange import Exchange, Ground, placement
 from hpcdl.survive.faults import Messages
 from hpcdl.testing import run_ranks
 
-sys.path.append(str(ROOT / "benchmarks"))
+sys.path.append(str(ROOT))
 
-import survive_soak
-from survive_soak import Line, Played, Scenario, bits, perform, ulfm, violations
+from benchmarks.survive_soak import run as survive_soak
+from benchmarks.survive_soak.run import Line, Played, Scenario, bits, perform, ulfm, violations
 
 
 def kill(rank: int, message: int, when: str = "before") -> dict[str, Any]:

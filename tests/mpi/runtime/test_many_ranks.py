@@ -19,7 +19,7 @@ from hpcdl import collectives
 from hpcdl.comm import descriptors, memory
 from hpcdl.comm.channel import channel
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
+sys.path.append(str(Path(__file__).resolve().parents[3]))
 
 pytestmark = pytest.mark.ranks(2, 3)
 
@@ -27,7 +27,7 @@ MOST_REQUESTS = 1000
 
 
 def check_counts(sizes, rank, root, cases):
-    from scale_played import first_use, function_calls, measure, played
+    from benchmarks.scale.played import first_use, function_calls, measure, played
 
     with played(sizes, rank) as comm:
         assert first_use(comm).descriptors <= 1  # the watch's socket
@@ -51,7 +51,7 @@ def check_counts(sizes, rank, root, cases):
 )
 @pytest.mark.first_case_in_ci
 def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
-    from scale_played import COLLECTIVES
+    from benchmarks.scale.played import COLLECTIVES
 
     root = sum(sizes) * 2 // 3
     cases = [(name, nbytes, "auto") for name in COLLECTIVES.split() for nbytes in (1 << 10, 4 << 20)]
@@ -95,8 +95,7 @@ def test_wide_rounds_in_batches_give_the_same_bits(comm, monkeypatch, peers):
 
 
 def test_a_disagreement_is_told_in_few_messages():
-    from scale_played import played
-
+    from benchmarks.scale.played import played
     from hpcdl.comm.agreement import texts_of_all
     from hpcdl.runtime.plan import finish
 

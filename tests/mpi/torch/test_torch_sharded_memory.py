@@ -10,10 +10,9 @@ from hpcdl.testing import run_ranks
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-sys.path.append(str(ROOT / "benchmarks"))
+sys.path.append(str(ROOT))
 
-from sharded import memory_of  # noqa: E402
-
+from benchmarks.sharded.run import memory_of  # noqa: E402
 from hpcdl.torch.sharded import heap  # noqa: E402
 
 

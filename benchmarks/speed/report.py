@@ -1,0 +1,246 @@
+"""Write the page speed.md from the entries of results/speed.json."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from pathlib import Path
+from statistics import geometric_mean
+from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from benchmarks.scale.run import sizes_of
+from benchmarks.speed.picture import Band, Cells, show_ratio
+from benchmarks.speed.rows import LONG_BYTES, LONG_ONLY, MAP
+from benchmarks.standard.report import MIB, MPIS, wrapped
+from hpcdl.tuning.units import show_bytes
+
+Entry = Mapping[str, Any]
+SMALL = 16 << 10
+SUMMARY = ("geometric mean", "cells slower", "worst")
+MARGIN = 1.1
+"""The factor from which a difference between two launches is listed."""
+
+METHOD = (
+    "hpcdl and MPI (through mpi4py) take turns in the same processes, in blocks of up to 200 calls. A time is the "
+    "median over at least three blocks, on the slowest rank. Data is non-zero, finite and never denormal, and is "
+    "refilled outside the timing. Every element is checked after the first call and after the last block. A size is "
+    "that of the whole array, in float32 unless stated. MPI has no 16-bit sums, so float32 of as many bytes stands in. "
+    "A new (`fresh`) array is a new view at each call; a new tensor is a clone, and cloning is timed on both sides."
+)
+
+
+def table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Return a Markdown table."""
+    return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (titles, ["---"] * len(titles), *rows))
+
+
+def of(entries: Sequence[Entry], *parts: str) -> list[Entry]:
+    """Return the entries of these parts that have results."""
+    return [entry for entry in entries if entry["part"] in parts and "results" in entry]
+
+
+def suffix(entry: Entry) -> str:
+    """Return what marks a figure that was measured without the native kernel."""
+    return ", `HPCDL_KERNEL=0`" if entry["code"] == "no kernel" else ""
+
+
+def mean(cells: Cells) -> str:
+    """Return the geometric mean of the cells' ratios."""
+    return show_ratio(geometric_mean(cell["ratio"] for cell in cells))
+
+
+def listed(cells: Cells) -> str:
+    """List cells by row, with their sizes and ratios."""
+    rows = [
+        f"`{row.removeprefix('rotating_')}` "
+        + ", ".join(f"{show_bytes(cell['size'])} ({show_ratio(cell['ratio'])})" for cell in some)
+        for row, some in groupby(cells, lambda cell: cell["row"])
+    ]
+    return "; ".join(rows) or "none"
+
+
+def summary(cells: Cells) -> list[str]:
+    """Return the columns of `SUMMARY`."""
+    slower = sum(cell["ratio"] > 1 for cell in cells)
+    return [mean(cells), f"{slower} of {len(cells)}", listed([max(cells, key=lambda cell: cell["ratio"])])]
+
+
+def overview(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the picture and its summary."""
+    rows = []
+    for entry in of(entries, "map"):
+        cells = [cell for cell in entry["results"] if cell["row"] in MAP]
+        auto = [cell for cell in cells if cell["row"] not in ("ring", "binary_blocks")]
+        gaps = [cell["us"] - cell["baseline_us"] for cell in auto if cell["size"] < SMALL]
+        large = sorted((cell for cell in auto if cell["size"] >= SMALL), key=lambda cell: cell["ratio"])
+        slower, gap = sum(cell["ratio"] > 1 for cell in cells), f"{max(gaps):+.1f} us" if gaps else "-"
+        rows.append([MPIS[entry["mpi"]], mean(cells), len(cells) - slower, slower, gap, listed(large[-1:])])
+    if rows:
+        yield "## Two ranks on one host"
+        yield "![hpcdl's time over MPI's, by call and size](speed-map.svg)"
+        worst = [f"worst of `auto` {side} {show_bytes(SMALL)}" for side in ("below", "from")]
+        yield table(["against", "geometric mean", "cells faster", "cells slower", *worst], rows)
+
+
+def is_in_map(cell: Entry) -> bool:
+    """Return whether a cell between hosts counts in the map."""
+    return cell["row"] not in LONG_ONLY or cell["size"] >= LONG_BYTES
+
+
+def layout(ranks: str, link: str) -> str:
+    """Return hosts and their link in words."""
+    sizes = sizes_of(ranks)
+    each = f"{sizes[0]} rank{'s' * (sizes[0] > 1)}" if len(set(sizes)) == 1 else f"{ranks} ranks"
+    return f"{len(sizes)} hosts of {each}, {'plain TCP' if link == 'TCP' else f'{link} apart'}"
+
+
+def between_hosts(entries: Sequence[Entry], ranks: str, link: str) -> Band:
+    """Return the map of one layout."""
+    found = [each for each in of(entries, "hosts") if (each["ranks"], each["variant"]) == (ranks, link)]
+    return layout(ranks, link), [(MPIS[each["mpi"]], [*filter(is_in_map, each["results"])]) for each in found]
+
+
+def hosts(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the picture between hosts, and a line for each layout and MPI."""
+    rows = []
+    for entry in of(entries, "hosts"):
+        cells = [*filter(is_in_map, entry["results"])]
+        named = [cell for cell in entry["results"] if not is_in_map(cell)]
+        where = layout(entry["ranks"], entry["variant"]), show_bytes(max(cell["size"] for cell in cells))
+        rows.append([*where, MPIS[entry["mpi"]], *summary(cells), mean(named) if named else "-"])
+    if rows:
+        yield "## Between hosts"
+        yield "![hpcdl's time over MPI's between hosts, by layout, call and size](speed-hosts.svg)"
+        yield table(["hosts", "up to", "against", *SUMMARY, "short by name"], rows)
+        yield wrapped(
+            "Hosts are network namespaces on one machine, so all ranks share its cores, and with them the switch that "
+            "delays each frame. The root of the broadcast rotates. MPI's root does not wait for the other ranks, "
+            "whereas hpcdl's waits for the consistency check. The last column is the geometric mean of "
+            f"`ring` and `binary_blocks` below {show_bytes(LONG_BYTES)}, which are not in the map: they take a round "
+            "for the check and then their own."
+        )
+
+
+def other_calls(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the rows that are not in the picture."""
+    ratios = {
+        (f"`{cell['row']}`{suffix(entry)}", cell["size"], entry["mpi"]): cell["ratio"]
+        for entry in of(entries, "map", "fresh")
+        for cell in entry["results"]
+        if cell["row"] not in MAP
+    }
+    if not ratios:
+        return
+    rows, sizes, mpis = (list(dict.fromkeys(axis)) for axis in zip(*ratios, strict=True))
+
+    def shown(row: str, size: int) -> str:
+        return " / ".join(show_ratio(ratios[row, size, mpi]) if (row, size, mpi) in ratios else "-" for mpi in mpis)
+
+    yield "## Other calls"
+    yield f"Ratios on 2 ranks under {' / '.join(MPIS[mpi] for mpi in mpis)}. A row `a/b` compares two calls of hpcdl."
+    yield table(["call", *map(show_bytes, sizes)], ([row, *(shown(row, size) for size in sizes)] for row in rows))
+
+
+def figures(entry: Entry) -> Iterator[tuple[str, str]]:
+    """Yield the label and value of each figure of a job that is not a map."""
+    (row,) = entry["results"]
+    if entry["part"] == "lengths":
+        first, *_, last = (each / MIB for each in row["growth_bytes"])
+        count = row["lengths"]
+        yield "sum of a length not seen before, up to 4 KiB", f"{row['us']:.1f} us"
+        yield f"memory added after {count // 10:,} / {count:,} lengths", f"{first:.1f} / {last:.1f} MiB"
+    elif entry["part"] == "memory":
+        label = f"extra peak memory of a {show_bytes(row['size'])} bfloat16 sum, `{row['algorithm']}`"
+        yield label, f"{row['growth_bytes'] / MIB:.1f} MiB"
+    elif entry["part"] == "once":
+        yield "`Split`, one sum and `Free`: hpcdl / MPI", "{us:.0f} / {baseline_us:.0f} us".format(**row)
+    else:
+        yield "`fully_shard` step without communication", f"{row['step_ms']:.0f} ms"
+        yield "time added to it by hpcdl / by gloo", "{hpcdl_ms:.1f} / {gloo_ms:.1f} ms = {share:.2f}".format(**row)
+
+
+def costs(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the table of new lengths, memory and sharded training."""
+    rows: dict[str, dict[str, str]] = {}
+    for entry in of(entries, "lengths", "memory", "once", "fully_shard"):
+        for label, value in figures(entry):
+            rows.setdefault(label + suffix(entry), {})[entry["mpi"]] = value
+    if rows:
+        yield "## Sharded training, new lengths and memory"
+        yield wrapped(
+            "On 2 ranks. The step trains 10 million parameters; without communication it runs over torch's fake "
+            "process group, which fills outputs by local copies. Memory is resident memory, the most of any rank."
+        )
+        yield table(["", *MPIS.values()], ([name, *(row.get(mpi, "-") for mpi in MPIS)] for name, row in rows.items()))
+
+
+def changes(current: Cells, release: Cells) -> Iterator[Entry]:
+    """Yield the cells that both have: `ratio` is the change in hpcdl's time, `relative` that in its ratio to MPI."""
+    before = {(cell["row"], cell["size"]): cell for cell in release}
+    for cell in current:
+        if old := before.get((cell["row"], cell["size"])):
+            yield {**cell, "ratio": cell["us"] / old["us"], "relative": cell["ratio"] / old["ratio"]}
+
+
+def against_release(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield a line for each comparison with the release.
+
+    That runs in a separate launch, so single cells are noisy. One is listed if both its time and its ratio to MPI rose.
+    """
+    runs = {(each["ranks"], each["mpi"], each["code"]): each["results"] for each in of(entries, "ranks")}
+    for (ranks, mpi, code), cells in runs.items():
+        if code == "current" and (changed := list(changes(cells, runs.get((ranks, mpi, "release"), [])))):
+            slower = [cell for cell in changed if min(cell["ratio"], cell["relative"]) > MARGIN]
+            yield f"{ranks} ranks, {MPIS[mpi]}: {mean(changed)} of the release's time; slower: {listed(slower)}"
+
+
+def more_ranks(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the summary of the map on more ranks."""
+    rows = []
+    for entry in of(entries, "ranks"):
+        if entry["code"] == "current":
+            cells = entry["results"]
+            longest = show_bytes(max(cell["size"] for cell in cells))
+            rows.append([entry["ranks"], longest, MPIS[entry["mpi"]], *summary(cells)])
+    if rows:
+        yield "## More ranks on one host"
+        yield "The calls of the map, on ranks that share the machine's cores."
+        yield table(["ranks", "up to", "against", *SUMMARY], rows)
+
+
+def setting(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the dates, hardware and software."""
+    if measured := [entry for entry in entries if "results" in entry and entry["code"] != "release"]:
+        headers = [entry["header"] for entry in measured]
+        days = ", ".join(sorted({header["date"].split()[0] for header in headers}))
+        machines = "; ".join(dict.fromkeys(entry["machine"] for entry in measured))
+        software = [header["mpi"] for header in headers]
+        software += [f"{name} {version}" for header in headers for name, version in header["versions"].items()]
+        commits = ", ".join(sorted({entry.get("commit", "unknown") for entry in measured}))
+        versions = ", ".join(dict.fromkeys(software))
+        yield wrapped(f"Measured on {days} at commit {commits}: {machines}. {versions}; no tuning table.")
+
+
+def page(entries: Sequence[Entry]) -> str:
+    """Return the whole page."""
+    failed = [each for each in entries if "problem" in each]
+    paragraphs = [
+        "# Speed against MPI",
+        wrapped(
+            "A ratio is hpcdl's time over MPI's: below 1, hpcdl is faster. `make bench` writes this page and "
+            "[its data](speed.json); `mpiexec -n 2 python benchmarks/speed/map.py` prints one map."
+        ),
+        *setting(entries),
+        *(wrapped("Failed: {part}, {mpi}, {ranks} ranks, {code}: {problem}.".format(**each)) for each in failed),
+        *overview(entries),
+        *hosts(entries),
+        *other_calls(entries),
+        *costs(entries),
+        *more_ranks(entries),
+        "## Method",
+        wrapped(METHOD),
+    ]
+    return "\n\n".join(paragraphs) + "\n"

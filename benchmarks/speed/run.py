@@ -1,0 +1,166 @@
+"""Measure the speed map and related costs under each MPI, and write speed.md with its pictures: `make bench`.
+
+Each job replaces its own entry in results/speed.json, so parts can be measured separately.
+The comparison with an earlier release is printed, and is not on the page.
+Use an idle machine: other load slows an MPI that spins more than hpcdl, which can show as a win.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from itertools import product
+from pathlib import Path
+from typing import Any, NamedTuple
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from benchmarks.reporting import commit
+from benchmarks.scale.run import sizes_of
+from benchmarks.speed.picture import draw
+from benchmarks.speed.report import against_release, between_hosts, of, page
+from benchmarks.speed.rows import HOSTS, MAP
+from benchmarks.standard.report import MPIS
+from benchmarks.standard.run import BENCHMARKS, FOLDERS, ROOT, Measurement, machine, missing, on_all_ranks
+
+RELEASE = "b8bc976"
+PARTS = ("map", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts")
+LAYOUTS = {
+    ("2x1", "TCP"): "4MiB",
+    ("2x2", "TCP"): "256KiB",
+    ("4x1", "500 us"): "16KiB",
+    ("3x1", "TCP"): "256KiB",
+    ("6x1", "500 us"): "16KiB",
+    ("2+1", "TCP"): "256KiB",
+}
+"""Hosts and their link, each with the longest size. The first three are drawn."""
+
+
+class Job(NamedTuple):
+    """One launch of a measuring program."""
+
+    part: str
+    mpi: str
+    command: str
+    ranks: str = "2"
+    """A number; or hosts x ranks per host, or each host's ranks."""
+    code: str = "current"
+    """Or "no kernel", or "release"."""
+    variant: str = ""
+
+    @property
+    def key(self) -> str:
+        """The name of its entry in the results."""
+        return ", ".join(filter(None, (self.part, self.mpi, self.ranks, self.code, self.variant)))
+
+
+def jobs() -> Iterator[Job]:
+    """Yield the complete set. The release runs right after the current code, to meet similar load."""
+    for mpi in MPIS:
+        yield Job("map", mpi, "map.py")
+        yield Job("fresh", mpi, "map.py --rows fresh/kept", code="no kernel")
+        yield Job("once", mpi, "used_once.py")
+        yield Job("fully_shard", mpi, "fully_shard_step.py")
+    for mpi, code in [*product(MPIS, ["current"]), ("mpich", "no kernel")]:
+        yield Job("lengths", mpi, "new_lengths.py", code=code)
+        for algorithm in ("auto", "ring"):
+            yield Job("memory", mpi, f"bfloat16_memory.py --algorithm {algorithm}", code=code, variant=algorithm)
+    # On shared cores and slow links, 32 MiB would take longer than all other sizes together.
+    short = "map.py --rows map --sizes 16,1KiB,16KiB,256KiB,4MiB --seconds 0.08"
+    for ranks, mpi, code in product("34", ("mpich", "openmpi"), ("current", "release")):
+        yield Job("ranks", mpi, short, ranks, code)
+    sizes = ["16", "1KiB", "16KiB", "256KiB", "4MiB"]
+    for ((ranks, link), longest), mpi in product(LAYOUTS.items(), MPIS):
+        command = f"map.py --rows hosts --sizes {','.join(sizes[: sizes.index(longest) + 1])} --seconds 0.25"
+        yield Job("hosts", mpi, command, ranks, variant=link)
+
+
+def unavailable(job: Job) -> str:
+    """Return why this machine cannot run the job; empty if it can."""
+    if not (ROOT / FOLDERS[job.mpi] / "bin" / "mpiexec").exists():
+        return f"{MPIS[job.mpi]} is not installed (make venv MPI={job.mpi})"
+    return missing() if job.part == "hosts" else ""
+
+
+def unpack(revision: str, folder: Path) -> Path:
+    """Extract the library of a git revision, and return its import path. Raise RuntimeError if git does not have it."""
+    archive = subprocess.run(["git", "archive", revision, "src", "collectives"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        raise RuntimeError(f"git archive {revision}: {archive.stderr.decode().strip()}")
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder / "src"
+
+
+def measure(job: Job, map_options: Sequence[str], scratch: Path) -> dict[str, Any]:
+    """Run the job and return its entry, which has either results or a problem."""
+    program, *arguments = job.command.split()
+    arguments += map_options if program == "map.py" else []
+    entry = job._asdict() | {"command": " ".join([program, *arguments]), "machine": machine(), "commit": commit()}
+    try:
+        source = unpack(RELEASE, scratch) if job.code == "release" else ROOT / "src"
+        variables = {"PYTHONPATH": str(source)} | ({"HPCDL_KERNEL": "0"} if job.code == "no kernel" else {})
+        kind, words = "network" if job.part == "hosts" else job.part, [str(BENCHMARKS / "speed" / program), *arguments]
+        measurement = Measurement(kind, job.mpi, job.ranks, words, job.variant)
+        problem, found = on_all_ranks(measurement, ROOT / FOLDERS[job.mpi] / "bin", variables)
+        if not problem and not all(Path(file).is_relative_to(source) for file in found.pop("sources")):
+            problem = "a rank imported another copy of hpcdl than the one to be measured"
+        placed = found["header"].get("ranks_per_host", {})
+        if not problem and job.part == "hosts" and (*placed.values(),) != sizes_of(job.ranks):
+            problem = f"the launcher has placed the ranks as {placed}"
+    except (OSError, RuntimeError, ValueError) as error:
+        problem = " ".join(str(error).split())
+    return entry | ({"problem": problem} if problem else found)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Measure the chosen parts, then write the page and the picture. Return 1 if a job failed."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    option = parser.add_argument
+    option("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to measure")
+    option("--mpi", nargs="+", choices=MPIS, default=MPIS)
+    option("--sizes", help="passed to map.py")
+    option("--seconds", help="passed to map.py")
+    option("--report", action="store_true", help="measure nothing; write the page and the picture from the JSON")
+    option("--folder", type=Path, default=BENCHMARKS / "results", help="where to write (benchmarks/results)")
+    options = parser.parse_args(argv)
+    map_options = [f"--{name}={value}" for name in ("sizes", "seconds") if (value := getattr(options, name))]
+    file = options.folder / "speed.json"
+    if options.report and not file.exists():
+        parser.error(f"--report needs {file}")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    entries = json.loads(file.read_text()) if file.exists() else {}
+
+    failed = False
+    with tempfile.TemporaryDirectory() as scratch:
+        for job in jobs():
+            if options.report or job.part not in options.only or job.mpi not in options.mpi:
+                continue
+            if reason := unavailable(job):
+                print(f"{job.key}: skipped, {reason}", flush=True)
+                continue
+            began = time.monotonic()
+            entries[job.key] = entry = measure(job, map_options, Path(scratch))
+            failed |= "problem" in entry
+            lines = (f"{json.dumps(key)}: {json.dumps(value)}" for key, value in sorted(entries.items()))
+            file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+            print(f"{job.key}: {time.monotonic() - began:.0f} s {entry.get('problem', '')}", flush=True)
+
+    known = [entries[job.key] for job in jobs() if job.key in entries]
+    if maps := [(MPIS[each["mpi"]], each["results"]) for each in of(known, "map")]:
+        draw([("", maps)], MAP, "on 2 ranks", file.with_name("speed-map.svg"))
+    if bands := [band for layout in [*LAYOUTS][:3] if (band := between_hosts(known, *layout))[1]]:
+        draw(bands, HOSTS, "between hosts", file.with_name("speed-hosts.svg"))
+    (options.folder / "speed.md").write_text(page(known), encoding="utf-8")
+    for line in against_release(known):
+        print(line)
+    print(f"wrote {options.folder / 'speed.md'}")
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,375 @@
+"""Write standard.md from the measurements: a summary, then the tables of all sets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, groupby
+from operator import sub
+from statistics import median
+from textwrap import fill
+from typing import Any, NamedTuple, TypeAlias
+
+from hpcdl.cli.bench.compete import Row
+from hpcdl.cli.bench.report import label, shown
+from hpcdl.tuning.units import show_bytes, show_seconds
+
+MPIS = {"mpich": "MPICH", "openmpi": "Open MPI", "impi": "Intel MPI"}
+MIB = 1 << 20
+
+Who: TypeAlias = tuple[str, str]
+"""An algorithm, and the kind of buffers."""
+
+SHARED = ("shared", "shared")
+NATIVE, AUTO = ("native", "private"), ("auto", "private")
+
+
+class Outcome(NamedTuple):
+    """What came of one measurement: a header and rows, or a problem."""
+
+    set: str
+    mpi: str
+    ranks: str
+    variant: str
+    problem: str
+    machine: str
+    header: dict[str, Any]
+    rows: Sequence[Row]
+
+    @property
+    def name(self) -> str:
+        """What its files are called."""
+        return file_name(*self[:4])
+
+    @property
+    def plotted(self) -> bool:
+        """Is there a picture of it?"""
+        return bool(self.rows) and (self.set in ("shared", "private") or self.variant == "plan multiple")
+
+
+def file_name(*parts: str) -> str:
+    """Of a set, an MPI, a number of ranks and a variant."""
+    return "-".join(filter(None, parts)).replace(" ", "-")
+
+
+Outcomes: TypeAlias = Sequence[Outcome]
+
+
+class Found(NamedTuple):
+    """A value, and where it was found."""
+
+    value: float
+    where: str
+
+
+# ---- reading what was measured ---------------------------------------------------------------------------------------
+
+
+def rounds(outcome: Outcome, size: int, who: Who) -> list[float]:
+    """The time of every round, in us."""
+    rows = [row for row in outcome.rows if (row["size"], row["algorithm"], row["buffers"]) == (size, *who)]
+    times: list[float] = rows[0]["rounds_us"] if rows else []
+    return times
+
+
+def sizes(outcome: Outcome) -> list[int]:
+    """From the smallest."""
+    return sorted({row["size"] for row in outcome.rows})
+
+
+def everybody(outcomes: Outcomes) -> dict[Who, str]:
+    """All that competed, and what to call them."""
+    return {(row["algorithm"], row["buffers"]): label(row) for outcome in outcomes for row in outcome.rows}
+
+
+def compare(outcome: Outcome, size: int, one: Who, other: Who) -> float | None:
+    """The median of the rounds' ratios, since two times of one round have met the same noise; None if untimed."""
+    pairs = list(zip(rounds(outcome, size, one), rounds(outcome, size, other), strict=False))
+    return median(mine / theirs for mine, theirs in pairs) if pairs else None
+
+
+def added(outcome: Outcome, model: str) -> dict[str, float]:
+    """By how many us each way to synchronise prolongs a step: the best repeat's median difference to the step alone."""
+    repeats = {row["algorithm"]: row["repeats_us"] for row in outcome.rows if row["model"] == model}
+    alone = repeats.pop("local", [])
+    return {
+        who: min(median(map(sub, *pair)) for pair in zip(times, alone, strict=True)) for who, times in repeats.items()
+    }
+
+
+def backend_us(outcome: Outcome, size: int, who: str) -> float:
+    """What an all_reduce of torch.distributed takes: the best repeat's median."""
+    (row,) = (row for row in outcome.rows if (row["size"], row["model"], row["algorithm"]) == (size, "", who))
+    return min(median(times) for times in row["repeats_us"])
+
+
+def backend_sizes(outcome: Outcome) -> list[int]:
+    """What was all-reduced, from the smallest."""
+    return sorted({row["size"] for row in outcome.rows if not row["model"]})
+
+
+# ---- the summary -----------------------------------------------------------------------------------------------------
+
+Find: TypeAlias = Callable[[Outcome], list[Found]]
+
+
+def place(outcome: Outcome, size: int) -> str:
+    """Say where a value was measured: 64 KiB, 2 ranks, single."""
+    return ", ".join(filter(None, (show_bytes(size), f"{outcome.ranks} ranks", outcome.variant.partition(" ")[2])))
+
+
+def against_mpi(who: Who, form: str = "") -> Find:
+    """Find a competitor's time over MPI_Allreduce's at each size, in the variants of the given form."""
+
+    def find(outcome: Outcome) -> list[Found]:
+        ratios = {size: compare(outcome, size, who, NATIVE) for size in sizes(outcome)}
+        found = [Found(ratio, place(outcome, size)) for size, ratio in ratios.items() if ratio is not None]
+        return found if outcome.variant.startswith(form) else []
+
+    return find
+
+
+def added_against_gloo(ours: str) -> Find:
+    """Find the time that hpcdl adds to a step of the MLP over the time that gloo adds."""
+
+    def find(outcome: Outcome) -> list[Found]:
+        costs = added(outcome, "mlp")
+        return [Found(costs[ours] / costs["gloo"], f"{outcome.ranks} ranks")] if costs.get("gloo", 0) > 0 else []
+
+    return find
+
+
+def backend_against_gloo(outcome: Outcome) -> list[Found]:
+    """Find the time of the backend's all_reduce over gloo's at each size."""
+    return [
+        Found(backend_us(outcome, size, "hpcdl") / backend_us(outcome, size, "gloo"), place(outcome, size))
+        for size in backend_sizes(outcome)
+    ]
+
+
+COMPARISONS: tuple[tuple[str, str, Find], ...] = (
+    ("shared", "`shared` on shared arrays / MPI", against_mpi(SHARED)),
+    *(
+        ("private", f"`{name}` on private arrays / MPI", against_mpi((name, "private")))
+        for name in ("auto", "ring", "binary_blocks")
+    ),
+    ("small", "a plan of `auto`, short messages / MPI", against_mpi(AUTO, "plan")),
+    ("small", "a call of `auto`, short messages / MPI", against_mpi(AUTO, "call")),
+    ("training", "added to a step of `mlp` by hpcdl's DDP / by gloo", added_against_gloo("ours")),
+    ("backend", "the backend's all_reduce / gloo's", backend_against_gloo),
+    ("backend", "added to a step under torch's DDP by the backend / by gloo", added_against_gloo("hpcdl")),
+)
+
+
+def summary(outcomes: Outcomes) -> Iterator[str]:
+    """Yield a table with the best and the worst ratio of each comparison, under each MPI."""
+    yield from ("## Where hpcdl is faster, and where slower", "", "Ratios of times: below 1, hpcdl is faster.", "")
+    yield from (line("what", "under", "best", "worst", "slower in"), "|---" * 5 + "|")
+    for kind, what, find in COMPARISONS:
+        for mpi, name in MPIS.items():
+            found = sorted(each for one in outcomes if (one.set, one.mpi) == (kind, mpi) for each in find(one))
+            if found:
+                ends = [f"{each.value:.2f} ({each.where})" for each in (found[0], found[-1])]
+                slower = sum(round(each.value, 2) > 1 for each in found)
+                yield line(what, name, *ends, f"{slower} of {len(found)}")
+
+
+# ---- the sets --------------------------------------------------------------------------------------------------------
+
+
+def ratio_tables(outcomes: Outcomes) -> Iterator[str]:
+    """MPI's time and the others' as multiples of it, a table for each MPI and variant, with links to the pictures."""
+    for (mpi, variant), group in groupby(outcomes, key=lambda outcome: (outcome.mpi, outcome.variant)):
+        mine = list(group)
+        names = {who: name for who, name in everybody(mine).items() if who != NATIVE}
+        form, _, level = variant.partition(" ")
+        said = f", as a {form}, thread level {level}" if variant else ""
+        yield f"**{MPIS[mpi]}**{said}:\n"
+        yield from head("ranks", "bytes", "MPI_Allreduce", *names.values())
+        for outcome in mine:
+            for size in sizes(outcome):
+                native = rounds(outcome, size, NATIVE)
+                ratios = [compare(outcome, size, who, NATIVE) for who in names]
+                yield line(outcome.ranks, show_bytes(size), show_seconds(1e-6 * median(native)), *ratios)
+        plots = [f"[{one.ranks} ranks](plots/{one.name}.svg)" for one in mine if one.plotted]
+        yield f"\nDrawn: {', '.join(plots)}\n" if plots else ""
+
+
+def memory_table(outcomes: Outcomes) -> Iterator[str]:
+    """By how much each algorithm raised the ranks' peak memory."""
+    yield from head("", "ranks", "bytes", "algorithm", "grew by, the least", "the most")
+    for outcome in outcomes:
+        for row in outcome.rows:
+            ends = [f"{end(row['growth_bytes']) / MIB:.1f} MiB" for end in (min, max)]
+            yield line(MPIS[outcome.mpi], outcome.ranks, show_bytes(row["size"]), row["algorithm"], *ends)
+
+
+def overlap_table(outcomes: Outcomes) -> Iterator[str]:
+    """What of an all-reduce hides behind a computation that takes about as long."""
+    yield from head(
+        "", "ranks", "bytes", "algorithm", "alone", "computation", "both, asked", "hidden", "never asked", "hidden"
+    )
+    for outcome in outcomes:
+        for row in outcome.rows:
+            cells = [show_seconds(1e-6 * row[f"{what}_us"]) for what in ("communication", "computation")]
+            for how in ("asked", "unasked"):
+                cells += [show_seconds(1e-6 * row[f"{how}_us"]), f"{row[f'{how}_overlap']:.0f} %"]
+            yield line(MPIS[outcome.mpi], outcome.ranks, show_bytes(row["size"]), label(row), *cells)
+
+
+def training_table(outcomes: Outcomes) -> Iterator[str]:
+    """A step alone, and what synchronising it adds."""
+    yield from head("", "ranks", "network", "parameters", "a step alone", "gloo adds", "ours adds", "ours / gloo")
+    for outcome in outcomes:
+        for row in outcome.rows:
+            if row["algorithm"] == "local":
+                costs = added(outcome, row["model"])
+                alone = show_seconds(1e-6 * median([*chain(*row["repeats_us"])]))
+                cells = [f"{1e-3 * costs[who]:.2f} ms" for who in ("gloo", "ours")]
+                ratio = f"{costs['ours'] / costs['gloo']:.2f}" if costs["gloo"] > 0 else "-"
+                yield line(MPIS[outcome.mpi], outcome.ranks, row["model"], f"{row['size']:,}", alone, *cells, ratio)
+
+
+def backend_tables(outcomes: Outcomes) -> Iterator[str]:
+    """Each size over either backend, and what synchronising adds to a step."""
+    ways = ("hpcdl", "hpcdl, a work", "gloo", "gloo, a work")
+    yield from head("", "ranks", "bytes", *ways, "gloo / hpcdl")
+    for outcome in outcomes:
+        for size in backend_sizes(outcome):
+            times = [backend_us(outcome, size, who) for who in ways]
+            cells = [show_seconds(1e-6 * time) for time in times]
+            yield line(MPIS[outcome.mpi], outcome.ranks, show_bytes(size), *cells, f"{times[2] / times[0]:.2f}")
+    yield ""
+    yield from head("", "ranks", "a step alone", "gloo adds", "hpcdl adds", "hpcdl / gloo")
+    for outcome in outcomes:
+        costs = added(outcome, "mlp")
+        (alone,) = (row["repeats_us"] for row in outcome.rows if row["algorithm"] == "local")
+        cells = [show_seconds(1e-6 * median([*chain(*alone)])), *(f"{1e-3 * costs[who]:.1f} ms" for who in ways[2::-2])]
+        yield line(MPIS[outcome.mpi], outcome.ranks, *cells, f"{costs['hpcdl'] / costs['gloo']:.2f}")
+
+
+def head(*names: str) -> list[str]:
+    """The first two lines of a table."""
+    return [line(*names), "|---:" * len(names) + "|"]
+
+
+def line(*cells: object) -> str:
+    """A line of a table."""
+    return f"| {' | '.join(cell if isinstance(cell, str) else shown(cell) for cell in cells)} |"
+
+
+class Section(NamedTuple):
+    """What is said of a set."""
+
+    title: str
+    text: str
+    tables: Callable[[Outcomes], Iterator[str]]
+
+
+SECTIONS = {
+    "shared": Section(
+        "Shared arrays",
+        "`shared` as a plan on arrays of `hpcdl.empty` (`shared@shared`), in place. `floor` is the same adds and "
+        "copies without synchronisation, times ranks / cores where ranks outnumber cores, plus two barriers; `gloo` "
+        "is torch.distributed's all_reduce in the same ranks.",
+        ratio_tables,
+    ),
+    "private": Section("Private arrays", "Plain calls on ordinary NumPy arrays, in place.", ratio_tables),
+    "small": Section(
+        "Short messages",
+        "On ordinary arrays, bound once as a plan, and as plain calls with their agreement; under MPI's thread levels, "
+        "which change its speed. On more ranks than cores `single` is not measured: MPICH then takes milliseconds.",
+        ratio_tables,
+    ),
+    "hosts": Section(
+        "Between hosts",
+        "Four hosts in network namespaces of one machine, 1 or 2 ranks each, whose links carry 1 Gbit/s; plans, in "
+        "place. `@shared` is on arrays of `hpcdl.empty`.",
+        ratio_tables,
+    ),
+    "memory": Section(
+        "Memory",
+        "By how much the first all-reduce of a private array raises a rank's peak resident size.",
+        memory_table,
+    ),
+    "overlap": Section(
+        "Overlap",
+        "An all-reduce in flight, a computation that takes about as long, and both at once; while it computes, the "
+        "program asks for the all-reduce's end some 50 times, or never.",
+        overlap_table,
+    ),
+    "training": Section(
+        "Training steps",
+        "A step of SGD on a batch of 64 a rank: alone, under torch's DistributedDataParallel over gloo and under ours, "
+        "in turns in the same ranks, one thread each. What synchronising adds is the median difference to the step "
+        "alone, the best of three repeats. `mlp` is 784-2048-2048-2048-10, `cnn` 60 small convolutions.",
+        training_table,
+    ),
+    "backend": Section(
+        "The backend of torch.distributed",
+        "dist.all_reduce of float32 over the backend `hpcdl` and over gloo, called and as a work that is waited for, "
+        "in turns in the same ranks: medians, the best of three repeats; short ones up to 20 times in a row. And a "
+        "step of the network `mlp` as above under torch's own DistributedDataParallel over either.",
+        backend_tables,
+    ),
+}
+
+
+SCOPE = (
+    "This page compares the algorithms with each other. For hpcdl's defaults, read [speed against MPI](speed.md) "
+    "and [training steps between hosts](steps.md), which are measured separately."
+)
+READING = (
+    "A sum of float32. The competitors take turns in one run; a ratio is the median of the rounds' ratios, a time the "
+    "median of the slowest rank's. MPI_Allreduce is called through mpi4py, and the better of its in-place and "
+    "out-of-place forms counts. In the tables of the sets it is a time, and all others are multiples of it: below 1 we "
+    "are faster. Every result is checked, element by element."
+)
+
+
+def write(outcomes: Outcomes, remarks: str) -> str:
+    """The whole of standard.md."""
+    measured = [outcome for outcome in outcomes if outcome.rows]
+    lines = ["# All-reduce algorithms and training steps", "", *introduction(measured), *summary(measured), ""]
+    for name, section in SECTIONS.items():
+        mine = [outcome for outcome in outcomes if outcome.set == name]
+        some = [outcome for outcome in mine if outcome.rows]
+        effort = dict.fromkeys(outcome.header["rounds"] for outcome in some if "rounds" in outcome.header)
+        text = f"{section.text} Rounds: {'; '.join(effort)}." if effort else section.text
+        lines += [f"## {section.title}", "", wrapped(text), "", *failures(mine)]
+        lines += [*section.tables(some), ""] if some else []
+    lines += ["## Notes", "", remarks.strip()]
+    return "\n".join(lines).replace("\n\n\n", "\n\n").rstrip() + "\n"
+
+
+def introduction(measured: Outcomes) -> Iterator[str]:
+    """When, where, with what, and how to read it."""
+    headers = [outcome.header for outcome in measured]
+    if not headers:
+        yield "Nothing was measured.\n"
+        return
+    dates = sorted(header["date"] for header in headers)
+    yield f"Made by `make bench NAME=standard` from {dates[0]} to {dates[-1]}; `benchmarks/standard/run.py` has the runs.\n"
+    machines = dict.fromkeys(outcome.machine for outcome in measured)
+    versions = {name: version for header in headers for name, version in header["versions"].items()}
+    software = [*dict.fromkeys(header["mpi"] for header in headers), *(f"{name} {versions[name]}" for name in versions)]
+    yield wrapped(f"{'; '.join(machines)}. {', '.join(software)}; no tuning table.") + "\n"
+    yield wrapped(SCOPE) + "\n"
+    yield wrapped(READING) + "\n"
+
+
+def wrapped(text: str, indent: str = "") -> str:
+    """In lines of 120 characters; the later ones indented."""
+    return fill(text, 120, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
+
+
+def failures(outcomes: Outcomes) -> Iterator[str]:
+    """What was not measured, and why."""
+    if not outcomes:
+        yield "This set was not run.\n"
+    reasons: dict[str, list[str]] = {}
+    for outcome in outcomes:
+        if outcome.problem:
+            which = f"{MPIS[outcome.mpi]} on {outcome.ranks} ranks {outcome.variant}".strip()
+            reasons.setdefault(outcome.problem, []).append(which)
+    for problem, those in reasons.items():
+        yield wrapped(f"Not measured: {', '.join(those)}: {problem}.") + "\n"
