@@ -348,7 +348,7 @@ def introduction(measured: Outcomes) -> Iterator[str]:
         yield "Nothing was measured.\n"
         return
     dates = sorted(header["date"] for header in headers)
-    yield f"Made by `make bench NAME=standard` from {dates[0]} to {dates[-1]}; `benchmarks/standard/run.py` has the runs.\n"
+    yield f"Made by `make bench NAME=standard` from {dates[0]} to {dates[-1]}; its `run.py` has the runs.\n"
     machines = dict.fromkeys(outcome.machine for outcome in measured)
     versions = {name: version for header in headers for name, version in header["versions"].items()}
     software = [*dict.fromkeys(header["mpi"] for header in headers), *(f"{name} {versions[name]}" for name in versions)]
