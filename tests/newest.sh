@@ -10,7 +10,7 @@ if [ ! "$venv/.prepared" -nt "$tested" ] || [ ! "$venv/.prepared" -nt "$0" ]; th
     echo "Setting up $venv, with 1 GB of downloads: a minute or more, once"
     python3 -m venv --clear "$venv"
     version=$(sed -nE 's/^NEWEST_TESTED = \(([0-9]+), ([0-9]+)\)$/\1.\2/p' "$tested")
-    "$venv/bin/pip" install --quiet --no-compile --no-deps "torch==$version.*" nvidia-cuda-runtime "$(grep ^mpich== constraints.txt)"
+    "$venv/bin/pip" install --quiet --no-deps "torch==$version.*" nvidia-cuda-runtime "$(grep ^mpich== constraints.txt)"
     bash tests/cuda_stubs.sh "$venv"
     touch "$venv/.prepared"
 fi

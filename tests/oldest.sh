@@ -12,9 +12,9 @@ if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; the
     echo "Setting up $venv, with 1 GB of downloads: some minutes, once"
     "$python" -m venv --clear "$venv"
     oldest=$(grep -oE '"(numpy|mpi4py|mpich|rich|torch)>=[^"]+' setup.py | tr -d '"' | sed 's/>=/==/')
-    "$venv/bin/pip" install --quiet --no-compile $(grep -v torch <<< "$oldest") pytest pytest-timeout hypothesis tensorboardX safetensors tomli \
+    "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest pytest-timeout hypothesis tensorboardX safetensors tomli \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
-    "$venv/bin/pip" install --quiet --no-compile --no-deps "$(grep torch <<< "$oldest")" mlxtend
+    "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
     bash tests/cuda_stubs.sh "$venv"
     touch "$venv/.prepared"
 fi

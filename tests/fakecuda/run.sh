@@ -8,7 +8,7 @@ mkdir -p "$built"
 (
   flock 9
   if [ ! -e "$built/python" ]; then  # not in the user's environment, where CuPy would wait for a real GPU
-    "${PYTHON:-python3}" -m pip install --quiet --no-compile --constraint "$here/../../constraints.txt" --no-deps --upgrade \
+    "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
       --target "$built/python.new" cupy-cuda12x cuda-pathfinder
     mv "$built/python.new" "$built/python"
   fi
