@@ -90,11 +90,12 @@ all_but_make_test() {
     # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
     local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,fit,formats,reci,reco,shard_,train}*)
     local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
-    beside "once make torch-suite" once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
+    once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)
     beside "once make test-thorough MPI=openmpi TESTS='${programs[*]}'" once make test-oldest
     once make test-newest
     once make survive-demo MPI=openmpi
+    once make torch-suite
     beside on_slurm on_gpus_and_with_libraries
 }
 
