@@ -102,7 +102,6 @@ def test_default_buckets_shrink_towards_the_last(comm, seed):
     lengths = [sum(parameters[number].nbytes for number in each) for each in buckets]
     assert all(length <= caps.each or len(each) == 1 for length, each in zip(lengths, buckets, strict=True))
     assert lengths[-1] <= MIB // 4 and caps.each <= max(MIB, sum(lengths) / 7)
-    assert lengths[0] <= max(MIB, sum(lengths) / 20) or len(buckets[0]) == 1
     assert default_caps(4 * sum(sizes), nodes=1) == (25 * MIB, None, None)
 
 

@@ -24,9 +24,9 @@ FIXED_MB = 25.0
 FIXED_BYTES = int(FIXED_MB * MIB)
 """The size of buckets that do not overlap a wire, and whose hook may keep state by bucket."""
 
-LEAST_BYTES, PARTS, FIRST_PARTS = 1 * MIB, 8, 24
-"""Between nodes, a bucket takes at most the first of these parts of the gradients, and the first bucket the second,
-unless they would be smaller than these bytes. Each costs the core that computes about 0.5 ms."""
+LEAST_BYTES, PARTS = 1 * MIB, 8
+"""Between nodes, a bucket takes at most this part of the gradients, unless it would be smaller than that. Each costs
+the core that computes about 0.5 ms."""
 
 
 class Caps(NamedTuple):
@@ -39,7 +39,7 @@ class Caps(NamedTuple):
     """If set, the caps fall towards this one for the last bucket: each is at most half of what remains."""
 
 
-def default_caps(nbytes: int, nodes: int) -> Caps:
+def default_caps(nbytes: int, nodes: int, parts: int = PARTS) -> Caps:
     """Return the caps for so many bytes of gradients.
 
     Between nodes the wire should start early, and whatever is sent last cannot overlap backward. Each of a ring's
@@ -48,8 +48,7 @@ def default_caps(nbytes: int, nodes: int) -> Caps:
     if nodes == 1:
         return Caps(FIXED_BYTES)
     least = min(FIXED_BYTES, max(LEAST_BYTES, nodes * LEAST_BYTES // 8))
-    each, first = (min(FIXED_BYTES, max(least, nbytes // parts)) for parts in (PARTS, FIRST_PARTS))
-    return Caps(each, first, least // 4)
+    return Caps(min(FIXED_BYTES, max(least, nbytes // parts)), last=least // 4)
 
 
 class Slot(NamedTuple):

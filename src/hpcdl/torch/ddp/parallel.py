@@ -49,7 +49,7 @@ class DistributedDataParallel(nn.Module):
 
     - `comm`: an mpi4py intracommunicator, COMM_WORLD by default.
     - `bucket_cap_mb`: how many MiB of gradients are reduced at once. By default 25 on one node and with a hook that may
-      keep state by bucket; between nodes about 1/8 of the gradients, from 1 to 25, and less for the first and last.
+      keep state by bucket; between nodes about 1/8 of the gradients, from 1 to 25, and less for the last buckets.
       `first_bucket_mb`: another cap for the first bucket; a small one is ready sooner.
     - `algorithm`: one of `hpcdl.algorithms()`, or a function of your own.
     - `average`: the mean over the ranks, else the sum, which needs `zero_grad()` before every step's gradients.

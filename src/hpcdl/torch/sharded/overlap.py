@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 LEAST_CAP_BYTES = 4 * MIB
 """Over TCP a bucket's two calls take about 3 ms of the core that computes, whatever their length."""
+PARTS = 24
+"""As in ddp/buckets.py, before the caps are doubled: the forward pass waits for a whole bucket at a time."""
 SHORTEST_BYTES = 64 << 10
 """A shorter bucket, as of the biases between two large weights, joins the next."""
 
@@ -139,8 +141,8 @@ def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> li
     """Return the parameters' numbers as `group` does. `owners` is the number of ranks if tensors stay whole, else 0."""
     sizes = sorted(each.nbytes for each in parameters)
     # Each half of the exchange sends half as much as an all-reduce, and a call takes as much processor time.
-    each, first, last = default_caps(sum(sizes), nodes)
-    caps = Caps(max(2 * (first or each), LEAST_CAP_BYTES), last=last and 2 * last)
+    each, _, last = default_caps(sum(sizes), nodes, PARTS)
+    caps = Caps(max(2 * each, LEAST_CAP_BYTES), last=last and 2 * last)
     if owners:  # with fewer than two typical tensors for each rank, a bucket would keep only some of the links busy
         typical = next(size for size, total in zip(sizes, accumulate(sizes), strict=True) if 2 * total >= sum(sizes))
         caps = Caps(max(caps.each, 2 * owners * typical))
