@@ -1,6 +1,7 @@
 """Give CuPy's modules the emulated CUDA runtime, and tell what a process has asked of it; see README.md."""
 
 import ctypes
+import gc
 import sys
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -30,6 +31,7 @@ def contexts():
 
 def forget_contexts():
     """Let `contexts` start afresh."""
+    gc.collect()  # else freeing an earlier test's arrays may open their GPU later
     library().fakecuda_forget_contexts()
 
 
