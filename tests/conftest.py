@@ -30,6 +30,7 @@ STARTUP = str(Path(__file__).with_name("startup"))
 if STARTUP not in sys.path:
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [STARTUP, os.environ.get("PYTHONPATH")]))
     runpy.run_path(f"{STARTUP}/sitecustomize.py")
+    runpy.run_path(f"{STARTUP}/one_session.py")["preload"]()
 
 if not is_rank():  # a second of each, to import what none of them uses
     from hypothesis import HealthCheck, settings
