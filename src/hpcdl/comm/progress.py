@@ -34,6 +34,8 @@ POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
 """The least time between two polls; for how long one keeps the thread away; the most turns of one."""
 FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""
+STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
+"""For this long after a poll its caller is taken to be in a long kernel, which the thread interrupts this often."""
 PATIENT_S = 2e-3
 """For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
 WINDOW = 16
@@ -285,7 +287,10 @@ class Engine:
         pace, was_urgent = Pace(self._nap), False
         while self._has_work():
             moved, is_urgent = turn(), self._is_urgent()
-            pace(moved or is_urgent > was_urgent, 0 if is_urgent else LAST_NAP_S)
+            if moved or is_urgent or now() > self.polled_ns + STAND_IN_NS:
+                pace(moved or is_urgent > was_urgent, 0 if is_urgent else LAST_NAP_S)
+            else:
+                self._nap(STAND_IN_NAP_S)
             was_urgent = is_urgent
 
 

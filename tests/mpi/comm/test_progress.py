@@ -230,6 +230,33 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
     assert switches() == before
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("polled", [True, False])
+def test_the_thread_wakes_seldom_only_while_it_stands_in_for_a_caller_that_computes(comm, monkeypatch, polled):
+    naps, nap, enough = [], progress.engine._nap, threading.Event()
+
+    class Stuck:
+        def drive(self):
+            if len(naps) >= 20:
+                enough.set()
+            return False
+
+        def is_neglected(self, before_ns):
+            return True
+
+    monkeypatch.setattr(progress._Caller, "is_computing", lambda _: True)
+    monkeypatch.setattr(progress, "STAND_IN_NS", 10**12)
+    monkeypatch.setattr(progress.engine, "polled_ns", -(10**12))
+    monkeypatch.setattr(progress.engine, "_nap", lambda seconds: (naps.append(seconds), nap(seconds)))
+    with monkeypatch.context() as patch:
+        patch.setitem(progress.in_flight, Stuck(), None)
+        if polled:
+            progress.poll()
+        progress.engine.wake()
+        assert enough.wait(30)
+    assert (progress.STAND_IN_NAP_S in naps) == polled
+
+
 @on_ranks
 def test_a_new_communicator_takes_over_the_memory_of_a_freed_one_of_the_same_ranks(comm, new, monkeypatch):
     def queues_of(made):
