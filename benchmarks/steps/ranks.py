@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import timeit
 from collections.abc import Callable
 from copy import deepcopy
@@ -82,6 +83,7 @@ class Rounds:
     def __init__(self, steps: dict[str, Callable[[], object]], settle: Callable[[], object]) -> None:
         self.steps, self.settle, self.began = steps, settle, perf_counter()
         self.times: dict[str, list[float]] = {name: [] for name in ("train", *steps)}
+        self._order = random.Random(0)
 
     def after_trainer(self) -> None:
         """Note the time of the trainer's step, and time the other ways."""
@@ -89,8 +91,8 @@ class Rounds:
         self.round()
 
     def round(self) -> None:
-        """Time each way once."""
-        for name, step in self.steps.items():
+        """Time each way once, in a new order: a step can slow down the next, through the heap or by idling."""
+        for name, step in self._order.sample([*self.steps.items()], len(self.steps)):
             if name == "sharded":  # its step ends in the next forward pass, so it is timed between two others
                 step()
             else:
