@@ -118,7 +118,8 @@ def hosts(entries: Sequence[Entry]) -> Iterator[str]:
         yield wrapped(
             "Hosts are network namespaces on one machine, so all ranks share its cores, and with them the switch that "
             "delays each frame. The root of the broadcast rotates. MPI's root does not wait for the other ranks, "
-            "whereas hpcdl's waits for the consistency check. The last column is the geometric mean of "
+            "whereas hpcdl's waits for the consistency check; `benchmarks/speed/broadcast_floor.c` measures the least "
+            "that this can cost. The last column is the geometric mean of "
             f"`ring` and `binary_blocks` below {show_bytes(LONG_BYTES)}, which are not in the map: they take a round "
             "for the check and then their own."
         )
