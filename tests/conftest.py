@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import gc
 import os
 import re
@@ -45,19 +46,22 @@ TRAINING = re.compile(
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
 FIRST_CASE = "first_case_in_ci"
+REDUNDANT = Path(__file__).with_name("branches") / "redundant.txt"
 LEFT_OUT = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
     parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
-    parser.addoption("--ci", action="store_true", help="leave out the exhaustive tests, as CI does")
+    parser.addoption("--ci", action="store_true", help="leave out the exhaustive and the redundant tests, as CI does")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "thorough: left to make test-all, as are all tests on other than 2 or 3 ranks")
     config.addinivalue_line("markers", "exhaustive: thorough, and left out of CI for its time")
     config.addinivalue_line("markers", "first_case_in_ci: CI leaves its other cases to make test-all")
+    if plugin := getattr(builtins, "_probes_plugin", None):  # under branches/measure.py
+        config.pluginmanager.register(plugin(is_rank(), quick=not (config.option.all or config.option.rest)))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -66,6 +70,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     chosen = {item for item in items if not (config.option.ci and is_exhaustive(item))}
     if config.option.ci:
         chosen -= all_but_first([item for item in items if item in chosen and item.get_closest_marker(FIRST_CASE)])
+        redundant = set(REDUNDANT.read_text().splitlines())
+        chosen -= {item for item in chosen if item.nodeid in redundant}
     if not config.option.all:
         quick = {item for item in items if not is_thorough(item)}
         quick -= later_cases([item for item in items if item in quick], config.args)
