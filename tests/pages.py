@@ -96,10 +96,14 @@ def copied(
                 assert re.search(pattern, printed), f"{shown}: there is no {line!r} in\n{printed}"
 
 
+SPEED_UPS = {"PYTHONPATH": str(ROOT / "tests" / "startup")}
+"""Shortens the import of torch, and makes nothing importable that a job could need."""
+
+
 def bare_environment() -> dict[str, str]:
-    """The variables of a new login: no environment of Python, nothing of ours; pip is told where its index is."""
+    """The variables of a new login: no environment of Python, of ours only SPEED_UPS; pip is told its index."""
     path = [folder for folder in os.environ["PATH"].split(os.pathsep) if folder != str(Path(sys.prefix, "bin"))]
-    needed = {"HOME": os.environ["HOME"], "PATH": os.pathsep.join(path)}
+    needed = {"HOME": os.environ["HOME"], "PATH": os.pathsep.join(path)} | SPEED_UPS
     index = ("PIP_", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
     return needed | {name: value for name, value in os.environ.items() if name.upper().startswith(index)}
 

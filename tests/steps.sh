@@ -65,14 +65,16 @@ exhaustive() {  # a step of make test-all alone
 on_slurm() {
     if [ "$(id -u)" = 0 ]; then
         # make test-rest has run the tests without SLURM, and test_survive.py starts Open MPI's jobs under either MPI.
-        once make cluster-test ARGS="$(echo --ignore=tests/cluster/test_{hosts,survive,watch}.py)"
-        once make cluster-test MPI=openmpi
+        once make cluster-test ARGS="$(echo --ignore=tests/cluster/test_{hosts,survive,watch}.py) $ci"
+        once make cluster-test MPI=openmpi ARGS="$ci"
     else
         echo "SLURM is left out: only root can start it"
     fi
 }
 
-on_gpus_and_with_libraries() {
+with_torch_gpus_and_libraries() {
+    once make test-newest
+    once make torch-suite ARGS="${ci:+--ranks 4}"
     once make test-gpu ARGS="--durations=10 $ci"
     # Another transport and order of kernels, for the tests that they can change.
     local aware=(tests/gpu/test_{arrays,collectives,ddp,handoff,ipc}.py)
@@ -88,15 +90,16 @@ on_gpus_and_with_libraries() {
 all_but_make_test() {
     once make test-rest ARGS="--durations=50 $ci"
     # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
-    local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,fit,formats,reci,reco,shard_,train}*)
+    local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,torch_checkpoint,torch_sharded_}*)
+    above+=(--ignore-glob='tests/mpi/train/test_[!m]*')  # of the trainer, its modes
+    # Faults of the file system are slow on three ranks of the oldest MPICH, which never yields a core.
+    local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
     local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
     once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)
-    beside "once make test-thorough MPI=openmpi TESTS='${programs[*]}'" once make test-oldest
-    once make test-newest
+    beside "once make test-thorough MPI=openmpi TESTS='${programs[*]}'" once make test-oldest ARGS="${ci:+$faults}"
     once make survive-demo MPI=openmpi
-    once make torch-suite
-    beside on_slurm on_gpus_and_with_libraries
+    beside on_slurm with_torch_gpus_and_libraries
 }
 
 report() {

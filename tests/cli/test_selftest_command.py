@@ -61,7 +61,7 @@ def test_the_words_of_a_case_name_it_alone() -> None:
     assert (other.length, other.form, other.op) == (12345, "i", "")
 
 
-@pytest.mark.parametrize("size", [2, 3, 8, 600])
+@pytest.mark.parametrize("size", [2, 3, 8, pytest.param(600, marks=pytest.mark.thorough)])
 def test_what_comes_out_tells_whether_every_rank_was_counted_once(size: int) -> None:
     """But where an operation forgets: twice the maximum is the maximum."""
     ufuncs = {"sum": np.add, "min": np.minimum, "max": np.maximum, "prod": np.multiply}

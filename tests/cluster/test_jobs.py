@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from pages import ROOT
+from pages import ROOT, SPEED_UPS
 
 from cluster.hosts import NAMES
 from cluster.slurm import Job, Slurm, missing, until
@@ -26,6 +26,7 @@ pytestmark = [
 ]
 OPEN_MPI = WANTED and is_open_mpi()
 needs_mpich = pytest.mark.skipif(OPEN_MPI, reason="shown with MPICH alone")
+mpich_in_ci = pytest.mark.exhaustive if OPEN_MPI else lambda test: test
 
 # At 1 Gbit/s from host to host an epoch of sixteen steps takes a third of a second on any machine.
 EPOCHS = 12
@@ -46,7 +47,7 @@ def variables(**more: str) -> dict[str, str]:
     """All that a job is given; nothing that would help one template on this machine alone."""
     ours = {"PATH": os.environ["PATH"], "HOME": os.environ["HOME"], "PYTHON": sys.executable, "HPCDL_TUNING": "0"}
     # More ranks than cores, on several hosts: else each message takes milliseconds.
-    return ours | {"OMPI_MCA_mpi_yield_when_idle": "1"} | more
+    return ours | SPEED_UPS | {"OMPI_MCA_mpi_yield_when_idle": "1"} | more
 
 
 def trained(job: Job) -> tuple[dict[int, str], dict[str, bytes]]:
@@ -92,6 +93,7 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
 
 
 @needs_mpich
+@pytest.mark.exhaustive
 def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path: Path) -> None:
     def losses_in(text: str) -> dict[int, float]:
         return {int(epoch): float(loss) for epoch, loss in re.findall(r"^ +(\d+)/\d+ +\S+ +\S+ +(\S+)", text, re.M)}
@@ -172,6 +174,7 @@ def test_hpcdl_job_writes_a_job_that_sbatch_takes_and_tells_of_one_that_it_does_
     assert "Invalid feature specification" in slurm.on(1, *command, "--constraint=a|b")
 
 
+@mpich_in_ci
 def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, tmp_path: Path) -> None:
     job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=variables())
     job.wait_for("epoch 1: ")
@@ -202,6 +205,7 @@ def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: 
     assert [(each["algorithm"], each["ranks"]) for each in found] == [("halving", 2), ("ring", 2)]
 
 
+@mpich_in_ci
 def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(slurm: Slurm, tmp_path: Path) -> None:
     env, words = variables(HPCDL_TRACE=str(tmp_path / "trace.json")), ("--epochs=1", "--model=cnn")
     job = slurm.submit("--nodes=2", "--ntasks-per-node=2", JOBS / "train.sbatch", *words, cwd=tmp_path, env=env)
