@@ -29,6 +29,7 @@ typedef struct {
     unsigned long long started, compared_by_all;
     Run *first, *last, *to_post, *to_compare;
     unsigned turn; /* how many barriers were passed */
+    int64_t overslept_ns; /* when a long sleep last ended without the first rank's post */
     bool busy, refused;
 } Queue;
 
@@ -251,6 +252,11 @@ static void futex(const Queue *self, const Run *run, bool waits, long value, con
 #endif
 }
 
+/* A time limit that ends before the scheduler's next tick makes the kernel program its timer twice, which in a virtual
+   machine is a sixth of a short call. So the limit is longer than a tick. But a rank does not serve MPI while it sleeps:
+   once it has not been woken, it keeps to the caller's limit for a while. */
+enum { LONG_SLEEP_NS = 5000000, SHORT_SLEEPS_NS = 20 * LONG_SLEEP_NS };
+
 void queue_sleep(PyObject *object, const Run *run, int64_t ns) {
     Queue *self = (Queue *)object;
     if (!self->rank || run->met_ns || run != self->first) return;
@@ -259,9 +265,11 @@ void queue_sleep(PyObject *object, const Run *run, int64_t ns) {
     atomic_thread_fence(memory_order_seq_cst);
     uint64_t posted = load(self, 0, post_of(run));
     if (posted != run->number) {
+        bool is_long = now_ns() - self->overslept_ns > SHORT_SLEEPS_NS;
         Py_BEGIN_ALLOW_THREADS
-        futex(self, run, true, (uint32_t)posted, &(struct timespec){.tv_nsec = ns});
+        futex(self, run, true, (uint32_t)posted, &(struct timespec){.tv_nsec = is_long ? LONG_SLEEP_NS : ns});
         Py_END_ALLOW_THREADS
+        if (is_long && load(self, 0, post_of(run)) != run->number) self->overslept_ns = now_ns();
     }
     store(self, ASLEEP, 0);
 }
