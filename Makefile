@@ -116,7 +116,7 @@ test-newest:
 # Find the slow tests that take no branch of their own, which CI leaves to test-all: 45 minutes
 redundant: $(READY)
 	: > tests/branches/redundant.txt
-	-$(PYTHON) tests/branches/measure.py $(MAKE) --keep-going test test-rest test-gpu ARGS=--ci
+	-$(PYTHON) tests/branches/measure.py sh -c '$(MAKE) test; $(MAKE) --keep-going test-rest test-gpu ARGS=--ci'
 	$(PYTHON) tests/branches/choose.py
 
 # Mutation testing: list the mutants that the tests miss: an hour

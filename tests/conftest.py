@@ -75,7 +75,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not config.option.all:
         quick = {item for item in items if not is_thorough(item)}
         quick -= later_cases([item for item in items if item in quick], config.args)
-        chosen = chosen - quick if config.option.rest else quick
+        chosen = chosen - quick if config.option.rest else chosen & quick
     if not config.option.rest:
         config.stash[LEFT_OUT] = len(items) - len(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
@@ -103,8 +103,9 @@ def pytest_collection_finish() -> None:
 
 
 def is_thorough(item: pytest.Item) -> bool:
-    hosts = "cluster" in item.path.parts and "HPCDL_TEST_CLUSTER" not in os.environ
-    if hosts or item.get_closest_marker("thorough") or is_exhaustive(item) or ranks_of(item) not in (0, *QUICK_RANKS):
+    # Only make cluster-test can run SLURM's jobs, so it takes the exhaustive ones too.
+    left = "HPCDL_TEST_CLUSTER" not in os.environ if "cluster" in item.path.parts else is_exhaustive(item)
+    if left or item.get_closest_marker("thorough") or ranks_of(item) not in (0, *QUICK_RANKS):
         return True
     return hasattr(getattr(item, "module", None), "torch") and runs_on_similar_ranks(item)
 
