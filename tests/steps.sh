@@ -73,7 +73,6 @@ on_slurm() {
 }
 
 with_torch_gpus_and_libraries() {
-    once make test-newest
     once make torch-suite ARGS="${ci:+--ranks 4}"
     once make test-gpu ARGS="--durations=10 $ci"
     # Another transport and order of kernels, for the tests that they can change.
@@ -97,7 +96,10 @@ all_but_make_test() {
     local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
     once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)
-    beside "once make test-thorough MPI=openmpi TESTS='${programs[*]}'" once make test-oldest ARGS="${ci:+$faults}"
+    once make test-thorough MPI=openmpi TESTS="${programs[*]}" ARGS="$ci"
+    # Not beside other steps: three ranks that wait for a core take far longer than the steps do in turn.
+    once make test-oldest ARGS="${ci:+$faults}"
+    once make test-newest
     once make survive-demo MPI=openmpi
     beside on_slurm with_torch_gpus_and_libraries
 }
