@@ -7,9 +7,16 @@ A probe writes into a mapped file at once.
 import ast
 import importlib.util
 import marshal
+import os
 import struct
 from pathlib import Path
 
+SOURCES = sorted(
+    Path(folder, name)
+    for folder, _, names in os.walk(Path(__file__).parents[2] / "src", followlinks=True)  # collectives is a link
+    for name in names
+    if name.endswith(".py")
+)
 START = """
 if not hasattr(__import__("builtins"), "_probes"):
     exec(open({0!r}).read() + "start()", {{"__file__": {0!r}, "__name__": "record"}})
@@ -30,7 +37,7 @@ class Probes(ast.NodeTransformer):
 
     def generic_visit(self, node):
         super().generic_visit(node)
-        if isinstance(node, ast.Module | ast.ClassDef):  # every import runs these
+        if isinstance(node, ast.Module | ast.ClassDef):  # an import runs all of these, and has one probe
             return node
         for field in ("body", "orelse", "finalbody"):
             if isinstance(block := getattr(node, field, None), list):
@@ -46,7 +53,8 @@ class Probes(ast.NodeTransformer):
         tree = self.visit(ast.parse(path.read_bytes()))
         first = int(ast.get_docstring(tree) is not None)
         first += sum(isinstance(one, ast.ImportFrom) and one.module == "__future__" for one in tree.body)
-        tree.body[first:first] = ast.parse(START).body
+        start = ast.parse(START).body
+        tree.body[first:first] = [*start, self.probe(start[0], ", imported")]
         code = compile(tree, str(path), "exec", dont_inherit=True)
         stat = path.stat()
         header = importlib.util.MAGIC_NUMBER + struct.pack("<III", 0, int(stat.st_mtime), stat.st_size)

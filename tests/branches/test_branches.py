@@ -49,3 +49,14 @@ def test_a_condition_that_does_not_hold_has_a_probe_of_its_own():
         assert scope["sign"](x) == max(x, -1)
     only = {x: [probes.places[each] for each in reached[x].keys() - reached[-x].keys()] for x in reached}
     assert only == {-5: ["sign.py:4"], 5: ["sign.py:3, else"]}
+
+
+def test_a_module_of_constants_has_a_probe_for_its_import(tmp_path):
+    probes = runpy.run_path(str(HERE / "probes.py"))["Probes"]()
+    (module := tmp_path / "constants.py").write_text('"""Text."""\nfrom __future__ import annotations\nX = 1\n')
+    probes.compile(module)
+    assert [each.rpartition(", ")[2] for each in probes.places] == ["imported"]
+
+
+def test_the_collectives_get_probes_although_their_folder_is_a_link():
+    assert ROOT / "src/hpcdl/collectives/algorithms/ring.py" in runpy.run_path(str(HERE / "probes.py"))["SOURCES"]
