@@ -236,8 +236,11 @@ def test_the_thread_wakes_seldom_only_while_it_stands_in_for_a_caller_that_compu
     naps, nap, enough = [], progress.engine._nap, threading.Event()
 
     class Stuck:
+        turns = 0  # not naps: the thread may still pace itself with the function that an earlier test gave it
+
         def drive(self):
-            if len(naps) >= 20:
+            self.turns += 1
+            if self.turns >= 20:
                 enough.set()
             return False
 
