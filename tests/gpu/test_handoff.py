@@ -129,11 +129,12 @@ def test_collectives_work_where_a_gpu_is_the_default_device(comm, gpu):
         assert (read(hpcdl.allreduce(torch.ones(4, 2, device="cpu").t(), comm)) == comm.size).all()
 
 
-def test_a_request_for_the_stream_can_be_awaited_after_another_thread_has_finished_its_steps(library):
+def test_a_request_for_the_stream_can_be_awaited_after_another_thread_has_finished_its_steps(library, monkeypatch):
     x = library.ones(1000)
+    # A real kernel may end at any time, and the later call would then not need to wait.
+    monkeypatch.setattr(type(device_of(x).ready(device_of(x).current_stream())), "query", lambda event: False)
     earlier = Handoff(x).steps(each for each in ["in flight"])
     next(earlier)
-    library.work()
     later = Handoff(x).steps(each for each in ())
     request = next(later)
     assert [*earlier, *later] == []
