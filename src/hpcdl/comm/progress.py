@@ -32,6 +32,9 @@ FIRST_LOOK_S, LAST_LOOK_S = 1e-3, 16e-3
 """The time between two looks for neglected calls doubles while there is none, as each look takes the GIL."""
 POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
 """The least time between two polls; for how long one keeps the thread away; the most turns of one."""
+BACKLOG_NS, BACKLOG_POLLED_NS = 400_000_000, 8_000_000
+"""Once a call has been in flight for this long, a poll keeps the thread away only briefly: it fills at most a socket's
+buffer, and 4 MiB last 35 ms at 1 Gbit/s."""
 FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""
 STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
@@ -274,9 +277,9 @@ class Engine:
             return False
         if self._is_urgent():
             return True
-        if self.attended or self.is_polled():
+        if self.attended or now() < self.polled_ns + BACKLOG_POLLED_NS:
             return False
-        before_ns = now() - NEGLECTED_NS
+        before_ns = now() - (BACKLOG_NS if self.is_polled() else NEGLECTED_NS)
         return any(each.is_neglected(before_ns) for each in list(in_flight))
 
     def is_polled(self) -> bool:

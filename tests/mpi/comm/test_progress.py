@@ -260,6 +260,26 @@ def test_the_thread_wakes_seldom_only_while_it_stands_in_for_a_caller_that_compu
     assert (progress.STAND_IN_NAP_S in naps) == polled
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("polled_ms", "began_ms", "takes_over"), [(20, 100, False), (20, 500, True), (2, 500, False), (60, 100, True)]
+)
+def test_between_polls_the_thread_helps_only_with_a_backlog(comm, monkeypatch, polled_ms, began_ms, takes_over):
+    class Call:
+        def drive(self):
+            return False
+
+        def is_neglected(self, before_ns):
+            return 10**12 - began_ms * 10**6 < before_ns
+
+    engine = progress.Engine()
+    engine.polled_ns = 10**12 - polled_ms * 10**6
+    with monkeypatch.context() as patch:
+        patch.setattr(progress, "now", lambda: 10**12)
+        patch.setattr(progress, "in_flight", {Call(): None})
+        assert engine._has_work() == takes_over
+
+
 @on_ranks
 def test_a_new_communicator_takes_over_the_memory_of_a_freed_one_of_the_same_ranks(comm, new, monkeypatch):
     def queues_of(made):
