@@ -8,8 +8,8 @@ from hpcdl.tuning.model import HOST, Shape
 NODES = range(3, 17)
 """Beyond 16, messages from all to all leave the first switch."""
 PAIR_BYTES = 4 << 20
-"""Between two nodes every algorithm sends the same, and adds to the same bits. But above this length a ring's long
-messages wait for a receiver's consent that is queued behind data: 1.5 times as long under Open MPI at 1 Gbit/s."""
+"""Between two nodes every algorithm sends the same, and adds to the same bits. Above this length `stream` is taken for
+its wide window, which keeps the link busy between polls."""
 LEAST_BYTES, LEAST_PART_BYTES = 256 << 10, 32 << 10
 """Of the vector, and of what one rank owns of it: below, the number of messages decides."""
 
