@@ -27,6 +27,11 @@ def at_the_end_of_backward(then: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(then)
 
 
+def running_node() -> Any:
+    """Return the node of autograd's graph that this thread is evaluating, or None."""
+    return torch._C._current_autograd_node()
+
+
 def in_backward() -> bool:
     """Is this called in the midst of a backward pass? A checkpoint calls forward there, which nothing else tells."""
     return bool(torch._C._current_graph_task_id() != -1)

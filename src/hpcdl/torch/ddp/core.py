@@ -81,6 +81,10 @@ class BucketReducer:
             at_the_end_of_backward(end)
             self.end, self._unfinished = weakref.ref(end), self.synchronises
 
+    def is_reducing(self) -> bool:
+        """Return whether a backward pass is running that will end with a reduction."""
+        return self._unfinished and self.end() is not None
+
     def arrived(self, number: int) -> None:
         """Move an accumulated gradient into its bucket, and start the buckets that are full."""
         parameter = self.slots[number].parameter

@@ -33,6 +33,8 @@ class AllReduce:
     stages: Stages
     any_order = False
     """Whether the ranks may start the buckets in different orders, and several at a time."""
+    algorithms: Sequence[str] = ()
+    """The one that runs for each bucket; empty with a `wire_dtype`."""
 
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
@@ -48,6 +50,7 @@ class AllReduce:
             self.stages, plans = short(buckets, self._comm, self.wire_dtype, **options)
         else:
             self.stages, plans = plain(buckets, self._comm, **options)
+            self.algorithms = [plan.about.algorithm if plan.about else "" for plan in plans]
         # MPI matches its own collectives by their order, and so does a device's communication stream.
         is_ours = all(plan.about and plan.about.algorithm != "native" for plan in plans)
         self.any_order = is_ours and all(bucket.device.is_host for bucket in buckets)

@@ -59,6 +59,8 @@ def keep_out(reducer: BucketReducer, number: int) -> None:
     if reducer.end() is None:
         reducer.settle()
     elif overlap and overlap.has_started(number) and reducer.hook is reducer.allreduce:
+        if number in overlap.provisional:
+            return
         if number not in overlap.kept_out:
             reducer.slots[number].parameter.grad = None
         overlap.kept_out.add(number)

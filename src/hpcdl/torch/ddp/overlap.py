@@ -83,6 +83,8 @@ class Overlap:
         self.started: set[int] = set()
         self.kept_out: set[int] = set()
         """The parameters whose `.grad` was detached from a started bucket, so that more gradients can arrive."""
+        self.provisional: set[int] = set()
+        """Those whose bucket has started with a part of the gradient, which goes on accumulating in `.grad`."""
         self._missing = [len(bucket.slots) for bucket in self._buckets]
         self._full: list[Bucket] = []
 
@@ -90,9 +92,13 @@ class Overlap:
         """Return whether the bucket of this parameter is on its way."""
         return self._places[number].index in self.started
 
+    def awaits_first(self, number: int) -> bool:
+        """Return whether this parameter has had gradients in earlier passes and none in this one, nor has started."""
+        return bool(self.expected[number]) and not (self.counts[number] or self.has_started(number))
+
     def check_repeat(self, number: int) -> None:
         """Raise RuntimeError if this parameter's new gradient was written to its started bucket."""
-        if number not in self.kept_out:
+        if number not in self.kept_out | self.provisional:
             name = [slot.name for bucket in self._buckets for slot in bucket.slots][number]
             raise RuntimeError(
                 f"{name} got another gradient in the same backward pass, more than in any pass before, when its "

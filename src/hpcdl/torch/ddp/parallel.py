@@ -155,6 +155,7 @@ class DistributedDataParallel(nn.Module):
             self.scaler.saves_step = True
         reducer.sparse.on_first = listen
         reducer.sparse.expect(module)
+        reducer.tied.expect(reducer, module)
         self._input_device = arguments.input_device(named, device_ids)
         self._optimizer_states = OptimizerStates(wrapped)
         use_plain_keys(self)

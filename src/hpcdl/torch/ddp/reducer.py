@@ -22,6 +22,7 @@ from hpcdl.torch.ddp.hooks import AllReduce, CommHook, has_a_wire
 from hpcdl.torch.ddp.overlap import Overlap
 from hpcdl.torch.ddp.points import Points
 from hpcdl.torch.ddp.sparse import SparseGradients
+from hpcdl.torch.ddp.tied import TiedEmbeddings
 from hpcdl.torch.local_shards import require_plain
 from hpcdl.torch.objects import Named
 
@@ -63,6 +64,7 @@ class Reducer(BucketReducer):
 
         self.sparse = SparseGradients()
         self._late, self._overflow = late.LateGradients(average=average), overflow.OverflowCheck()
+        self.tied = TiedEmbeddings(self._overflow, average=average)
         # The wrappers set the rest.
         self.changes: Changes | None = None
         self.buffers: Buffers | None = None
@@ -83,26 +85,27 @@ class Reducer(BucketReducer):
         """Return what runs at each extension point. Several are collective calls, so their order matters."""
         return Points(
             unknown_parameter=[_begin_if_unfrozen],
-            before_pass=[lambda reducer: reducer.refresh()],
+            before_pass=[lambda reducer: reducer.refresh(), self.tied.find_output_layer],
             take=self.sparse.take,
-            before_start=[self._overflow.look],
+            before_start=[self._overflow.look, self.tied.keep],
             before_exchange=[
                 self._overflow.report,
                 lambda reducer, _: reducer.announce(),
+                self.tied.compare,
                 self._late.report,
                 self.sparse.report,
                 _report_buffers,
             ],
             after_exchange=[rebuild.refuse_one_sided, _note_usage],
             skips_sum=[overflow.skip_hook],
-            after_sum=[self._late.add],
+            after_sum=[self.tied.correct, self._late.add],
             after_reduction=[
                 unused.show_residuals,
                 self.sparse.exchange,
                 lambda reducer, _: reducer.then(),
                 _broadcast_buffers,
             ],
-            after_drain=[self._late.clear_buckets],
+            after_drain=[self._late.clear_buckets, self.tied.show],
         )
 
     # ---- the buckets ---------------------------------------------------------------------------------------------
@@ -117,6 +120,7 @@ class Reducer(BucketReducer):
         eager = self._spare_core or on_gpu
         self.use(buckets, Overlap(buckets, between_nodes=self._between_nodes, eager=eager) if self.overlap else None)
         self._late.watch(self, between_nodes=self._between_nodes)
+        self.tied.watch(self)
         self._usage: list[int] = []
 
     def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:

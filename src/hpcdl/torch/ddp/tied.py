@@ -1,0 +1,181 @@
+"""Overlap for an embedding that is tied to the output layer, whose gradient is complete only when backward ends.
+
+The output layer's part of that gradient is dense, and comes first. The lookup's part changes only the rows of the
+batch's tokens. So the bucket starts with the first part, and the rows that have changed since, on any rank, are reduced
+again at the end. `stream` adds each element in the same order wherever it lies, so no bit changes.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+import hpcdl
+from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.ahead import MOST_MISSES
+from hpcdl.torch.ddp.buckets import MIB, Bucket
+from hpcdl.torch.ddp.core import BucketReducer
+from hpcdl.torch.ddp.overflow import OverflowCheck
+from hpcdl.torch.private import running_node
+
+MOST_NODES = 64
+"""How many nodes of autograd's graph are searched for the output layer, from the loss on."""
+MOST_CHANGED = 1 / 4
+"""A step in which more of the rows are sent twice is a miss. After some in a row, the bucket no longer starts early."""
+INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+@dataclass(eq=False)
+class Table:
+    """A tied embedding that has a bucket of its own."""
+
+    bucket: Bucket
+    algorithm: str
+    sent: Tensor
+    """This rank's gradient as it was when the bucket started."""
+    changed: Tensor = field(init=False)
+    """1 for each row of this rank's gradient that differs from it."""
+    misses: int = 0
+
+
+class TiedEmbeddings:
+    """Starts their buckets early, between nodes and in host memory. Each rank may do so or not, in each pass."""
+
+    def __init__(self, overflow: OverflowCheck, *, average: bool) -> None:
+        self._overflow, self._op = overflow, "mean" if average else "sum"
+        self._tied: Any = WeakIdKeyDictionary()
+        self._tables: dict[int, Table] = {}
+        """By the parameter's number."""
+
+    def expect(self, reducer: BucketReducer, module: nn.Module) -> None:
+        """Take note of the module's embeddings whose weight another layer has too."""
+        parameters = [id(each) for _, each in module.named_parameters(remove_duplicate=False)]
+        for part in module.modules():
+            for weight in part.parameters(recurse=False) if isinstance(part, nn.Embedding) else ():
+                if weight.ndim == 2 and weight.numel() and parameters.count(id(weight)) > 1:
+                    self._tied[weight] = None
+        self.watch(reducer)
+
+    def watch(self, reducer: BucketReducer) -> None:
+        """Find them in new buckets."""
+        self._tables = {}
+        for bucket, algorithm in zip(reducer.buckets, reducer.allreduce.algorithms, strict=False):
+            _, parameter, view = bucket.slots[0]
+            is_table = len(bucket.slots) == 1 and parameter in self._tied and view.dtype.is_floating_point
+            if is_table and algorithm in ("stream", "by_node:stream") and _overlaps(reducer):
+                self._tables[reducer.numbers[id(parameter)]] = Table(bucket, algorithm, torch.empty_like(view))
+
+    def _active(self, reducer: BucketReducer) -> dict[int, Table]:
+        if self._tables and not _overlaps(reducer):  # it has got another hook
+            self._tables = {}
+        return self._tables
+
+    def find_output_layer(self, reducer: BucketReducer) -> None:
+        """As backward begins, hook the node that will give each table its first part."""
+        # A scaler must see a rank's whole gradient before it is reduced.
+        wanted = {*self._active(reducer)} if reducer.synchronises and not self._overflow.scaler else set()
+        for node, place, leaf in _edges_to_leaves(running_node()) if wanted else ():
+            if (number := reducer.numbers.get(id(leaf))) in wanted:
+                node.register_hook(partial(self._on_part, weakref.ref(reducer), id(leaf), place))
+                wanted.remove(number)
+
+    def _on_part(
+        self, me: weakref.ref[BucketReducer], leaf_id: int, place: int, parts: Sequence[Tensor | None], _: object
+    ) -> None:
+        reducer, part = me(), parts[place]
+        if reducer and reducer.is_reducing() and part is not None:
+            self._start(reducer, reducer.numbers.get(leaf_id, -1), part)
+
+    @torch.no_grad()
+    def _start(self, reducer: BucketReducer, number: int, part: Tensor) -> None:
+        """Start the bucket with the gradient so far and this part, and let autograd accumulate outside it."""
+        overlap, table = reducer.in_flight, self._active(reducer).get(number)
+        if not (overlap and table and overlap.awaits_first(number)) or reducer.parameter_hooks.are_shared():
+            return
+        (slot,) = table.bucket.slots
+        earlier = slot.parameter.grad
+        if any(each is not None and (each.is_sparse or each.requires_grad) for each in (part, earlier)):
+            return
+        torch.add(part, 0.0 if earlier is None else earlier, out=table.sent)  # -0 + 0 is 0, as after the lookup's part
+        if earlier is not None and slot.holds_gradient():
+            slot.parameter.grad = earlier.clone()
+        slot.view.copy_(table.sent)
+        overlap.provisional.add(number)
+        overlap.start(reducer.hook, table.bucket)
+        overlap.poll()
+
+    def keep(self, reducer: BucketReducer, bucket: Bucket) -> None:
+        """Keep the gradient of a bucket that starts as usual: other ranks may need some of its rows again."""
+        for table in self._active(reducer).values():
+            if table.bucket is bucket:
+                table.sent.copy_(bucket.slots[0].view.detach())
+
+    def compare(self, reducer: BucketReducer, report: Report) -> None:
+        """Find this rank's changed rows, while the buckets are still in flight."""
+        for number, table in self._active(reducer).items() if report.reduces else ():
+            assert reducer.in_flight
+            if not reducer.in_flight.has_started(number):
+                self.keep(reducer, table.bucket)
+            table.changed = _changed_rows(_local(reducer, number, table), table.sent)
+
+    def correct(self, reducer: BucketReducer, _: Verdict) -> None:
+        """Reduce the changed rows again (a collective call)."""
+        for number, table in [*self._active(reducer).items()]:
+            (slot,) = table.bucket.slots
+            rows = hpcdl.allreduce(table.changed, reducer.meeting, op="max").nonzero()[:, 0]
+            if len(rows):
+                values = _local(reducer, number, table)[rows].contiguous()
+                slot.view[rows] = hpcdl.allreduce(values, reducer.meeting, op=self._op, algorithm=table.algorithm)
+            table.misses = table.misses + 1 if len(rows) > MOST_CHANGED * len(slot.view) else 0
+            if table.misses == MOST_MISSES:
+                del self._tables[number]
+        self.show(reducer)
+
+    def show(self, reducer: BucketReducer) -> None:
+        """Replace the gradients that were accumulated outside their buckets by what those hold."""
+        for number in reducer.in_flight.provisional if reducer.in_flight else ():
+            if reducer.slots[number].parameter.grad is not None:
+                reducer.slots[number].show()
+
+
+def _overlaps(reducer: BucketReducer) -> bool:
+    return bool(
+        reducer.in_flight and reducer.hook is reducer.allreduce and reducer.in_flight.is_non_blocking(reducer.hook)
+    )
+
+
+def _local(reducer: BucketReducer, number: int, table: Table) -> Tensor:
+    """Return this rank's final gradient."""
+    if not (reducer.in_flight and number in reducer.in_flight.provisional):
+        return table.sent
+    gradient = table.bucket.slots[0].parameter.grad
+    return torch.zeros_like(table.sent) if gradient is None else gradient.to_dense()
+
+
+def _changed_rows(new: Tensor, old: Tensor) -> Tensor:
+    """Return 1 for each row whose bits differ. It works in blocks that stay in the cache."""
+    changed, count = np.zeros(len(old), np.uint8), max(1, MIB // old[0].nbytes)
+    a, b = (each.detach().view(INTEGERS[each.element_size()]).numpy() for each in (new, old))
+    for first in () if new is old else range(0, len(old), count):
+        rows = slice(first, first + count)
+        changed[rows] = (a[rows] != b[rows]).any(1)
+    return torch.from_numpy(changed)
+
+
+def _edges_to_leaves(root: Any) -> Iterator[tuple[Any, int, Tensor]]:
+    """Yield the nearest nodes that give a leaf a gradient, each with the place of that among its results."""
+    nodes = [] if root is None else [root]
+    for node in nodes:
+        for place, (following, _) in enumerate(node.next_functions):
+            if isinstance(leaf := getattr(following, "variable", None), Tensor):
+                yield node, place, leaf
+            elif following is not None and len(nodes) < MOST_NODES and following not in nodes:
+                nodes.append(following)

@@ -1,0 +1,218 @@
+"""A tied embedding travels during backward, and its gradient has the bits that it has without overlap."""
+
+import random
+import time
+from contextlib import nullcontext, suppress
+
+import pytest
+from pretended import on_nodes
+
+import hpcdl
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from torch import nn  # noqa: E402
+from torch.nn.functional import cross_entropy  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+from hpcdl.torch import DistributedDataParallel  # noqa: E402
+from hpcdl.torch.ddp.tied import MOST_NODES  # noqa: E402
+from hpcdl.train import Recipe, Task, TrainConfig, fit  # noqa: E402
+from hpcdl.train.config import SyncConfig  # noqa: E402
+
+pytestmark = pytest.mark.ranks(3)
+ROWS, WIDTH = 3000, 32
+TABLE_BYTES = 4 * ROWS * WIDTH
+
+
+class Model(nn.Module):
+    def __init__(self, sparse=False):
+        super().__init__()
+        torch.manual_seed(0)
+        self.embedding, self.body = nn.Embedding(ROWS, WIDTH, sparse=sparse), nn.Linear(WIDTH, WIDTH)
+        self.head = nn.Linear(WIDTH, ROWS, bias=False)
+        self.head.weight = self.embedding.weight
+        self.between = lambda _: None
+
+    def forward(self, tokens, way=""):
+        x = torch.ones(len(tokens), WIDTH) if way == "no lookup" else self.embedding(tokens)
+        x = self.body(x)
+        x.register_hook(self.between)
+        if way == "no head":
+            return x.square().mean()
+        logits = checkpoint(self.head, x, use_reentrant=True) if way == "checkpoint" else self.head(x)
+        loss = cross_entropy(logits + self.head(x * 2) if way == "two heads" else logits, tokens.roll(1))
+        for _ in range(MOST_NODES if way == "far head" else 0):
+            loss = loss + 1
+        return loss
+
+
+def tokens_of(comm, step, count=8):
+    return torch.randint(ROWS, (count,), generator=torch.Generator().manual_seed(100 * step + comm.rank))
+
+
+def pair(comm, make=Model, **options):
+    """With overlap and without."""
+    return [DistributedDataParallel(make(), comm, overlap=each, **options) for each in ("auto", False)]
+
+
+def bits(ddp):
+    return [
+        None if each.grad is None else each.grad.contiguous().view(torch.uint8).numpy().tobytes()
+        for each in ddp.parameters()
+    ]
+
+
+@pytest.fixture
+def nodes(comm):
+    with on_nodes(comm, "+".join("1" * comm.size)) as among:
+        yield among
+
+
+def wait_for_the_table(before):
+    deadline = time.monotonic() + 20
+    while hpcdl.sent_bytes() - before < TABLE_BYTES:
+        assert time.monotonic() < deadline, "the table does not travel during backward"
+        time.sleep(0.001)
+
+
+def test_the_table_travels_before_the_lookups_gradient_and_only_its_rows_after_it(nodes):
+    ddp, sent = DistributedDataParallel(Model(), nodes), []
+    for step in range(3):
+        before = hpcdl.sent_bytes()
+        if step:
+            ddp.module.between = lambda _, before=before: wait_for_the_table(before)
+        ddp.zero_grad()
+        ddp(tokens_of(nodes, step)).backward()
+        sent.append(hpcdl.sent_bytes() - before)
+    assert sent[0] < sent[2] < 1.05 * sent[0]
+
+
+def test_the_trainer_sends_it_early_too_and_trains_the_same_bits(nodes):
+    def trained(overlap):
+        model, marks = Model(), []
+
+        def loss(model, batch):
+            marks.append(hpcdl.sent_bytes())
+            if overlap == "auto" and len(marks) > 4:  # the task's checks and the first step come before
+                model.between = lambda _: wait_for_the_table(marks[-1])
+            return model(batch)
+
+        data = torch.utils.data.DataLoader(torch.arange(120), 12)
+        config = TrainConfig(mode=SyncConfig(overlap=overlap), recipe=Recipe(max_steps=6))
+        assert fit(Task("tied", lambda: model, train=data, loss=loss), config, nodes).status == 0
+        assert len(marks) > 4
+        return model.head.weight
+
+    assert trained("auto").equal(trained("off"))
+
+
+def play(ddp, comm, seed):
+    """Yield the gradients of random steps, in which each rank has a graph of its own."""
+    mine, common = random.Random(seed * 100 + comm.rank), random.Random(seed)
+    table = ddp.module.head.weight
+    for step in range(12):
+        if (zeroing := common.choice(["none", "none", "zeros", "no"])) != "no":
+            ddp.zero_grad(set_to_none=zeroing == "none")
+        hook = common.choice([None] * 6 + [table.register_hook, table.register_post_accumulate_grad_hook])
+        handle = hook and hook(lambda each: (each.grad if each is table else each).data.neg_().is_sparse or None)
+        for last in [False] * mine.randrange(2) + [True]:
+            with nullcontext() if last else ddp.no_sync():
+                way = mine.choice(["", "", "", "far head", "no head", "no lookup", "two heads"])
+                ddp(tokens_of(comm, step + 50 * last), way).backward()
+        if handle:
+            handle.remove()
+        yield bits(ddp)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_steps_have_the_bits_of_no_overlap(nodes, seed):
+    dtype = [torch.float32, torch.float64, torch.bfloat16, torch.float32][seed]
+    torch.set_default_dtype(dtype)
+    try:
+        early, plain = pair(nodes, average=seed != 3, algorithm="stream", bucket_cap_mb=0.1)
+        same = [a == b for a, b in zip(play(early, nodes, seed), play(plain, nodes, seed), strict=True)]
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert all(same), same
+
+
+@pytest.mark.ranks(5)
+@pytest.mark.parametrize("layout", ["3+2", "3+1+1"])
+def test_nodes_of_several_ranks_have_them_too(comm, layout):
+    with on_nodes(comm, layout) as nodes:
+        early, plain = pair(nodes, algorithm="by_node:stream", bucket_cap_mb=0.1)
+        assert [*play(early, nodes, 0)] == [*play(plain, nodes, 0)]
+        del early, plain
+
+
+@pytest.mark.parametrize("options", [{"algorithm": "ring"}, {"wire_dtype": torch.bfloat16}], ids=["ring", "16 bits"])
+def test_sums_whose_order_depends_on_the_place_keep_their_bits(nodes, options):
+    early, plain = pair(nodes, **options)
+    assert [*play(early, nodes, 1)] == [*play(plain, nodes, 1)]
+
+
+@pytest.mark.parametrize(
+    "way", ["sparse", "checkpoint", "late checkpoint", "autograd.grad", "raises", "unfreeze", "autocast"]
+)
+def test_unusual_passes(nodes, way):
+    def fail(_):
+        raise ZeroDivisionError
+
+    def gradients(ddp):
+        for step in range(4):
+            tokens, model = tokens_of(nodes, step), ddp.module
+            if step == 2 and way == "raises":
+                model.between = fail
+                with suppress(ZeroDivisionError):
+                    ddp(tokens).backward()
+                model.between = lambda _: None
+            if way == "unfreeze":
+                model.body.bias.requires_grad_(step >= 2)
+            ddp.zero_grad()
+            is_checkpointed = way == "checkpoint" or (way == "late checkpoint" and step > 1)
+            with torch.autocast("cpu", enabled=way == "autocast"):
+                loss = ddp(tokens, "checkpoint" * is_checkpointed)
+            if step == 2 and way == "autograd.grad":
+                yield torch.autograd.grad(loss, model.head.weight, retain_graph=True)[0]
+            loss.backward()
+            yield model.head.weight.grad.clone()
+
+    def make():
+        model = Model(sparse=way == "sparse")
+        model.body.bias.requires_grad_(way != "unfreeze")
+        return model
+
+    torch.testing.assert_close(*([*gradients(each)] for each in pair(nodes, make)), rtol=1e-5, atol=1e-7)
+
+
+def test_after_a_pass_that_raised_nothing_is_left_of_earlier_gradients(nodes):
+    ddp = DistributedDataParallel(Model(), nodes)
+    ddp(tokens_of(nodes, 0)).backward()
+    ddp.module.between = lambda _: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        ddp(tokens_of(nodes, 1)).backward()
+    ddp(tokens_of(nodes, 2))
+    assert not ddp.module.head.weight.grad.any()
+
+
+def test_ranks_that_have_joined_take_part(nodes):
+    def trained(ddp):
+        optimizer = torch.optim.SGD(ddp.parameters(), 0.1)
+        with ddp.join(divide_by_initial_world_size=False):
+            for step in range(2 + nodes.rank):
+                optimizer.zero_grad()
+                ddp(tokens_of(nodes, step)).backward()
+                optimizer.step()
+        return ddp.module.head.weight
+
+    assert torch.equal(*map(trained, pair(nodes)))
+
+
+def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):
+    ddp, sent = DistributedDataParallel(Model(), nodes), []
+    for step in range(5):
+        before = hpcdl.sent_bytes()
+        ddp(tokens_of(nodes, step, 600)).backward()
+        sent.append(hpcdl.sent_bytes() - before)
+    assert min(sent[1:4]) > 1.25 * sent[0] and sent[4] <= sent[0]
