@@ -32,6 +32,14 @@ def running_node() -> Any:
     return torch._C._current_autograd_node()
 
 
+def will_accumulate(node: Any) -> bool:
+    """Return whether the running backward pass will add to `.grad` of the leaf that has this node."""
+    try:
+        return bool(torch._C._will_engine_execute_node(node))
+    except RuntimeError:  # torch.autograd.grad returns its gradient instead
+        return False
+
+
 def in_backward() -> bool:
     """Is this called in the midst of a backward pass? A checkpoint calls forward there, which nothing else tells."""
     return bool(torch._C._current_graph_task_id() != -1)

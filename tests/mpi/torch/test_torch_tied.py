@@ -3,6 +3,7 @@
 import random
 import time
 from contextlib import nullcontext, suppress
+from functools import partial
 
 import pytest
 from pretended import on_nodes
@@ -31,7 +32,7 @@ class Model(nn.Module):
         torch.manual_seed(0)
         self.embedding, self.body = nn.Embedding(ROWS, WIDTH, sparse=sparse), nn.Linear(WIDTH, WIDTH)
         self.head = nn.Linear(WIDTH, ROWS, bias=False)
-        self.head.weight = self.embedding.weight
+        self.head.weight = nn.init.normal_(self.embedding.weight, std=0.01)  # small, so that steps round little
         self.between = lambda _: None
 
     def forward(self, tokens, way=""):
@@ -98,7 +99,7 @@ def test_the_trainer_sends_it_early_too_and_trains_the_same_bits(nodes):
                 model.between = lambda _: wait_for_the_table(marks[-1])
             return model(batch)
 
-        data = torch.utils.data.DataLoader(torch.arange(120), 12)
+        data = torch.utils.data.DataLoader(torch.arange(0, ROWS, 25), 12)
         config = TrainConfig(mode=SyncConfig(overlap=overlap), recipe=Recipe(max_steps=6))
         assert fit(Task("tied", lambda: model, train=data, loss=loss), config, nodes).status == 0
         assert len(marks) > 4
@@ -207,6 +208,46 @@ def test_ranks_that_have_joined_take_part(nodes):
         return ddp.module.head.weight
 
     assert torch.equal(*map(trained, pair(nodes)))
+
+
+@pytest.mark.parametrize("way", ["overlap", "hook"])
+def test_one_rank_may_be_unable_to_start_early(nodes, way):
+    ddp = DistributedDataParallel(Model(), nodes, overlap=bool(nodes.rank) or way != "overlap")
+    if way == "hook" and nodes.rank == 0:
+        ddp.reducer.hook = partial(ddp.reducer.hook)
+    plain = DistributedDataParallel(Model(), nodes, overlap=False)
+    for step in range(3):
+        for each in ddp, plain:
+            each(tokens_of(nodes, step)).backward()
+    assert bits(ddp) == bits(plain)
+
+
+def test_a_resumed_run_keeps_the_bits_of_its_saved_algorithm(nodes, folder):
+    def trained(overlap):
+        task = Task("tied", Model, train=torch.utils.data.DataLoader(torch.arange(0, ROWS, 25), 12), loss=Model.forward)
+        for algorithm, steps in ("ring", 2), (None, 9):
+            mode, recipe = SyncConfig(overlap=overlap, algorithm=algorithm), Recipe(max_steps=steps, lr=1.0)
+            result = fit(task, TrainConfig(mode=mode, recipe=recipe, checkpoint=folder / overlap, resume=True), nodes)
+            assert result.status == 0, result.problem
+        return result.model.head.weight
+
+    assert trained("auto").equal(trained("off"))
+
+
+def test_what_programs_did_with_their_gradients_still_works(nodes):
+    class Narrow(Model):
+        def named_parameters(self, prefix="", recurse=True):
+            return super().named_parameters(prefix, recurse)
+
+    ddp, kept = DistributedDataParallel(Narrow(), nodes), []
+    table = ddp.module.head.weight
+    ddp(tokens_of(nodes, 0)).backward()
+    (batched,) = torch.autograd.grad(ddp(tokens_of(nodes, 1)), table, torch.ones(2), is_grads_batched=True)
+    assert batched[0].any() and batched[0].equal(batched[1])
+    table.register_post_accumulate_grad_hook(lambda each: kept.append(each.grad))
+    ddp.zero_grad()
+    ddp(tokens_of(nodes, 2)).backward()
+    assert kept[0].equal(table.grad)
 
 
 def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):

@@ -25,7 +25,7 @@ SAMPLE = 1024
 FRESH = 128
 """A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
 
-FLAGS = 11
+FLAGS = 13
 
 
 @dataclass(slots=True)
@@ -42,6 +42,8 @@ class Report:
     late: bool = False
     buffers: int = 0
     """A checksum of the buffers' names, shapes and types."""
+    tables: int = 0
+    """A checksum of the tied embeddings whose buckets may start early."""
     sparse: dict[int, int] = field(default_factory=dict)
     """The number of sparse dimensions, by the number of a parameter with a sparse gradient."""
 
@@ -62,6 +64,7 @@ class Verdict(NamedTuple):
     late: bool
     """Whether any rank has a gradient that came after its bucket had started."""
     same_buffers: bool
+    same_tables: bool
     usage: list[int]
     sparse: list[tuple[Tensor, int]]
     """The parameters whose gradient was sparse on any rank, with the number of sparse dimensions."""
@@ -92,11 +95,20 @@ class Agreement:
                 usage[number] += dimensions
         raised, changed = report.raised, bool(report.changed)
         flags = raised is True, raised is False, changed, not changed, report.overflowed, report.started, report.late
-        self._numbers[:] = [*flags, sample, -sample, report.buffers, -report.buffers, *usage]
+        self._numbers[:] = [
+            *flags,
+            sample,
+            -sample,
+            report.buffers,
+            -report.buffers,
+            report.tables,
+            -report.tables,
+            *usage,
+        ]
         hpcdl.allreduce(self._said, self._comm, op="max")
         said = self._numbers.tolist()
         some_raised, some_did_not, some_changed, some_kept, overflowed, started, late = said[: len(flags)]
-        largest, smallest, most, least = said[len(flags) : FLAGS]
+        largest, smallest, most, least, highest, lowest = said[len(flags) : FLAGS]
         if some_raised and some_did_not:
             raise in_step(
                 MismatchError(
@@ -115,5 +127,13 @@ class Agreement:
         usage = said[FLAGS:]
         sparse = [(self._named[number][1], code % FRESH - 1) for number, code in enumerate(usage) if code % FRESH > 1]
         return Verdict(
-            some_raised, some_changed and some_kept, overflowed, started, late, most == -least, usage, sparse
+            some_raised,
+            some_changed and some_kept,
+            overflowed,
+            started,
+            late,
+            most == -least,
+            highest == -lowest,
+            usage,
+            sparse,
         )

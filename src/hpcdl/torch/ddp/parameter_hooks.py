@@ -55,11 +55,7 @@ class ParameterHooks:
             handle = parameter.register_post_accumulate_grad_hook(self._function)  # type: ignore[no-untyped-call]
             self._hooked[id(parameter)] = weakref.ref(parameter), handle
 
-    def are_shared(self) -> bool:
-        """Return whether another reducer has some of these parameters too."""
-        return bool(self._sharing)
-
     def others_may_write(self, parameter: Tensor) -> bool:
         """In the parameter's hook, return whether a later hook of it, or another reducer, may yet touch a bucket."""
         handle = self._hooked[id(parameter)][1]
-        return self.are_shared() or next(reversed(handle.hooks_dict_ref())) != handle.id
+        return bool(self._sharing) or next(reversed(handle.hooks_dict_ref())) != handle.id

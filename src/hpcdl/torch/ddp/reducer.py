@@ -96,7 +96,7 @@ class Reducer(BucketReducer):
                 self.sparse.report,
                 _report_buffers,
             ],
-            after_exchange=[rebuild.refuse_one_sided, _note_usage],
+            after_exchange=[rebuild.refuse_one_sided, self.tied.agree, _note_usage],
             skips_sum=[overflow.skip_hook],
             after_sum=[self.tied.correct, self._late.add],
             after_reduction=[

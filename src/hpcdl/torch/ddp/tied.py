@@ -8,6 +8,7 @@ again at the end. `stream` adds each element in the same order wherever it lies,
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +25,7 @@ from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.ddp.buckets import MIB, Bucket
 from hpcdl.torch.ddp.core import BucketReducer
 from hpcdl.torch.ddp.overflow import OverflowCheck
-from hpcdl.torch.private import running_node
+from hpcdl.torch.private import running_node, will_accumulate
 
 MOST_NODES = 64
 """How many nodes of autograd's graph are searched for the output layer, from the loss on."""
@@ -57,11 +58,11 @@ class TiedEmbeddings:
 
     def expect(self, reducer: BucketReducer, module: nn.Module) -> None:
         """Take note of the module's embeddings whose weight another layer has too."""
-        parameters = [id(each) for _, each in module.named_parameters(remove_duplicate=False)]
-        for part in module.modules():
-            for weight in part.parameters(recurse=False) if isinstance(part, nn.Embedding) else ():
-                if weight.ndim == 2 and weight.numel() and parameters.count(id(weight)) > 1:
-                    self._tied[weight] = None
+        owned = [(part, each) for part in module.modules() for _, each in nn.Module.named_parameters(part, "", False)]
+        owners = Counter(id(each) for _, each in owned)
+        for part, weight in owned:
+            if isinstance(part, nn.Embedding) and owners[id(weight)] > 1 and weight.ndim == 2 and weight.numel():
+                self._tied[weight] = None
         self.watch(reducer)
 
     def watch(self, reducer: BucketReducer) -> None:
@@ -70,37 +71,45 @@ class TiedEmbeddings:
         for bucket, algorithm in zip(reducer.buckets, reducer.allreduce.algorithms, strict=False):
             _, parameter, view = bucket.slots[0]
             is_table = len(bucket.slots) == 1 and parameter in self._tied and view.dtype.is_floating_point
-            if is_table and algorithm in ("stream", "by_node:stream") and _overlaps(reducer):
+            if is_table and algorithm in ("stream", "by_node:stream") and self._overlaps(reducer):
                 self._tables[reducer.numbers[id(parameter)]] = Table(bucket, algorithm, torch.empty_like(view))
 
+    def _overlaps(self, reducer: BucketReducer) -> bool:
+        """A scaler must see a rank's whole gradient before it is reduced."""
+        overlap, hook = reducer.in_flight, reducer.hook
+        return bool(
+            overlap and hook is reducer.allreduce and overlap.is_non_blocking(hook) and not self._overflow.scaler
+        )
+
     def _active(self, reducer: BucketReducer) -> dict[int, Table]:
-        if self._tables and not _overlaps(reducer):  # it has got another hook
+        if self._tables and not self._overlaps(reducer):
             self._tables = {}
         return self._tables
 
     def find_output_layer(self, reducer: BucketReducer) -> None:
         """As backward begins, hook the node that will give each table its first part."""
-        # A scaler must see a rank's whole gradient before it is reduced.
-        wanted = {*self._active(reducer)} if reducer.synchronises and not self._overflow.scaler else set()
-        for node, place, leaf in _edges_to_leaves(running_node()) if wanted else ():
-            if (number := reducer.numbers.get(id(leaf))) in wanted:
-                node.register_hook(partial(self._on_part, weakref.ref(reducer), id(leaf), place))
+        wanted = {*self._active(reducer)} if reducer.synchronises else set()
+        for node, place, end in _edges_to_leaves(running_node()) if wanted else ():
+            if (number := reducer.numbers.get(id(end.variable))) in wanted:
+                node.register_hook(partial(self._on_part, weakref.ref(reducer), end, place))
                 wanted.remove(number)
 
     def _on_part(
-        self, me: weakref.ref[BucketReducer], leaf_id: int, place: int, parts: Sequence[Tensor | None], _: object
+        self, me: weakref.ref[BucketReducer], end: Any, place: int, parts: Sequence[Tensor | None], _: object
     ) -> None:
         reducer, part = me(), parts[place]
-        if reducer and reducer.is_reducing() and part is not None:
-            self._start(reducer, reducer.numbers.get(leaf_id, -1), part)
+        if reducer and reducer.is_reducing() and part is not None and will_accumulate(end):
+            self._start(reducer, reducer.numbers.get(id(end.variable), -1), part)
 
     @torch.no_grad()
     def _start(self, reducer: BucketReducer, number: int, part: Tensor) -> None:
         """Start the bucket with the gradient so far and this part, and let autograd accumulate outside it."""
         overlap, table = reducer.in_flight, self._active(reducer).get(number)
-        if not (overlap and table and overlap.awaits_first(number)) or reducer.parameter_hooks.are_shared():
+        if not (overlap and table and overlap.awaits_first(number)):
             return
         (slot,) = table.bucket.slots
+        if reducer.parameter_hooks.others_may_write(slot.parameter):
+            return
         earlier = slot.parameter.grad
         if any(each is not None and (each.is_sparse or each.requires_grad) for each in (part, earlier)):
             return
@@ -120,21 +129,31 @@ class TiedEmbeddings:
 
     def compare(self, reducer: BucketReducer, report: Report) -> None:
         """Find this rank's changed rows, while the buckets are still in flight."""
-        for number, table in self._active(reducer).items() if report.reduces else ():
+        report.tables = hash(tuple(self._active(reducer))) % 2**32
+        for number, table in self._tables.items() if report.reduces else ():
             assert reducer.in_flight
             if not reducer.in_flight.has_started(number):
                 self.keep(reducer, table.bucket)
             table.changed = _changed_rows(_local(reducer, number, table), table.sent)
+
+    def agree(self, reducer: BucketReducer, _: Report, verdict: Verdict) -> None:
+        """Give up all tables unless every rank has the same ones. None starts early in the first pass."""
+        if not verdict.same_tables:
+            self._tables = {}
+            if reducer.in_flight and reducer.in_flight.provisional:
+                raise RuntimeError("some ranks have replaced `reducer.hook` or `reducer.scaler`: do so on all ranks")
 
     def correct(self, reducer: BucketReducer, _: Verdict) -> None:
         """Reduce the changed rows again (a collective call)."""
         for number, table in [*self._active(reducer).items()]:
             (slot,) = table.bucket.slots
             rows = hpcdl.allreduce(table.changed, reducer.meeting, op="max").nonzero()[:, 0]
+            table.misses = table.misses + 1 if len(rows) > MOST_CHANGED * len(slot.view) else 0
             if len(rows):
+                unit = 1 << max(0, len(rows).bit_length() - 4)  # few lengths, as each needs a plan
+                rows = torch.cat([rows, rows[: -len(rows) % unit]])
                 values = _local(reducer, number, table)[rows].contiguous()
                 slot.view[rows] = hpcdl.allreduce(values, reducer.meeting, op=self._op, algorithm=table.algorithm)
-            table.misses = table.misses + 1 if len(rows) > MOST_CHANGED * len(slot.view) else 0
             if table.misses == MOST_MISSES:
                 del self._tables[number]
         self.show(reducer)
@@ -144,12 +163,6 @@ class TiedEmbeddings:
         for number in reducer.in_flight.provisional if reducer.in_flight else ():
             if reducer.slots[number].parameter.grad is not None:
                 reducer.slots[number].show()
-
-
-def _overlaps(reducer: BucketReducer) -> bool:
-    return bool(
-        reducer.in_flight and reducer.hook is reducer.allreduce and reducer.in_flight.is_non_blocking(reducer.hook)
-    )
 
 
 def _local(reducer: BucketReducer, number: int, table: Table) -> Tensor:
@@ -170,12 +183,12 @@ def _changed_rows(new: Tensor, old: Tensor) -> Tensor:
     return torch.from_numpy(changed)
 
 
-def _edges_to_leaves(root: Any) -> Iterator[tuple[Any, int, Tensor]]:
-    """Yield the nearest nodes that give a leaf a gradient, each with the place of that among its results."""
+def _edges_to_leaves(root: Any) -> Iterator[tuple[Any, int, Any]]:
+    """Yield the nearest nodes that give a leaf a gradient, with its place among their results and its node."""
     nodes = [] if root is None else [root]
     for node in nodes:
         for place, (following, _) in enumerate(node.next_functions):
-            if isinstance(leaf := getattr(following, "variable", None), Tensor):
-                yield node, place, leaf
+            if isinstance(getattr(following, "variable", None), Tensor):
+                yield node, place, following
             elif following is not None and len(nodes) < MOST_NODES and following not in nodes:
                 nodes.append(following)

@@ -160,3 +160,4 @@ class AllReduceSums(Sums[GlobalBatch]):
             made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
             made.bind(reducer.buckets)
             self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
+            reducer.tied.watch(reducer)
