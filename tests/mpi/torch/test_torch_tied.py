@@ -224,7 +224,8 @@ def test_one_rank_may_be_unable_to_start_early(nodes, way):
 
 def test_a_resumed_run_keeps_the_bits_of_its_saved_algorithm(nodes, folder):
     def trained(overlap):
-        task = Task("tied", Model, train=torch.utils.data.DataLoader(torch.arange(0, ROWS, 25), 12), loss=Model.forward)
+        data = torch.utils.data.DataLoader(torch.randint(ROWS, (600,), generator=torch.manual_seed(0)), 60)
+        task = Task("tied", Model, train=data, loss=Model.forward)
         for algorithm, steps in ("ring", 2), (None, 9):
             mode, recipe = SyncConfig(overlap=overlap, algorithm=algorithm), Recipe(max_steps=steps, lr=1.0)
             result = fit(task, TrainConfig(mode=mode, recipe=recipe, checkpoint=folder / overlap, resume=True), nodes)
