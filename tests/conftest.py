@@ -45,10 +45,6 @@ TRAINING = re.compile(
     r"tests/(train|torch|compress|finetune)/|tests/mpi/(train|torch|compress|sgd|horovod)/(?!test_torch_backend)"
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
-BOTH_CORES = re.compile(
-    r"tests/(benchmarks|launch|mpi|programs|releases)/|tests/docs/test_(own_loop|page_promises|tutorial)"
-)
-"""The files whose jobs keep two cores busy. They come last, so that tests on ranks run beside those that use one."""
 FIRST_CASE = "first_case_in_ci"
 REDUNDANT = Path(__file__).with_name("branches") / "redundant.txt"
 LEFT_OUT = pytest.StashKey[int]()
@@ -83,7 +79,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not config.option.rest:
         config.stash[LEFT_OUT] = len(items) - len(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
-    items[:] = sorted((item for item in items if item in chosen), key=lambda item: bool(BOTH_CORES.match(item.nodeid)))
+    items[:] = [item for item in items if item in chosen]
 
 
 def later_cases(items: list[pytest.Item], arguments: list[str]) -> set[pytest.Item]:
