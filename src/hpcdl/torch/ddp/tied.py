@@ -75,7 +75,7 @@ class TiedEmbeddings:
                 self._tables[reducer.numbers[id(parameter)]] = Table(bucket, algorithm, torch.empty_like(view))
 
     def _overlaps(self, reducer: BucketReducer) -> bool:
-        """A scaler must see a rank's whole gradient before it is reduced."""
+        """Return whether a bucket may start with part of a gradient. A scaler must first see the whole of it."""
         overlap, hook = reducer.in_flight, reducer.hook
         return bool(
             overlap and hook is reducer.allreduce and overlap.is_non_blocking(hook) and not self._overflow.scaler
