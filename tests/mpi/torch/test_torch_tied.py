@@ -258,3 +258,38 @@ def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):
         ddp(tokens_of(nodes, step, 600)).backward()
         sent.append(hpcdl.sent_bytes() - before)
     assert min(sent[1:4]) > 1.25 * sent[0] and sent[4] <= sent[0]
+
+
+def test_a_hook_replaced_on_one_rank_during_training_is_an_error_on_all(nodes):
+    ddp = DistributedDataParallel(Model(), nodes)
+    for step in range(2):
+        ddp(tokens_of(nodes, step)).backward()
+    if nodes.rank == 0:
+        ddp.reducer.hook = partial(ddp.reducer.hook)
+    with pytest.raises(hpcdl.MismatchError, match="do so on all ranks"):
+        ddp(tokens_of(nodes, 2)).backward()
+    plain = DistributedDataParallel(Model(), nodes, overlap=False)
+    for each in ddp, plain:
+        each.zero_grad()
+        each(tokens_of(nodes, 3)).backward()
+    assert bits(ddp) == bits(plain)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("compiled", ["module", "wrapper"])
+def test_a_compiled_model_has_the_bits_of_no_overlap(nodes, compiled):
+    class Traceable(Model):
+        def forward(self, tokens):
+            return cross_entropy(self.head(self.body(self.embedding(tokens))), tokens.roll(1))
+
+    def gradients(ddp):
+        if compiled == "module":
+            ddp.module.compile(backend="aot_eager")
+        model = torch.compile(ddp, backend="aot_eager") if compiled == "wrapper" else ddp
+        for step in range(3):
+            ddp.zero_grad()
+            model(tokens_of(nodes, step)).backward()
+            yield bits(ddp)
+
+    early, plain = pair(nodes, Traceable)
+    assert [*gradients(early)] == [*gradients(plain)]

@@ -25,7 +25,7 @@ SAMPLE = 1024
 FRESH = 128
 """A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
 
-FLAGS = 13
+FLAGS = 14
 
 
 @dataclass(slots=True)
@@ -44,6 +44,8 @@ class Report:
     """A checksum of the buffers' names, shapes and types."""
     tables: int = 0
     """A checksum of the tied embeddings whose buckets may start early."""
+    provisional: bool = False
+    """Whether one of them has."""
     sparse: dict[int, int] = field(default_factory=dict)
     """The number of sparse dimensions, by the number of a parameter with a sparse gradient."""
 
@@ -65,6 +67,8 @@ class Verdict(NamedTuple):
     """Whether any rank has a gradient that came after its bucket had started."""
     same_buffers: bool
     same_tables: bool
+    provisional: bool
+    """Whether any rank has started a tied embedding's bucket early."""
     usage: list[int]
     sparse: list[tuple[Tensor, int]]
     """The parameters whose gradient was sparse on any rank, with the number of sparse dimensions."""
@@ -103,12 +107,13 @@ class Agreement:
             -report.buffers,
             report.tables,
             -report.tables,
+            report.provisional,
             *usage,
         ]
         hpcdl.allreduce(self._said, self._comm, op="max")
         said = self._numbers.tolist()
         some_raised, some_did_not, some_changed, some_kept, overflowed, started, late = said[: len(flags)]
-        largest, smallest, most, least, highest, lowest = said[len(flags) : FLAGS]
+        largest, smallest, most, least, highest, lowest, provisional = said[len(flags) : FLAGS]
         if some_raised and some_did_not:
             raise in_step(
                 MismatchError(
@@ -134,6 +139,7 @@ class Agreement:
             late,
             most == -least,
             highest == -lowest,
+            provisional,
             usage,
             sparse,
         )

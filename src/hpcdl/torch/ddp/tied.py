@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 import hpcdl
+from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.agreement import Report, Verdict
 from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.ddp.buckets import MIB, Bucket
@@ -130,6 +131,7 @@ class TiedEmbeddings:
     def compare(self, reducer: BucketReducer, report: Report) -> None:
         """Find this rank's changed rows, while the buckets are still in flight."""
         report.tables = hash(tuple(self._active(reducer))) % 2**32
+        report.provisional = bool(reducer.in_flight and reducer.in_flight.provisional)
         for number, table in self._tables.items() if report.reduces else ():
             assert reducer.in_flight
             if not reducer.in_flight.has_started(number):
@@ -140,8 +142,10 @@ class TiedEmbeddings:
         """Give up all tables unless every rank has the same ones. None starts early in the first pass."""
         if not verdict.same_tables:
             self._tables = {}
-            if reducer.in_flight and reducer.in_flight.provisional:
-                raise RuntimeError("some ranks have replaced `reducer.hook` or `reducer.scaler`: do so on all ranks")
+            if verdict.provisional:
+                reducer.drain()
+                problem = "some ranks have replaced `reducer.hook` or `reducer.scaler`: do so on all ranks"
+                raise in_step(MismatchError(problem))
 
     def correct(self, reducer: BucketReducer, _: Verdict) -> None:
         """Reduce the changed rows again (a collective call)."""
