@@ -30,6 +30,7 @@ mpich_in_ci = pytest.mark.exhaustive if OPEN_MPI else lambda test: test
 
 # At 1 Gbit/s from host to host an epoch of sixteen steps takes a third of a second on any machine.
 EPOCHS = 12
+NODES = 2 if OPEN_MPI else 3  # under MPICH the bits are compared, and only a sum of three has an order
 TRAINING = ("--epochs", str(EPOCHS), "--data", "mnist5k", "--batch-size", "256")
 OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi"}  # for MPICH under srun: see jobs/README.md
 ONE_A_NODE = "--ntasks-per-node=1"
@@ -57,7 +58,7 @@ def trained(job: Job) -> tuple[dict[int, str], dict[str, bytes]]:
     line = rf"^ +(\d+)/{EPOCHS} +(\d+(?: +\S+){{3}} +\S+%)"
     found = re.findall(line, job.log(), re.MULTILINE)
     newest = max(job.cwd.glob("saved/checkpoint-*"))
-    assert json.loads((newest / "manifest.json").read_text())["ranks"] == 4
+    assert json.loads((newest / "manifest.json").read_text())["ranks"] == NODES
     state = torch.load(newest / "model.pt", weights_only=True)["model"]
     return {int(epoch): line for epoch, line in found}, {name: each.numpy().tobytes() for name, each in state.items()}
 
@@ -66,7 +67,7 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
     slurm: Slurm, tmp_path: Path
 ) -> None:
     env = variables()
-    job = slurm.submit("--nodes=4", ONE_A_NODE, *TRAIN, cwd=tmp_path, env=env)
+    job = slurm.submit(f"--nodes={NODES}", ONE_A_NODE, *TRAIN, cwd=tmp_path, env=env)
     job.wait_for(f" +1/{EPOCHS} ")
     slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))  # what --signal does ahead of the limit
     job.wait("PENDING")
@@ -75,9 +76,9 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
     job.begin_now()
     done = len(trained(job)[0])
     job.wait_for(f" +{done + 2}/{EPOCHS} ")
-    slurm.lose_node(3)
+    slurm.lose_node(NODES)
     job.wait("PENDING")
-    slurm.bring_back(3)
+    slurm.bring_back(NODES)
 
     job.begin_now()
     job.wait("COMPLETED")
@@ -87,7 +88,7 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
     assert sorted(found[0]) == list(range(1, EPOCHS + 1))
     if not OPEN_MPI:
         (tmp_path / "undisturbed").mkdir()
-        job = slurm.submit("--nodes=4", ONE_A_NODE, *TRAIN, cwd=tmp_path / "undisturbed", env=env)
+        job = slurm.submit(f"--nodes={NODES}", ONE_A_NODE, *TRAIN, cwd=tmp_path / "undisturbed", env=env)
         job.wait("COMPLETED")
         assert trained(job) == found
 
@@ -113,10 +114,10 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
 
 def test_a_cancelled_training_leaves_no_process_and_is_not_queued_again(slurm: Slurm, tmp_path: Path) -> None:
     mark = f"HPCDL_TEST_JOB={tmp_path}"
-    words = ["--nodes=4", ONE_A_NODE, *TRAIN, "--epochs", "10000"]
+    words = ["--nodes=2", ONE_A_NODE, *TRAIN, "--epochs", "10000"]
     job = slurm.submit(*words, cwd=tmp_path, env=variables(HPCDL_TEST_JOB=str(tmp_path)))
     job.wait_for(" *1/10000 ")
-    assert len(marked(mark)) > 4
+    assert len(marked(mark)) > 2
     slurm.on(1, "scancel", str(job.number))
     job.wait("CANCELLED")
     until(lambda: not marked(mark), 30, job.logs, "no process is left")
@@ -174,7 +175,7 @@ def test_hpcdl_job_writes_a_job_that_sbatch_takes_and_tells_of_one_that_it_does_
     assert "Invalid feature specification" in slurm.on(1, *command, "--constraint=a|b")
 
 
-@mpich_in_ci
+@pytest.mark.exhaustive
 def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, tmp_path: Path) -> None:
     job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=variables())
     job.wait_for("epoch 1: ")

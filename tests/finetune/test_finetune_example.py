@@ -41,7 +41,7 @@ def samples_of(file, **options):
     return [row[row != -100].tolist() for row in labels]
 
 
-@pytest.mark.ranks(1)
+@pytest.mark.ranks(2)  # as the others: a start of its own would import Transformers again
 def test_a_text_is_the_same_however_it_was_saved(comm, tmp_path):
     file, tokenizer = tmp_path / "my text.txt", AutoTokenizer.from_pretrained(MODEL)
     spaced = "\r\n\r\n \t\r\n".join(LINES)
@@ -91,7 +91,7 @@ def without_dropout():
     return AutoModelForCausalLM.from_pretrained(MODEL, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0).train()
 
 
-@pytest.mark.ranks(1, 2, 3)
+@pytest.mark.ranks(2)
 def test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path):
     tokenizer = AutoTokenizer.from_pretrained(MODEL, pad_token="<|endoftext|>")
     lines = [each for each in LINES if "<|" not in each]
@@ -109,6 +109,12 @@ def test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path):
         assert fit(task, config, comm).status == 0
     print(f"{comm.size} ranks: {errors[0]:.2e} off, with --same-result {errors[1]:.2e}")
     assert len(errors) == 2 and max(errors) < 1e-4
+
+
+@pytest.mark.exhaustive
+@pytest.mark.ranks(1, 3)
+def test_it_is_so_on_other_numbers_of_ranks(comm, tmp_path):
+    test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path)
 
 
 CHECK = """
