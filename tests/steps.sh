@@ -58,6 +58,12 @@ beside() {
     rm -rf "$folder"
 }
 
+# Run a command in the background, on processor time that nothing else wants. Linux shares the cores by session, if it
+# has autogroups, and nice counts only within one.
+when_idle() {
+    setsid nice -n 19 sh -c 'echo 19 >/proc/self/autogroup; exec "$@"' - "$@" >/dev/null 2>&1 &
+}
+
 exhaustive() {  # a step of make test-all alone
     [ "$ci" ] || once "$@"
 }
@@ -87,6 +93,8 @@ with_torch_gpus_and_libraries() {
 }
 
 all_but_make_test() {
+    # Builds the emulators. If that fails, make test-gpu tries again and reports it.
+    when_idle env PYTHON=.venv/bin/python tests/gpu/run.sh true
     once make test-rest ARGS="--durations=50 $ci"
     # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
     local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,torch_checkpoint,torch_sharded_}*)
