@@ -63,7 +63,6 @@ def played(scripts, arrays):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2, 3))])
-@pytest.mark.thorough
 def test_every_schedule_gives_the_hosts_bits(comm, monkeypatch, seed):
     from hpcdl.runtime import by_node, messages, rounds
     from hpcdl.runtime.signature import Signature

@@ -50,7 +50,6 @@ def check_counts(sizes, rank, root, cases):
     ids=sum,
 )
 @pytest.mark.first_case_in_ci
-@pytest.mark.thorough
 def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
     from benchmarks.scale.played import COLLECTIVES
 
@@ -60,7 +59,6 @@ def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.thorough
 def test_every_algorithm_has_bounded_requests_and_a_set_up_that_grows_with_its_messages(comm):
     sizes = (16,) * 43 + (13,)
     names = [name for name in collectives.names(sum(sizes), "reduce") if name != "by_node"] + ["by_node:folded"]

@@ -415,7 +415,6 @@ def test_models_are_compared_and_hashed_in_chunks(comm, monkeypatch):
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.thorough
 def test_the_end_of_a_run_and_a_resume_allocate_far_less_than_the_model(comm, folder):
     class Largest(TorchDispatchMode):
         elements = 0
