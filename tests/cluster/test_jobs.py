@@ -30,7 +30,7 @@ mpich_in_ci = pytest.mark.exhaustive if OPEN_MPI else lambda test: test
 
 # At 1 Gbit/s from host to host an epoch of sixteen steps takes a third of a second on any machine.
 EPOCHS = 12
-NODES = 2 if OPEN_MPI else 3  # under MPICH the bits are compared, and only a sum of three has an order
+NODES = 3  # the fewest whose sum depends on its order
 TRAINING = ("--epochs", str(EPOCHS), "--data", "mnist5k", "--batch-size", "256")
 OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi"}  # for MPICH under srun: see jobs/README.md
 ONE_A_NODE = "--ntasks-per-node=1"
