@@ -280,7 +280,9 @@ def test_a_hook_replaced_on_one_rank_during_training_is_an_error_on_all(nodes):
 def test_a_compiled_model_has_the_bits_of_no_overlap(nodes, compiled):
     class Traceable(Model):
         def forward(self, tokens):
-            return cross_entropy(self.head(self.body(self.embedding(tokens))), tokens.roll(1))
+            x = self.body(self.embedding(tokens))
+            torch._dynamo.graph_break()  # one graph would give the whole gradient at once
+            return cross_entropy(self.head(x), tokens.roll(1))
 
     def gradients(ddp):
         if compiled == "module":
