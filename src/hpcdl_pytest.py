@@ -36,6 +36,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     keys: list[tuple[str, str, Any, Any]] = [
         ("ranks", "numbers of ranks for tests that take comm and have no ranks mark, such as 1 2 3", None, "2"),
         ("ranks_ahead", "start the tests on ranks while the other tests are still running", "bool", False),
+        ("ranks_jobs", "with ranks_ahead, how many numbers of ranks are tested at the same time", None, "1"),
         ("ranks_timeout", "timeout in seconds of a test on ranks that has no timeout mark", None, "60"),
     ]
     for name, text, kind, default in keys:

@@ -99,6 +99,51 @@ def test_ranks_may_begin_while_other_tests_run(project: Path) -> None:
 
 
 @pytest.mark.thorough
+def test_ranks_jobs_is_how_many_numbers_of_ranks_run_at_once(project: Path) -> None:
+    passed = {"test_together": ("passed", ""), "test_third": ("passed", "")}
+    assert outcomes(project, "jobs.py", "-o", "ranks_ahead=true", "-o", "ranks_jobs=2") == passed
+    assert len([*project.glob("ended-*")]) == 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("jobs", "ahead", "error"),
+    [
+        ("2", "false", "ranks_jobs = 2 requires ranks_ahead = true"),
+        ("0", "true", "ranks_jobs must be a positive integer, got '0'"),
+        ("auto", "true", "ranks_jobs must be a positive integer, got 'auto'"),
+    ],
+)
+def test_ranks_jobs_that_cannot_be_honoured_is_refused(project: Path, jobs: str, ahead: str, error: str) -> None:
+    command = [sys.executable, "-m", "pytest", "jobs.py", "-o", f"ranks_jobs={jobs}", "-o", f"ranks_ahead={ahead}"]
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr.strip()) == (4, f"ERROR: {error}")
+
+
+RESTARTED = """
+import os, time, pytest
+
+@pytest.mark.ranks(1)
+def test_first(comm):
+    with open("runs", "a") as runs:
+        runs.write("1")
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("seconds", [None, 0, 3])
+def test_later(comm, seconds):
+    os._exit(1) if seconds is None else time.sleep(seconds)
+"""
+
+
+@pytest.mark.thorough
+def test_finished_tests_do_not_run_again_after_a_crash_on_more_ranks(project: Path) -> None:
+    (project / "restarted.py").write_text(RESTARTED)
+    found = outcomes(project, "restarted.py", "-o", "ranks_ahead=true")
+    assert [kind for kind, _ in found.values()] == ["passed", "failure", "passed", "passed"]
+    assert (project / "runs").read_text() == "1"
+
+
+@pytest.mark.thorough
 def test_a_launcher_that_is_not_there_is_named_in_one_line(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPIEXEC", "nothere --fast")
     command = [sys.executable, "-m", "pytest", "one_rank.py"]

@@ -33,6 +33,7 @@ class Starter:
     def __init__(self, config: pytest.Config) -> None:
         self.config = config
         self.starts: dict[int, Start] = {}
+        self.jobs = 1
         # Where their output is shown as it comes it stands between that of the others; a worker of pytest-xdist learns
         # only one by one what is its own.
         self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not self.is_worker()
@@ -62,6 +63,7 @@ class Starter:
                 item.stash[LIMIT_S] = time_limit_s(item)
                 item.add_marker(pytest.mark.timeout(0), append=False)  # the ranks keep the time
         items.sort(key=ranks_of)
+        self.jobs = concurrent_jobs(self.config)
         if items and ranks_of(items[-1]):
             try:
                 mpiexec()
@@ -71,7 +73,7 @@ class Starter:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
         if self.ahead:
-            self.run_ahead(item.session.items)
+            self.run_ahead(item)
         size = ranks_of(item)
         if not size:
             return None
@@ -99,12 +101,14 @@ class Starter:
         """Is this one of several processes of pytest-xdist?"""
         return hasattr(self.config, "workerinput")
 
-    def run_ahead(self, items: list[pytest.Item]) -> None:
-        """Have ranks begin with their tests while this process runs others, one number of ranks after the other."""
-        for size in sorted({*map(ranks_of, items)} - {0}):
+    def run_ahead(self, current: pytest.Item) -> None:
+        """Start the jobs of later numbers of ranks, as many as may run, while this process runs or reports a test."""
+        items, running = current.session.items, 0
+        for size in sorted(size for size in {*map(ranks_of, items)} if size >= max(1, ranks_of(current))):
             if size not in self.starts:
                 self.starts[size] = Start(self.config, [item for item in items if ranks_of(item) == size])
-            if self.starts[size].job.process.poll() is None:
+            running += self.starts[size].job.process.poll() is None
+            if running == self.jobs:
                 return
 
     def end(self, size: int) -> None:
@@ -230,6 +234,16 @@ class Start:
         self.job.end()
         self.output.close()
         shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def concurrent_jobs(config: pytest.Config) -> int:
+    """Read the setting `ranks_jobs`."""
+    text = str(config.getini("ranks_jobs"))
+    if not text.isdecimal() or int(text) < 1:
+        raise pytest.UsageError(f"ranks_jobs must be a positive integer, got {text!r}")
+    if int(text) > 1 and not config.getini("ranks_ahead"):
+        raise pytest.UsageError(f"ranks_jobs = {text} requires ranks_ahead = true")
+    return int(text)
 
 
 def measured(config: pytest.Config) -> list[str]:
