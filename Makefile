@@ -85,8 +85,9 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  docs/tutorial/first-allreduce.md' \
 	  '      the tutorial: from a first sum to a first job'
 
+# Two jobs at once use the time in which ranks wait. Another launcher may have room for only one.
 test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
-	$(PYTHON) -m pytest $(TESTS) $(ARGS)
+	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(TESTS) $(ARGS)
 
 # Run only the tests of test-thorough that make test leaves out
 test-rest: $(READY)

@@ -152,6 +152,7 @@ def on_a_terminal(script: str) -> str:
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="mpiexec is found in /proc, which is not here")
+@pytest.mark.thorough
 def test_the_terminal_that_counts_is_that_of_mpiexec(tmp_path: Path) -> None:
     mpiexec = tmp_path / "mpiexec"  # a shell by that name
     mpiexec.symlink_to("/bin/sh")

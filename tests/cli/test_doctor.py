@@ -284,6 +284,7 @@ def examined(**variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=100, env=known | variables)
 
 
+@pytest.mark.thorough
 def test_what_is_refused_or_missing_is_said_in_words() -> None:
     for variables, words in (
         ({"HPCDL_STALL_SECONDS": "soon", "HPCDL_SHRAED": "0"}, ("soon must be a number", "Is HPCDL_SHARED meant?")),
@@ -331,6 +332,7 @@ sys.exit(main(["doctor", "--quick"]))
 """
 
 
+@pytest.mark.thorough
 def test_a_wrong_setting_and_what_cannot_be_found_out_are_findings() -> None:
     done = run_ranks(2, "-c", FAILS, env={"HPCDL_NODES": "3+4"})
     assert (done.returncode, done.stdout.count("expected sizes of nodes")) == (1, 1), done.stderr

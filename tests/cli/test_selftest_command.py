@@ -138,6 +138,7 @@ def test_the_table_counts_by_algorithm_and_type_once_for_all_ranks(selftest: Com
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_it_ends_when_the_time_is_up_and_its_json_adds_up(selftest: Command) -> None:
     for seconds in ("1", "0.001"):
         done = selftest("--only", "empty", "--time", f"{seconds}s", "--json")

@@ -36,6 +36,7 @@ def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
 @pytest.mark.parametrize(
     "links", ["", FAST, "--latency 1us --bandwidth 100GB/s --buffers device", "--bandwidth 1Gbit/s"]
 )
+@pytest.mark.thorough
 def test_explain_and_simulate_give_one_answer(command: Command, links: str) -> None:
     nodes, sizes = ",".join(CLUSTERS), ("1KiB", "100KiB", "100MiB")
     blocks = command(f"simulate --nodes {nodes} --bytes {','.join(sizes)} {links}").split("\n\n")[1:]

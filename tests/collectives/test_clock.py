@@ -100,6 +100,7 @@ def test_what_comes_from_several_nodes_queues_where_it_enters(monkeypatch: pytes
     assert ends == {0: one, 1: other, 2: one + N * NEAR.gamma, 3: other + N * NEAR.gamma}
 
 
+@pytest.mark.thorough
 def test_on_equal_nodes_the_closed_forms_bound_the_clock_from_above() -> None:
     for sizes in ((2, 2), (4, 4), (4, 4, 4, 4), (8, 8), (1,) * 7, (1,) * 12):
         for name in collectives.names(sum(sizes), nodes=packed(sizes, range(sum(sizes)))):
@@ -119,6 +120,7 @@ def troubled(name: str, size: int, **trouble: object) -> Fraction:
 
 
 @pytest.mark.parametrize(("name", "size"), ALL)
+@pytest.mark.thorough
 def test_a_late_or_slow_rank_costs_no_more_than_it_is_late_or_slow(name: str, size: int) -> None:
     calm = clock(name, (size,)).time(N, NEAR)
     for rank in range(size):
@@ -162,6 +164,7 @@ def test_ranks_that_wait_for_each_other_are_stuck(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize(("size", "each"), [(7, 1), (8, 1), (4, 2), (6, 3), (12, 3), (16, 4), (8, 8), (6, 6)])
+@pytest.mark.thorough
 def test_playing_one_of_the_ranks_that_are_alike_gives_the_times_of_playing_all(size: int, each: int) -> None:
     sizes = (each,) * (size // each)
     for name in collectives.names(size, nodes=packed(sizes, range(size))):

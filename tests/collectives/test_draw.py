@@ -91,6 +91,7 @@ def test_rounds_that_wait_for_each_other_in_a_circle_cannot_be_drawn(monkeypatch
 
 
 @pytest.mark.parametrize("size", SIZES)
+@pytest.mark.thorough
 def test_shares_are_equal_and_texts_in_a_picture_stay_inside_their_boxes(size: int) -> None:
     for asked in schedules(size):
         drawing = drawn(asked)
@@ -108,6 +109,7 @@ def test_shares_are_equal_and_texts_in_a_picture_stay_inside_their_boxes(size: i
 
 
 @pytest.mark.parametrize("size", [*SIZES, 40])
+@pytest.mark.thorough
 def test_a_text_fits_its_width_and_tells_each_message_once(size: int) -> None:
     for asked in schedules(size):
         drawing = drawn(asked)

@@ -96,7 +96,8 @@ def run(end: End) -> subprocess.CompletedProcess[str]:
     return run_ranks(2, *end.runner, "-c", script, timeout_s=60, env=end.env)
 
 
-@pytest.mark.parametrize("ends", [ENDS, pytest.param(MORE_ENDS, marks=pytest.mark.thorough)], ids=["some", "more"])
+@pytest.mark.parametrize("ends", [ENDS, MORE_ENDS], ids=["some", "more"])
+@pytest.mark.thorough
 def test_a_rank_that_ends_out_of_turn_ends_the_job_and_is_named(ends: dict[str, End]) -> None:
     found = side_by_side(lambda how: run(ends[how]), ends)
     for how, done in found.items():

@@ -164,6 +164,7 @@ def test_a_survey_stops_at_its_deadline(job, black_hole, connections, monkeypatc
 
 
 @pytest.mark.parametrize("hosts_down", [0, 1, 5])
+@pytest.mark.thorough
 def test_one_rank_reports_a_stall_whichever_hosts_are_down(job, black_hole, connections, hosts_down):
     job, down = job(30, per_host=3), 3 * hosts_down
     job.peers[:down] = [peer._replace(port=black_hole) for peer in job.peers[:down]]

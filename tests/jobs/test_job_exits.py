@@ -26,6 +26,7 @@ def open_mpi(folder: Path, then: str, first: str = ":") -> dict[str, str]:
 
 
 @pytest.mark.parametrize("then", [HANGS, CRASHES], ids=["hangs", "crashes"])
+@pytest.mark.thorough
 def test_a_stopped_job_is_queued_again(tmp_path: Path, then: str) -> None:
     (tmp_path / "my.py").write_text("raise SystemExit(75)")
     with Run(tmp_path / "run", "run", f"{tmp_path}/my.py", **open_mpi(tmp_path, then, "kill -USR1 $PPID")) as run:

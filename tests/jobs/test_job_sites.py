@@ -186,6 +186,7 @@ def test_options_that_mpiexec_cannot_apply_are_named(tmp_path):
 
 
 @pytest.mark.parametrize("command", [["hpcdl.run", "my.py"], ["hpcdl", "bench"]])
+@pytest.mark.thorough
 def test_ranks_that_start_alone_end_with_the_remedy(command, tmp_path):
     (tmp_path / "my.py").write_text("print('trains')")
     step = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "512", "SLURM_PROCID": "5"}

@@ -331,6 +331,7 @@ BEGIN, END = 'touch "$HPCDL_BEGUN"; ', 'echo 3 > "$STATUS"'
 STARTS = {"late": f"[ $starts = 1 ] || {{ {BEGIN}{END}; }}", "lost": BEGIN, "misled": "exit 2"}
 
 
+@pytest.mark.thorough
 def test_fault_tolerant_begins_again_until_the_ranks_have_begun_and_ends_with_their_status(tmp_path: Path) -> None:
     def played(how: str) -> tuple[int, str, list[str]]:
         (tools := tmp_path / f"{how}-tools").mkdir()

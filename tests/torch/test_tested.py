@@ -36,6 +36,7 @@ def test_the_first_rank_warns_of_a_later_version(version, rank, warnings, monkey
     assert [version in str(each.message) for each in recwarn] == [True] * warnings
 
 
+@pytest.mark.thorough
 def test_importing_the_torch_layer_warns_once() -> None:
     code = "import torch; torch.__version__ = '99.0.0'; import hpcdl.torch, hpcdl.horovod"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
