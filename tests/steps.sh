@@ -34,7 +34,7 @@ set_up() {
     return "$status"
 }
 
-# beside "STEP; STEP" COMMAND...: those steps mostly wait, so the command runs meanwhile. Their output follows its own.
+# beside "STEP; STEP" COMMAND...: run both at once, each in the time that the other waits. The steps' output comes last.
 beside() {
     local folder job
     folder=$(mktemp -d)
@@ -58,12 +58,6 @@ beside() {
     rm -rf "$folder"
 }
 
-# Run a command in the background, on processor time that nothing else wants. Linux shares the cores by session, if it
-# has autogroups, and nice counts only within one.
-when_idle() {
-    setsid nice -n 19 sh -c 'echo 19 >/proc/self/autogroup; exec "$@"' - "$@" >/dev/null 2>&1 &
-}
-
 exhaustive() {  # a step of make test-all alone
     [ "$ci" ] || once "$@"
 }
@@ -78,7 +72,10 @@ on_slurm() {
     fi
 }
 
-with_torch_gpus_and_libraries() {
+APART=(tests/docs tests/releases)  # of test-rest, to balance the two lanes
+
+with_releases_torch_and_gpus() {
+    once make test-rest TESTS="${APART[*]}" ARGS="--durations=10 $ci"
     once make torch-suite ARGS="${ci:+--ranks 4}"
     once make test-gpu ARGS="--durations=10 $ci"
     # Another transport and order of kernels, for the tests that they can change.
@@ -88,28 +85,29 @@ with_torch_gpus_and_libraries() {
     exhaustive make test-gpu MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
     exhaustive make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     exhaustive make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py
-    once make test-numpy
-    once make test-finetune ARGS="$ci"  # after the steps that are to pass without its libraries
 }
 
-all_but_make_test() {
-    # Builds the emulators. If that fails, make test-gpu tries again and reports it.
-    when_idle env PYTHON=.venv/bin/python tests/gpu/run.sh true
-    once make test-rest ARGS="--durations=50 $ci"
+in_other_environments() {
     # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
     local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,torch_checkpoint,torch_sharded_}*)
     above+=(--ignore-glob='tests/mpi/train/test_[!m]*')  # of the trainer, its modes
-    # Faults of the file system are slow on three ranks of the oldest MPICH, which never yields a core.
-    local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
     local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
     once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)
     once make test-thorough MPI=openmpi TESTS="${programs[*]}" ARGS="$ci"
-    # Not beside other steps: three ranks that wait for a core take far longer than the steps do in turn.
-    once make test-oldest ARGS="${ci:+$faults}"
-    once make test-newest
     once make survive-demo MPI=openmpi
-    beside on_slurm with_torch_gpus_and_libraries
+    once make test-numpy
+    once make test-newest
+    once make test-finetune ARGS="$ci"  # after the steps that are to pass without its libraries
+}
+
+all_but_make_test() {
+    # The tests of test-rest and those on SLURM bring up hosts of the same names, so they take turns.
+    beside with_releases_torch_and_gpus once make test-rest ARGS="${APART[*]/#/--ignore=} --durations=50 $ci"
+    beside on_slurm in_other_environments
+    # The oldest MPICH never yields a core: it runs alone, and faults of the file system are slow on three of its ranks.
+    local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
+    once make test-oldest ARGS="${ci:+$faults}"
 }
 
 report() {
