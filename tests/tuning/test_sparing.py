@@ -82,3 +82,10 @@ def test_a_suspicion_that_sparing_does_not_confirm_is_followed_ever_less_often()
 def test_auto_streams_long_host_arrays_on_a_few_nodes(collective, nbytes, sizes, kind, expected):
     chosen = choose_for(collective, nbytes, Shape(sizes, True), kind=kind)
     assert chosen == expected if expected else not chosen.endswith(("stream", "chain"))
+
+
+@pytest.mark.parametrize("sizes", [(1, 1), (2, 1), (2, 2), (3, 5), (64, 64)])
+def test_a_broadcast_between_two_nodes_takes_a_tree_unless_it_is_short(sizes):
+    shape, tree = Shape(sizes, True), "tree" if sizes == (1, 1) else "by_node:tree"
+    chosen = [choose_for("broadcast", nbytes, shape) for nbytes in (16, 128 << 10, (128 << 10) + 4, 256 << 10, 1 << 30)]
+    assert chosen == ["radix", "radix", tree, tree, tree]

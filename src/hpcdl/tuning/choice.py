@@ -20,6 +20,7 @@ from hpcdl.tuning.model import (
     BUILT_IN,
     CLOSE,
     FOR_RACKS,
+    HOST,
     KINDS,
     Links,
     Shape,
@@ -86,6 +87,9 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
         return name
     if name := streamed_choice(collective, nbytes, shape, kind):
         return name
+    if collective == "broadcast" and len(shape.sizes) == 2 and kind in HOST:
+        # Every algorithm sends the whole vector over the one link, and a tree does so in one round.
+        return "tree" if shape.size == 2 else "by_node:tree"
     if kind == "device" and len(shape.sizes) == 1 and shape.size > 2 and collective in COLLECTIVES:
         return "direct"  # a node's GPUs have links to each other, of which a ring uses one
     links = table.links if table else BUILT_IN
@@ -94,7 +98,7 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
     able = [name for name in candidates(collective, shape, kind) if not name.endswith(never)]
     if topology_of(shape, links) is None:
         able = [name for name in able if not name.endswith(FOR_RACKS)]
-    if collective == "broadcast":  # where a tree sends no more bytes, as between two nodes, it takes half the rounds
+    if collective == "broadcast":  # where a tree sends no more bytes, it takes half the rounds
         able.sort(key=lambda name: not name.endswith("tree"))
 
     def quickest(names: list[str]) -> str:

@@ -59,6 +59,8 @@ def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *,
         return False
     handed = max(given(1), min(whole, (node - 1) * each_wants))
     alone = node * whole <= ADDED_BYTES if collective in REDUCING else given(node) <= COPIED_BYTES
+    if collective == "broadcast" and not alone:  # its two copies take longer than a round for the check alone
+        return False
     return node == 1 or (handed <= slot_bytes(len(sizes)) and alone)
 
 
