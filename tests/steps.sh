@@ -17,15 +17,21 @@ once() {  # a failure does not stop later steps, so that one run shows everythin
     limited "$@" || failed+=("$*")
 }
 
+compile_torch() {  # once, or else all ranks of the first training do so at the same time
+    "$1/bin/python" -c 'import torch._dynamo, torch.distributed.fsdp' || true
+}
+
 # Make the environments, and meanwhile run the given step, if any, once .venv is there. pip uses one core, so the work
 # overlaps; only the editable installations, which write into src/, come one after the other.
 set_up() {
     local status=0
     # If these fail, make test-oldest and test-newest try again and report it.
-    (limited bash tests/oldest.sh --prepare; limited bash tests/newest.sh --prepare) &
+    (limited bash tests/oldest.sh --prepare && compile_torch .venv-oldest; limited bash tests/newest.sh --prepare) &
     if limited make venv; then
-        limited make venv MPI=openmpi &  # tests that lose ranks start Open MPI's, whatever MPI runs the others
+        # Tests that lose ranks start Open MPI's, whatever MPI runs the others.
+        (limited make venv MPI=openmpi && compile_torch .venv-openmpi) &
         "$@"
+        compile_torch .venv
         wait $! || status=1
     else
         status=1
@@ -74,7 +80,7 @@ on_slurm() {
 
 APART=(tests/docs tests/releases)  # of test-rest, to balance the two lanes
 
-with_releases_torch_and_gpus() {
+with_releases_gpus_and_numpy() {
     once make test-rest TESTS="${APART[*]}" ARGS="--durations=10 $ci"
     once make torch-suite ARGS="${ci:+--ranks 4}"
     once make test-gpu ARGS="--durations=10 $ci"
@@ -85,6 +91,7 @@ with_releases_torch_and_gpus() {
     exhaustive make test-gpu MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
     exhaustive make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     exhaustive make test-gpu MPI=openmpi TESTS=tests/gpu/test_collectives.py
+    once make test-numpy
 }
 
 in_other_environments() {
@@ -96,14 +103,13 @@ in_other_environments() {
     [ "$ci" ] || programs=(tests/programs)
     once make test-thorough MPI=openmpi TESTS="${programs[*]}" ARGS="$ci"
     once make survive-demo MPI=openmpi
-    once make test-numpy
     once make test-newest
     once make test-finetune ARGS="$ci"  # after the steps that are to pass without its libraries
 }
 
 all_but_make_test() {
-    # The tests of test-rest and those on SLURM bring up hosts of the same names, so they take turns.
-    beside with_releases_torch_and_gpus once make test-rest ARGS="${APART[*]/#/--ignore=} --durations=50 $ci"
+    # Both test-rest and SLURM bring up hosts, of which a machine has one set.
+    beside with_releases_gpus_and_numpy once make test-rest ARGS="${APART[*]/#/--ignore=} --durations=50 $ci"
     beside on_slurm in_other_environments
     # The oldest MPICH never yields a core: it runs alone, and faults of the file system are slow on three of its ranks.
     local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
