@@ -5,7 +5,7 @@ import random
 import pytest
 
 from hpcdl.tuning.choice import choose_for
-from hpcdl.tuning.model import Shape
+from hpcdl.tuning.model import BUILT_IN, CLOSE, Shape, candidates, predict
 from hpcdl.tuning.sparing import CALLS, Tally, Vote, late_places
 
 MS = 1_000_000
@@ -89,3 +89,12 @@ def test_a_broadcast_between_two_nodes_takes_a_tree_unless_it_is_short(sizes):
     shape, tree = Shape(sizes, True), "tree" if sizes == (1, 1) else "by_node:tree"
     chosen = [choose_for("broadcast", nbytes, shape) for nbytes in (16, 128 << 10, (128 << 10) + 4, 256 << 10, 1 << 30)]
     assert chosen == ["radix", "radix", tree, tree, tree]
+
+
+@pytest.mark.parametrize("sizes", [(1, 1), (2, 1), (2, 2), (3, 5), (1,) * 4, (8,) * 4, (2, 2, 3)])
+def test_a_long_broadcast_is_predicted_no_faster_than_the_link_and_auto_takes_the_fastest(sizes):
+    shape, nbytes = Shape(sizes, True), 4 << 20
+    names = candidates("broadcast", shape, "private")
+    times = {name: predict(name, "broadcast", nbytes, shape, "private", BUILT_IN) for name in names}
+    assert min(times.values()) >= nbytes * BUILT_IN.between.beta
+    assert times[choose_for("broadcast", nbytes, shape)] <= CLOSE * min(times.values())

@@ -20,7 +20,6 @@ from hpcdl.tuning.model import (
     BUILT_IN,
     CLOSE,
     FOR_RACKS,
-    HOST,
     KINDS,
     Links,
     Shape,
@@ -87,9 +86,6 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
         return name
     if name := streamed_choice(collective, nbytes, shape, kind):
         return name
-    if collective == "broadcast" and len(shape.sizes) == 2 and kind in HOST:
-        # Every algorithm sends the whole vector over the one link, and a tree does so in one round.
-        return "tree" if shape.size == 2 else "by_node:tree"
     if kind == "device" and len(shape.sizes) == 1 and shape.size > 2 and collective in COLLECTIVES:
         return "direct"  # a node's GPUs have links to each other, of which a ring uses one
     links = table.links if table else BUILT_IN

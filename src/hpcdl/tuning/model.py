@@ -164,7 +164,11 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     # Even pieces are dealt to two ranks at most.
     is_even = topology and collective in ("reduce_scatter", "allgather") and name.endswith(EVEN_PIECES)
     is_even = is_even and (":" not in name or min(shape.sizes) == max(shape.sizes))
-    deal = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * nbytes / shape.size
+    dealt_bytes = nbytes / shape.size
+    if collective == "broadcast" and len(shape.sizes) > 1:
+        # The root's link carries the pieces of all other nodes. A tree and a chain pass on the whole vector.
+        dealt, dealt_bytes = not name.endswith(("tree", "chain")), nbytes * (1 - min(shape.sizes) / shape.size)
+    deal = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * dealt_bytes
     return allreduce / 2 + (deal if dealt else 0)
 
 
