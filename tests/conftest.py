@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import builtins
 import gc
 import os
 import re
 import runpy
+import shutil
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
@@ -26,6 +29,12 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 os.environ["HPCDL_TUNING"] = "0"  # else the user's own table would change what is tested
+
+if not {"PRTE_MCA_prte_tmpdir_base", "MPIEXEC"} & os.environ.keys():
+    # Open MPI does not start where a killed mpiexec of an earlier run has left the session directory of its process ID.
+    sessions = tempfile.mkdtemp(prefix="hpcdl-sessions-")
+    os.environ.update(PRTE_MCA_prte_tmpdir_base=sessions)
+    atexit.register(shutil.rmtree, sessions, ignore_errors=True)
 
 STARTUP = str(Path(__file__).with_name("startup"))
 if STARTUP not in sys.path:

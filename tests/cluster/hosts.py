@@ -30,12 +30,15 @@ WAIT_S = 60
 
 # $0 is the name, $1 what is in /etc/hosts, $2 the command. The second /dev/shm hides the file in the first one, which
 # must stay: a host's command runs commands on other hosts, and nothing can be mounted over a file that was removed.
+# Open MPI names its session directory by the process ID alone, and does not start where a killed daemon has left one of
+# that name. So each command, and each job that it submits, keeps them in a new place that goes with the host.
 ENTER = """set -e
 hostname "$0"
 mount -t tmpfs tmpfs /dev/shm
 printf %s "$1" > /dev/shm/hosts
 mount --bind /dev/shm/hosts /etc/hosts
 mount -t tmpfs tmpfs /dev/shm
+export PRTE_MCA_prte_tmpdir_base=/dev/shm/sessions.$$
 exec sh -c "$2"
 """
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from pages import ROOT
+from ulfm import PYTHON, needs_ulfm
 
 from cluster.hosts import ADDRESSES, NAMES, NAMESPACES, Hosts, ip, missing
 from hpcdl.testing.launch import environment, is_open_mpi, marked
@@ -98,6 +99,20 @@ def test_ranks_of_two_hosts_know_where_they_are_get_the_right_sums_and_train_an_
             trained = run("-m", "hpcdl.run", str(ROOT / "examples" / "unchanged_ddp.py"))
             losses = [text for text in trained.splitlines() if text.startswith("epoch ")]
             assert len(losses) == 3 and all(text.endswith("over 4 ranks") for text in losses)
+
+
+@needs_ulfm
+def test_open_mpi_starts_though_killed_daemons_had_the_same_process_ids(tmp_path, monkeypatch):
+    monkeypatch.delenv("PRTE_MCA_prte_tmpdir_base", raising=False)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    with Hosts(2) as hosts:
+        last, limit = (int(Path("/proc/sys/kernel", name).read_text()) for name in ("ns_last_pid", "pid_max"))
+        for pid in range(last, last + 2000):
+            folder = tmp_path / f"prted.{pid % limit}"
+            folder.mkdir()
+            (folder / f"pmix.{NAMES}2.tool").touch()
+        names = said(hosts.mpiexec("openmpi", PYTHON.parent, 1, ["hostname"]))
+    assert sorted(names.split()) == [f"{NAMES}1", f"{NAMES}2"]
 
 
 def test_a_host_has_a_name_and_a_shm_of_its_own_and_sends_and_receives_no_faster_than_its_rate() -> None:
