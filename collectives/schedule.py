@@ -128,8 +128,9 @@ def mirror(rounds: Iterable[Round]) -> list[Round]:
     for steps in reversed(list(rounds)):
         # Steps compare as (peer, span), whatever their verb.
         added: set[Step] = {step for step in steps if isinstance(step, Reduce)}
-        both = {step for step in steps if isinstance(step, Send) and step in added}
-        handed.append(tuple([turned[type(step)](*step) for step in steps if step not in both]))
+        if both := added and {step for step in steps if isinstance(step, Send) and step in added}:
+            steps = tuple([step for step in steps if step not in both])
+        handed.append(tuple([turned[type(step)](*step) for step in steps]))
     return [steps for steps in handed if steps]
 
 

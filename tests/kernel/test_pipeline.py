@@ -70,6 +70,20 @@ def test_pipelining_changes_no_bit_and_never_deadlocks(name, monkeypatch):
         assert run(cut, [*map(pipelined, cut)], vectors, chance) == expected, (collective, size, n)
 
 
+@pytest.mark.parametrize("collective", ["reduce", "broadcast"])
+def test_a_roots_wide_round_runs_in_lockstep_and_its_other_rounds_are_pipelined(collective, monkeypatch):
+    monkeypatch.setattr(messages, "PEERS", 2)
+    chance, size, n = random.Random(collective), 7, 500
+    vectors = [np.random.default_rng(rank).normal(size=n).astype("f4") for rank in range(size)]
+    plain, cut = ([script_of("ring", collective, size, r, n, each) for r in range(size)] for each in (None, 64))
+    expected = run(plain, [script.lines for script in plain], vectors, chance)
+    for _ in range(5):
+        assert run(cut, [*map(pipelined, cut)], vectors, chance) == expected
+    (lo, _), (hi, _) = cut[0].lockstep
+    written, executed = ([line[0] for line in lines] for lines in (cut[0].lines, pipelined(cut[0])))
+    assert executed[lo:hi] == written[lo:hi] and executed != written
+
+
 @pytest.mark.parametrize(
     ("name", "collective", "rank"),
     [

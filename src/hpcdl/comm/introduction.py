@@ -82,7 +82,7 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
         topology, order = racks.network(addresses, nodes, tuned.topology if tuned else None)
         tuned = table.with_topology(tuned, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
-    peers, has_kernel = [*map(watch.parse, cards)], [each[0] == "1" for each in flags]
+    peers, has_kernel = watch.parse_all(cards), [each[0] == "1" for each in flags]
     over_tcp = any(each[1] == "0" for each in flags)
     return Introduction(members, peers, has_kernel, over_tcp, nodes, can_share, tuned, found, order)
 

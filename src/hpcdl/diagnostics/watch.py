@@ -353,4 +353,9 @@ def end_job(status: int = 1) -> None:
 
 def parse(text: str) -> Peer:
     """A peer from its card."""
-    return Peer(*json.loads(text))
+    return parse_all([text])[0]
+
+
+def parse_all(cards: Sequence[str]) -> list[Peer]:
+    """Return the peers of these cards, read as one document: that is several times faster for thousands."""
+    return [Peer(*fields) for fields in json.loads(f"[{','.join(cards)}]")]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import gc
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property, partial
 from math import prod
 from typing import Any
@@ -37,6 +39,19 @@ CACHED_PLANS, CACHED_LINES = 512, 200_000
 """The bounds of a communicator's cache. A plan holds no array or scratch: 2 kB, 300 bytes a line, and 64 requests."""
 
 
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Pause the garbage collector. A large job's plan is made of many short-lived tuples and no cycles, and the
+    collections that they cause can take as long as compiling it."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if enabled:
+            gc.enable()
+
+
 class Compiled:
     """What one rank does in every call of a signature: a routine in the node's memory, or else a script."""
 
@@ -52,6 +67,7 @@ class Compiled:
     scratch_bytes = 0
     """Of `work`."""
 
+    @_without_collections()
     def __init__(self, own: Channel, signature: Signature) -> None:
         signature.check(own.rank, own.size)
         self.signature, self._call = signature, (call := signature.in_bytes(own.size))
@@ -98,6 +114,7 @@ class Compiled:
         return slice(*self._call.share(self.n, self._rank, self._size))
 
     @cached_property
+    @_without_collections()
     def work(self) -> Routine | Program | None:
         """What the port starts for a call: it begins with the check. None is the check alone."""
         script, check = self._script if self.is_whole else None, self._check

@@ -5,9 +5,11 @@ Sends are started after their round's receives, and nothing relies on buffer spa
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
+from contextlib import nullcontext
+from itertools import groupby, pairwise
 from math import inf
 from typing import NamedTuple
 
@@ -95,7 +97,8 @@ def write(
     if vectors.n * script.itemsize > (route.segment_bytes or inf):
         script.ahead = script.ahead or AHEAD
     if not algorithm.own:
-        program = Program(_narrowed(program.reducing, rank, size), finished, _narrowed(program.handing, rank, size))
+        handing = _narrowed(program.handing, rank, size) if mirrored else program.handing
+        program = Program(_narrowed(program.reducing, rank, size), finished, handing)
     if script.op is not None:
         kept = overlap(finished, vectors.held)
         if kept.size < finished.size:
@@ -107,11 +110,15 @@ def write(
         else:
             Reducing(script, algorithm, vectors, final, rank, size, divisor, segment_bytes, longest).write(program)
         script.move(vectors.target.at(kept.lo), (final.at(kept.lo),), kept.size)
-    for steps in () if mirrored else program.handing:
-        sent = [(step.peer, (final.at(step.span.lo), step.span.size)) for step in steps if isinstance(step, Send)]
-        copies = (step for step in steps if not isinstance(step, Send))
-        received = [(step.peer, (vectors.target.at(step.span.lo), step.span.size)) for step in copies]
-        script.wait(*post_round(script, sent, received, longest))
+    for whole in () if mirrored else program.handing:
+        batches = [whole] if algorithm.own else _narrowed([whole], rank, size)
+        # Each batch fills the link, so a pipeline would gain little; and it takes half of a root's set-up.
+        with script.in_lockstep() if len(batches) > 1 else nullcontext():
+            for steps in batches:
+                sends, copies = [s for s in steps if isinstance(s, Send)], [s for s in steps if not isinstance(s, Send)]
+                sent = ((peer, (final.at(lo), hi - lo)) for peer, (lo, hi) in sends)
+                received = ((peer, (vectors.target.at(lo), hi - lo)) for peer, (lo, hi) in copies)
+                script.wait(*post_round(script, sent, received, longest))
 
 
 def _narrowed(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:
@@ -136,13 +143,17 @@ def write_pairwise(
     script: Script, sent: Mapping[int, Piece], received: Mapping[int, Piece], rank: int, size: int
 ) -> None:
     """Append the exchange of a piece with each of these ranks, by distance as in `_narrowed`."""
-    batches = defaultdict[int, tuple[list[tuple[int, Piece]], ...]](lambda: ([], []))
-    for side, (pieces, sign) in enumerate(((sent, 1), (received, -1))):
-        for distance in sorted([sign * (peer - rank) % size for peer in pieces if peer != rank]):
-            peer = (rank + sign * distance) % size
-            batches[distance // PEERS][side].append((peer, pieces[peer]))
-    for number in sorted({0, *batches}):
-        posted = post_round(script, batches[number][0], batches[number][1])
+
+    def batches(pieces: Mapping[int, Piece], sign: int) -> dict[int, Iterable[tuple[int, Piece]]]:
+        distances = sorted([sign * (peer - rank) % size for peer in pieces if peer != rank])
+        peers = [(rank + sign * distance) % size for distance in distances]
+        edges = [bisect_left(distances, distance) for distance in range(0, size + PEERS, PEERS)]
+        cut = [peers[lo:hi] for lo, hi in pairwise(edges)]
+        return {number: ((peer, pieces[peer]) for peer in batch) for number, batch in enumerate(cut) if batch}
+
+    sends, receives = batches(sent, 1), batches(received, -1)
+    for number in sorted({0, *sends, *receives}):
+        posted = post_round(script, sends.get(number, ()), receives.get(number, ()))
         if number == 0 and rank in sent:
             script.move(received[rank][0], (sent[rank][0],), sent[rank][1])
         script.wait(*posted)
@@ -154,12 +165,10 @@ def post_round(
     """Start a round that only copies, and return its messages."""
     script.begin_round()
     longest = max(1, (longest_bytes or MESSAGE_BYTES) // script.itemsize)
-    return [
-        script.post(kind, (buffer, offset + lo * script.itemsize, False), min(longest, length - lo), peer)
-        for kind, pieces in ((RECEIVE, received), (SEND, sent))
-        for peer, ((buffer, offset, _), length) in pieces
-        for lo in range(0, length, longest)
-    ]
+    first = script.messages
+    script.post_all(RECEIVE, received, longest)
+    script.post_all(SEND, sent, longest)
+    return [*range(first, script.messages)]
 
 
 def post_bytes(script: Script, sent: Mapping[int, Span], received: Mapping[int, Span]) -> list[int]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
+from itertools import pairwise
 
 from hpcdl.kernel.instructions import CALL, MOVE, RECEIVE, SEND, WAIT, WATCH, Line
 from hpcdl.runtime.script import Script
@@ -42,13 +43,30 @@ def pipelined(script: Script, first: int = 0, check: Sequence[Line] = (), early:
     Messages to and from the `early` peers go ahead of the check if they wait for nothing.
     """
     if not script.ahead:
-        return [*check, *[(WAIT, each[1] + first, 0, 0, 0) if each[0] == WAIT else each for each in script.lines]]
-    fixed, starts = _earliest(script)
+        return [*check, *_renumbered(script.lines, first)]
+    lines = list[Line]()
+    for number, ((lo, before), (hi, _)) in enumerate(pairwise([(0, 0), *script.lockstep, (len(script.lines), 0)])):
+        if number % 2:
+            lines += _renumbered(script.lines[lo:hi], first)
+        else:
+            lines += _section(script, script.lines[lo:hi], before, first, () if number else check, early)
+    return lines
+
+
+def _renumbered(lines: list[Line], first: int) -> list[Line]:
+    return [(WAIT, each[1] + first, 0, 0, 0) if each[0] == WAIT else each for each in lines]
+
+
+def _section(
+    script: Script, section: list[Line], before: int, first: int, check: Sequence[Line], early: Container[int]
+) -> list[Line]:
+    """Pipeline some lines of a script, whose `before` earlier messages have all been waited for."""
+    fixed, starts = _earliest(script, section, before)
     lines, waits = list[Line](), dict[int, Line]()
 
     def start(messages: Iterable[tuple[int, Line]]) -> None:
         for message, line in messages:
-            number = first + len(waits)
+            number = first + before + len(waits)
             waits[message] = WAIT, number, min(TESTS, (line[3] - line[2]) // TEST_BYTES), 0, 0
             lines.append(line)
             if message in script.watched:
@@ -64,19 +82,21 @@ def pipelined(script: Script, first: int = 0, check: Sequence[Line] = (), early:
     return lines
 
 
-def _earliest(script: Script) -> tuple[list[Line], dict[int, list[tuple[int, Line]]]]:
+def _earliest(
+    script: Script, section: list[Line], earlier: int
+) -> tuple[list[Line], dict[int, list[tuple[int, Line]]]]:
     """Return the lines that stay, and the messages that can start after each number of those."""
     fixed, starts, posts = list[Line](), defaultdict[int, list[tuple[int, Line]]](list), list[Line]()
     writes, uses = defaultdict[int, _Uses](_Uses), defaultdict[int, _Uses](_Uses)
     rounds, ended, before, floor = list[int](), dict[int, int](), dict[tuple[int, int], int](), 0
-    for line in script.lines:
+    for line in section:
         kind, what, lo, hi, peer = line
         if kind in (SEND, RECEIVE):
-            message = len(posts)
+            message = earlier + len(posts)
             if message in script.rounds:
                 rounds.append(len(fixed))
                 floor = max(floor, rounds[-script.ahead - 1]) if len(rounds) > script.ahead else floor
-            if message >= REQUESTS:
+            if len(posts) >= REQUESTS:
                 floor = max(floor, ended.get(message - REQUESTS, len(fixed)))
             ready = (writes if kind == SEND else uses)[what].latest(lo, hi)
             before[kind, peer] = position = max(floor, ready, before.get((kind, peer), 0))
@@ -86,7 +106,7 @@ def _earliest(script: Script) -> tuple[list[Line], dict[int, list[tuple[int, Lin
         fixed.append(line)
         if kind == WAIT:
             ended[what] = len(fixed)
-            kind, buffer, lo, hi, _ = posts[what]
+            kind, buffer, lo, hi, _ = posts[what - earlier]
             uses[buffer].note(lo, hi, len(fixed))
             if kind == RECEIVE:
                 writes[buffer].note(lo, hi, len(fixed))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from hpcdl.arrays.host import ITEMSIZES
@@ -45,6 +47,8 @@ class Script:
         """The numbers of the messages with which a round begins."""
         self.ahead = 0
         """By how many rounds the host may start a message early; see `pipeline`."""
+        self.lockstep: list[tuple[int, int]] = []
+        """Where each part that is not pipelined begins and ends, as the numbers of lines and messages before it."""
         self.watched: dict[int, int] = {}
         """The messages whose arrival the host times, each with the byte of the scratch for its time."""
         self.messages = self.scratch_bytes = self.sent_bytes = 0
@@ -59,6 +63,13 @@ class Script:
         """Mark that all earlier messages have been waited for."""
         self.rounds.add(self.messages)
 
+    @contextmanager
+    def in_lockstep(self) -> Iterator[None]:
+        """Keep the whole rounds that are written in this block out of the pipeline."""
+        self.lockstep.append((len(self.lines), self.messages))
+        yield
+        self.lockstep.append((len(self.lines), self.messages))
+
     def post(self, kind: int, place: Operand, length: int, peer: int) -> int:
         """Start a message, and return its number."""
         buffer, lo, wide = place
@@ -67,6 +78,19 @@ class Script:
         self.sent_bytes += nbytes if kind == SEND else 0
         self.messages += 1
         return self.messages - 1
+
+    def post_all(self, kind: int, pieces: Iterable[tuple[int, Piece]], longest: int) -> None:
+        """Start each peer's piece, which is not wide, in messages of at most `longest` elements."""
+        lines, before, itemsize, total = self.lines, len(self.lines), self.itemsize, 0
+        for peer, ((buffer, lo, _), length) in pieces:
+            total += length
+            while length > longest:
+                lines.append((kind, buffer, lo, lo := lo + longest * itemsize, peer))
+                length -= longest
+            if length > 0:
+                lines.append((kind, buffer, lo, lo + length * itemsize, peer))
+        self.sent_bytes += total * itemsize if kind == SEND else 0
+        self.messages += len(lines) - before
 
     def wait(self, *messages: int) -> None:
         """Wait for messages."""

@@ -1,5 +1,6 @@
 """What a rank pays in a large job grows with its own messages. Counts are asserted, and never times."""
 
+import gc
 import mmap
 import os
 import random
@@ -92,6 +93,19 @@ def test_wide_rounds_in_batches_give_the_same_bits(comm, monkeypatch, peers):
         channel(on).forget_plans()
         monkeypatch.setattr("hpcdl.runtime.messages.PEERS", peers)
         assert results(on) == whole
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("enabled", [True, False])
+def test_compiling_leaves_the_garbage_collector_as_it_was(comm, enabled):
+    (gc.enable if enabled else gc.disable)()
+    try:
+        hpcdl.allreduce(np.ones(5), comm, algorithm="ring")
+        with pytest.raises(ValueError, match="nonsense"):
+            hpcdl.allreduce(np.ones(5), comm, algorithm="nonsense")
+        assert gc.isenabled() == enabled
+    finally:
+        gc.enable()
 
 
 def test_a_disagreement_is_told_in_few_messages():
