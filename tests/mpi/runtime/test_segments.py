@@ -6,20 +6,21 @@ from pretended import on_nodes
 
 import hpcdl
 from hpcdl.comm import introduction
-from hpcdl.runtime.script import Script
+from hpcdl.runtime.pipeline import pipelined
+from hpcdl.runtime.script import RECEIVE, SEND
 
 pytestmark = pytest.mark.ranks(2, 3)
 
 
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
 def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatch, collective):
-    post, lengths, longest, results = Script.post, [], [], []
+    lengths, longest, results = [], [], []
 
-    def noting(script, kind, place, length, peer):
-        lengths.append(length * script.itemsize)
-        return post(script, kind, place, length, peer)
+    def noting(script, *more):
+        lengths.extend(hi - lo for kind, _, lo, hi, _ in script.lines if kind in (SEND, RECEIVE))
+        return pipelined(script, *more)
 
-    monkeypatch.setattr(Script, "post", noting)
+    monkeypatch.setattr("hpcdl.runtime.compiled.pipelined", noting)
     for has_rdma in (False, comm.rank == 0, True):
         monkeypatch.setattr(introduction, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
         x = np.random.default_rng(comm.rank).normal(size=1_700_001).astype("f4")
