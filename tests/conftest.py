@@ -63,6 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
     parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
     parser.addoption("--ci", action="store_true", help="leave out the exhaustive and the redundant tests, as CI does")
+    parser.addoption("--prefer-ranks", type=int, metavar="N", help="run each test on N ranks instead, if it takes N")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -85,10 +86,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         quick = {item for item in items if not is_thorough(item)}
         quick -= later_cases([item for item in items if item in quick], config.args)
         chosen = chosen - quick if config.option.rest else chosen & quick
+    if count := config.option.prefer_ranks:
+        preferred = {without_ranks(item): item for item in items if ranks_of(item) == count}
+        chosen = {preferred.get(without_ranks(item), item) for item in chosen}
     if not config.option.rest:
         config.stash[LEFT_OUT] = len(items) - len(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
+
+
+def without_ranks(item: pytest.Item) -> str:
+    return re.sub(r"\bnp\d+\b", "", item.nodeid)
 
 
 def later_cases(items: list[pytest.Item], arguments: list[str]) -> set[pytest.Item]:

@@ -96,24 +96,27 @@ with_releases_gpus_and_numpy() {
 
 in_other_environments() {
     # Compression, optimisers and checkpoints reach MPI only through the collectives and the backend.
-    local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,torch_checkpoint,torch_sharded_}*)
+    local above=(--ignore-glob=tests/mpi/\*/test_{checkpoint,compress,exact,inference_mode,torch_checkpoint,torch_sharded_}*)
     above+=(--ignore-glob='tests/mpi/train/test_[!m]*')  # of the trainer, its modes
     local programs=(tests/programs/test_{backend_programs,diloco_programs,run_as_python}.py)
     once make test MPI=openmpi TESTS=tests/mpi ARGS="${ci:+${above[*]}}"
     [ "$ci" ] || programs=(tests/programs)
     once make test-thorough MPI=openmpi TESTS="${programs[*]}" ARGS="$ci"
     once make survive-demo MPI=openmpi
-    once make test-newest
+    once make test-newest ARGS="${ci:+--prefer-ranks=2}"
     once make test-finetune ARGS="$ci"  # after the steps that are to pass without its libraries
 }
 
+with_hosts() {  # both test-rest and SLURM bring up hosts, of which a machine has one set
+    once make test-rest ARGS="${APART[*]/#/--ignore=} --durations=50 $ci"
+    on_slurm
+}
+
 all_but_make_test() {
-    # Both test-rest and SLURM bring up hosts, of which a machine has one set.
-    beside with_releases_gpus_and_numpy once make test-rest ARGS="${APART[*]/#/--ignore=} --durations=50 $ci"
-    beside on_slurm in_other_environments
-    # The oldest MPICH never yields a core: it runs alone, and faults of the file system are slow on three of its ranks.
+    beside "with_releases_gpus_and_numpy; in_other_environments" with_hosts
+    # The oldest MPICH never yields a core, so it runs alone, and is slow on more ranks than CI has cores.
     local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
-    once make test-oldest ARGS="${ci:+$faults}"
+    once make test-oldest ARGS="${ci:+--prefer-ranks=2 $faults}"
 }
 
 report() {
