@@ -40,7 +40,7 @@ CACHED_PLANS, CACHED_LINES = 512, 200_000
 
 
 @contextmanager
-def _without_collections() -> Iterator[None]:
+def _gc_paused() -> Iterator[None]:
     """Pause the garbage collector. A large job's plan is made of many short-lived tuples and no cycles, and the
     collections that they cause can take as long as compiling it."""
     enabled = gc.isenabled()
@@ -67,7 +67,7 @@ class Compiled:
     scratch_bytes = 0
     """Of `work`."""
 
-    @_without_collections()
+    @_gc_paused()
     def __init__(self, own: Channel, signature: Signature) -> None:
         signature.check(own.rank, own.size)
         self.signature, self._call = signature, (call := signature.in_bytes(own.size))
@@ -114,7 +114,7 @@ class Compiled:
         return slice(*self._call.share(self.n, self._rank, self._size))
 
     @cached_property
-    @_without_collections()
+    @_gc_paused()
     def work(self) -> Routine | Program | None:
         """What the port starts for a call: it begins with the check. None is the check alone."""
         script, check = self._script if self.is_whole else None, self._check
