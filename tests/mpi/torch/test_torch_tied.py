@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.ddp.tied import MOST_NODES  # noqa: E402
+from hpcdl.torch.embeddings import MOST_NODES  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig, fit  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 

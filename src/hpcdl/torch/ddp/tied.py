@@ -8,13 +8,11 @@ again at the end. `stream` adds each element in the same order wherever it lies,
 from __future__ import annotations
 
 import weakref
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
@@ -23,16 +21,11 @@ import hpcdl
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.agreement import Report, Verdict
 from hpcdl.torch.ddp.ahead import MOST_MISSES
-from hpcdl.torch.ddp.buckets import MIB, Bucket
+from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.core import BucketReducer
 from hpcdl.torch.ddp.overflow import OverflowCheck
+from hpcdl.torch.embeddings import MOST_ROWS, changed_rows, edges_to_leaves, embeddings_of, padding
 from hpcdl.torch.private import running_node, will_accumulate
-
-MOST_NODES = 64
-"""How many nodes of autograd's graph are searched for the output layer, from the loss on."""
-MOST_CHANGED = 1 / 4
-"""A step in which more of the rows are sent twice is a miss. After some in a row, the bucket no longer starts early."""
-INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass(eq=False)
@@ -46,6 +39,7 @@ class Table:
     changed: Tensor = field(init=False)
     """1 for each row of this rank's gradient that differs from it."""
     misses: int = 0
+    """The steps in a row in which too many rows were sent twice. After some, the bucket no longer starts early."""
 
 
 class TiedEmbeddings:
@@ -59,10 +53,8 @@ class TiedEmbeddings:
 
     def expect(self, reducer: BucketReducer, module: nn.Module) -> None:
         """Take note of the module's embeddings whose weight another layer has too."""
-        owned = [(part, each) for part in module.modules() for _, each in nn.Module.named_parameters(part, "", False)]
-        owners = Counter(id(each) for _, each in owned)
-        for part, weight in owned:
-            if isinstance(part, nn.Embedding) and owners[id(weight)] > 1 and weight.ndim == 2 and weight.numel():
+        for weight, is_tied in embeddings_of(module).items():
+            if is_tied:
                 self._tied[weight] = None
         self.watch(reducer)
 
@@ -90,7 +82,7 @@ class TiedEmbeddings:
     def find_output_layer(self, reducer: BucketReducer) -> None:
         """As backward begins, hook the node that will give each table its first part."""
         wanted = {*self._active(reducer)} if reducer.synchronises else set()
-        for node, place, end in _edges_to_leaves(running_node()) if wanted else ():
+        for node, place, end in edges_to_leaves(running_node()) if wanted else ():
             if (number := reducer.numbers.get(id(end.variable))) in wanted:
                 node.register_hook(partial(self._on_part, weakref.ref(reducer), end, place))
                 wanted.remove(number)
@@ -136,7 +128,7 @@ class TiedEmbeddings:
             assert reducer.in_flight
             if not reducer.in_flight.has_started(number):
                 self.keep(reducer, table.bucket)
-            table.changed = _changed_rows(_local(reducer, number, table), table.sent)
+            table.changed = changed_rows(_local(reducer, number, table), table.sent)
 
     def agree(self, reducer: BucketReducer, _: Report, verdict: Verdict) -> None:
         """Give up all tables unless every rank has the same ones. None starts early in the first pass."""
@@ -152,10 +144,9 @@ class TiedEmbeddings:
         for number, table in [*self._active(reducer).items()]:
             (slot,) = table.bucket.slots
             rows = hpcdl.allreduce(table.changed, reducer.meeting, op="max").nonzero()[:, 0]
-            table.misses = table.misses + 1 if len(rows) > MOST_CHANGED * len(slot.view) else 0
+            table.misses = table.misses + 1 if len(rows) > MOST_ROWS * len(slot.view) else 0
             if len(rows):
-                unit = 1 << max(0, len(rows).bit_length() - 4)  # few lengths, as each needs a plan
-                rows = torch.cat([rows, rows[: -len(rows) % unit]])
+                rows = torch.cat([rows, rows[: padding(len(rows))]])
                 values = _local(reducer, number, table)[rows].contiguous()
                 slot.view[rows] = hpcdl.allreduce(values, reducer.meeting, op=self._op, algorithm=table.algorithm)
             if table.misses == MOST_MISSES:
@@ -175,24 +166,3 @@ def _local(reducer: BucketReducer, number: int, table: Table) -> Tensor:
         return table.sent
     gradient = table.bucket.slots[0].parameter.grad
     return torch.zeros_like(table.sent) if gradient is None else gradient.to_dense()
-
-
-def _changed_rows(new: Tensor, old: Tensor) -> Tensor:
-    """Return 1 for each row whose bits differ. It works in blocks that stay in the cache."""
-    changed, count = np.zeros(len(old), np.uint8), max(1, MIB // old[0].nbytes)
-    a, b = (each.detach().view(INTEGERS[each.element_size()]).numpy() for each in (new, old))
-    for first in () if new is old else range(0, len(old), count):
-        rows = slice(first, first + count)
-        changed[rows] = (a[rows] != b[rows]).any(1)
-    return torch.from_numpy(changed)
-
-
-def _edges_to_leaves(root: Any) -> Iterator[tuple[Any, int, Any]]:
-    """Yield the nearest nodes that give a leaf a gradient, with its place among their results and its node."""
-    nodes = [] if root is None else [root]
-    for node in nodes:
-        for place, (following, _) in enumerate(node.next_functions):
-            if isinstance(getattr(following, "variable", None), Tensor):
-                yield node, place, following
-            elif following is not None and len(nodes) < MOST_NODES and following not in nodes:
-                nodes.append(following)
