@@ -175,6 +175,11 @@ def in_transform() -> bool:
     return torch._C._are_functorch_transforms_active()
 
 
+def in_trace() -> bool:
+    """Return whether torch.jit.trace is recording."""
+    return bool(torch._C._is_tracing())
+
+
 def has_compiled() -> bool:
     """Has torch.compile or TorchScript been at work in this process? Asking must not import the compiler."""
     frames = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)

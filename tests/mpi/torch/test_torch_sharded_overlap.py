@@ -251,6 +251,13 @@ def test_a_rank_may_start_alone_and_the_algorithm_change_meanwhile(nodes):
     twins.train(1).check()
 
 
+def test_a_layer_may_be_unfrozen_when_only_some_ranks_have_started(nodes):
+    twins = Twins(nodes, **OVERLAP).train(2)
+    for model, _ in twins.both:
+        model.frozen.requires_grad_(True)
+    twins.train(1, idle=[1]).train(1).check()
+
+
 def test_a_hook_that_changes_a_gradient_delays_its_block(nodes, reductions):
     twins = Twins(nodes, **OVERLAP)
     twins.ours.expert.weight.register_post_accumulate_grad_hook(lambda each: (each.grad.data.mul_(2), None)[1])

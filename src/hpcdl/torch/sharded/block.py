@@ -18,6 +18,7 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.torch.calls import Calls, call, run
+from hpcdl.torch.embeddings import padding
 from hpcdl.torch.private import shares_storage, storage_users, version
 from hpcdl.torch.sharded.heap import LARGE_BYTES
 from hpcdl.torch.sharded.layout import Layout, flattened, overlap, shifted
@@ -121,6 +122,8 @@ class Block:
 
         self.mean = self.values.new_empty(self.shard.stop - self.shard.start if ranks.aside and gradients else 0)
         """Where `reduce_aside` puts this rank's shard of the mean gradient."""
+        self.prefers_stream = False
+        """Whether `auto` means `stream` in `reduce_aside`."""
         self._own_users = 0
 
         self.kept: set[Entry] = set()
@@ -140,6 +143,22 @@ class Block:
     def sums_in_memory(self) -> bool:
         """Whether all ranks read each other's gradients."""
         return bool(self._means) and self.ranks.rail.comm.size == 1 and not self.ranks.node
+
+    @property
+    def can_reduce_rows(self) -> bool:
+        """Whether `reduce_rows` gives the bits of `reduce_aside`: `stream` adds each element in the same order."""
+        return self.prefers_stream and self.ranks.rail.algorithm in ("auto", "stream") and not self.ranks.rail.dtype
+
+    @property
+    def shards_of_copy(self) -> list[slice]:
+        """The shards that the ranks which share this copy update."""
+        rail = self.ranks.rail.comm
+        return [slice(*pair) for pair in pairwise(self.bounds)][rail.rank :: rail.size]
+
+    def places(self, rows: Tensor) -> Tensor:
+        """Return where the elements of these rows lie, in a block that holds one contiguous matrix."""
+        width = self.entries[0].shape[1]
+        return (rows[:, None] * width + torch.arange(width)).view(-1)
 
     # ---- parameters ----------------------------------------------------------------------------------------------
 
@@ -273,13 +292,34 @@ class Block:
         if node:
             yield call("barrier", node)
             self._average_lane(lane := torch.empty_like(lane))
-        yield from self.ranks.rail._replace(comm=rail).reduce_scatter_to(self.mean, lane, self._rail, keep=not node)
+        own = self.ranks.rail._replace(comm=rail)
+        own = own._replace(algorithm="stream") if self.can_reduce_rows else own
+        yield from own.reduce_scatter_to(self.mean, lane, self._rail, keep=not node)
+
+    def reduce_rows(self, rows: Tensor) -> Calls[None]:
+        """Return the calls that renew `mean` in these rows, which are sorted and the same on all ranks."""
+        assert self.ranks.aside
+        places = self.places(rows)
+        if not len(places := places[within(places, self.lane)]):
+            return
+        total = self.gradients[places]
+        if self.ranks.aside.node:
+            total = self._average(self._terms_at(places), torch.empty_like(total, dtype=self.wide)).to(self.dtype)
+        total = torch.cat([total, total.new_zeros(padding(len(total)))])
+        yield call("allreduce", total, self.ranks.aside.rail, op="mean", algorithm="stream")
+        own = within(places, self.shard)
+        self.mean[places[own] - self.shard.start] = total[own]
+
+    def _terms_at(self, where: slice | Tensor) -> list[Tensor]:
+        """Return a part of the gradients of the node's ranks, this rank's first."""
+        terms = [each[where] for each in self._terms]
+        terms.insert(0, terms.pop(self.ranks.lane))
+        return terms
 
     def _average_lane(self, out: Tensor) -> None:
         """Put the mean of the node's gradients in this rank's lane into `out`."""
         for tile in self.tiles(self.lane):
-            terms, total = [each[tile] for each in self._terms], out[shifted(tile, self.lane.start)]
-            terms.insert(0, terms.pop(self.ranks.lane))
+            terms, total = self._terms_at(tile), out[shifted(tile, self.lane.start)]
             if self.wide == self.dtype:
                 self._average(terms, total)
             else:
@@ -301,3 +341,8 @@ class Block:
         self.gradients[span.start : min(own.start, span.stop)].zero_()
         self.gradients[own.stop : span.stop].zero_()
         self.gradients[own].mul_(self.ranks.lanes * self.ranks.rail.comm.size)
+
+
+def within(places: Tensor, span: slice) -> slice:
+    """Return which of the sorted places lie in a span."""
+    return slice(*torch.searchsorted(places, torch.tensor([span.start, span.stop])).tolist())

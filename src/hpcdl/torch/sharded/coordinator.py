@@ -190,8 +190,9 @@ class Coordinator:
             for block in self.parameters.place(trainable):
                 self.shards.add(block)
                 block.count_own_users()
-                if self.early and block.ranks.aside:
-                    self.early.add(block)
+                if self.parameters.overlap and block.ranks.aside:
+                    take_part = weakref.WeakMethod(self.gradients.receive_part) if self.gradients else None
+                    self.parameters.overlap.add(block, take_part)
             if self.gradients:
                 self.gradients.make_local()  # new blocks may keep gradients, which only `scatter` moves
             self.access.adopt(trainable)

@@ -4,6 +4,9 @@ No rank can know that they are: another pass may follow, or the program may chan
 their own, and the gradients stay each rank's. When the ranks next need the means they tell each other which blocks they
 have started, and changed since. Those that are behind catch up, and changed blocks are reduced again. A wrong guess
 costs time, and changes no bit.
+
+A tied embedding's gradient is final only when backward ends. As in ddp/tied.py its block starts first, with the output
+layer's part, and the rows that have changed since are reduced again.
 """
 
 from __future__ import annotations
@@ -12,16 +15,21 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+import torch
+from torch import Tensor
+
 from hpcdl.arrays.device import Stream, device_of
-from hpcdl.torch.calls import CallQueue, Ticket
+from hpcdl.torch.calls import CallQueue, Calls, Ticket, call
+from hpcdl.torch.ddp.ahead import MOST_MISSES
+from hpcdl.torch.embeddings import MOST_ROWS
 from hpcdl.torch.private import version
 from hpcdl.torch.sharded.block import Block
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-STARTED, CHANGED = 1, 2
-"""The flags of a block."""
+STARTED, CHANGED, PARTIAL, LATE = 1, 2, 4, 8
+"""The flags of a block. The last two are a tied embedding's: it has started with a part; no part came ahead."""
 
 
 class EarlyReduction:
@@ -41,6 +49,12 @@ class EarlyReduction:
         """With the version that the gradients had then."""
         self._changed: set[Block] = set()
         self._last: Ticket | None = None
+        self.tied: Block | None = None
+        """The block of a tied embedding."""
+        self._has_part = self._is_late = self._awaits_rest = False
+        self._rows: Tensor | None = None
+        """1 for each row that has changed since that block started with a part."""
+        self._misses = 0
 
     def add(self, block: Block) -> None:
         """Take on a new block, whose place in the order the next step finds."""
@@ -49,9 +63,30 @@ class EarlyReduction:
 
     # ---- on each rank alone --------------------------------------------------------------------------------------
 
-    def arrived(self, block: Block) -> None:
-        """Note that backward has added to a gradient of the block."""
-        self.invalidate([block])
+    def wants_part(self, block: Block) -> bool:
+        """Note that the first part of the tied embedding's gradient is there. Return whether to start with it."""
+        is_last = not self.is_paused and not self._changes[block] and self._expected[block] == 1
+        self._has_part = block is self.tied and is_last and block.can_reduce_rows
+        return self._has_part and not self._started and self._schedule[:1] == [block]
+
+    def start_with_part(self, block: Block) -> None:
+        """Start to reduce the tied embedding's block, which holds that part."""
+        self.start(block)
+        self._awaits_rest = True
+
+    def awaits_rest(self, block: Block) -> bool:
+        """Return whether the block still holds the part that it has started with."""
+        return self._awaits_rest and block is self.tied and version(block.gradients) == self._started[block]
+
+    def arrived(self, block: Block, rows: Tensor | None = None) -> None:
+        """Note that backward has added to a gradient of the block; if it `awaits_rest`, to the marked rows only."""
+        if block is self.tied:
+            self._is_late = bool(self._expected) and not self._has_part
+            self._has_part, self._awaits_rest, self._rows = False, False, rows
+        if rows is None:
+            self.invalidate([block])
+        else:
+            self._started[block] = version(block.gradients)
         if not self.is_paused:
             self._changes[block] = self._changes.pop(block, 0) + 1  # the latest comes last
         if not block.values.is_cpu:  # autograd gives each gradient the stream of its forward pass
@@ -88,9 +123,11 @@ class EarlyReduction:
 
     def flags(self, block: Block) -> int:
         """Return what the other ranks need to know of a block."""
+        flags = LATE * self._is_late | PARTIAL * (self._rows is not None) if block is self.tied else 0
         if block not in self._started:
-            return 0
-        return STARTED | CHANGED * (block in self._changed or version(block.gradients) != self._started[block])
+            return flags
+        is_changed = block in self._changed or version(block.gradients) != self._started[block]
+        return flags | STARTED | CHANGED * (is_changed or self.awaits_rest(block))
 
     # ---- collective calls; `flags` are those of any rank -----------------------------------------------------------
 
@@ -107,7 +144,9 @@ class EarlyReduction:
             self.order = [*dict.fromkeys([*(self.order[each] for each in first), *self.order])]
             self._is_ordered = bool(first)
         used = [each for each in self.order if each in used]
-        self._reduce(flags, [each for each in used if flags[each] != STARTED])
+        self._reduce(flags, used)
+        if self.tied in used and self.tied.can_reduce_rows and not flags[self.tied] & LATE:
+            used.sort(key=lambda each: each is not self.tied)
         if self._changes:  # else this rank was idle
             self._expected, self._changes = self._changes, Counter()
         self._schedule = used or self._schedule
@@ -117,10 +156,27 @@ class EarlyReduction:
         """Take the `mean` of these blocks for that of their gradients as they are now, and of no other block."""
         self._started = {each: version(each.gradients) for each in blocks}
         self._changed.clear()
+        self._awaits_rest, self._rows = False, None
 
-    def _reduce(self, flags: dict[Block, int], blocks: Sequence[Block]) -> None:
-        behind = [each for each in self._schedule if flags[each] and each not in self._started]
-        for block in (*behind, *blocks):
+    def _reduce(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
+        for block in [each for each in self._schedule if flags[each] & STARTED and each not in self._started]:
             self.start(block)
+        for block in used:
+            if flags[block] & (STARTED | CHANGED) != STARTED:
+                self.start(block)
+            elif flags[block] & PARTIAL:
+                self._last = self._queue.add(self._correct(block), block.gradients)
         if self._last:
             self._queue.wait(self._last)
+
+    def _correct(self, block: Block) -> Calls[None]:
+        """Reduce the rows again that have changed on any rank. If they are many for some steps, give up the parts."""
+        assert block.ranks.aside
+        changed = torch.zeros(block.entries[0].shape[0], dtype=torch.uint8) if self._rows is None else self._rows
+        for comm in filter(None, block.ranks.aside):
+            yield call("allreduce", changed, comm, op="max")
+        rows = changed.nonzero()[:, 0]
+        self._misses = self._misses + 1 if len(rows) > MOST_ROWS * len(changed) else 0
+        if self._misses == MOST_MISSES:
+            self.tied = None
+        yield from block.reduce_aside() if self._misses else block.reduce_rows(rows)

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hpcdl.torch.embeddings import changed_rows
 from hpcdl.torch.private import as_instance, as_plain_tensors, in_backward, leaves_in
 from hpcdl.torch.sharded import heap
 from hpcdl.torch.sharded.block import Block, Entry
@@ -185,16 +186,31 @@ class Gradients:
 
     def receive(self, entry: Entry) -> None:
         """Take a gradient from backward, and start the reductions that are due."""
-        self._receive(entry)
+        rows = self._receive(entry)
         if (early := self._early) and entry.block and entry.block.ranks.aside:
-            early.arrived(entry.block)
+            early.arrived(entry.block, rows)
             while block := early.due():
                 self._zero_cleared(block.entries)
                 early.start(block)
             early.poll()
 
-    def _receive(self, entry: Entry) -> None:
-        """The usual cases come first: with a cold cache, each call of torch counts."""
+    def receive_part(self, entry: Entry, part: Tensor) -> None:
+        """Start a tied embedding's reduction with the output layer's part, if it has no gradient yet."""
+        slot, early = self._slots[entry], self._early
+        if slot.view is None or entry.parameter.grad is not None or part.is_sparse or part.requires_grad:
+            return
+        if self._handles and early and entry.block and early.wants_part(entry.block):
+            self.make_local()
+            torch.add(part, 0.0, out=slot.view)  # -0 + 0 is 0, as after the lookup's part
+            slot.serial, slot.is_zero = slot.serial + 1, False
+            early.start_with_part(entry.block)
+            early.poll()
+
+    def _receive(self, entry: Entry) -> Tensor | None:
+        """Move a gradient to its slot. If that held a part of it, return 1 for each row that has changed.
+
+        The usual cases come first: with a cold cache, each call of torch counts.
+        """
         block, gradient, view = entry.block, entry.parameter.grad, self._slots[entry].view
         if block and entry in block.large and entry not in block.kept:
             heap.merge_freed_memory()  # before small objects are made, which would settle next to the gradient
@@ -203,14 +219,20 @@ class Gradients:
         if block and type(gradient) is Tensor and gradient.layout is torch.strided and not gradient.requires_grad:
             if view is None and entry in block.kept:
                 self._hand_out(entry, gradient)
-                return
+                return None
             fits = gradient.dtype is block.dtype and gradient.shape == entry.shape and gradient.device == block.device
             if view is not None and fits:
-                block.copy_gradient(entry, gradient, view)
+                changed = changed_rows(gradient, view) if self._early and self._early.awaits_rest(block) else None
+                if changed is None:
+                    block.copy_gradient(entry, gradient, view)
+                else:
+                    rows = changed.nonzero()[:, 0]
+                    view[rows] = gradient[rows]
                 self._hand_out(entry, view)
-                return
+                return changed
         with as_plain_tensors():
             self.take(entry)
+        return None
 
     def take(self, entry: Entry) -> None:
         """Copy a parameter's gradient to its slot, which becomes its `.grad`."""

@@ -52,9 +52,34 @@ class Arrival:
             for each in self._parameters:
                 _arrivals[id(each)], each.__class__ = self, Incoming
 
+    @property
+    def is_done(self) -> bool:
+        """Whether `complete` would return at once."""
+        return self.ticket.is_done
+
+    def complete(self) -> None:
+        """Wait for the values."""
+        self.queue.wait(self.ticket)
+
+    def release(self) -> None:
+        """Stop guarding values that are complete."""
+        self.wait()
+
+    def before(self, module: nn.Module) -> None:
+        """Prepare for the forward pass of a module that owns one of the parameters."""
+        self.complete()
+        self.release()
+
+    def look_up(self, arguments: Sequence[Any], options: dict[str, Any]) -> Tensor | None:
+        """Return the result of `functional.embedding`, or None to treat it as any other function."""
+        return None
+
+    def note_use(self, result: Any) -> None:
+        """Take note of what the function has returned that ended the guard."""
+
     def wait(self) -> None:
         """Wait for the values, and make the parameters ordinary ones again."""
-        self.queue.wait(self.ticket)
+        self.complete()
         with _lock:
             for each in self._parameters:
                 if _arrivals.get(id(each)) is self:
@@ -81,21 +106,31 @@ class Incoming(nn.Parameter):
         if name in _METADATA and args and type(args[0]) is Incoming and func is not torch.autograd.grad:
             with as_plain_tensors():
                 return func(*args, **kwargs)
-        if not wait_for(leaves_in((args, kwargs))):  # it is in a container that torch's pytree does not know
+        found = _arrivals_of(leaves_in((args, kwargs)))
+        if func is nn.functional.embedding and len(found) == 1 and (rows := found[0].look_up(args, kwargs)) is not None:
+            return rows
+        if not found:  # it is in a container that torch's pytree does not know
             wait_for_all()
-        return func(*args, **kwargs)
+        for arrival in found:
+            arrival.wait()
+        result = func(*args, **kwargs)
+        for arrival in found:
+            arrival.note_use(result)
+        return result
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         wait_for([self])
         return self.__deepcopy__(memo)
 
 
-def wait_for(values: Iterable[Any]) -> bool:
-    """Wait for the `Incoming` parameters among the values, and return whether there were any."""
-    found = [arrival for each in values if (arrival := _arrivals.get(id(each)))] if _arrivals else []
-    for arrival in dict.fromkeys(found):
+def _arrivals_of(values: Iterable[Any]) -> list[Arrival]:
+    return [*dict.fromkeys(arrival for each in values if (arrival := _arrivals.get(id(each))))] if _arrivals else []
+
+
+def wait_for(values: Iterable[Any]) -> None:
+    """Wait for the `Incoming` parameters among the values."""
+    for arrival in _arrivals_of(values):
         arrival.wait()
-    return bool(found)
 
 
 def wait_for_all() -> None:
@@ -107,10 +142,12 @@ def wait_for_all() -> None:
 def _before_forward(module: nn.Module, _: object) -> None:
     if isinstance(module, torch.jit.ScriptModule) or in_transform():
         wait_for_all()
-    # In evaluation torch's transformer layers take another path if any parameter below them is of a subclass.
-    wait_for(module._parameters.values() if module.training else module.parameters())
+    if not module.training:  # torch's transformer layers take another path if a parameter below them is of a subclass
+        wait_for(module.parameters())
+    for arrival in _arrivals_of(module._parameters.values()):
+        arrival.before(module)
     for arrival in dict.fromkeys(_arrivals.copy().values()):
-        if not arrival.ticket.is_done:
+        if not arrival.is_done:
             arrival.queue.poll()
             break
-        arrival.wait()
+        arrival.release()

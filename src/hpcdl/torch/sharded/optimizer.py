@@ -210,7 +210,7 @@ class ShardedOptimizer(Optimizer):
     def waited_s(self) -> float:
         """How long this rank has waited for overlapped exchanges."""
         overlap = self._ranks.parameters.overlap
-        return overlap.queue.waited_s if overlap else 0.0
+        return overlap.waited_s if overlap else 0.0
 
     # ---- training ------------------------------------------------------------------------------------------------
 

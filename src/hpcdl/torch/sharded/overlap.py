@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from itertools import accumulate, count
@@ -16,10 +16,13 @@ from torch import Tensor, nn
 import hpcdl
 from hpcdl.torch.calls import CallQueue
 from hpcdl.torch.ddp.buckets import MIB, Caps, default_caps, group
+from hpcdl.torch.embeddings import embeddings_of
 from hpcdl.torch.private import has_compiled
 from hpcdl.torch.sharded.block import Aside, Block, Entry
 from hpcdl.torch.sharded.early import EarlyReduction
 from hpcdl.torch.sharded.incoming import Arrival, wait_for_all
+from hpcdl.torch.sharded.table import Table, TableArrival, TakePart
+from hpcdl.tuning.streaming import streamed_choice
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -32,6 +35,8 @@ PARTS = 24
 """As in ddp/buckets.py, before the caps are doubled: the forward pass waits for a whole bucket at a time."""
 SHORTEST_BYTES = 64 << 10
 """A shorter bucket, as of the biases between two large weights, joins the next."""
+TABLE_SHARE = 1 / 8
+"""An embedding with so much of the parameters is worth the further calls of table.py."""
 
 _queues: weakref.WeakValueDictionary[tuple[str, int], CallQueue] = weakref.WeakValueDictionary()
 """By channel and number. Optimisers that live at the same time need communicators of their own."""
@@ -55,29 +60,74 @@ class Overlap:
         self._arrivals: list[Arrival] = []
         self._backward: list[Block] = []
         self._forward: list[Block] = []
+        self._communicators: dict[str, MPI.Intracomm] = {}
+        self._embedding: Entry | None = None
+        self._table: Table | None = None
+
+    @property
+    def waited_s(self) -> float:
+        """How long this rank has waited for the exchanges."""
+        return self.queue.waited_s + (self._table.queue.waited_s if self._table else 0.0)
 
     def buckets(self, entries: Sequence[Entry], *, elementwise: bool) -> list[list[Entry]]:
         """Divide parameters of one type and device into buckets, in the order in which backward should fill them."""
         named = () if self._model is None else self._model.parameters()
         places: dict[Tensor, int] = {each: place for place, each in enumerate(named)}
         entries = sorted(entries, key=lambda each: places.get(each.parameter, len(places)))
+        apart = []
+        if elementwise and not self._embedding and (embedding := self._largest_embedding(entries)):
+            self._embedding, apart, entries = (
+                embedding,
+                [[embedding]],
+                [each for each in entries if each is not embedding],
+            )
         parameters = [each.parameter for each in entries]
         if self._cap_mb is None:
             groups = default_buckets(parameters, len(self._channel.nodes), 0 if elementwise else self._channel.size)
         else:
             groups = group(parameters, int(self._cap_mb * MIB))
-        return [[entries[number] for number in reversed(numbers)] for numbers in groups]
+        return [[entries[number] for number in reversed(numbers)] for numbers in groups] + apart
+
+    def _largest_embedding(self, entries: Sequence[Entry]) -> Entry | None:
+        """Return the embedding whose rows are sent apart, if any: a long one in host memory, between few nodes."""
+        tables = {} if self._model is None else embeddings_of(self._model)
+        found = max((each for each in entries if each.parameter in tables), key=_nbytes, default=None)
+        if found is None or _nbytes(found) < TABLE_SHARE * sum(map(_nbytes, entries)):
+            return None
+        is_plain = (
+            found.parameter.is_cpu and found.parameter.is_floating_point() and found.strides == (found.shape[1], 1)
+        )
+        return (
+            found if is_plain and streamed_choice("allreduce", _nbytes(found), self._channel.shape, "private") else None
+        )
+
+    def add(self, block: Block, take_part: TakePart | None) -> None:
+        """Take on a new block (a collective call)."""
+        self.early.add(block)
+        if block.entries[0] is self._embedding:
+            assert self._model is not None and block.ranks.aside
+            rail = block.ranks.aside.rail
+            is_tied = embeddings_of(self._model)[block.entries[0].parameter]
+            if take_part and is_tied and rail.size == len(self._channel.nodes):
+                self.early.tied, block.prefers_stream = block, True
+            rail = self._communicator(f"rows among {rail.size}", rail.Dup)
+            self._table = Table(block, self._channel, rail, take_part if block.prefers_stream else None)
 
     def aside(self, rail: MPI.Intracomm, *, shares: bool) -> Aside:
         """Return the queue's communicators for a block with this rail (a collective call)."""
         own, node = self._channel, None
-        rail = own.other(f"{'rails' if shares else 'one rail'} of queue {self._number}", rail.Dup)
-        hpcdl.barrier(rail)  # a communicator's first call may block
+        rail = self._communicator("rails" if shares else "one rail", rail.Dup)
         if shares:
             split = partial(own.wire.Split, own.nodes.index(own.node), own.rank)
-            node = own.other(f"nodes of queue {self._number}", lambda: cast("MPI.Intracomm", split()))
-            hpcdl.barrier(node)
+            node = self._communicator("nodes", lambda: cast("MPI.Intracomm", split()))
         return Aside(rail, node)
+
+    def _communicator(self, name: str, make: Callable[[], MPI.Intracomm]) -> MPI.Intracomm:
+        """Return one of this optimiser's. Once it has been handed out, some ranks may have calls in flight on it."""
+        if name not in self._communicators:
+            self._communicators[name] = self._channel.other(f"{name} of queue {self._number}", make)
+            hpcdl.barrier(self._communicators[name])  # a communicator's first call may block
+        return self._communicators[name]
 
     def publish(self, blocks: Collection[Block]) -> None:
         """Start the all-gathers of updated blocks, in the order in which the forward pass needs them."""
@@ -85,15 +135,20 @@ class Overlap:
             self._backward = [*self.early.order]
             numbers = self._channel.wire.bcast(_forward_order(self._backward, self._model))
             self._forward = [self._backward[number] for number in numbers]
-        defers = self._defers and not has_compiled()
-        for block in self._forward:
-            if block in blocks:
-                parameters = [each.parameter for each in block.entries]
-                is_seen = defers and all(type(each) is nn.Parameter for each in parameters) and not block.has_aliases()
-                ticket = self.queue.add(block.publish_aside(), block.values)  # which makes an alias
-                self._arrivals.append(Arrival(parameters, self.queue, ticket))
-                if is_seen:
-                    self._arrivals[-1].guard()
+        defers, order = self._defers and not has_compiled(), [each for each in self._forward if each in blocks]
+        seen = {each for each in order if defers and _can_guard(each)}  # before the all-gathers, which make aliases
+        table = self._table if self._table and self._table.block in order else None
+        sends_rows = bool(table and table.comes_last(is_seen=table.block in seen))
+        if table and sends_rows:
+            order.sort(key=lambda each: each is table.block)
+        for block in order:
+            if table and block is table.block:
+                self._arrivals.append(TableArrival(table, self.queue, sends_rows=sends_rows))
+            else:
+                ticket = self.queue.add(block.publish_aside(), block.values)
+                self._arrivals.append(Arrival([each.parameter for each in block.entries], self.queue, ticket))
+            if block in seen:
+                self._arrivals[-1].guard()
 
     def end_step(self) -> None:
         """Wait for the blocks that something may read unseen."""
@@ -106,6 +161,15 @@ class Overlap:
         for arrival in self._arrivals:
             arrival.wait()
         self._arrivals = []
+
+
+def _nbytes(entry: Entry) -> int:
+    return entry.parameter.nbytes
+
+
+def _can_guard(block: Block) -> bool:
+    """Return whether every use of the block's parameters would be seen."""
+    return all(type(each.parameter) is nn.Parameter for each in block.entries) and not block.has_aliases()
 
 
 def _wait_quietly() -> None:
@@ -139,6 +203,8 @@ def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[i
 
 def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> list[list[int]]:
     """Return the parameters' numbers as `group` does. `owners` is the number of ranks if tensors stay whole, else 0."""
+    if not parameters:
+        return []
     sizes = sorted(each.nbytes for each in parameters)
     # Each half of the exchange sends half as much as an all-reduce, and a call takes as much processor time.
     each, _, last = default_caps(sum(sizes), nodes, PARTS)

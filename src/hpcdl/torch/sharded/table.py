@@ -1,0 +1,160 @@
+"""The all-gather of a large embedding, which the forward pass needs first, but of which it needs few rows.
+
+The table is gathered last. Meanwhile the ranks exchange the rows of their first lookups. A rank that has not looked up
+any when its table is complete asks for none, so the exchange ends whatever the programs do.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpcdl.torch.calls import CallQueue, Calls, Ticket, call
+from hpcdl.torch.ddp.ahead import MOST_MISSES
+from hpcdl.torch.embeddings import MOST_ROWS, edges_to_leaves, padding
+from hpcdl.torch.private import as_plain_tensors, in_trace, in_transform, outside_modes, will_accumulate
+from hpcdl.torch.sharded.block import Block, Entry, within
+from hpcdl.torch.sharded.incoming import Arrival
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from hpcdl.comm.channel import Channel
+
+TakePart = Callable[[], Callable[[Entry, Tensor], None] | None]
+"""A weak reference to what takes the output layer's part of a tied table's gradient."""
+
+
+class Table:
+    """The block of an embedding. `rail` is another communicator of the block's rail, for the rows."""
+
+    def __init__(self, block: Block, channel: Channel, rail: MPI.Intracomm, take_part: TakePart | None) -> None:
+        self.block, self.rail, self.take_part, self.queue = block, rail, take_part, CallQueue(channel)
+        self.is_missed = False
+        """Whether this step's forward pass needed the whole table first."""
+        self._wire, self._misses = channel.wire, 0
+
+    def comes_last(self, *, is_seen: bool) -> bool:
+        """Return whether rows go ahead in this step (a collective call). `is_seen`: this rank would see a lookup."""
+        if self._misses == MOST_MISSES:
+            return False
+        missed, unseen = self._wire.allreduce(np.array([self.is_missed, not is_seen], int))
+        self._misses, self.is_missed = self._misses + 1 if missed else 0, False
+        return self._misses < MOST_MISSES and not unseen
+
+
+class TableArrival(Arrival):
+    """A table on its way. A tied one stays `Incoming` until the output layer uses it, whose node gets a hook."""
+
+    def __init__(self, table: Table, queue: CallQueue, *, sends_rows: bool) -> None:
+        self._table, self._is_looked_up = table, False
+        self._may_ask, self._lock = sends_rows, threading.RLock()
+        self._exchange: Ticket | None = None
+        self._rows: tuple[Tensor, Tensor] | None = None
+        """The numbers of the rows that have come ahead, and their values."""
+        (self._entry,) = table.block.entries
+        super().__init__([self._entry.parameter], queue, queue.add(self._gather(), table.block.values))
+
+    def _gather(self) -> Calls[None]:
+        yield from self._table.block.publish_aside()
+        self._ask(None)
+
+    def _ask(self, rows: Tensor | None) -> bool:
+        """Start the exchange of rows, and return whether this call did."""
+        with self._lock:
+            may_ask, self._may_ask = self._may_ask, False
+            if may_ask:
+                wanted = torch.zeros(self._entry.shape[0], dtype=torch.uint8)
+                if rows is not None:
+                    wanted[rows] = 1
+                self._exchange = self._table.queue.add(self._exchange_rows(wanted), wanted)
+        return may_ask
+
+    def _exchange_rows(self, wanted: Tensor) -> Calls[None]:
+        block, rail = self._table.block, self._table.rail
+        yield call("allreduce", wanted, rail, op="max")
+        if not 0 < len(rows := wanted.nonzero()[:, 0]) <= MOST_ROWS * len(wanted):
+            return
+        places = block.places(rows)
+        values = block.values.new_zeros(len(rows) + padding(len(rows)), self._entry.shape[1])
+        for shard in block.shards_of_copy:
+            part = within(places, shard)
+            values.view(-1)[part] = block.values[places[part]]
+        yield call("allreduce", values.view(torch.uint8), rail, op="bor")
+        self._rows = rows, values
+
+    @property
+    def is_done(self) -> bool:
+        """Whether `complete` would return at once."""
+        return self.ticket.is_done and (self._exchange is None or self._exchange.is_done)
+
+    def complete(self) -> None:
+        """Wait for the rows too: until they have left, the program must not write to the table."""
+        super().complete()
+        if self._exchange:
+            self._table.queue.wait(self._exchange)
+        self._rows = None
+
+    def release(self) -> None:
+        """Leave a tied table to its output layer."""
+        if not self._table.take_part:
+            self.wait()
+
+    def before(self, module: nn.Module) -> None:
+        """Wait, unless the module does nothing but a lookup."""
+        if getattr(module.forward, "__func__", None) is not nn.Embedding.forward:
+            self._table.is_missed |= torch.is_grad_enabled() and not self._is_looked_up
+            super().before(module)
+
+    def look_up(self, arguments: Sequence[Any], options: dict[str, Any]) -> Tensor | None:
+        """Return the result of `functional.embedding`. None if that would write to the table, or is being traced."""
+        tokens, weight = arguments
+        is_plain = type(tokens) is Tensor and tokens.is_cpu and tokens.layout is torch.strided and not tokens.is_nested
+        if not is_plain or options.get("max_norm") is not None or in_transform() or in_trace():
+            return None
+        is_first, self._is_looked_up = not self._is_looked_up, True
+        embed = partial(nn.functional.embedding, tokens, weight, **options)
+        if self._may_ask:
+            with as_plain_tensors():
+                result = embed()  # checks the tokens, and gives autograd its node, which needs no values
+            if type(result) is Tensor and self._fill(result, tokens):
+                return result
+        self._table.is_missed |= is_first and not self.ticket.is_done
+        self.complete()
+        with as_plain_tensors():
+            return embed()
+
+    def _fill(self, result: Tensor, tokens: Tensor) -> bool:
+        """Overwrite a lookup's result with the new rows. Return False if they do not come ahead."""
+        with outside_modes():
+            if not self._ask(tokens := tokens.reshape(-1).long().contiguous()):
+                return False
+            assert self._exchange
+            self._table.queue.wait(self._exchange)
+            found, self._rows = self._rows, None
+            if found:
+                result.data.copy_(found[1][torch.searchsorted(found[0], tokens)].view(result.shape))
+        return bool(found) or not len(tokens)
+
+    def note_use(self, result: Any) -> None:
+        """Hook the node that gives a tied table the first part of its gradient."""
+        if (root := getattr(result, "grad_fn", None)) is None:
+            return
+        self._table.is_missed |= not self._is_looked_up
+        for node, place, end in edges_to_leaves(root):
+            if self._table.take_part and end.variable is self._entry.parameter:
+                node.register_hook(partial(_on_part, self._table.take_part, self._entry, end, place))
+                break
+
+
+def _on_part(
+    take_part: TakePart, entry: Entry, end: Any, place: int, parts: Sequence[Tensor | None], _: object
+) -> None:
+    if (take := take_part()) and (part := parts[place]) is not None and will_accumulate(end):
+        take(entry, part)
