@@ -151,16 +151,16 @@ def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, 
     assert events.count("rows") == 2
 
 
-def test_a_table_whose_part_does_not_come_holds_up_the_other_blocks_for_one_step(nodes):
+def test_a_table_whose_part_does_not_come_soon_stops_holding_up_the_other_blocks(nodes):
     twins, started = twins_on(nodes).train(2), []
     early = twins.optimizer._ranks.early
     twins.ours.convolution.bias.register_hook(lambda _: started.append(len(early._started)))
-    for _ in range(2):
+    for _ in range(MOST_MISSES + 1):
         for _, optimizer in twins.both:
             optimizer.zero_grad(set_to_none=False)
         twins.backward()
         twins.step()
-    assert started[0] == 0 < started[1]
+    assert [*map(bool, started)] == [False] * MOST_MISSES + [True]
     twins.check()
 
 

@@ -54,7 +54,8 @@ class EarlyReduction:
         self._has_part = self._is_late = self._awaits_rest = False
         self._rows: Tensor | None = None
         """1 for each row that has changed since that block started with a part."""
-        self._misses = 0
+        self._misses = self._lates = 0
+        """For how many steps in a row too many rows have changed, and no part has come on some rank."""
 
     def add(self, block: Block) -> None:
         """Take on a new block, whose place in the order the next step finds."""
@@ -81,7 +82,7 @@ class EarlyReduction:
     def arrived(self, block: Block, rows: Tensor | None = None) -> None:
         """Note that backward has added to a gradient of the block; if it `awaits_rest`, to the marked rows only."""
         if block is self.tied:
-            self._is_late = bool(self._expected) and not self._has_part
+            self._is_late = not self._has_part
             self._has_part, self._awaits_rest, self._rows = False, False, rows
         if rows is None:
             self.invalidate([block])
@@ -145,8 +146,10 @@ class EarlyReduction:
             self._is_ordered = bool(first)
         used = [each for each in self.order if each in used]
         self._reduce(flags, used)
-        if self.tied in used and self.tied.can_reduce_rows and not flags[self.tied] & LATE:
-            used.sort(key=lambda each: each is not self.tied)
+        if self.tied and self.tied in used and self.tied.can_reduce_rows:
+            self._lates = self._lates + 1 if flags[self.tied] & LATE else 0
+            if self._lates < MOST_MISSES:  # one step may be late, as after an evaluation
+                used.sort(key=lambda each: each is not self.tied)
         if self._changes:  # else this rank was idle
             self._expected, self._changes = self._changes, Counter()
         self._schedule = used or self._schedule
