@@ -148,7 +148,7 @@ def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, 
     wanted = trained(lambda _: True)
     assert "rows" not in events
     close(trained(lambda step: (step, nodes.rank) == (2, 1)), wanted, 0)
-    assert events.count("rows") == 2
+    assert events.count("rows") == 3
 
 
 def test_a_table_whose_part_does_not_come_soon_stops_holding_up_the_other_blocks(nodes):

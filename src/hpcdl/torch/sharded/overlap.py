@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from itertools import accumulate, count
@@ -60,7 +60,7 @@ class Overlap:
         self._arrivals: list[Arrival] = []
         self._backward: list[Block] = []
         self._forward: list[Block] = []
-        self._communicators: dict[str, MPI.Intracomm] = {}
+        self._communicators: list[MPI.Intracomm] = []
         self._embedding: Entry | None = None
         self._table: Table | None = None
 
@@ -110,24 +110,24 @@ class Overlap:
             is_tied = embeddings_of(self._model)[block.entries[0].parameter]
             if take_part and is_tied and rail.size == len(self._channel.nodes):
                 self.early.tied, block.prefers_stream = block, True
-            rail = self._communicator(f"rows among {rail.size}", rail.Dup)
+            rail = self._opened(self._channel.other(f"rows among {rail.size} of queue {self._number}", rail.Dup))
             self._table = Table(block, self._channel, rail, take_part if block.prefers_stream else None)
 
     def aside(self, rail: MPI.Intracomm, *, shares: bool) -> Aside:
         """Return the queue's communicators for a block with this rail (a collective call)."""
         own, node = self._channel, None
-        rail = self._communicator("rails" if shares else "one rail", rail.Dup)
+        rail = self._opened(own.other(f"{'rails' if shares else 'one rail'} of queue {self._number}", rail.Dup))
         if shares:
             split = partial(own.wire.Split, own.nodes.index(own.node), own.rank)
-            node = self._communicator("nodes", lambda: cast("MPI.Intracomm", split()))
+            node = self._opened(own.other(f"nodes of queue {self._number}", lambda: cast("MPI.Intracomm", split())))
         return Aside(rail, node)
 
-    def _communicator(self, name: str, make: Callable[[], MPI.Intracomm]) -> MPI.Intracomm:
-        """Return one of this optimiser's. Once it has been handed out, some ranks may have calls in flight on it."""
-        if name not in self._communicators:
-            self._communicators[name] = self._channel.other(f"{name} of queue {self._number}", make)
-            hpcdl.barrier(self._communicators[name])  # a communicator's first call may block
-        return self._communicators[name]
+    def _opened(self, comm: MPI.Intracomm) -> MPI.Intracomm:
+        """Make a communicator's first call, which may block. Later, some ranks may have calls in flight on it."""
+        if comm not in self._communicators:
+            self._communicators.append(comm)
+            hpcdl.barrier(comm)
+        return comm
 
     def publish(self, blocks: Collection[Block]) -> None:
         """Start the all-gathers of updated blocks, in the order in which the forward pass needs them."""
