@@ -12,6 +12,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from sharding import FUSED, SGD, Network, Twins, act, close, words  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, check_consistent  # noqa: E402
 from hpcdl.torch.calls import Call  # noqa: E402
@@ -143,7 +144,7 @@ def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, 
             with optimizer.no_sync() if is_late(step) else nullcontext():
                 model(words(step, nodes.rank)).backward()
             optimizer.step()
-        return model.state_dict()
+        return optimizer.state_dict()["state"]  # the momentum shows what a parameter would round away
 
     wanted = trained(lambda _: True)
     assert "rows" not in events
@@ -178,7 +179,7 @@ def test_a_table_of_which_most_rows_change_is_soon_sent_only_once(nodes, events)
 
 @pytest.mark.parametrize("then", ["step", "backward", "autograd.grad"])
 def test_a_part_is_no_gradient_if_the_rest_does_not_come(nodes, then):
-    twins = twins_on(nodes).train(2)
+    twins = twins_on(nodes).train(1).train(1, idle=[1])
     for _, optimizer in twins.both:
         optimizer.zero_grad()
     if nodes.rank == 1 and then == "autograd.grad":
@@ -223,6 +224,17 @@ def test_a_lookup_that_fails_or_writes_to_the_table_is_torchs(nodes, slow_table)
         twins.ours.embedding(torch.tensor([ROWS]))
     close(*(nn.functional.embedding(torch.arange(9), each.embedding.weight, max_norm=0.1) for each, _ in twins.both))
     twins.train(1).check()
+
+
+@pytest.mark.parametrize("count", [3, ROWS])
+def test_a_lookup_may_be_recomputed_by_a_checkpoint(nodes, slow_table, count):
+    twins, gradients = stepped(twins_on(nodes)), []
+    for model, _ in twins.both:
+        loss = checkpoint(
+            lambda x, model=model: model.embedding(x).sin().sum(), torch.arange(count), use_reentrant=False
+        )
+        gradients.append((loss, torch.autograd.grad(loss, model.embedding.weight)))
+    close(*gradients)
 
 
 def test_a_table_that_is_needed_whole_is_soon_gathered_first(nodes, slow_table):

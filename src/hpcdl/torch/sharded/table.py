@@ -120,15 +120,17 @@ class TableArrival(Arrival):
             return None
         is_first, self._is_looked_up = not self._is_looked_up, True
         embed = partial(nn.functional.embedding, tokens, weight, **options)
-        if self._may_ask:
-            with as_plain_tensors():
-                result = embed()  # checks the tokens, and gives autograd its node, which needs no values
+        with as_plain_tensors():
+            result = embed() if self._may_ask else None  # checks the tokens; autograd's node needs no values
             if type(result) is Tensor and self._fill(result, tokens):
                 return result
-        self._table.is_missed |= is_first and not self.ticket.is_done
-        self.complete()
-        with as_plain_tensors():
-            return embed()
+            self._table.is_missed |= is_first and not self.ticket.is_done
+            self.complete()
+            if type(result) is not Tensor:
+                return embed()
+        with outside_modes():  # an activation checkpoint counts what autograd saves, so it must see one lookup
+            result.data.copy_(embed())
+        return result
 
     def _fill(self, result: Tensor, tokens: Tensor) -> bool:
         """Overwrite a lookup's result with the new rows. Return False if they do not come ahead."""
