@@ -173,5 +173,6 @@ PyObject *remembered(PyObject *module, PyObject *args);
 /* ---- shortcut.c */
 
 PyObject *configure_shortcut(PyObject *module, PyObject *args);
+PyObject *forget_shortcuts(PyObject *module, PyObject *args);
 PyObject *shortcut(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *shortcut_check(PyObject *module, PyObject *const *args, Py_ssize_t count);

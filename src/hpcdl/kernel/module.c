@@ -52,6 +52,7 @@ static PyModuleDef definition = {
         {"shortcut", (PyCFunction)(void (*)(void))shortcut, METH_FASTCALL, NULL},
         {"shortcut_check", (PyCFunction)(void (*)(void))shortcut_check, METH_FASTCALL, NULL},
         {"configure_shortcut", configure_shortcut, METH_VARARGS, NULL},
+        {"forget_shortcuts", forget_shortcuts, METH_NOARGS, NULL},
         {"remembered", remembered, METH_NOARGS, NULL},
         {"sent_bytes", sent_bytes, METH_NOARGS, NULL},
         {"thread_sent_bytes", thread_sent_bytes, METH_NOARGS, NULL},

@@ -1,6 +1,8 @@
 /* Routines: instructions read once from Python, checked against the buffers of each run, and executed. */
 #include "kernel.h"
 
+#include "ndarray.h"
+
 #include <sys/uio.h>
 
 static const char *const TYPES[] = {"float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64",
@@ -145,6 +147,15 @@ void release_buffers(const Needs *needs, Py_buffer *views) {
     for (Py_ssize_t i = 0; i < needs->count; i++) PyBuffer_Release(&views[i]);
 }
 
+static int get_buffer(PyObject *object, Py_buffer *view, bool written) {
+    const NdArray *array = plain_array(object);
+    int last = array ? array->ndim - 1 : -1;
+    if (last < 0 || array->shape[last] < 2) return PyObject_GetBuffer(object, view, written ? PyBUF_WRITABLE : 0);
+    *view = (Py_buffer){.buf = array->data, .obj = Py_NewRef(object), .len = array->strides[last], .itemsize = 1};
+    for (int axis = 0; axis <= last; axis++) view->len *= array->shape[axis];
+    return 0;
+}
+
 /* The views are zeroed. Buffers that no instruction uses are not looked at. */
 int acquire_buffers(const Needs *needs, PyObject *buffers, Py_buffer *views) {
     if (!PyTuple_Check(buffers) || PyTuple_GET_SIZE(buffers) < needs->count) {
@@ -154,7 +165,7 @@ int acquire_buffers(const Needs *needs, PyObject *buffers, Py_buffer *views) {
     for (Py_ssize_t i = 0; i < needs->count; i++) {
         Need need = needs->of[i];
         if (!need.bytes) continue;
-        if (!PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, i), &views[i], need.written ? PyBUF_WRITABLE : 0)) {
+        if (!get_buffer(PyTuple_GET_ITEM(buffers, i), &views[i], need.written)) {
             if (views[i].len >= need.bytes) continue;
             PyErr_Format(PyExc_ValueError, "buffer %zd has %zd bytes, and needs %zd", i, views[i].len, need.bytes);
         }

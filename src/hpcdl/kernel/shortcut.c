@@ -4,12 +4,14 @@
 #include "kernel.h"
 
 #include "dlpack.h"
+#include "ndarray.h"
 
-#define NAMES(X) X(shortcut) X(dtype) X(keep) X(private)
+#define NAMES(X) X(shortcut) X(dtype) X(itemsize) X(keep) X(private)
 #define DECLARE(name) static PyObject *name##_name;
 NAMES(DECLARE)
 
-static PyObject *array_type, *dtype_names, *tensor_types, *record, *readers, *get_frame;
+PyObject *array_type;
+static PyObject *dtype_names, *tensor_types, *record, *readers, *get_frame;
 
 PyObject *configure_shortcut(PyObject *Py_UNUSED(module), PyObject *args) {
 #define INTERN(name) if (!(name##_name = PyUnicode_InternFromString(#name))) return NULL;
@@ -21,67 +23,56 @@ PyObject *configure_shortcut(PyObject *Py_UNUSED(module), PyObject *args) {
     Py_RETURN_NONE;
 }
 
+enum { MOST_AXES = 4 }; /* of a call that is remembered */
+
 typedef struct {
-    PyObject *dtype, *shape, *buffer;
-    PyObject *mark; /* borrowed; tells a tensor's library that it has changed */
-    uintptr_t low, high;
+    PyObject *dtype; /* NumPy's or torch's */
+    Py_ssize_t ndim, shape[MOST_AXES];
+} Form;
+
+typedef struct {
+    PyObject *dtype, *buffer;
+    PyObject *names; /* borrowed; those of the dtypes */
+    PyObject *mark;  /* borrowed; tells a tensor's library that it has changed */
+    const Py_ssize_t *shape;
+    Py_ssize_t ndim, elements;
+    uintptr_t low;
 } Seen;
 
 static void forget(Seen *seen) {
     Py_XDECREF(seen->dtype);
-    Py_XDECREF(seen->shape);
     Py_XDECREF(seen->buffer);
 }
 
-static bool set_length(PyObject *shape, int axis, long long length) {
-    PyObject *number = PyLong_FromLongLong(length);
-    PyTuple_SET_ITEM(shape, axis, number);
-    return number != NULL;
-}
-
-static bool see_array(PyObject *x, Seen *seen) {
-    PyObject *dtype = PyObject_GetAttr(x, dtype_name);
-    if (!dtype) return false;
-    seen->dtype = Py_XNewRef(PyDict_GetItemWithError(dtype_names, dtype));
-    Py_DECREF(dtype);
-    Py_buffer view;
-    if (!seen->dtype || PyObject_GetBuffer(x, &view, PyBUF_CONTIG)) return false;
-    seen->buffer = Py_NewRef(x);
-    seen->low = (uintptr_t)view.buf;
-    seen->high = seen->low + view.len;
-    bool well = (seen->shape = PyTuple_New(view.ndim)) != NULL;
-    for (int axis = 0; well && axis < view.ndim; axis++) well = set_length(seen->shape, axis, view.shape[axis]);
-    PyBuffer_Release(&view);
-    return well;
+static void see_array(const NdArray *x, Seen *seen) {
+    *seen = (Seen){Py_NewRef(x->dtype), Py_NewRef((PyObject *)x), dtype_names, NULL, x->shape, x->ndim, 1, (uintptr_t)x->data};
+    for (int axis = 0; axis < x->ndim; axis++) seen->elements *= x->shape[axis];
 }
 
 enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's TensorType */
 
 static bool see_tensor(PyObject *x, PyObject *const *type, Seen *seen) {
     const DLExchange *exchange = PyCapsule_GetPointer(type[EXCHANGE], "dlpack_exchange_api");
-    if (!exchange || exchange->major != 1 || !exchange->describe) return false;
+    if (!exchange || exchange->major != 1 || !exchange->describe || sizeof(Py_ssize_t) != sizeof(int64_t)) return false;
     PyObject *lazy = PyObject_CallOneArg(type[IS_LAZY], x);
-    PyObject *dtype = lazy == Py_False ? PyObject_GetAttr(x, dtype_name) : NULL;
-    if (dtype) seen->dtype = Py_XNewRef(PyDict_GetItemWithError(type[DTYPES], dtype));
+    seen->dtype = lazy == Py_False ? PyObject_GetAttr(x, dtype_name) : NULL;
     Py_XDECREF(lazy);
-    Py_XDECREF(dtype);
     DLTensor tensor;
-    if (!seen->dtype || exchange->describe(x, &tensor) || tensor.device_type != DL_CPU || !tensor.data) return false;
-    if (!(seen->shape = PyTuple_New(tensor.ndim))) return false;
+    if (!seen->dtype || !PyDict_GetItemWithError(type[DTYPES], seen->dtype)) return false;
+    if (exchange->describe(x, &tensor) || tensor.device_type != DL_CPU || !tensor.data) return false;
     int64_t elements = 1;
-    for (int axis = tensor.ndim - 1; axis >= 0; elements *= tensor.shape[axis--]) {
+    for (int axis = tensor.ndim - 1; axis >= 0; elements *= tensor.shape[axis--])
         if (tensor.strides && tensor.shape[axis] > 1 && tensor.strides[axis] != elements) return false;
-        if (!set_length(seen->shape, axis, tensor.shape[axis])) return false;
-    }
-    seen->mark = type[MARK];
-    seen->low = (uintptr_t)tensor.data + tensor.byte_offset;
-    seen->high = seen->low + elements * (tensor.type_bits / 8);
-    return (seen->buffer = PyMemoryView_FromMemory((char *)seen->low, seen->high - seen->low, PyBUF_WRITE)) != NULL;
+    uintptr_t low = (uintptr_t)tensor.data + tensor.byte_offset;
+    PyObject *buffer = PyMemoryView_FromMemory((char *)low, elements * (tensor.type_bits / 8), PyBUF_WRITE);
+    *seen = (Seen){seen->dtype, buffer, type[DTYPES], type[MARK], (const Py_ssize_t *)tensor.shape, tensor.ndim, elements, low};
+    return buffer != NULL;
 }
 
-/* Whether x is contiguous, writable, in host memory and of a known type. If not, an error may be set. */
+/* Whether x is contiguous, writable and in host memory. If not, an error may be set. */
 static bool see(PyObject *x, Seen *seen) {
-    if ((PyObject *)Py_TYPE(x) == array_type) return see_array(x, seen);
+    const NdArray *array = plain_array(x);
+    if (array) return see_array(array, seen), true;
     PyObject *type = PyDict_GetItemWithError(tensor_types, (PyObject *)Py_TYPE(x));
     return type && PyTuple_Check(type) && PyTuple_GET_SIZE(type) == TENSOR_FIELDS &&
            see_tensor(x, PySequence_Fast_ITEMS(type), seen);
@@ -105,8 +96,10 @@ static PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *
     if (!needs || needs->count <= SCRATCH || !needs->of[SCRATCH].bytes) return PyTuple_Pack(2, x, out);
     Py_ssize_t last = PyList_Check(port->spare) ? PyList_GET_SIZE(port->spare) - 1 : -1;
     if (last < 0 || PyObject_Length(PyList_GET_ITEM(port->spare, last)) < needs->of[SCRATCH].bytes) return NULL;
-    PyObject *buffers = PyTuple_Pack(3, x, out, PyList_GET_ITEM(port->spare, last));
-    if (buffers && PyList_SetSlice(port->spare, last, last + 1, NULL)) Py_CLEAR(buffers);
+    PyObject *scratch = PyList_GET_ITEM(port->spare, last);
+    Py_SET_SIZE(port->spare, last); /* takes the list's reference; PyList_SetSlice would free its storage */
+    PyObject *buffers = PyTuple_Pack(3, x, out, scratch);
+    Py_DECREF(scratch);
     return buffers;
 }
 
@@ -144,22 +137,91 @@ static PyObject *start(Call call, PyObject **owned, bool *begun) {
     return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, call.plan, buffers, operation, started);
 }
 
+/* ---- recent calls, by the identity of their arguments: to build and hash a signature would double the overhead */
+
+enum { KEPT_ARGUMENTS = 5, RECENT_BITS = 5 };
+
+typedef struct {
+    PyObject *arguments[KEPT_ARGUMENTS];
+    Form x, out;
+} Key;
+
+typedef struct {
+    Key key;
+    PyObject *objects; /* a tuple: the plan, its shortcut, and what the key points to */
+    Py_ssize_t itemsize;
+} Recent;
+
+static Recent recent[1 << RECENT_BITS];
+
+PyObject *forget_shortcuts(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args)) {
+    for (int i = 0; i < COUNT(recent); i++) Py_CLEAR(recent[i].objects);
+    Py_RETURN_NONE;
+}
+
+static Form form_of(const Seen *seen) {
+    Form form = {seen->dtype, seen->ndim, {0}};
+    for (int axis = 0; axis < MOST_AXES; axis++) form.shape[axis] = axis < seen->ndim ? seen->shape[axis] : 0;
+    return form;
+}
+
+static Recent *place_of(const Key *key, Py_ssize_t elements) {
+    uint64_t hash = (uintptr_t)key->x.dtype + elements;
+    for (int i = 0; i < KEPT_ARGUMENTS; i++) hash = (hash ^ (uintptr_t)key->arguments[i]) * UINT64_C(0x9E3779B97F4A7C15);
+    return &recent[hash >> (64 - RECENT_BITS)];
+}
+
+static PyObject *shape_of(const Seen *seen) {
+    PyObject *shape = seen->buffer ? PyTuple_New(seen->ndim) : Py_NewRef(Py_None);
+    for (Py_ssize_t axis = 0; shape && axis < seen->ndim; axis++) {
+        PyObject *length = PyLong_FromSsize_t(seen->shape[axis]);
+        if (length) PyTuple_SET_ITEM(shape, axis, length);
+        else Py_CLEAR(shape);
+    }
+    return shape;
+}
+
+enum { LOOKED_UP = 6 };
+
+/* Returns the objects of a Recent from the cache of plans. It owns LOOKED_UP references. */
+static PyObject *look_up(PyObject *const *args, const Seen *x, const Seen *out, Py_ssize_t *itemsize, PyObject **owned) {
+    PyObject *name = PyDict_GetItemWithError(x->names, x->dtype);
+    if (!name || (out->buffer && PyDict_GetItemWithError(out->names, out->dtype) != name)) return NULL;
+    OWN(shape, shape_of(x));
+    OWN(out_shape, shape_of(out));
+    OWN(signature, PyTuple_Pack(9, args[COLLECTIVE], name, shape, out_shape, args[OP], args[ALGORITHM], args[ROOT], Py_None,
+                                private_name));
+    OWN(compiled, Py_XNewRef(PyDict_GetItemWithError(args[CACHE], signature)));
+    OWN(entry, PyObject_GetAttr(compiled, shortcut_name));
+    OWN(size, PyObject_GetAttr(x->dtype, itemsize_name));
+    if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS || (*itemsize = PyLong_AsSsize_t(size)) < 0) return NULL;
+    return PyTuple_Pack(6, compiled, entry, args[CACHE], signature, x->dtype, out->buffer ? out->dtype : Py_None);
+}
+
 static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObject **owned, bool *begun) {
     bool in_place = args[OUT] == Py_None;
     long long patience_ns = PyLong_AsLongLong(args[PATIENCE]);
-    if (patience_ns < 0 || !Py_IS_TYPE(args[PORT], &PortType) || !see(args[X], x)) return NULL;
-    if (!in_place && (!see(args[OUT], out) || out->dtype != x->dtype || (x->low < out->high && out->low < x->high)))
+    if (patience_ns < 0 || !Py_IS_TYPE(args[PORT], &PortType) || !see(args[X], x) || (!in_place && !see(args[OUT], out)))
         return NULL;
-    OWN(signature, PyTuple_Pack(9, args[COLLECTIVE], x->dtype, x->shape, in_place ? Py_None : out->shape, args[OP],
-                                args[ALGORITHM], args[ROOT], Py_None, private_name));
-    OWN(compiled, Py_XNewRef(PyDict_GetItemWithError(args[CACHE], signature)));
-    OWN(entry, PyObject_GetAttr(compiled, shortcut_name));
-    if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS) return NULL;
-    PyObject **fields = PySequence_Fast_ITEMS(entry), **form = fields + (patience_ns ? BLOCKING : STARTED);
-    if (is_within(x->low, fields[UNLESS])) return NULL;
+    Key key = {{args[CACHE], args[COLLECTIVE], args[OP], args[ALGORITHM], args[ROOT]}, form_of(x), form_of(out)};
+    Recent *place = place_of(&key, x->elements);
+    bool is_recent = place->objects && !memcmp(&place->key, &key, sizeof key);
+    Py_ssize_t itemsize = place->itemsize;
+    PyObject *objects = is_recent ? Py_NewRef(place->objects) : look_up(args, x, out, &itemsize, owned);
+    if (!objects) return NULL;
+    owned += is_recent ? 0 : LOOKED_UP;
+    *owned++ = objects;
+    if (!is_recent && x->ndim <= MOST_AXES && out->ndim <= MOST_AXES) {
+        if (place->objects) *owned++ = place->objects;
+        *place = (Recent){key, Py_NewRef(objects), itemsize};
+    }
+    PyObject **fields = PySequence_Fast_ITEMS(PyTuple_GET_ITEM(objects, 1));
+    PyObject **form = fields + (patience_ns ? BLOCKING : STARTED);
+    if (!in_place && x->low < out->low + out->elements * itemsize && out->low < x->low + x->elements * itemsize) return NULL;
+    if (PyDict_GET_SIZE(fields[UNLESS]) && is_within(x->low, fields[UNLESS])) return NULL;
     const Seen *target = in_place ? x : out;
-    return start((Call){(Port *)args[PORT], compiled, fields[WORK], form[0], form[1], x->buffer, target->buffer,
-                        fields[WRITES] == Py_True ? target->mark : NULL, args[in_place ? X : OUT], patience_ns},
+    return start((Call){(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), fields[WORK], form[0], form[1], x->buffer,
+                        target->buffer, fields[WRITES] == Py_True ? target->mark : NULL, args[in_place ? X : OUT], patience_ns},
                  owned, begun);
 }
 
@@ -178,7 +240,7 @@ PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_
     if (count != ARGUMENTS || !get_frame)
         return PyErr_Format(PyExc_TypeError, "shortcut takes %d arguments, after configure_shortcut", ARGUMENTS);
     Seen x = {0}, out = {0};
-    PyObject *owned[16] = {0};
+    PyObject *owned[20] = {0};
     bool begun = false;
     PyObject *result = start_cached(args, &x, &out, owned, &begun);
     forget(&x);

@@ -31,6 +31,7 @@ from hpcdl.runtime.pipeline import pipelined
 from hpcdl.runtime.places import as_radix, by_peer, divisor_of, is_short, pieces_of, regions_of, terms_of, vectors_of
 from hpcdl.runtime.rebalancing import Balanced, balanced_group
 from hpcdl.runtime.script import OUT, Region, Script, X
+from hpcdl.runtime.shortcut import forget_shortcuts
 from hpcdl.runtime.signature import Signature, share
 from hpcdl.tuning.choice import choose_for
 from hpcdl.tuning.model import HOST, WHOLE_BYTES
@@ -142,6 +143,7 @@ class Compiled:
 
     def free(self) -> None:
         """Free the requests that its calls have kept."""
+        forget_shortcuts()
         if self._program is not None:
             self._program.Free()
 

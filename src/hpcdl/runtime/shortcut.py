@@ -8,7 +8,8 @@ It returns True if a blocking call has ended; else the plan, the buffers, the re
 
     shortcut_check(port, prepared, patience_ns)
 
-does the same for a blocking call without arrays.
+does the same for a blocking call without arrays. The kernel holds on to the plans of recent calls until
+`forget_shortcuts()`.
 """
 
 from __future__ import annotations
@@ -26,13 +27,14 @@ from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.diagnostics import record
 
 
-def _find() -> tuple[Callable[..., Any], Callable[..., Any]]:
+def _find() -> tuple[Callable[..., Any], ...]:
     if not kernel.NATIVE:
-        return lambda *_: None, lambda *_: None
+        return (lambda *_: None,) * 3
     native = import_module("hpcdl.kernel._native")
     native.configure_shortcut(np.ndarray, NUMPY_NAMES, PLAIN_TENSORS, record, record.readers, sys._getframe)
     record.other_records.append(native.remembered)
-    return native.shortcut, native.shortcut_check
+    forget = getattr(native, "forget_shortcuts", lambda: None)  # an older build of the kernel holds no plans
+    return native.shortcut, native.shortcut_check, forget
 
 
-shortcut, shortcut_check = _find()
+shortcut, shortcut_check, forget_shortcuts = _find()

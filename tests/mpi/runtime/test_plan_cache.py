@@ -1,5 +1,6 @@
 """A plan belongs to a signature: it is compiled once, holds no array, and the cache is bounded."""
 
+import random
 import sys
 import tracemalloc
 import weakref
@@ -116,6 +117,27 @@ def test_a_cached_plan_is_not_taken_for_an_array_that_only_looks_alike(comm):
         call("allreduce", form, saved, comm)
         with pytest.raises(RuntimeError, match="modified by an inplace operation"):
             saved.sum().backward()
+
+
+def test_a_recent_call_is_not_taken_for_one_that_differs_in_one_argument(comm):
+    shapes = [(6,), (2, 3), (3, 2), (6, 1), (1, 1, 1, 1, 6), (1, 1, 1, 1, 3, 2), (1, 1, 1, 1, 2, 3), (1, 1, 1, 1, 2, 4)]
+    choices = [shapes, ["f4", "i4", "f8"], [np.asarray, torch.from_numpy], ["sum", "max"], [0, 1], [False, True]]
+    dice, chosen = random.Random(0), [each[0] for each in choices]
+    for _ in range(600):
+        chosen[which] = dice.choice(choices[which := dice.randrange(len(choices))])
+        shape, dtype, wrap, op, root, has_out = chosen
+        values = np.arange(1, 1 + np.prod(shape), dtype=dtype).reshape(shape)
+        x, out = wrap(values * (comm.rank + 1)), wrap(np.zeros_like(values)) if has_out else None
+        result = hpcdl.reduce(x, comm, op=op, root=root, out=out)
+        assert comm.rank != root or result.tolist() == (values * (3 if op == "sum" else 2)).tolist()
+
+
+def test_a_plan_that_has_left_the_cache_is_freed(comm):
+    for _ in range(3):
+        hpcdl.allreduce(np.ones(3), comm)
+    (watch,) = map(weakref.ref, channel(comm).cache.values())
+    channel(comm).forget_plans()
+    assert watch() is None
 
 
 @pytest.mark.ranks(2, 3)

@@ -1,0 +1,19 @@
+/* The first fields of a NumPy array. They are part of NumPy's ABI, as its macros compile them into every extension.
+   To read them takes a fraction of the buffer protocol's time, most of all with the cold cache after a system call. */
+typedef struct {
+    PyObject_HEAD
+    char *data;
+    int ndim;
+    Py_ssize_t *shape, *strides;
+    PyObject *base, *dtype;
+    unsigned flags;
+} NdArray;
+
+extern PyObject *array_type; /* NULL until configure_shortcut */
+
+/* Returns x if it is a contiguous array of no subclass, which can be written to without a warning; else NULL. */
+static inline const NdArray *plain_array(PyObject *x) {
+    const unsigned contiguous = 0x1, writable = 0x400, warns = 1u << 31;
+    if ((PyObject *)Py_TYPE(x) != array_type) return NULL;
+    return (((NdArray *)x)->flags & (contiguous | writable | warns)) == (contiguous | writable) ? (NdArray *)x : NULL;
+}
