@@ -1,7 +1,8 @@
 /* The least that a checked broadcast can cost between two hosts of equal size, beside MPI's own, without hpcdl or Python.
 
    For all ranks to get one error, each must hear from all others before it returns. That takes a flag within each node
-   and one message each way. MPI_Bcast sends one message, and its root does not wait.
+   and one message each way. MPI_Bcast sends one message, and its root does not wait. Where the hosts share cores, the
+   result depends on which ranks the scheduler puts together: bind them with taskset to see that.
 
        mpicc -O2 -o floor benchmarks/speed/broadcast_floor.c && mpiexec -n 4 --map-by ppr:2:node ./floor */
 #include <mpi.h>

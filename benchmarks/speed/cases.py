@@ -39,7 +39,7 @@ def contenders(row: str, nbytes: int, stack: ExitStack) -> Pair:
     if row in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall", "gather", "scatter"):
         return collective(row, n, ours=True), collective(row, n, ours=False)
     if row == "rotating_broadcast":
-        return rotating(n, lambda x, root: hpcdl.broadcast(x, root=root)), rotating(n, comm.Bcast)
+        return rotating(n, hpcdl.broadcast), rotating(n, comm.Bcast)
     if row == "barrier":
         return Contender(hpcdl.barrier, lambda: None, bool), Contender(comm.Barrier, lambda: None, bool)
     if row == "fresh_torch":
@@ -112,7 +112,7 @@ def cloned(x: Tensor, allreduce: Callable[..., object], *leading: object) -> Con
     return Contender(call, lambda: None, lambda _: last is not None and matches(last, summed(comm.size)))
 
 
-def rotating(n: int, broadcast: Callable[[Any, int], object]) -> Contender:
+def rotating(n: int, broadcast: Callable[..., object]) -> Contender:
     """Describe broadcasts from one root after the other, which pass rank 0's data on."""
     x, roots = np.empty(n, "f4"), cycle(range(comm.size))
 
@@ -121,7 +121,7 @@ def rotating(n: int, broadcast: Callable[[Any, int], object]) -> Contender:
         roots = cycle(range(comm.size))
         fill(torch.from_numpy(x), pattern(comm.rank))
 
-    return Contender(lambda: broadcast(x, next(roots)), reset, lambda _: matches(torch.from_numpy(x), pattern(0)))
+    return Contender(lambda: broadcast(x, root=next(roots)), reset, lambda _: matches(torch.from_numpy(x), pattern(0)))
 
 
 def collective(row: str, n: int, ours: bool) -> Contender:
