@@ -121,3 +121,11 @@ def test_a_streams_scratch_and_requests_do_not_grow_with_the_vector(size):
         found.add((script.scratch_bytes, max(most.values())))
     ((scratch_bytes, requests),) = found
     assert scratch_bytes < size << 20 and requests <= 2 * (streamed.WINDOW + 1)
+
+
+def test_two_nodes_exchange_a_long_vector_over_tcp_without_a_rendezvous():
+    def segment(nodes, tcp):
+        ring = collectives.find("ring", nodes, "allgather")
+        return messages.segment_between_nodes("allgather", ring, nodes, 150 << 20, tcp=tcp)
+
+    assert segment(2, True) < 64 << 10 < min(segment(2, False), segment(4096, True))

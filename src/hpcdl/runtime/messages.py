@@ -34,6 +34,9 @@ STAGES, FORWARDED_BYTES, PIPELINED_BYTES = 64, 32 << 10, 512 << 10
 least the first length in a broadcast down a chain or tree, where each hop costs a segment's time, and elsewhere the
 second: where the processor is the limit, a ring takes a quarter longer with 128 KiB."""
 BOTH_WAYS = ("allreduce", "reduce_scatter", "allgather")
+MOST_EAGER_OF_PAIR = 8 * MOST_EAGER
+"""Between two nodes both directions share one connection. With long segments Open MPI often sends in only one at a
+time, if the ranks compute meanwhile. Short ones take a third longer where the processor is the limit."""
 AHEAD = 16
 """The rounds by which a message between nodes may start early."""
 
@@ -75,7 +78,7 @@ def segment_between_nodes(collective: str, algorithm: Algorithm, nodes: int, nby
     """
     if collective == "broadcast" and nodes > 2 and algorithm.name.endswith(("chain", "tree")):
         return whole_lines(max(FORWARDED_BYTES, min(EAGER_BYTES, nbytes // STAGES), nbytes // MOST_EAGER))
-    if tcp and collective in BOTH_WAYS and nbytes <= MOST_EAGER * EAGER_BYTES:
+    if tcp and collective in BOTH_WAYS and nbytes <= (MOST_EAGER_OF_PAIR if nodes == 2 else MOST_EAGER) * EAGER_BYTES:
         return min(EAGER_BYTES, PIPELINED_BYTES)
     return max(PIPELINED_BYTES, whole_lines(nbytes // STAGES))
 
