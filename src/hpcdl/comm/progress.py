@@ -38,7 +38,7 @@ buffer, and 4 MiB last 35 ms at 1 Gbit/s."""
 FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""
 STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
-"""For this long after a poll its caller is taken to be in a long kernel, which the thread interrupts this often."""
+"""For this long after a poll or `give_way` the caller is taken to compute, and the thread interrupts it this often."""
 PATIENT_S = 2e-3
 """For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
 WINDOW = 16
@@ -87,8 +87,14 @@ def poll() -> bool:
     if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
         while moves < TURNS and turn():
             moves += 1
-        engine.polled_ns = now()
+        engine.polled_ns = engine.computing_ns = now()
     return moves > 0
+
+
+def give_way() -> None:
+    """Have the thread wake seldom for a while, if the caller is computing. It is for one that cannot `poll`."""
+    if _caller.is_computing():
+        engine.computing_ns = now()
 
 
 class _Caller(threading.local):
@@ -171,7 +177,7 @@ class Engine:
         self.idle = True
         self.attended = False
         """Set by whoever else drives all calls, so that the thread stands back."""
-        self.polled_ns = 0
+        self.polled_ns = self.computing_ns = 0
         self.unfinished: dict[object, Callable[[], object]] = {}
         """By owner, what completes communication that the program does not know of, before MPI is finalised."""
         self._asleep, self._stopped = False, False
@@ -290,7 +296,7 @@ class Engine:
         pace, was_urgent = Pace(self._nap), False
         while self._has_work():
             moved, is_urgent = turn(), self._is_urgent()
-            if moved or is_urgent or now() > self.polled_ns + STAND_IN_NS:
+            if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
                 pace(moved or is_urgent > was_urgent, 0 if is_urgent else LAST_NAP_S)
             else:
                 self._nap(STAND_IN_NAP_S)

@@ -231,8 +231,8 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize("polled", [True, False])
-def test_the_thread_wakes_seldom_only_while_it_stands_in_for_a_caller_that_computes(comm, monkeypatch, polled):
+@pytest.mark.parametrize(("call", "computes"), [("poll", True), ("give_way", True), ("give_way", False), ("", True)])
+def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypatch, call, computes):
     naps, nap, enough = [], progress.engine._nap, threading.Event()
 
     class Stuck:
@@ -247,17 +247,18 @@ def test_the_thread_wakes_seldom_only_while_it_stands_in_for_a_caller_that_compu
         def is_neglected(self, before_ns):
             return True
 
-    monkeypatch.setattr(progress._Caller, "is_computing", lambda _: True)
+    monkeypatch.setattr(progress._Caller, "is_computing", lambda _: computes)
     monkeypatch.setattr(progress, "STAND_IN_NS", 10**12)
     monkeypatch.setattr(progress.engine, "polled_ns", -(10**12))
+    monkeypatch.setattr(progress.engine, "computing_ns", -(10**12))
     monkeypatch.setattr(progress.engine, "_nap", lambda seconds: (naps.append(seconds), nap(seconds)))
     with monkeypatch.context() as patch:
         patch.setitem(progress.in_flight, Stuck(), None)
-        if polled:
-            progress.poll()
+        if call:
+            getattr(progress, call)()
         progress.engine.wake()
         assert enough.wait(30)
-    assert (progress.STAND_IN_NAP_S in naps) == polled
+    assert (progress.STAND_IN_NAP_S in naps) == bool(call and computes)
 
 
 @pytest.mark.ranks(2)

@@ -21,6 +21,7 @@ from hpcdl import settings  # noqa: E402
 from hpcdl.comm import memory as shared  # noqa: E402
 from hpcdl.comm.channel import channel  # noqa: E402
 from hpcdl.torch.backend import buckets  # noqa: E402
+from hpcdl.torch.backend import group as groups  # noqa: E402
 from hpcdl.torch.backend.buckets import MOVED_BYTES  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.filterwarnings("ignore::FutureWarning")]
@@ -129,3 +130,20 @@ def test_ddp_is_recognised(world: Any, view: bool) -> None:
     storages = [each.untyped_storage() for each in gc.get_objects() if type(each) is Tensor and each.numel() > LENGTH]
     assert any(getattr(each, "hpcdl_memory", None) for each in storages)
     assert model.weight.grad.untyped_storage().is_shared() == view
+
+
+@pytest.mark.parametrize(("nodes", "cores", "gives_way"), [("1+2", 1, True), ("1+2", 1024, False), ("", 1, False)])
+def test_the_progress_thread_gives_way_to_backward_between_nodes_without_a_spare_core(
+    begin, monkeypatch, nodes, cores, gives_way
+):
+    calls = []
+    monkeypatch.setattr(settings, "NODES", nodes)
+    monkeypatch.setattr(groups, "allowed_cores", lambda: range(cores))
+    monkeypatch.setattr(groups, "give_way", lambda: calls.append(None))
+    world = begin()
+    model = DistributedDataParallel(nn.Linear(2, 1, bias=False), process_group=world)
+    dist.all_reduce(torch.ones(1), async_op=True).wait()
+    assert not calls
+    model(torch.full((2,), float(world.rank()))).sum().backward()
+    assert len(calls) == gives_way
+    assert model.module.weight.grad.tolist() == [[pytest.approx(1.0)] * 2]

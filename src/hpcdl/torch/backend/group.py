@@ -18,6 +18,8 @@ from torch import Tensor
 from torch import distributed as dist
 
 from hpcdl.comm.agreement import agree
+from hpcdl.comm.cores import allowed_cores
+from hpcdl.comm.progress import give_way
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
@@ -28,7 +30,7 @@ from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.progress import Health, Lane, MessageTask, Task
 from hpcdl.torch.backend.steps import Start, together
 from hpcdl.torch.backend.work import GroupWork, ReceiveWork, Together
-from hpcdl.torch.private import allgather_options, called_by_ddp, never_compiled, profiled
+from hpcdl.torch.private import allgather_options, called_by_ddp, in_backward, never_compiled, profiled
 
 CLOSED = "this process group was destroyed"
 
@@ -67,12 +69,19 @@ class ProcessGroupHpcdl(NamedGroup):
         work = GroupWork(self._lane, task, outputs)
         if given.asyncOp:
             operation[WAITS] = 0  # nobody does yet
+            if in_backward() and not task.devices and self._needs_its_cores():
+                give_way()
         with profiled(name, inputs or outputs):
             self._put(self._lane, task)
             self._lane.start() if given.asyncOp else work.wait()
         if self._coalesced is not None:
             self._coalesced.append(work)
         return work
+
+    def _needs_its_cores(self) -> bool:
+        """Return whether messages between nodes would be moved on a core that computes."""
+        own = self.channel
+        return len(own.nodes) > 1 and len(own.node) * torch.get_num_threads() >= len(allowed_cores())
 
     def _put(self, lane: Lane, task: Task) -> None:
         try:
