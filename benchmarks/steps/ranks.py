@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from models import MODELS, pad
+from models import MODELS, Model, pad
 from mpi4py import MPI
 from torch import nn
 
@@ -75,6 +75,17 @@ def flat(model: nn.Module) -> torch.Tensor:
 def shortest(call: Callable[[], object]) -> float:
     """Return the least seconds of two calls, on any rank."""
     return float(comm.allreduce(min(timeit.repeat(call, comm.Barrier, repeat=2, number=1)), op=MPI.MIN))
+
+
+def batch_size(kind: Model, model: nn.Module, seconds: float) -> int:
+    """Return the batch whose forward and backward pass take about this long. Empties the model."""
+    count, size = kind.real
+    for _ in range(2):  # the first passes are slow, as their memory is new
+        batch = torch.stack([kind.sample(size) for _ in range(count)])
+        took = shortest(partial(lambda batch: kind.loss(model, batch).backward(), batch))
+        count = max(1, round(count * seconds / took))
+    model.to("meta")
+    return count
 
 
 class Rounds:
@@ -134,9 +145,7 @@ def main() -> None:
 
     allreduce_s = shortest(allreduce)
     if not options.padded:
-        model, batch = deepcopy(first), torch.stack([kind.sample(size) for _ in range(count)])
-        count = max(1, round(count * 2 * allreduce_s / shortest(lambda: kind.loss(model, batch).backward())))
-        model.to("meta")
+        count = batch_size(kind, deepcopy(first), 2 * allreduce_s)
     everybody = torch.stack([kind.sample(size) for _ in range(count * comm.size)])
     batch = everybody.chunk(comm.size)[comm.rank]
 

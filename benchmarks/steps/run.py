@@ -47,11 +47,11 @@ def jobs() -> Iterator[Job]:
     for mpi in "mpich", "openmpi":
         whole = f"alone,gloo,gloo 1,gloo 2,gloo 4,{ours},fully_shard gloo,fully_shard backend"
         yield Job("transformer", "2x1", mpi, whole, 21)
-        yield Job("resnet18", "2x1", mpi, f"alone,gloo,gloo 2,gloo 8,{ours}", 9)
+        yield Job("resnet18", "2x1", mpi, f"alone,gloo,gloo 2,gloo 8,{ours}", 15)
         yield Job("distilgpt2", "2x1", mpi, "alone,gloo,gloo 8,ddp,train,sharded,backend", 7)
         for layout in "4x1", "2x2":
-            yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours}", 3)
-            yield Job("resnet18", layout, mpi, "alone,gloo,gloo 2,ddp,train,sharded,backend", 3)
+            yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours}", 5)
+            yield Job("resnet18", layout, mpi, "alone,gloo,gloo 2,ddp,train,sharded,backend", 5)
             yield Job("distilgpt2", layout, mpi, "alone,gloo,ddp", 3)
 
 
