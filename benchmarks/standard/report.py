@@ -1,7 +1,8 @@
-"""Write standard.md from the measurements: a summary, then the tables of all sets."""
+"""Write standard.md from the measurements, a summary and the short tables, and standard.json with all times."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import sub
@@ -128,11 +129,11 @@ def against_mpi(who: Who, form: str = "") -> Find:
     return find
 
 
-def added_against_gloo(ours: str) -> Find:
-    """Find the time that hpcdl adds to a step of the MLP over the time that gloo adds."""
+def added_against_gloo(ours: str, model: str = "mlp") -> Find:
+    """Find the time that hpcdl adds to a step of the model over the time that gloo adds."""
 
     def find(outcome: Outcome) -> list[Found]:
-        costs = added(outcome, "mlp")
+        costs = added(outcome, model)
         return [Found(costs[ours] / costs["gloo"], f"{outcome.ranks} ranks")] if costs.get("gloo", 0) > 0 else []
 
     return find
@@ -150,11 +151,14 @@ COMPARISONS: tuple[tuple[str, str, Find], ...] = (
     ("shared", "`shared` on shared arrays / MPI", against_mpi(SHARED)),
     *(
         ("private", f"`{name}` on private arrays / MPI", against_mpi((name, "private")))
-        for name in ("auto", "ring", "binary_blocks")
+        for name in ("ring", "binary_blocks")
     ),
     ("small", "a plan of `auto`, short messages / MPI", against_mpi(AUTO, "plan")),
     ("small", "a call of `auto`, short messages / MPI", against_mpi(AUTO, "call")),
-    ("training", "added to a step of `mlp` by hpcdl's DDP / by gloo", added_against_gloo("ours")),
+    *(
+        ("training", f"added to a step of `{model}` by hpcdl's DDP / by gloo", added_against_gloo("ours", model))
+        for model in ("mlp", "cnn")
+    ),
     ("backend", "the backend's all_reduce / gloo's", backend_against_gloo),
     ("backend", "added to a step under torch's DDP by the backend / by gloo", added_against_gloo("hpcdl")),
 )
@@ -177,7 +181,7 @@ def summary(outcomes: Outcomes) -> Iterator[str]:
 
 
 def ratio_tables(outcomes: Outcomes) -> Iterator[str]:
-    """MPI's time and the others' as multiples of it, a table for each MPI and variant, with links to the pictures."""
+    """MPI's time and the others' as multiples of it, a table for each MPI and variant."""
     for (mpi, variant), group in groupby(outcomes, key=lambda outcome: (outcome.mpi, outcome.variant)):
         mine = list(group)
         names = {who: name for who, name in everybody(mine).items() if who != NATIVE}
@@ -190,8 +194,14 @@ def ratio_tables(outcomes: Outcomes) -> Iterator[str]:
                 native = rounds(outcome, size, NATIVE)
                 ratios = [compare(outcome, size, who, NATIVE) for who in names]
                 yield line(outcome.ranks, show_bytes(size), show_seconds(1e-6 * median(native)), *ratios)
-        plots = [f"[{one.ranks} ranks](plots/{one.name}.svg)" for one in mine if one.plotted]
-        yield f"\nDrawn: {', '.join(plots)}\n" if plots else ""
+        yield ""
+
+
+def plot_links(outcomes: Outcomes) -> Iterator[str]:
+    """Yield a line of links to the pictures for each MPI."""
+    for mpi, group in groupby((each for each in outcomes if each.plotted), key=lambda outcome: outcome.mpi):
+        links = (f"[{one.ranks} ranks](plots/{one.name}.svg)" for one in group)
+        yield f"- Plots for {MPIS[mpi]}: {', '.join(links)}"
 
 
 def memory_table(outcomes: Outcomes) -> Iterator[str]:
@@ -314,29 +324,49 @@ SECTIONS = {
 }
 
 
+PUBLISHED = ("shared", "private", "memory", "overlap", "training", "backend")
+"""The sets of the page in results/. What the others measure, speed.md has."""
+LONG = (ratio_tables, backend_tables)
+"""That page leaves these tables to standard.json."""
+
 SCOPE = (
-    "This page compares the algorithms with each other. For hpcdl's defaults, read [speed against MPI](speed.md) "
-    "and [training steps between hosts](steps.md), which are measured separately."
+    "This page is about one node: named algorithms on long arrays, memory, overlap and training steps. For `auto`, "
+    "short calls and several hosts, read [speed against MPI](speed.md) and [training steps between hosts](steps.md)."
 )
 READING = (
     "A sum of float32. The competitors take turns in one run; a ratio is the median of the rounds' ratios, a time the "
     "median of the slowest rank's. MPI_Allreduce is called through mpi4py, and the better of its in-place and "
-    "out-of-place forms counts. In the tables of the sets it is a time, and all others are multiples of it: below 1 we "
-    "are faster. Every result is checked, element by element."
+    "out-of-place forms counts. Every result is checked, element by element. [standard.json](standard.json) has the "
+    "time of each case."
 )
 
 
-def write(outcomes: Outcomes, remarks: str) -> str:
-    """The whole of standard.md."""
+def data(outcomes: Outcomes) -> str:
+    """Return standard.json: a line for each case, with the median in place of its rounds."""
+    lines = []
+    for outcome in outcomes:
+        for row in outcome.rows:
+            case = {"set": outcome.set, "mpi": outcome.mpi, "ranks": outcome.ranks, "variant": outcome.variant, **row}
+            if times := case.pop("rounds_us", None) or [*chain(*case.pop("repeats_us", ()))]:
+                case["time_us"] = median(times)
+            lines.append(json.dumps({name: round(v, 3) if isinstance(v, float) else v for name, v in case.items()}))
+    return "[\n" + ",\n".join(lines) + "\n]\n"
+
+
+def write(outcomes: Outcomes, remarks: str, *, short: bool = False) -> str:
+    """Return standard.md. The `short` one has only the `PUBLISHED` sets, and none of the `LONG` tables."""
+    outcomes = [outcome for outcome in outcomes if outcome.set in PUBLISHED or not short]
     measured = [outcome for outcome in outcomes if outcome.rows]
     lines = ["# All-reduce algorithms and training steps", "", *introduction(measured), *summary(measured), ""]
-    for name, section in SECTIONS.items():
+    for name in PUBLISHED if short else SECTIONS:
+        section = SECTIONS[name]
         mine = [outcome for outcome in outcomes if outcome.set == name]
         some = [outcome for outcome in mine if outcome.rows]
         effort = dict.fromkeys(outcome.header["rounds"] for outcome in some if "rounds" in outcome.header)
         text = f"{section.text} Rounds: {'; '.join(effort)}." if effort else section.text
         lines += [f"## {section.title}", "", wrapped(text), "", *failures(mine)]
-        lines += [*section.tables(some), ""] if some else []
+        lines += [*section.tables(some), ""] if some and not (short and section.tables in LONG) else []
+        lines += [*links, ""] if (links := [*plot_links(some)]) else []
     lines += ["## Notes", "", remarks.strip()]
     return "\n".join(lines).replace("\n\n\n", "\n\n").rstrip() + "\n"
 
@@ -348,7 +378,8 @@ def introduction(measured: Outcomes) -> Iterator[str]:
         yield "Nothing was measured.\n"
         return
     dates = sorted(header["date"] for header in headers)
-    yield f"Made by `make bench NAME=standard` from {dates[0]} to {dates[-1]}; its `run.py` has the runs.\n"
+    commits = ", ".join(sorted({header.get("commit", "unknown") for header in headers}))
+    yield f"Made by `make bench NAME=standard` from {dates[0]} to {dates[-1]}, at commit {commits}.\n"
     machines = dict.fromkeys(outcome.machine for outcome in measured)
     versions = {name: version for header in headers for name, version in header["versions"].items()}
     software = [*dict.fromkeys(header["mpi"] for header in headers), *(f"{name} {versions[name]}" for name in versions)]

@@ -1,4 +1,4 @@
-"""The standard set of measurements on this machine, and standard.md from it: `make bench NAME=standard`, half an hour.
+"""The standard set of measurements on this machine, and standard.md from it: `make bench NAME=standard`, 20 minutes.
 
 Each measurement is a command of its own with a time limit; one that fails is told in standard.md, and the rest goes on.
 """
@@ -22,8 +22,9 @@ from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
+from benchmarks.reporting import commit
 from benchmarks.scale.run import sizes_of
-from benchmarks.standard.report import MPIS, SECTIONS, Outcome, file_name, write
+from benchmarks.standard.report import MPIS, PUBLISHED, SECTIONS, Outcome, data, file_name, write
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 
@@ -73,7 +74,7 @@ def measurements(quick: bool) -> Iterator[Measurement]:
             yield Measurement("shared", mpi, ranks, bench(words, "--time 3s", "1MiB"))
     for mpi in MPIS:
         for ranks in "234":
-            words = "--min 1MiB --max 256MiB --factor 2 --algorithms ring,binary_blocks,auto,native"
+            words = "--min 1MiB --max 256MiB --factor 2 --algorithms ring,binary_blocks,native"
             words += " --form call"
             yield Measurement("private", mpi, ranks, bench(words, "--time 2s", "2MiB"))
     for mpi in ("mpich", "openmpi"):
@@ -117,7 +118,8 @@ def measure(measurement: Measurement) -> Outcome:
             problem, found = on_all_ranks(measurement, folder / "bin", {})
         except (OSError, RuntimeError, ValueError) as error:  # no hosts could be brought up, no results were written
             problem = f"{type(error).__name__}: {' '.join(str(error).split())}"
-    return Outcome(kind, mpi, ranks, variant, problem.replace("|", "/"), machine(), found["header"], found["results"])
+    header = found["header"] | {"commit": commit()}
+    return Outcome(kind, mpi, ranks, variant, problem.replace("|", "/"), machine(), header, found["results"])
 
 
 def on_all_ranks(measurement: Measurement, bin_dir: Path, extra: Mapping[str, str]) -> tuple[str, dict[str, Any]]:
@@ -202,7 +204,7 @@ def machine() -> str:
 
 
 def report(outcomes: Sequence[Outcome], folder: Path) -> str:
-    """Write standard.md and the pictures into the folder, and return the text."""
+    """Write standard.md, standard.json and the pictures into the folder, and return the text."""
     plots = folder / "plots"
     plots.mkdir(exist_ok=True)
     for file in plots.glob("*.svg"):
@@ -210,8 +212,9 @@ def report(outcomes: Sequence[Outcome], folder: Path) -> str:
     for outcome in outcomes:
         if outcome.plotted:
             plot(outcome.header, outcome.rows, str(plots / f"{outcome.name}.svg"))
-    text = write(outcomes, (HERE / "template.md").read_text())
+    text = write(outcomes, (HERE / "template.md").read_text(), short=folder == RESULTS)
     (folder / "standard.md").write_text(text)
+    (folder / "standard.json").write_text(data(outcomes))
     return text
 
 
@@ -240,13 +243,14 @@ def main(argv: Sequence[str] | None = None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         standard = list(measurements(options.quick))
         for measurement in standard:
-            if measurement.set in (options.only or SECTIONS) and not options.report:
+            if measurement.set in (options.only or PUBLISHED) and not options.report:
                 began = time.monotonic()
                 outcome = measure(measurement)
                 (folder / measurement.file).write_text(json.dumps(outcome._asdict()))
                 print(f"{outcome.name}: {time.monotonic() - began:.0f} s {outcome.problem}", flush=True)
         files = [folder / measurement.file for measurement in standard]
         known = [Outcome(**json.loads(file.read_text())) for file in files if file.exists()]
+        known = [each for each in known if options.only or each.set in PUBLISHED]
         partly = options.only or options.quick
         text = report(known, folder if partly else RESULTS)
         if partly:

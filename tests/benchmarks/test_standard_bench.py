@@ -49,12 +49,12 @@ def test_a_comparison_is_the_median_of_the_rounds() -> None:
 
 def test_the_summary_has_the_best_and_the_worst_of_all_sizes_and_ranks() -> None:
     outcomes = [
-        outcome(row(MIB, "auto", [2]), row(MIB, "native", [1]), row(2 * MIB, "auto", [1]), row(2 * MIB, "native", [1])),
-        outcome(row(MIB, "auto", [1]), row(MIB, "native", [2]), ranks="4"),
+        outcome(row(MIB, "ring", [2]), row(MIB, "native", [1]), row(2 * MIB, "ring", [1]), row(2 * MIB, "native", [1])),
+        outcome(row(MIB, "ring", [1]), row(MIB, "native", [2]), ranks="4"),
         outcome(row(8, "auto", [9]), row(8, "native", [1]), kind="small", mpi="impi", variant="call single"),
     ]
     assert list(results.summary(outcomes))[-2:] == [
-        "| `auto` on private arrays / MPI | MPICH | 0.50 (1 MiB, 4 ranks) | 2.00 (1 MiB, 2 ranks) | 1 of 3 |",
+        "| `ring` on private arrays / MPI | MPICH | 0.50 (1 MiB, 4 ranks) | 2.00 (1 MiB, 2 ranks) | 1 of 3 |",
         f"| a call of `auto`, short messages / MPI | Intel MPI | {'9.00 (8 B, 2 ranks, single) | ' * 2}1 of 1 |",
     ]
 
@@ -92,6 +92,19 @@ def test_results_hold_every_set_and_every_table_is_whole_and_tells_what_failed()
     ):
         assert line in text
     assert max(len(line) for line in text.splitlines() if not line.startswith("|")) <= 120
+
+
+def test_the_published_page_leaves_long_tables_to_the_data_and_short_calls_to_the_speed_map():
+    both = [row(MIB, "native", [20.0, 10.0, 10.0]), row(MIB, "ring", [5.0, 4.0, 6.0])]
+    steps = {"size": 8, "model": "mlp", "algorithm": "local", "repeats_us": [[5.0, 6.0], [7.0]]}
+    outcomes = [outcome(*both), outcome(*both, kind="small", variant="plan multiple")]
+    whole, short = (results.write(outcomes, "", short=each) for each in (False, True))
+    for text in ("| 2 | 1 MiB | 10.0 us | 0.40 |", "## Short messages"):
+        assert text in whole and text not in short
+    assert "| `ring` on private arrays / MPI | MPICH | 0.40 " in short and "(plots/private-mpich-2.svg)" in short
+    cases = json.loads(results.data([outcomes[0], outcome(steps, kind="training")]))
+    found = [(each["set"], each["algorithm"], each["time_us"]) for each in cases]
+    assert found == [("private", "native", 10), ("private", "ring", 5), ("training", "local", 6)]
 
 
 def test_the_floor_is_the_work_of_all_ranks_on_the_cores_there_are() -> None:
@@ -192,7 +205,7 @@ def test_a_quick_run_measures_and_writes_it_up_elsewhere(tmp_path: Path, monkeyp
     some = [one for one in every if one.ranks == ("4" if one.set == "memory" else "2")]
     monkeypatch.setattr(standard, "measurements", lambda quick: some)
     standard.main(["--quick", "--only", "memory,training", "--keep", str(tmp_path)])
-    problems = {file.stem: json.loads(file.read_text())["problem"] for file in tmp_path.glob("*.json")}
+    problems = {file.stem: json.loads(file.read_text())["problem"] for file in tmp_path.glob("*-*.json")}
     assert problems == dict.fromkeys(["memory-mpich-4", "training-mpich-2"], "")
     text = (tmp_path / "standard.md").read_text()
     assert "| MPICH | 4 | 16 MiB | ring |" in text and "| MPICH | 2 | mlp | " in text
