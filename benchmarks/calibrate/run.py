@@ -1,4 +1,4 @@
-"""What the cost model is worth that `auto` goes by: make calibrate
+"""What the cost model is worth that `auto` goes by: make bench NAME=calibrate
 
 Measures what messages cost on this machine and on four hosts in network namespaces (needs root), as `hpcdl tune` does,
 then every all-reduce, and writes prediction.md: how far off the model is, and what its choice of an algorithm loses.
@@ -83,7 +83,7 @@ def measure(passes: int, output: Path) -> None:
     comm = MPI.COMM_WORLD
     hpcdl.zeros(1, "float32", comm)  # whether memory can be shared is known only once it was tried
     own = channel(comm)
-    able = [name for name in candidates("allreduce", own.shape, "private") if name != "radix"]  # no schedule's cost
+    able = candidates("allreduce", own.shape, "private")
     sizes = SIZES[: None if len(own.nodes) == 1 else -1]
     found: list[dict[str, Any]] = []
     for _ in range(passes):
@@ -178,12 +178,15 @@ def tuned_by(passes: Sequence[dict[str, Any]], place: Place) -> Table:
 
 OPENING = """# Prediction against measurement
 
-Measured by `make calibrate`. For each node layout it measures the cost of a message, a byte sent and a byte added, as
+Measured by `make bench NAME=calibrate`.
+For each node layout it measures the cost of a message, a byte sent and a byte added, as
 `hpcdl tune` does. From these [the cost model](../../docs/how-to/choose-an-algorithm.md#the-cost-model)
 predicts every all-reduce, and
-`auto` chooses one. The measured times are of float32 in place, in turns on the same ranks: the median over blocks on
+`auto` chooses one, except where a fixed rule takes `radix` or `stream`.
+The measured times are of float32 in place, in turns on the same ranks: the median over blocks on
 the slowest rank. A shared machine's speed varies, so links and all-reduces are compared within passes of a few seconds,
-and the tables have medians over the passes. Between hosts both ends of each link are limited to its bandwidth.
+and each figure is a median over the passes. Between hosts both ends of each link are limited to its bandwidth.
+[prediction.json](prediction.json) has the links' costs, and each algorithm's predicted and measured time.
 
 {machine}
 """
@@ -203,14 +206,6 @@ def report(results: Sequence[tuple[Place, dict[str, Any] | str]]) -> str:
     parts = [OPENING.format(machine=machine)]
     parts += [f"{place.title}: not measured: {found}" for place, found in results if isinstance(found, str)]
     parts += [REMARKS, "## What auto chooses\n", choices([(place, case) for place, _, mine in every for case in mine])]
-    for place, found, mine in every:
-        links = [one["links"] for one in found["passes"]]
-        parts += [
-            f"## {place.title}\n",
-            *map(str, told_links(links)),
-            "\nPredicted / measured; the error in percent.\n",
-        ]
-        parts.append(table(mine))
     return "\n".join(parts).rstrip() + "\n"
 
 
@@ -240,25 +235,27 @@ def choices(every: Sequence[tuple[Place, Case]]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def told_links(every: Sequence[dict[str, Sequence[float]]]) -> Iterator[str]:
-    """Each link's three numbers, in the median of the passes."""
-    for name in every[0]:
-        alpha, *rates = (median(values) for values in zip(*(links[name] for links in every), strict=True))
-        moved, added = (f"{1e-9 / each:.3g} GB/s" if each else "at no cost" for each in rates)
-        yield f"- {name}: a message {show_seconds(alpha)}, data {moved}, sums {added}"
+def data(results: Sequence[tuple[Place, dict[str, Any] | str]]) -> str:
+    """Return prediction.json: a line for each place's links and for each case, with medians over the passes."""
 
+    def middle(values: Sequence[float]) -> float:
+        return float(f"{median(values):.3g}")
 
-def table(every: Sequence[Case]) -> str:
-    """Algorithms down, sizes across."""
-    lines = [f"| | {' | '.join(show_bytes(case.nbytes) for case in every)} |", "|---" * (1 + len(every)) + "|"]
-    for name in every[0].measured:
-        cells = [
-            f"{show_seconds(median(case.predicted[name]))} / {show_seconds(median(case.measured[name]))}, "
-            f"{100 * case.error(name):+.0f}"
-            for case in every
+    rows: list[dict[str, Any]] = []
+    for place, found in results:
+        if isinstance(found, str):
+            continue
+        every = [one["links"] for one in found["passes"]]
+        for name in every[0]:
+            costs = map(middle, zip(*(links[name] for links in every), strict=True))
+            rows.append({"where": place.title, "link": name, **dict(zip(Link._fields, costs, strict=False))})
+        rows += [
+            {"where": place.title, "bytes": case.nbytes, "algorithm": name}
+            | {"predicted_s": middle(case.predicted[name]), "measured_s": middle(case.measured[name])}
+            for case in cases(place, found)
+            for name in case.measured
         ]
-        lines.append(f"| `{name}` | " + " | ".join(cells) + " |")
-    return "\n".join(lines) + "\n"
+    return "[\n" + ",\n".join(map(json.dumps, rows)) + "\n]\n"
 
 
 def found_at(place: Place, passes: int) -> dict[str, Any] | str:
@@ -286,7 +283,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     option = parser.add_argument
     option(
-        "--passes", type=count, default=5, help="how often the links and then the all-reduces are timed (%(default)s)"
+        "--passes", type=count, default=3, help="how often the links and then the all-reduces are timed (%(default)s)"
     )
     option("--keep", type=Path, metavar="FILE", help="the raw numbers: written, or read if the file is there")
     option("--output", type=Path, default=standard.RESULTS / "prediction.md", metavar="FILE", help="(%(default)s)")
@@ -313,6 +310,7 @@ def main() -> None:
             arguments.keep.write_text(json.dumps(results))
     text = report(results)
     arguments.output.write_text(text)
+    arguments.output.with_suffix(".json").write_text(data(results))
     print(text)
 
 

@@ -1,7 +1,8 @@
-"""What `make calibrate` makes of its measurements, on made-up ones."""
+"""What `make bench NAME=calibrate` makes of its measurements, on made-up ones."""
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 from hpcdl.tuning.model import BUILT_IN, Shape, candidates, predict
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
-from benchmarks.calibrate.run import SIZES, Place, cases, report
+from benchmarks.calibrate.run import SIZES, Place, cases, data, report
 
 HERE = Place((4,))
 NAMES = candidates("allreduce", Shape((4,), memory=True), "private")
@@ -54,3 +55,11 @@ def test_the_report_tells_what_was_measured_and_what_could_not_be() -> None:
     text = report([(HERE, found()), (there, "no root")])
     assert text.count("in 8 of 8 cases (100%)") == 2 and "predicted time is 0%" in text
     assert f"{there.title}: not measured: no root" in text
+
+
+def test_the_data_has_every_link_and_every_case():
+    rows = json.loads(data([(HERE, found(2.0)), (Place((1, 1)), "no root")]))
+    links = {row["link"]: row["alpha"] for row in rows if "link" in row}
+    assert links == pytest.approx({name: getattr(BUILT_IN, name).alpha for name in ("inside", "between", "memory")})
+    times = [row["measured_s"] / row["predicted_s"] for row in rows if "algorithm" in row]
+    assert times == pytest.approx([2] * len(SIZES) * len(NAMES), rel=0.01)
