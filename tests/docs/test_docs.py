@@ -180,7 +180,7 @@ def test_every_command_that_a_docstring_shows_is_there(tmp_path, monkeypatch):
     shown = 0
     for file in (*(ROOT / "src").rglob("*.py"), *(ROOT / "examples").rglob("*.py")):
         docstrings = "\n".join(file.read_text(encoding="utf-8").split('"""')[1::2])
-        for line in re.findall(r"mpiexec -n \d+ hpcdl (.*)", docstrings):
+        for line in re.findall(r"(?:mpiexec -n \d+|srun|^ {4}) ?hpcdl (.*)", docstrings, re.MULTILINE):
             words = shlex.split(re.sub(r"[][]|[)`].*|  .*|\\$", "", line))
             if hasattr(arguments := parse(words), "line"):
                 check_train(arguments.line, tmp_path)

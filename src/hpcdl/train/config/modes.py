@@ -75,7 +75,9 @@ def _bucket_cap_mb() -> Any:
 
 def _overlap() -> Any:
     return option(
-        "auto", OVERLAP, "overlap the reduction with backward; auto: between nodes, on a GPU or with a spare core"
+        "auto",
+        OVERLAP,
+        "overlap the reduction with backward; auto: on a GPU or with a spare core, and with sync also between nodes",
     )
 
 
@@ -138,7 +140,8 @@ class SyncConfig(CompressedConfig):
     bucket_cap_mb: float | None = option(
         None,
         POSITIVE.up_to(2**40),
-        "gradients are reduced in buckets of up to this many MiB; by default 25, and between nodes by the model's size",
+        "gradients are reduced in buckets of up to this many MiB "
+        "(default: 25; with sync between nodes, by the model's size)",
     )
     overlap: str | bool = _overlap()
     exchange: str = option("flat", one_of("flat", "by_node"), "compress among all ranks, or only between nodes")
