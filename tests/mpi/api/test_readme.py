@@ -91,12 +91,13 @@ def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: 
 
 
 def test_the_first_one_runs_for_a_reader_who_has_set_nothing(tmp_path: Path) -> None:
-    (tmp_path / "sum.py").write_text(BLOCKS[0].text)
+    first = next(block for block in BLOCKS if block.page.name == "examples.md")
+    (tmp_path / "sum.py").write_text(first.text)
     tests = ("HPCDL_", "OMP_", "OMPI_MCA_", "PRTE_")
     readers = {name: value for name, value in environment().items() if not name.startswith(tests)}
     line = [*mpiexec(), "-n", "2", sys.executable, "sum.py"]
     done = subprocess.run(line, cwd=tmp_path, env=readers, timeout=100, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "") and BLOCKS[0].start == (2, "sum.py")
+    assert (done.returncode, done.stderr) == (0, "") and first.start == (2, "sum.py")
 
 
 @pytest.mark.ranks(2)
