@@ -97,7 +97,7 @@ test-rest: $(READY)
 test-thorough: $(READY)
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
-test-all: ## everything: test-thorough, Open MPI, the oldest versions, failed ranks, torch's own tests, SLURM (root): an hour
+test-all: ## everything: test-thorough, Open MPI, the oldest versions, failed ranks, torch's own tests, SLURM (root): over an hour
 	bash tests/all.sh
 
 test-numpy: TESTS = $(foreach name,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls,$(wildcard tests/mpi/*/test_$(name).py))
@@ -162,7 +162,7 @@ STUDIES := $(subst _,-,$(patsubst benchmarks/%/run.py,%,$(wildcard benchmarks/*/
 # These have a target of the same name below. The others, but speed, are run by bench-%.
 TARGETS := large-batch compression recommended sgd-variants federated slow-links frameworks scale calibrate survive-cost survive-soak
 
-bench: ## run the study benchmarks/NAME, and write its page in benchmarks/results/; those between hosts need root
+bench: ## run the study benchmarks/NAME; most write a page in benchmarks/results/, and those between hosts need root
 	$(if $(filter $(NAME),$(STUDIES)),,$(error NAME is one of $(STUDIES), not $(NAME)))
 	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(TARGETS)),,bench-)$(NAME) $(if $(filter survive-%,$(NAME)),MPI=openmpi)
 	$(if $(filter $(NAME),speed steps racks),.venv/bin/python benchmarks/overview.py)

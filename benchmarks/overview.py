@@ -59,6 +59,11 @@ def recorded(name: str) -> str:
     return f"{name}, recorded in commit {git('log', '-1', '--format=%h') or 'unknown'}"
 
 
+def measured(name: str, entries: Iterable[Entry]) -> str:
+    """Return the file and the commits that its entries name."""
+    return f"{name}, measured at commit {', '.join(sorted({each['commit'] for each in entries}))}"
+
+
 def calls(cells: Iterable[Entry]) -> list[Cell]:
     """Return cells of the speed map."""
     return [
@@ -75,7 +80,7 @@ def inside(entries: Sequence[Entry]) -> Panel:
     }
     rows["2 ranks, other calls"] = calls(cell for each in maps for cell in each["results"] if cell["row"] in EXTRA)
     rows["more ranks than cores"] = calls(cell for each in more for cell in each["results"])
-    return Panel("Inside a node: collectives against MPI's", recorded("speed.json"), rows)
+    return Panel("Inside a node: collectives against MPI's", measured("speed.json", [*maps, *more]), rows)
 
 
 def between(entries: Sequence[Entry]) -> Panel:
@@ -86,7 +91,9 @@ def between(entries: Sequence[Entry]) -> Panel:
         rows.setdefault(layout(each["ranks"], each["variant"]), []).extend(calls(filter(is_in_map, each["results"])))
         named += calls(cell for cell in each["results"] if not is_in_map(cell))
     rows[f"ring, binary blocks below {show_bytes(LONG_BYTES)}"] = named
-    return Panel("Between emulated nodes: collectives against MPI's", recorded("speed.json"), rows)
+    return Panel(
+        "Between emulated nodes: collectives against MPI's", measured("speed.json", of(entries, "hosts")), rows
+    )
 
 
 def steps(entries: dict[str, Any]) -> Panel:
@@ -102,9 +109,8 @@ def steps(entries: dict[str, Any]) -> Panel:
         label: [Cell(each[name], case) for case, each in found for name in names if name in each]
         for label, names in ways.items()
     }
-    commits = ", ".join(sorted({each["commit"] for each in entries.values()}))
     title = "A training step between emulated nodes, against torch's DDP over gloo"
-    return Panel(title, f"steps.json, measured at commit {commits}", rows)
+    return Panel(title, measured("steps.json", entries.values()), rows)
 
 
 def racks(cases: Sequence[Entry]) -> Panel:

@@ -82,7 +82,7 @@ class Report:
         courses, minutes = numbers["courses"], sum(numbers["seconds"].values()) / 60
         parts = [
             "# Compressed gradients: accuracy, bytes and time",
-            f"Measured by `make compression` at commit {numbers['commit']}, {numbers['date']}, "
+            f"Measured by `make bench NAME=compression` at commit {numbers['commit']}, {numbers['date']}, "
             f"in {minutes:.0f} minutes: four ranks on {numbers['machine']}, MPICH.",
             "## Accuracy",
             described(f"An MLP 784-128-10 on {NAMES[numbers['images']]}", courses["images"]),

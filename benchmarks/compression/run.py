@@ -1,4 +1,4 @@
-"""What each method of compression does to accuracy, to the bytes on the wire and to a step's time: make compression
+"""What compression does to accuracy, to the bytes sent and to a step's time: make bench NAME=compression
 
 Four ranks, as if each were on a node of its own, train an MLP 784-128-10 on Fashion-MNIST and a transformer on the
 characters of the King James Bible, from the same parameters, on the same batches, by SGD with momentum; each method

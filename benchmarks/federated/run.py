@@ -1,4 +1,4 @@
-"""Federated averaging with and without compressed uploads, on Fashion-MNIST: make federated
+"""Federated averaging with and without compressed uploads, on Fashion-MNIST: make bench NAME=federated
 
 One process simulates all clients, as neither the result nor the uploaded bytes depend on the number of ranks. Writes
 federated.md and the numbers behind it.

@@ -199,7 +199,7 @@ def report(found: dict[str, dict[str, float]], options: argparse.Namespace) -> I
     """Yield the lines of the tables."""
     ours, theirs = found["hpcdl"], found["trainer"]
     packages = ", ".join(f"{name} {version(name)}" for name in ("torch", "transformers", "accelerate"))
-    yield f"{platform.platform()}, {os.cpu_count()} cores; {packages}"
+    yield f"{platform.system()} on {platform.machine()}, {os.cpu_count()} cores; {packages}"
     yield f"{options.steps} steps on {RANKS} ranks, batch {options.batch_size} of up to {options.block_size} tokens\n"
     yield "| | hpcdl | Trainer | ratio |\n|---|---|---|---|"
     for name, label, digits in (

@@ -1,4 +1,4 @@
-"""Frameworks as they are, over gloo and over hpcdl: `make frameworks` writes frameworks.md, in ten minutes."""
+"""Unchanged frameworks over gloo and over hpcdl: `make bench NAME=frameworks` writes frameworks.md, in ten minutes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PACKAGES = ("torch", "mpich", "lightning", "transformers", "accelerate", "pytorc
 HEAD = """\
 # Frameworks over gloo and over hpcdl
 
-Written by `make frameworks`, on {cores} cores with {versions}.
+Written by `make bench NAME=frameworks`, on {cores} cores with {versions}.
 
 Each run of [programs.py](../frameworks/programs.py) has 10 million parameters, and is started by
 `mpiexec -n N python -m hpcdl.run --backend gloo|hpcdl`. Nothing else is changed. Weights are compared after six

@@ -110,7 +110,8 @@ class Report:
         parts = [
             "# Large batches on a small network",
             fill(
-                f"Measured by `make large-batch` at commit {numbers['commit']}, {numbers['date']}: {len(runs)} runs on "
+                f"Measured by `make bench NAME=large-batch` at commit {numbers['commit']}, {numbers['date']}: "
+                f"{len(runs)} runs on "
                 f"one core each, in {numbers['minutes']:.0f} minutes; {numbers['machine']}.",
                 120,
             ),

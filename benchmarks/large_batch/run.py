@@ -1,4 +1,4 @@
-"""Large batches, LARS, growing batches, cyclical rates and 16 bits on one small network: make large-batch
+"""Large batches, LARS, growing batches, cyclical rates and 16 bits on one small network: make bench NAME=large-batch
 
 An MLP 784-128-10 on Fashion-MNIST (MNIST-5k where that is not installed), 25 epochs, each training in a process of its
 own on one core. Rates are chosen on a sixth of the training images that is held out; then all of them are trained on,

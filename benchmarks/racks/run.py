@@ -34,8 +34,6 @@ CABLE_S, BYTE_S = 1e-6, 1e-10
 WITHOUT_TOPOLOGY = Table({"between": Link(4 * CABLE_S, BYTE_S, BUILT_IN.between.gamma)})
 """What --latency 4us --bandwidth 10GB/s says."""
 RIVALS = ("ring", "circulant", "binary_blocks", "folded", "bine", "bisection", "rings")
-MEAN, WORST, LOWEST, HIGHEST = 0.75, 1.1, 0.7, 1.4
-"""The targets: of auto over Open MPI, and of simulated over predicted."""
 
 
 class Case(NamedTuple):
@@ -136,18 +134,13 @@ def page(cases: list[Case], missing: list[str], fastest: str, version: str) -> s
     informed = [case.informed_simulated / case.open_mpi for case in cases]
     errors = [case.informed_simulated / case.informed_predicted for case in cases]
     summary = [
-        ["`auto` without the topology / Open MPI: geometric mean", f"{geometric_mean(blind):.2f}", f"at most {MEAN}"],
-        ["the same, worst", f"{max(blind):.2f}", f"at most {WORST}"],
+        ["`auto` without the topology / Open MPI: geometric mean", f"{geometric_mean(blind):.2f}"],
+        ["the same, worst", f"{max(blind):.2f}"],
         [
             "`auto` with the topology / Open MPI: geometric mean; worst",
             f"{geometric_mean(informed):.2f}; {max(informed):.2f}",
-            "",
         ],
-        [
-            "simulated / predicted, with the topology",
-            f"{min(errors):.2f} to {max(errors):.2f}",
-            f"{LOWEST} to {HIGHEST}",
-        ],
+        ["simulated / predicted, with the topology", f"{min(errors):.2f} to {max(errors):.2f}"],
     ]
     kinds = [each.kind for each in topologies(1)]
     without, with_it = [], []
@@ -168,7 +161,7 @@ def page(cases: list[Case], missing: list[str], fastest: str, version: str) -> s
         .format(
             version=version,
             missing=f"\nNot simulated, and not in these figures: {', '.join(missing)}.\n" if missing else "",
-            summary=table_of([f"{len(cases)} cases", "simulated", "target"], summary),
+            summary=table_of([f"{len(cases)} cases", "simulated"], summary),
             without=table_of(["ranks", "size", "`auto`", *kinds], without),
             informed=table_of(["ranks", "size", *kinds], with_it),
             fastest=fastest,

@@ -1,4 +1,4 @@
-"""The system that the survey recommends, against dense LARS: make recommended
+"""The system that the survey recommends, against dense LARS: make bench NAME=recommended
 
 Four ranks, as if each were on a node of its own, train an MLP 784-128-10 on Fashion-MNIST with a global batch of 4,096,
 by LARS in bfloat16 over binary blocks: with and without DGC. Writes recommended.md and the numbers behind it.

@@ -1,4 +1,4 @@
-"""Every mode of hpcdl train on 4 ranks, without a slow rank and with one that is 5 times as slow: make sgd-variants
+"""Every mode of hpcdl train on 4 ranks, without and with a rank that is 5 times as slow: make bench NAME=sgd-variants
 
 An MLP 784-256-10 on Fashion-MNIST (MNIST-5k where that is not installed). Each step of a rank lasts at least 20 ms, of
 which it sleeps what it has not computed, so that 4 ranks find room on 2 cores; the slow rank's last 100 ms. Writes
@@ -154,7 +154,8 @@ def report(numbers: dict[str, Any]) -> str:
     names = ["images/s", "epochs", "seconds", "accuracy"]
     return f"""# Training modes on {RANKS} ranks, with and without a straggler
 
-Measured by `make sgd-variants` at commit {numbers["commit"]}, {numbers["date"]}, in {numbers["minutes"]:.0f} minutes:
+Measured by `make bench NAME=sgd-variants` at commit {numbers["commit"]}, {numbers["date"]},
+in {numbers["minutes"]:.0f} minutes:
 {numbers["machine"]}. Data: {numbers["data"]}; {numbers["epochs"]} epochs, a local batch of {BATCH}.
 
 A step lasts at least {STEP_MS} ms, and {STEP_MS * SLOW_FACTOR} ms on the straggler; ranks sleep for the rest of it.

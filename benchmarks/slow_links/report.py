@@ -155,7 +155,7 @@ def page(numbers: Mapping[str, Any]) -> str:
     missing = " and ".join(words for part, words in TIMED.items() if part not in numbers)
     return f"""# DiLoCo on slow links
 
-Measured by `make slow-links` on one machine: {numbers["loss"]["machine"]}.
+Measured by `make bench NAME=slow-links` on one machine: {numbers["loss"]["machine"]}.
 {f"**Not measured: {missing}.** " * bool(missing)}DiLoCo has these settings throughout:
 
 `{flags({name: value for name, value in options.items() if name not in OF_RECIPE})}`

@@ -1,4 +1,4 @@
-"""DiLoCo on four hosts with slow links, against synchronous AdamW and torch's PowerSGD hook: make slow-links
+"""DiLoCo on four hosts with slow links, against synchronous AdamW and torch's PowerSGD hook: make bench NAME=slow-links
 
 Needs root, iproute2, matplotlib and the Bible (apt-get install bible-kjv bible-kjv-text). The parts are: share, the
 time spent computing with 10 million parameters; loss, after as many tokens; time, to that loss. Each part's numbers are

@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Any, NamedTuple
 
 HERE = Path(__file__).resolve().parent
@@ -84,6 +84,8 @@ def figures(seconds: dict[str, list[float]]) -> dict[str, float]:
     found = {f"{way} / {peer}": times[way] / times[peer] for way, peer in pairs if {way, peer} <= times.keys()}
     for way in {"ddp", "train", "sharded"} & times.keys():
         found[f"hidden {way}"] = 1 - (times[way] - times["alone"]) / times["allreduce"]
+    low, _, high = quantiles(seconds["gloo"] * 2, method="inclusive")  # doubled, so that one round is enough
+    found["spread ms"] = 1e3 * (high - low)
     return found | {f"{name} ms": 1e3 * times[name] for name in ("alone", "allreduce", "gloo")}
 
 
@@ -108,13 +110,14 @@ def page(entries: dict[str, Any]) -> str:
         "horovod / gloo": "Horovod / gloo",
     }
     against |= {"fully_shard backend / fully_shard gloo": "fully_shard: backend / gloo"}
+    times = {"alone ms": "no communication", "allreduce ms": "all-reduce", "gloo ms": "gloo", "spread ms": "its spread"}
     return (
         (HERE / "template.md")
         .read_text()
         .format(
             ratios=rows(against, ".2f"),
             hidden=rows({f"hidden {way}": name for way, name in (ours | {"sharded": "sharded"}).items()}, ".0%"),
-            times=rows({"alone ms": "no communication", "allreduce ms": "all-reduce", "gloo ms": "gloo"}, ",.0f"),
+            times=rows(times, ",.0f"),
             machine=", ".join(sorted({each["machine"] for each in entries.values()})),
             commits=", ".join(sorted({each["commit"] for each in entries.values()})),
             tolerance=TOLERANCE,
