@@ -304,9 +304,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     if options.measure:
         measure(options)
         return
-    print(
-        f"{platform.system()} on {platform.machine()}, {os.cpu_count()} cores, torch {torch.__version__}, hpcdl {hpcdl.__version__}"
-    )
+    machine = f"{platform.system()} on {platform.machine()}"
+    print(f"{machine}, {os.cpu_count()} cores, torch {torch.__version__}, hpcdl {hpcdl.__version__}")
     for name in options.models:
         rounds, flags = options.rounds or ROUNDS[name], ["--keep-freed-memory"] * options.keep_freed_memory
         counts = zip(HEATS[: options.heats], (rounds, -(-rounds // 5)), strict=False)
