@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -17,7 +16,9 @@ import os, signal, sys, threading
 import numpy as np
 from mpi4py import MPI
 from hpcdl import HpcdlError
-from hpcdl.survive import Fault, Survivors, leave
+from hpcdl.survive import Fault, Survivors, leave, members
+
+members.JOIN_S = TIME_LIMIT
 
 def die(*_): os.kill(os.getpid(), signal.SIGKILL)
 
@@ -51,12 +52,12 @@ OPTIONS = ["--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1"]
 
 def played(
     folder: Path, policy: str = "exact", command: str = "sys.executable", options: Sequence[str] = OPTIONS,
-    members: str = "pass", after: str = "pass", **env: str,
+    members: str = "pass", after: str = "pass", join_s: int = 60,
 ) -> list[str]:  # fmt: skip
     """What the ranks have said, sorted."""
-    text = PROGRAM.replace("POLICY", repr(policy)).replace("COMMAND", command)
+    text = PROGRAM.replace("POLICY", repr(policy)).replace("COMMAND", command).replace("TIME_LIMIT", str(join_s))
     (folder / "grows.py").write_text(text.replace("MEMBERS", members).replace("AFTER", after))
-    done = run_ranks(4, str(folder / "grows.py"), options=options, timeout_s=100, env=env)
+    done = run_ranks(4, str(folder / "grows.py"), options=options, timeout_s=100)
     return sorted(line for line in done.stdout.splitlines() if line.startswith("rank"))
 
 
@@ -89,9 +90,7 @@ def test_who_cannot_be_joined_stays_without(tmp_path: Path) -> None:
 
     def impatient(case: str) -> list[str]:
         (folder := tmp_path / case).mkdir()
-        (folder / "sitecustomize.py").write_text("import hpcdl.survive.members as members; members.JOIN_S = 6")
-        path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
-        return played(folder, PYTHONPATH=path, **cases[case])
+        return played(folder, join_s=6, **cases[case])
 
     found = side_by_side(impatient, cases)
     fewer, without = found.values()
