@@ -99,7 +99,7 @@ def between(entries: Sequence[Entry]) -> Panel:
 def steps(entries: dict[str, Any]) -> Panel:
     """Return the training steps."""
     figures = runpy.run_path(str(RESULTS.with_name("steps") / "run.py"))["figures"]
-    found = [(key.rpartition(" ")[0], figures(each["seconds"])) for key, each in entries.items()]
+    found = [(" ".join(key.split()[:2]), figures(each["seconds"])) for key, each in entries.items()]
     ways = {
         "DDP and trainer, gloo's defaults": ("ddp / gloo", "train / gloo"),
         "the same, gloo's best bucket size": ("ddp / best gloo", "train / best gloo"),

@@ -11,7 +11,6 @@ import os
 import random
 import timeit
 from collections.abc import Callable
-from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -66,10 +65,17 @@ def distributed(name: str, optimizer: Any, model: nn.Module) -> Any:
 
 
 def flat(model: nn.Module) -> torch.Tensor:
-    """Return all parameters as one vector."""
+    """Return all parameters as one vector on rank 0, and an empty one elsewhere (a collective call)."""
     state = model.state_dict()
     values = [state[name] for name, _ in model.named_parameters()]
-    return torch.cat([(each.full_tensor() if hasattr(each, "full_tensor") else each).reshape(-1) for each in values])
+    values = [each.full_tensor() if hasattr(each, "full_tensor") else each for each in values]
+    return torch.cat([each.reshape(-1) for each in values]) if comm.rank == 0 else torch.empty(0)
+
+
+def initial(kind: Model) -> nn.Module:
+    """Return a new model, always with the same weights."""
+    torch.manual_seed(0)
+    return kind.make()
 
 
 def shortest(call: Callable[[], object]) -> float:
@@ -135,22 +141,21 @@ def main() -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", rank=comm.rank, world_size=comm.size)
     wrap, kind = wrappers(dist.new_group(backend="hpcdl")), MODELS[options.model]
-    torch.manual_seed(0)
-    first, (count, size) = kind.make(), kind.padded if options.padded else kind.real
-    start = flat(first)
-    gradients = np.ones(len(start), "f4")
+    count, size = kind.padded if options.padded else kind.real
+    start = flat(initial(kind))
+    gradients = np.ones(comm.bcast(len(start)), "f4")
 
     def allreduce() -> None:
         hpcdl.allreduce(gradients, comm, op="max")
 
     allreduce_s = shortest(allreduce)
     if not options.padded:
-        count = batch_size(kind, deepcopy(first), 2 * allreduce_s)
+        count = batch_size(kind, initial(kind), 2 * allreduce_s)
     everybody = torch.stack([kind.sample(size) for _ in range(count * comm.size)])
     batch = everybody.chunk(comm.size)[comm.rank]
 
     def make() -> nn.Module:
-        model = deepcopy(first)
+        model = initial(kind)
         if options.padded:
             pad(model, 2 * allreduce_s)
         return model
@@ -167,9 +172,12 @@ def main() -> None:
         return step
 
     def settle() -> None:
-        """Complete the sharded step, outside the timing."""
-        if "sharded" in models:
-            models["sharded"].state_dict()
+        """Outside the timing, complete the sharded step, and free torch's gradients so that more ways fit in memory."""
+        for name, model in models.items():
+            if name == "sharded":
+                model.state_dict()
+            elif name.startswith(("alone", "gloo", "backend")):
+                model.zero_grad()
 
     models = {name: make() for name in options.ways if name != "train"}
     steps = {name: stepper(name) for name in models}
@@ -177,6 +185,7 @@ def main() -> None:
     for name, step in steps.items():
         for _ in range(WARM_UP):
             step()
+        settle()
         if name == "gloo":
             wanted = flat(models[name])
         elif name != "alone":

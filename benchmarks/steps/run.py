@@ -34,11 +34,13 @@ class Job(NamedTuple):
     mpi: str
     ways: str
     rounds: int
+    part: str = ""
+    """The name of a further launch, for the ways that do not fit in memory beside the first one's."""
 
     @property
     def key(self) -> str:
         """The name of its entry in the results."""
-        return f"{self.model} {self.layout} {self.mpi}"
+        return f"{self.model} {self.layout} {self.mpi} {self.part}".rstrip()
 
 
 def jobs() -> Iterator[Job]:
@@ -52,7 +54,8 @@ def jobs() -> Iterator[Job]:
         for layout in "4x1", "2x2":
             yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours}", 5)
             yield Job("resnet18", layout, mpi, "alone,gloo,gloo 2,ddp,train,sharded,backend", 5)
-            yield Job("distilgpt2", layout, mpi, "alone,gloo,ddp", 3)
+            yield Job("distilgpt2", layout, mpi, "alone,gloo,gloo 8,ddp,train", 3)
+            yield Job("distilgpt2", layout, mpi, "alone,gloo,ddp,sharded,backend", 3, "second")
 
 
 def measure(job: Job) -> dict[str, Any]:
@@ -78,7 +81,8 @@ def measure(job: Job) -> dict[str, Any]:
 def figures(seconds: dict[str, list[float]]) -> dict[str, float]:
     """Return the ratios of a job's median times."""
     times = {name: median(each) for name, each in seconds.items()}
-    times["best gloo"] = min(each for name, each in times.items() if name.startswith("gloo"))
+    if len(gloos := [each for name, each in times.items() if name.startswith("gloo")]) > 1:
+        times["best gloo"] = min(gloos)
     pairs = [(way, peer) for way in ("ddp", "train") for peer in ("gloo", "best gloo")]
     pairs += [("sharded", "ddp"), ("backend", "gloo"), ("horovod", "gloo"), ("fully_shard backend", "fully_shard gloo")]
     found = {f"{way} / {peer}": times[way] / times[peer] for way, peer in pairs if {way, peer} <= times.keys()}
