@@ -1,0 +1,31 @@
+"""The page on training steps is that of its numbers."""
+
+import json
+import sys
+
+from pages import ROOT
+
+sys.path.append(str(ROOT))
+
+from benchmarks.steps import run
+
+RESULTS = ROOT / "benchmarks" / "results"
+
+
+def test_the_page_is_that_of_the_stored_numbers():
+    assert run.page(json.loads((RESULTS / "steps.json").read_text())) == (RESULTS / "steps.md").read_text()
+
+
+def test_the_best_bucket_size_is_reported_only_if_several_were_timed():
+    seconds = {"alone": [3.0], "allreduce": [2.0], "gloo": [5.0], "ddp": [4.0]}
+    assert "ddp / best gloo" not in run.figures(seconds)
+    found = run.figures(seconds | {"gloo 2": [3.2]})
+    assert (found["ddp / gloo"], found["ddp / best gloo"], found["hidden ddp"]) == (0.8, 1.25, 0.5)
+
+
+def test_each_model_and_layout_times_every_way_that_the_readme_compares():
+    timed = {}
+    for job in run.jobs():
+        timed.setdefault((job.model, job.layout, job.mpi), set()).update(job.ways.split(","))
+    assert len(timed) == 18 and len({job.key for job in run.jobs()}) == len([*run.jobs()])
+    assert all(ways >= {"gloo", "ddp", "train", "sharded", "backend"} for ways in timed.values())
