@@ -292,7 +292,11 @@ def main() -> None:
     if arguments.measure:
         measure(arguments.passes, arguments.measure)
         return
-    for file in filter(None, (arguments.keep, arguments.output)):
+    data_file = arguments.output.with_suffix(".json")
+    files = [file.resolve() for file in (arguments.keep, arguments.output, data_file) if file]
+    if len(set(files)) < len(files):
+        parser.error(f"--keep, --output and its data file {data_file} are three files: give them different names")
+    for file in files:
         if not file.parent.is_dir():  # known now, and not in a quarter of an hour
             parser.error(f"there is no folder {file.parent} to write {file.name} to")
     if arguments.keep and arguments.keep.exists():
@@ -310,7 +314,7 @@ def main() -> None:
             arguments.keep.write_text(json.dumps(results))
     text = report(results)
     arguments.output.write_text(text)
-    arguments.output.with_suffix(".json").write_text(data(results))
+    data_file.write_text(data(results))
     print(text)
 
 

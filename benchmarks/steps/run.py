@@ -142,6 +142,9 @@ def main() -> int:
     if problem := "" if options.report else missing() if chosen else f"no job has all of {options.words}":
         parser.error(problem)
     file = options.folder / "steps.json"
+    if options.report and not file.exists():
+        parser.error(f"there is no {file} to report on: measure first, or name another --folder")
+    options.folder.mkdir(parents=True, exist_ok=True)
     entries = json.loads(file.read_text()) if file.exists() else {}
     for job in chosen:
         entries[job.key] = measure(job._replace(ways=options.ways or job.ways, rounds=options.rounds or job.rounds))

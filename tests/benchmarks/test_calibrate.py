@@ -12,7 +12,7 @@ import pytest
 from hpcdl.tuning.model import BUILT_IN, Shape, candidates, predict
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
-from benchmarks.calibrate.run import SIZES, Place, cases, data, report
+from benchmarks.calibrate.run import SIZES, Place, cases, data, main, report
 
 HERE = Place((4,))
 NAMES = candidates("allreduce", Shape((4,), memory=True), "private")
@@ -63,3 +63,14 @@ def test_the_data_has_every_link_and_every_case():
     assert links == pytest.approx({name: getattr(BUILT_IN, name).alpha for name in ("inside", "between", "memory")})
     times = [row["measured_s"] / row["predicted_s"] for row in rows if "algorithm" in row]
     assert times == pytest.approx([2] * len(SIZES) * len(NAMES), rel=0.01)
+
+
+def test_the_data_does_not_overwrite_the_raw_numbers_or_the_page(tmp_path, monkeypatch, capsys):
+    raw = json.dumps([(HERE, found())])
+    for keep, output in ("mine.json", "mine.md"), ("raw.json", "page.json"):
+        (tmp_path / keep).write_text(raw)
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setattr(sys, "argv", ["run.py", "--keep", str(tmp_path / keep), "--output", output])
+        with pytest.raises(SystemExit):
+            main()
+        assert "give them different names" in capsys.readouterr().err and (tmp_path / keep).read_text() == raw

@@ -3,6 +3,7 @@
 import json
 import sys
 
+import pytest
 from pages import ROOT
 
 sys.path.append(str(ROOT))
@@ -29,3 +30,15 @@ def test_each_model_and_layout_times_every_way_that_the_readme_compares():
         timed.setdefault((job.model, job.layout, job.mpi), set()).update(job.ways.split(","))
     assert len(timed) == 18 and len({job.key for job in run.jobs()}) == len([*run.jobs()])
     assert all(ways >= {"gloo", "ddp", "train", "sharded", "backend"} for ways in timed.values())
+
+
+def test_a_new_folder_is_made_for_a_measurement_and_refused_for_a_report(tmp_path, monkeypatch, capsys):
+    key, folder = "transformer 2x1 mpich", tmp_path / "new"
+    monkeypatch.setattr(sys, "argv", ["run.py", "--report", "--folder", str(folder)])
+    with pytest.raises(SystemExit):
+        run.main()
+    assert f"there is no {folder / 'steps.json'}" in capsys.readouterr().err
+    monkeypatch.setattr(run, "missing", lambda: "")
+    monkeypatch.setattr(run, "measure", lambda job: json.loads((RESULTS / "steps.json").read_text())[job.key])
+    monkeypatch.setattr(sys, "argv", ["run.py", *key.split(), "--folder", str(folder)])
+    assert run.main() == 0 and [*json.loads((folder / "steps.json").read_text())] == [key]
