@@ -104,3 +104,30 @@ def test_a_token_may_arrive_in_pieces_but_not_for_ever(watches, monkeypatch):
         slow.sendall(message[5:])
         assert server.decode(slow.recv(100)) == {"from": 0}
         assert stuck.recv(100) == b""
+
+
+@pytest.mark.parametrize(("question", "threads"), [("time", 1), ("report", 2)])
+def test_no_thread_is_still_starting_when_the_watchdog_has_left(watches, monkeypatch, question, threads):
+    """Python before 3.11.6 crashes if it is finalised then, and the other ranks send their notices at that time."""
+    first, second = watches(0), watches(1)
+    peers, start = introduce(first, second), threading.Thread.start
+    starting, started, reached = [], [], threading.Event()
+
+    def start_slowly(thread):
+        starting.append(thread)
+        if len(starting) == threads:
+            reached.set()
+            time.sleep(0.3)
+        start(thread)
+        started.append(thread)
+
+    monkeypatch.setattr(Watch, "_report", lambda *_: None)
+    asker = threading.Thread(target=lambda: second.client.ask(peers[0], question, request={}, level=0))
+    monkeypatch.setattr(threading.Thread, "start", start_slowly)
+    start(asker)
+    assert reached.wait(30)
+    first._forget()
+    assert len(started) == threads
+    asker.join()
+    first._answer({"ask": "report", "request": {}, "level": 0})
+    assert len(starting) == threads

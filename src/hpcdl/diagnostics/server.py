@@ -63,6 +63,7 @@ class Server:
         bound = bind_all(addresses)
         self.port, self._addresses = port_of(bound), {*addresses}
         self._sockets: list[socket.socket] = []
+        self._starting = threading.Lock()
         self._start([*bound.values()])
 
     def add(self, addresses: Sequence[str]) -> None:
@@ -85,11 +86,25 @@ class Server:
     def close(self) -> None:
         """Refuse connections from now on. In a forked child this leaves the parent's port open."""
         sockets, self._sockets = self._sockets, []
+        if os.getpid() == self._pid:
+            with self._starting:  # wait for a thread that is being started
+                pass
         for each in sockets:
             with suppress(OSError):
                 if os.getpid() == self._pid:
                     each.shutdown(socket.SHUT_RDWR)  # poll() does not return for a close alone
             each.close()
+
+    def try_thread(self, function: Callable[..., object], *arguments: object) -> bool:
+        """Call a function on a new thread, and return whether one was started.
+
+        None is after `close`: Python before 3.11.6 crashes if a thread starts while it is finalised (gh-108987).
+        """
+        with self._starting, suppress(RuntimeError):  # Python 3.12.1 starts no thread at exit
+            if self._sockets:
+                threading.Thread(target=function, args=arguments, daemon=True).start()
+                return True
+        return False
 
     def _serve(self, listeners: Sequence[socket.socket]) -> None:
         with selectors.PollSelector() as selector:
@@ -109,10 +124,7 @@ class Server:
             strangers.close_all()
 
     def _start_handler(self, connection: socket.socket) -> None:
-        try:
-            # A thread each, since some questions take seconds.
-            threading.Thread(target=self._handle, args=(connection,), daemon=True).start()
-        except RuntimeError:  # Python 3.12.1 starts no thread at exit
+        if not self.try_thread(self._handle, connection):  # a thread each, since some questions take seconds
             self._handle(connection)
 
     def _handle(self, connection: socket.socket) -> None:

@@ -117,9 +117,7 @@ class Watch:
                 return {"lines": self.surveys.shared(channel, tuple(question["operation"]), question["level"])}
             case "report":
                 # On another thread: a survey takes longer than the asker waits.
-                threading.Thread(
-                    target=self._report, args=(question["request"], question["level"]), daemon=True
-                ).start()
+                self.server.try_thread(self._report, question["request"], question["level"])
             case "teller":
                 return {"rank": self._telling.setdefault(question["text"], question["for"])}
             case "left":
