@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -44,7 +43,7 @@ class Table:
         """Return whether rows go ahead in this step (a collective call). `is_seen`: this rank would see a lookup."""
         if self._misses == MOST_MISSES:
             return False
-        missed, unseen = self._wire.allreduce(np.array([self.is_missed, not is_seen], int))
+        missed, unseen = map(any, zip(*self._wire.allgather((self.is_missed, not is_seen)), strict=True))
         self._misses, self.is_missed = self._misses + 1 if missed else 0, False
         return self._misses < MOST_MISSES and not unseen
 
