@@ -22,6 +22,7 @@ from hpcdl import settings
 from hpcdl.arrays.pinned import Pool
 from hpcdl.comm import queues
 from hpcdl.comm.check import Check
+from hpcdl.comm.creation import creating
 from hpcdl.comm.descriptors import make_room
 from hpcdl.comm.duplicate import Duplicating, duplicate
 from hpcdl.comm.introduction import introduce, own_card
@@ -30,7 +31,7 @@ from hpcdl.comm.meeting import Message, Prepared, Queued, Started, code_of, new_
 from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.opening import Opening
 from hpcdl.comm.pending import keep_past_exit
-from hpcdl.comm.progress import Sequel, engine, in_flight, stop_before_finalize, wait, without_blocking
+from hpcdl.comm.progress import Sequel, engine, in_flight, stop_before_finalize, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
 from hpcdl.diagnostics import watch
@@ -260,7 +261,7 @@ class Channel(watch.Counted):
         if name not in self._others:
             group = self.wire.Get_group()
             make: Any = partial(self.wire.Create_group, group, APART_TAGS[name])
-            self._others[name] = yield from without_blocking(make, self.look)
+            self._others[name] = yield from creating(make, self.look)
             group.Free()
         return self._others[name]
 

@@ -14,10 +14,10 @@ from mpi4py import MPI
 from hpcdl import kernel, settings
 from hpcdl.collectives import Nodes
 from hpcdl.comm import queues, racks
+from hpcdl.comm.creation import creating
 from hpcdl.comm.memory import ROW_BYTES, exchange, label
 from hpcdl.comm.nodes import group_by, parse_nodes
 from hpcdl.comm.pending import keep_alive
-from hpcdl.comm.progress import without_blocking
 from hpcdl.comm.queues import Queues
 from hpcdl.diagnostics import watch
 from hpcdl.tuning import table
@@ -112,5 +112,5 @@ def _nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, Nodes
         local.Free()
         return wire.allgather(first)
 
-    firsts = yield from without_blocking(first_ranks, lambda: None)
+    firsts = yield from creating(first_ranks, lambda: None)
     return group_by(zip(firsts, (label.rpartition(" ")[2] for label in labels), strict=True))

@@ -8,6 +8,7 @@ object that a port is given. `twin` and `port_twin` document the interface.
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -43,6 +44,11 @@ else:
     Queue, Routine, Run = _chosen.Queue, _chosen.Routine, _chosen.Run
     address, overlap = _chosen.address, _chosen.overlap
 
+create_and_free: Callable[..., object] | None = getattr(_chosen, "create_and_free", None)
+"""`create_and_free((create_group, comm, group, tag), free, entered, stop)`, with Open MPI's addresses: call
+`entered()`, release the GIL, and create and free a communicator every 50 ms until the one byte of `stop` is set. It
+has no twin."""
+
 __all__ = [
     "NATIVE",
     "Port",
@@ -52,6 +58,7 @@ __all__ = [
     "Run",
     "Transfer",
     "address",
+    "create_and_free",
     "describe",
     "fixed_point",
     "overlap",

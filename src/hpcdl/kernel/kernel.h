@@ -16,6 +16,10 @@
 
 enum { PLAIN, PREFETCH, STREAM, EXPOSE, PULL, PUSH }; /* as in instructions.py */
 
+/* ---- create.c */
+
+PyObject *create_and_free(PyObject *module, PyObject *args);
+
 /* ---- fixed_point.c */
 
 PyObject *add_fixed(PyObject *module, PyObject *args);

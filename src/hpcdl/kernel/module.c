@@ -58,6 +58,7 @@ static PyModuleDef definition = {
         {"thread_sent_bytes", thread_sent_bytes, METH_NOARGS, NULL},
         {"add_fixed", add_fixed, METH_VARARGS, NULL},
         {"fixed_to_floats", fixed_to_floats, METH_VARARGS, NULL},
+        {"create_and_free", create_and_free, METH_VARARGS, NULL},
         {"instruction_sets", supported, METH_NOARGS, "Return those of this processor. The last one is used."},
         {"use", use, METH_O, "Switch to another instruction set, to test it."},
         {0},

@@ -12,6 +12,7 @@ from mpi4py import MPI
 from pretended import on_nodes
 
 import hpcdl
+from hpcdl import kernel
 from hpcdl.comm import progress, queues
 from hpcdl.comm.channel import channel
 from hpcdl.testing import run_ranks
@@ -215,15 +216,19 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
         status = Path(f"/proc/self/task/{progress.engine._thread.native_id}/status").read_text()
         return [line for line in status.splitlines() if "ctxt_switches" in line]
 
+    def until_asleep():
+        while not progress.engine._asleep:
+            time.sleep(0.01)
+
     drivers, drive_all = [], progress.drive_all
     hpcdl.ibarrier(comm).wait()
+    until_asleep()  # it may have helped with the set-up, and be in its last turn
     monkeypatch.setattr(progress, "drive_all", lambda *but: drivers.append(threading.get_ident()) or drive_all(*but))
     monkeypatch.setattr(progress, "NEGLECTED_NS", 100_000_000)
     time.sleep(0.3 * comm.rank)
     hpcdl.iallreduce(np.ones(3), comm).wait()
     assert progress.engine._thread.ident not in drivers
-    while not progress.engine._asleep:
-        time.sleep(0.01)
+    until_asleep()
     time.sleep(0.1)
     before = switches()
     time.sleep(0.1)
@@ -323,4 +328,27 @@ MPI.Finalize()
 @pytest.mark.parametrize("program", [WITHOUT_THREADS, FINALIZING], ids=["without threads", "finalizing"])
 def test_programs_end_without_a_word(program):
     done = run_ranks(2, "-c", program, timeout_s=60, env={"HPCDL_NODES": "1+1"})
+    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+HOLDING_THE_GIL = """
+import time, numpy as np, hpcdl
+from mpi4py import MPI
+world = MPI.COMM_WORLD
+for late, is_same, algorithm in (0, True, "auto"), (1, False, "auto"), (2, False, "native"):
+    ours = world.Dup()
+    if algorithm == "native":  # its first call creates a communicator too
+        hpcdl.barrier(ours)
+    other = world.Dup()
+    time.sleep(0.2 * (world.rank == late))
+    work = hpcdl.iallreduce(np.ones(3), ours, algorithm=algorithm)
+    time.sleep(0.1)
+    assert (ours if is_same else other).allreduce(1) == work.result()[0] == 3
+"""
+
+
+@pytest.mark.skipif(not kernel.NATIVE, reason="it takes the C kernel")
+def test_a_first_call_does_not_hold_up_the_first_reduction_of_objects():
+    """In that reduction mpi4py duplicates the communicator, and holds the GIL."""
+    done = run_ranks(3, "-c", HOLDING_THE_GIL, timeout_s=40)
     assert (done.returncode, done.stdout + done.stderr) == (0, "")

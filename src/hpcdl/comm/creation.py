@@ -1,0 +1,83 @@
+"""Create a communicator in the background, without holding up the program's own constructors.
+
+Once a rank has begun to create a communicator, Open MPI 4 and 5 let no creation of lower priority start there until
+all ranks have joined in. But mpi4py holds the GIL while it duplicates a communicator at the first object reduction.
+A rank in that call cannot join in, and waits for one whose call cannot start. Open MPI lifts its ban whenever any
+creation ends. So while ours waits, a thread in the C kernel creates a communicator of this rank alone every 50 ms.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+from collections.abc import Callable, Generator
+from functools import cache, partial
+from typing import Any, TypeVar
+
+from mpi4py import MPI
+
+from hpcdl import kernel
+from hpcdl.comm.progress import engine, has_threads, without_blocking
+
+Result = TypeVar("Result")
+
+HIDDEN_TAG = -(1 << 20)
+"""Open MPI's non-blocking collectives count their tags down from about -33: only a millionth one could meet this. A
+negative tag also gives a creation the highest priority."""
+
+
+def creating(call: Callable[[], Result], look: Callable[[], object]) -> Generator[Any, None, Result]:
+    """Return the steps of a blocking call that creates communicators."""
+    if open_mpi() and has_threads() and kernel.create_and_free:
+        call = partial(_letting_others_pass, call, kernel.create_and_free)
+    return without_blocking(call, look)
+
+
+def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
+    """Duplicate an Open MPI communicator with messages that neither its collectives nor its receives can match."""
+    group, made = comm.Get_group(), ctypes.c_void_p()
+    failed = open_mpi().ompi_comm_create_group(
+        ctypes.c_void_p(comm.handle), ctypes.c_void_p(group.handle), HIDDEN_TAG, ctypes.byref(made)
+    )
+    group.Free()
+    if failed or made.value is None:
+        raise MPI.Exception(MPI.ERR_INTERN)
+    return MPI.Intracomm(MPI.Comm.fromhandle(made.value))
+
+
+@cache
+def open_mpi() -> Any:
+    """Return Open MPI's library, in the versions where the arguments of its internal function are known; else None."""
+    vendor, version = MPI.get_vendor()
+    if vendor != "Open MPI" or version[0] not in (4, 5):
+        return None
+    library = ctypes.CDLL(MPI.__file__)
+    return library if hasattr(library, "ompi_comm_create_group") else None
+
+
+def _letting_others_pass(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
+    alone = by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
+    group, flag, entered = alone.Get_group(), bytearray(1), threading.Lock()
+    creation = _address(open_mpi().ompi_comm_create_group), alone.handle, group.handle, HIDDEN_TAG
+    arguments = creation, _address(open_mpi().MPI_Comm_free), entered.release, flag
+    thread = threading.Thread(target=create_and_free, args=arguments, name="hpcdl set-up", daemon=True)
+
+    def stop() -> None:
+        flag[0] = 1
+        thread.join()
+
+    entered.acquire()
+    thread.start()
+    engine.unfinished[stop] = stop
+    try:
+        with entered:
+            return call()
+    finally:
+        stop()
+        if engine.unfinished.pop(stop, None):  # else MPI is being finalised
+            group.Free()
+            alone.Free()
+
+
+def _address(function: Any) -> int | None:
+    return ctypes.cast(function, ctypes.c_void_p).value
