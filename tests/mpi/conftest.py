@@ -46,3 +46,9 @@ def no_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that count a run's lines: whether it is advised on its communication depends on the machine's load."""
     pytest.importorskip("torch", reason="torch is not installed")
     monkeypatch.setattr("hpcdl.train.callbacks.communication.advice", lambda observed: [])
+
+
+@pytest.fixture
+def equal_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that count a rank's bytes over several calls: on a busy machine a late node would be spared."""
+    monkeypatch.setattr("hpcdl.settings.REBALANCE", False)

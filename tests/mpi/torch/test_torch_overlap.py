@@ -212,7 +212,7 @@ def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, s
     assert torch.equal(*ends)
 
 
-def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes):
+def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes, equal_shares):
     model, alone, sent = wide(), wide(), []
     optimizer, plain = DistributedOptimizer(SGD(model.parameters()), comm=nodes), SGD(alone.parameters())
     for layer in model:  # so that all ranks are seen to be in backward

@@ -251,7 +251,7 @@ def test_what_programs_did_with_their_gradients_still_works(nodes):
     assert kept[0].equal(table.grad)
 
 
-def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):
+def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes, equal_shares):
     ddp, sent = DistributedDataParallel(Model(), nodes), []
     for step in range(5):
         before = hpcdl.sent_bytes()
