@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import math
 import runpy
-import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -17,7 +16,6 @@ from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.reporting import commit
 from benchmarks.speed.picture import show_ratio, text
 from benchmarks.speed.report import Entry, is_in_map, layout, of
 from benchmarks.speed.rows import EXTRA, LONG_BYTES, MAP
@@ -46,17 +44,6 @@ class Panel(NamedTuple):
     title: str
     source: str
     rows: dict[str, list[Cell]]
-
-
-def recorded(name: str) -> str:
-    """Return the file and commit of data that names no commit itself."""
-
-    def git(*words: str) -> str:
-        return subprocess.run(["git", *words, "--", name], cwd=RESULTS, capture_output=True, text=True).stdout.strip()
-
-    if git("status", "--porcelain"):
-        return f"{name}, changed on top of commit {commit()}"
-    return f"{name}, recorded in commit {git('log', '-1', '--format=%h') or 'unknown'}"
 
 
 def measured(name: str, entries: Iterable[Entry]) -> str:
@@ -121,7 +108,7 @@ def racks(cases: Sequence[Entry]) -> Panel:
         rows.setdefault(each["topology"], []).append(Cell(each["blind_simulated"] / each["open_mpi"], case))
     nodes = [each["ranks"] for each in cases]
     title = f"Simulated on {min(nodes)} to {max(nodes):,} nodes: all-reduce against SimGrid's Open MPI"
-    return Panel(title, recorded("racks.json"), rows)
+    return Panel(title, measured("racks.json", cases), rows)
 
 
 def panels() -> list[Panel]:

@@ -1,7 +1,7 @@
 """What `auto` takes on 64 to 2,048 nodes, simulated by SimGrid: python benchmarks/racks/run.py
 
 Writes benchmarks/results/racks.md and .json. Needs smpirun (Debian: libsimgrid-dev), no MPI and no quiet machine.
-The whole map takes about half an hour of one core. Each simulation is cached by its input, so a second run only repeats
+The whole map takes about ten minutes of one core. Each simulation is cached by its input, so a second run only repeats
 those whose schedule has changed.
 """
 
@@ -19,6 +19,9 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import NamedTuple
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from benchmarks.reporting import commit
 from hpcdl import collectives
 from hpcdl.cli.arguments import count, list_of, parse_bytes
 from hpcdl.collectives import Link, Topology
@@ -160,6 +163,7 @@ def page(cases: list[Case], missing: list[str], fastest: str, version: str) -> s
         .read_text(encoding="utf-8")
         .format(
             version=version,
+            commit=commit(),
             missing=f"\nNot simulated, and not in these figures: {', '.join(missing)}.\n" if missing else "",
             summary=table_of([f"{len(cases)} cases", "simulated"], summary),
             without=table_of(["ranks", "size", "`auto`", *kinds], without),
@@ -197,7 +201,7 @@ def main() -> None:
             missing.append(where)
     fastest = rivals(arguments.rival_ranks, arguments.rival_bytes, Cache(folder))
     arguments.output.write_text(page(cases, missing, fastest, version), encoding="utf-8")
-    rows = ",\n".join(json.dumps(case._asdict()) for case in cases)
+    rows = ",\n".join(json.dumps(case._asdict() | {"commit": commit()}) for case in cases)
     arguments.output.with_suffix(".json").write_text(f"[\n{rows}\n]\n", encoding="utf-8")
 
 

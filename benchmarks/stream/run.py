@@ -36,7 +36,7 @@ INTRODUCTION = """# Long vectors on even and uneven links
 
 hpcdl's default all-reduce and broadcast beside gloo's, in turns in the same processes, with one rank on each host.
 The hosts are **emulated**: network namespaces on one machine, joined by TCP, with each link limited both ways by
-a token bucket of 128 KiB. All ranks share the machine's cores. hpcdl is told nothing, and has 5 to 8 untimed calls to
+a token bucket of 128 KiB. All ranks share the machine's cores. hpcdl gets no hint, and has 5 to 8 untimed calls to
 notice a change. Written by `make bench NAME=stream` (root).
 
 Each cell is hpcdl's median time over gloo's, with both in milliseconds. Less than 1 is faster than gloo.

@@ -21,5 +21,4 @@ def test_a_loss_is_drawn_counted_and_named():
 
 def test_the_picture_is_that_of_the_results():
     drawn, stored = overview.picture(overview.panels()), (overview.RESULTS / "overview.svg").read_text()
-    sources = re.compile(r'<g class="source".*')  # their commits depend on the clone's history
-    assert sources.sub("", stored) == sources.sub("", drawn), "python benchmarks/overview.py"
+    assert stored == drawn, "python benchmarks/overview.py"
