@@ -156,7 +156,7 @@ def picture(shown: Sequence[Panel]) -> str:
         rows = {label: cells for label, cells in panel.rows.items() if cells}
         lines.append(f'<rect y="{y}" width="{WIDTH}" height="22" fill="#eef1f4"/>')
         lines.append(text(8, y + 15, panel.title, bold=True, anchor="start"))
-        lines.append(f'<g class="source" fill="#555">{text(WIDTH - 8, y + 15, panel.source, anchor="end")}</g>')
+        lines.append(f'<g fill="#555">{text(WIDTH - 8, y + 15, panel.source, anchor="end")}</g>')
         y, height = y + 22, len(rows) * LINE + 8
         lines += [f'<path d="M{x_of(at)} {y}v{height}" stroke="{"#777" if at == 1 else "#ddd"}"/>' for at in TICKS]
         for number, (label, cells) in enumerate(rows.items()):
