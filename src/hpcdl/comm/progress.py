@@ -22,6 +22,7 @@ from mpi4py import MPI
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
+from hpcdl.comm.signals import signals_postponed
 from hpcdl.diagnostics.record import now
 
 Result = TypeVar("Result")
@@ -60,6 +61,8 @@ class Driven(Protocol):
 in_flight: dict[Any, object] = {}
 """All that is `Driven`, the oldest first, each with its channel."""
 keep_past_exit(in_flight)
+hidden: set[object] = set()
+"""Those of them that the program does not know of, and which its signal handlers must not interrupt."""
 
 
 _turns = count(0, WINDOW)
@@ -67,6 +70,13 @@ _turns = count(0, WINDOW)
 
 def drive_all(but: object = None) -> bool:
     """Drive what is in flight, and return whether anything moved. Of very many: the oldest, and the others in turns."""
+    if not hidden:
+        return _drive_all(but)
+    with signals_postponed():
+        return _drive_all(but)
+
+
+def _drive_all(but: object) -> bool:
     moved, things = False, list(in_flight)
     if len(things) > 2 * WINDOW:
         first = WINDOW + next(_turns) % (-(-len(things) // WINDOW) * WINDOW - WINDOW)

@@ -15,8 +15,9 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.device import Device, Event, device_of
 from hpcdl.arrays.handoff import Handoff
+from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import HpcdlError
-from hpcdl.torch.private import outside_modes
+from hpcdl.torch.private import outside_modes, outside_trace
 
 if TYPE_CHECKING:
     from hpcdl.runtime.plan import Work
@@ -113,12 +114,13 @@ class CallQueue:
     def add(self, calls: Calls[None], like: Tensor) -> Ticket:
         """Run a generator after the earlier ones, and after the kernels on the tensor's current stream."""
         ticket = Ticket(Handoff(like).steps(_started(calls, device_of(like))))
-        with self._lock:
+        with signals_postponed(), self._lock:
             if self._error is None:
                 self._tickets.append(ticket)
                 self._progress.in_flight[self] = self._ground
+                self._progress.hidden.add(self)
                 self._advance()
-        self._progress.engine.wake()
+            self._progress.engine.wake()
         return ticket
 
     def drive(self) -> bool:
@@ -139,6 +141,8 @@ class CallQueue:
         """Return whether nobody waits for it."""
         return not self._is_awaited
 
+    @signals_postponed()
+    @outside_trace()
     def wait(self, ticket: Ticket) -> None:
         """Wait until a generator's results can be used on any stream. Raise its error, or that of an earlier one."""
         began, self._is_awaited = perf_counter(), True
@@ -158,6 +162,7 @@ class CallQueue:
             self._is_awaited = False
             self.waited_s += perf_counter() - began
 
+    @signals_postponed()
     def close(self) -> None:
         """Complete what the other ranks have started too, and give up the rest once nothing moves for a while."""
         moved_at = perf_counter()
@@ -191,6 +196,7 @@ class CallQueue:
         finally:
             if not tickets:
                 self._progress.in_flight.pop(self, None)
+                self._progress.hidden.discard(self)
         return moved
 
 

@@ -5,9 +5,11 @@ tests/torch/test_private_names.py keeps them out of the other modules, and lists
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import cache, wraps
 from itertools import chain
 from operator import attrgetter, methodcaller
 from typing import Any
@@ -166,8 +168,21 @@ def outside_modes() -> Iterator[None]:
         torch._C.DisableTorchFunction(),
         without_dispatch_modes(),
         torch._C._DisableFuncTorch(),
+        outside_trace(),
     ):
         yield
+
+
+@contextmanager
+def outside_trace() -> Iterator[None]:
+    """Inside, torch.jit.trace records nothing, and sizes are numbers."""
+    native: Any = torch._C
+    state = native._get_tracing_state()
+    native._set_tracing_state(None)
+    try:
+        yield
+    finally:
+        native._set_tracing_state(state)
 
 
 def in_transform() -> bool:
@@ -187,6 +202,28 @@ def has_compiled() -> bool:
     # Importing torch.distributed.optim, as for ZeroRedundancyOptimizer, scripts its optimisers and what they call.
     by_import = tuple(f"__torch__.torch.{package}." for package in ("distributed", "optim", "autograd", "compiler"))
     return bool(frames) or any(not each.qualified_name.startswith(by_import) for each in scripts.get_functions())
+
+
+def before_compiling(action: Callable[[Any], object]) -> None:
+    """Have Dynamo and torch.export call an action before they trace. Repeat it after `torch.compiler.reset()`."""
+    callbacks = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)  # optimisers import it
+    if callbacks and action not in callbacks.start_callbacks:
+        callbacks.register_start_callback(action)
+        _before_exporting(action)
+
+
+@cache
+def _before_exporting(action: Callable[[Any], object]) -> None:
+    """Have torch.export call an action first. It has no hook, and a strict export runs no callback of Dynamo's."""
+    tracing: Any = importlib.import_module("torch.export._trace")
+    export = tracing._export
+
+    @wraps(export)
+    def act_and_export(*arguments: Any, **keywords: Any) -> Any:
+        action(None)
+        return export(*arguments, **keywords)
+
+    tracing._export = act_and_export
 
 
 def other_backends(name: str) -> dict[str, str]:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.comm.errors import any_problem, together
-from hpcdl.errors import MismatchError, in_step
+from hpcdl.errors import MismatchError, RankEndedError, in_step
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.memory import keep_freed_memory
 from hpcdl.torch.optimizer_state import parameters_of
@@ -107,7 +107,13 @@ class Coordinator:
                 self.buffers.broadcast(alike=met.are_buffers_alike)
             if self._trial:
                 self._trial.before_step(self.shards, [*met.used], options or {}, self.steps + 1)
-            yield met
+            try:
+                yield met
+            except BaseException as error:
+                is_interrupted = isinstance(error, RankEndedError) or not isinstance(error, Exception)
+                if is_interrupted and self.parameters.overlap:
+                    self.parameters.overlap.abandon_step()
+                raise
 
     @contextmanager
     def updating(self, *, publishes: bool = True) -> Iterator[None]:

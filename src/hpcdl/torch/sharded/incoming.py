@@ -14,8 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from hpcdl.comm.signals import signals_postponed
 from hpcdl.torch.calls import CallQueue, Ticket
-from hpcdl.torch.private import as_plain_tensors, in_transform, leaves_in
+from hpcdl.torch.private import as_plain_tensors, before_compiling, in_trace, in_transform, leaves_in
 
 _METADATA = {
     *(
@@ -46,6 +47,7 @@ class Arrival:
     def guard(self) -> None:
         """Have the first use of any of the parameters wait."""
         self.is_guarded = True
+        before_compiling(_wait_for_compiler)
         with _lock:
             if not _hooks:
                 _hooks.append(register_module_forward_pre_hook(_before_forward))
@@ -80,7 +82,11 @@ class Arrival:
     def wait(self) -> None:
         """Wait for the values, and make the parameters ordinary ones again."""
         self.complete()
-        with _lock:
+        self.unguard()
+
+    def unguard(self) -> None:
+        """Make the parameters ordinary ones again."""
+        with signals_postponed(), _lock:
             for each in self._parameters:
                 if _arrivals.get(id(each)) is self:
                     each.__class__ = nn.Parameter
@@ -98,13 +104,18 @@ _lock = threading.Lock()
 class Incoming(nn.Parameter):
     """A parameter whose new values may not have arrived."""
 
+    def __new__(cls, data: Tensor | None = None, requires_grad: bool = True) -> Any:
+        """`type(p)(data)` makes an ordinary parameter."""
+        wait_for([data])
+        return nn.Parameter(data, requires_grad)
+
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, kwargs = getattr(func, "__name__", ""), kwargs or {}
         if name in ("__get__", "__set__", "__delete__"):
             name = getattr(func.__self__, "__name__", "data")
         if name in _METADATA and args and type(args[0]) is Incoming and func is not torch.autograd.grad:
-            with as_plain_tensors():
+            with signals_postponed(), as_plain_tensors():  # a handler's reads would go unseen
                 return func(*args, **kwargs)
         found = _arrivals_of(leaves_in((args, kwargs)))
         if func is nn.functional.embedding and len(found) == 1 and (rows := found[0].look_up(args, kwargs)) is not None:
@@ -139,8 +150,13 @@ def wait_for_all() -> None:
         arrival.wait()
 
 
+def _wait_for_compiler(_: object = None) -> None:
+    """Dynamo cannot trace a wait, so it must meet neither the class nor the hook."""
+    wait_for_all()
+
+
 def _before_forward(module: nn.Module, _: object) -> None:
-    if isinstance(module, torch.jit.ScriptModule) or in_transform():
+    if isinstance(module, torch.jit.ScriptModule) or in_transform() or in_trace():
         wait_for_all()
     if not module.training:  # torch's transformer layers take another path if a parameter below them is of a subclass
         wait_for(module.parameters())

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 import hpcdl
 from hpcdl.comm.errors import alike, together
+from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
@@ -251,7 +252,7 @@ class ShardedOptimizer(Optimizer):
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:
         """Clear this rank's gradients, as the wrapped optimiser does. By default torch's set them to None."""
-        with as_plain_tensors():
+        with signals_postponed(), as_plain_tensors():  # a handler's reads of parameters would go unseen
             self.optimizer.zero_grad(*([] if set_to_none is None else [set_to_none]))
         if self._ranks.early:
             self._ranks.early.invalidate(self._ranks.early.order)

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 import hpcdl
+from hpcdl.comm.signals import signals_postponed
 from hpcdl.torch.calls import CallQueue
 from hpcdl.torch.ddp.buckets import MIB, Caps, default_caps, group
 from hpcdl.torch.embeddings import embeddings_of
@@ -129,6 +130,7 @@ class Overlap:
             hpcdl.barrier(comm)
         return comm
 
+    @signals_postponed()
     def publish(self, blocks: Collection[Block]) -> None:
         """Start the all-gathers of updated blocks, in the order in which the forward pass needs them."""
         if self._backward != self.early.order:
@@ -156,6 +158,15 @@ class Overlap:
             if not arrival.is_guarded:
                 arrival.wait()
 
+    @signals_postponed()
+    def abandon_step(self) -> None:
+        """Leave the parameters readable after an interrupted step, whose all-gathers some rank may never start."""
+        self.queue.close()
+        if self._table:
+            self._table.queue.close()
+        for arrival in self._arrivals:
+            arrival.unguard()
+
     def wait_for_parameters(self) -> None:
         """Wait for all blocks."""
         for arrival in self._arrivals:
@@ -179,7 +190,11 @@ def _wait_quietly() -> None:
 
 @cache
 def _finish_at_the_end() -> None:
-    """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait."""
+    """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait.
+
+    Nor does a rank send any while mpi4py holds the GIL.
+    """
+    from hpcdl.comm.object_reductions import before_first_reduction
     from hpcdl.comm.progress import engine
 
     def finish() -> None:
@@ -189,6 +204,7 @@ def _finish_at_the_end() -> None:
 
     engine.unfinished[__name__] = finish
     os.register_at_fork(before=_wait_quietly)
+    before_first_reduction(_wait_quietly)
 
 
 def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[int]:

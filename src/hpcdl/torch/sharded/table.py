@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from hpcdl.comm.signals import signals_postponed
 from hpcdl.torch.calls import CallQueue, Calls, Ticket, call
 from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.embeddings import MOST_ROWS, edges_to_leaves, padding
@@ -111,6 +112,7 @@ class TableArrival(Arrival):
             self._table.is_missed |= torch.is_grad_enabled() and not self._is_looked_up
             super().before(module)
 
+    @signals_postponed()
     def look_up(self, arguments: Sequence[Any], options: dict[str, Any]) -> Tensor | None:
         """Return the result of `functional.embedding`. None if that would write to the table, or is being traced."""
         tokens, weight = arguments

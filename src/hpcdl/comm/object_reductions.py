@@ -1,0 +1,39 @@
+"""Run an action before a communicator's first reduction of objects, in which mpi4py blocks while it holds the GIL.
+
+It duplicates the communicator there, so the progress thread stands still until all ranks have arrived. MPI has no hook
+for communicators that it has not yet created, and mpi4py's option is read only at import. So its methods are wrapped.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from mpi4py import MPI
+
+METHODS = ("reduce", "allreduce", "scan", "exscan")
+
+
+def before_first_reduction(action: Callable[[], object]) -> None:
+    """Call `action` whenever this rank is about to make the first lower-case reduction on any communicator."""
+    keyval = MPI.Comm.Create_keyval()  # like mpi4py's own, a duplicate does not inherit it
+
+    def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(method)
+        def reduction(self: MPI.Comm, *arguments: Any, **keywords: Any) -> Any:
+            if not self or self.Get_attr(keyval):
+                return method(self, *arguments, **keywords)
+            action()
+            result = method(self, *arguments, **keywords)
+            self.Set_attr(keyval, True)
+            return result
+
+        return reduction
+
+    for kind in MPI.Comm, MPI.Intracomm, MPI.Intercomm:
+        (namespace,) = gc.get_referents(vars(kind))  # an extension type refuses setattr
+        namespace.update({name: wrapped(namespace[name]) for name in METHODS if name in namespace})
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))

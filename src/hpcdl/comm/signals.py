@@ -1,0 +1,51 @@
+"""Postpone Python's signal handlers while the main thread advances calls that the program does not know of.
+
+A handler runs between any two bytecodes. If it raised there, as Ctrl-C does, the call would be lost on all ranks. If it
+needed the call's result, it would wait for the code that it has interrupted.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # signal's wrappers convert to enums, at 50 times the cost
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from types import FrameType
+
+INSIST_S = 2.0
+"""A second Ctrl-C this long after the first is not postponed, so that a wait for a stuck rank can be ended."""
+_NUMBERS = sorted(_signal.valid_signals())
+_postponing: set[object] = set()
+
+
+@contextmanager
+def signals_postponed() -> Iterator[None]:
+    """Run the handlers of signals that arrive inside at the end of the outermost such block."""
+    if _postponing or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handlers = {number: each for number in _NUMBERS if callable(each := _signal.getsignal(number))}
+    arrived: dict[int, tuple[float, FrameType | None]] = {}
+
+    def record(number: int, frame: FrameType | None) -> None:
+        since, _ = arrived.setdefault(number, (time.monotonic(), frame))
+        if record not in _postponing or (number == _signal.SIGINT and time.monotonic() > since + INSIST_S):
+            del arrived[number]
+            handlers[number](number, frame)
+
+    # Until `record` is in the set, and after it has left, it passes signals on. So no moment loses one.
+    try:
+        for number in handlers:
+            _signal.signal(number, record)
+        _postponing.add(record)
+        yield
+    finally:
+        _postponing.discard(record)
+        for number, handler in handlers.items():
+            if _signal.getsignal(number) is record:
+                _signal.signal(number, handler)
+        if arrived:
+            with ExitStack() as stack:  # all run, even if one raises
+                for number, (_, frame) in reversed([*arrived.items()]):
+                    stack.callback(handlers[number], number, frame)
