@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -17,8 +17,8 @@ from torch import nn
 from hpcdl.comm.errors import together
 from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError
-from hpcdl.train.callbacks import Callback, Output, built_in
-from hpcdl.train.checkpoint import state
+from hpcdl.train.callbacks import Callback, Output, Preemption, built_in
+from hpcdl.train.checkpoint import callback_states, state
 from hpcdl.train.checkpoint.description import describe_run
 from hpcdl.train.config.recipe_options import momentum_of
 from hpcdl.train.data.shards import unite_shards
@@ -26,7 +26,7 @@ from hpcdl.train.evaluation.trial import check_evaluation
 from hpcdl.train.migrations.released import continued, resumes_released
 from hpcdl.train.optim.optimizers import hyperparameters
 from hpcdl.train.optim.schedulers import after_evaluation
-from hpcdl.train.progress import Figures, Meter, Progress, StepResult
+from hpcdl.train.progress import Figures, Interrupted, Meter, Progress, StepResult, Unfinished
 from hpcdl.train.progress import Result as Result
 from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.ranks.placement import (
@@ -122,6 +122,9 @@ class Run:
         """The elements of the whole model's parameters that are not trained."""
         self.stopped_by: str | None = None
         self.is_interrupted = False
+        self.unfinished: Unfinished | None = None
+        """What a signal has left undone, from its checkpoint until the loop takes it up."""
+        self._preemption = next((each for each in self.callbacks if isinstance(each, Preemption)), None)
         self._problem: str | None = None
         self._saving: PendingCheckpoint | None = None
         self._is_checked = False
@@ -219,15 +222,37 @@ class Run:
         """End at once, without an evaluation, and with status 75. Save first, so that the run can resume."""
         self.stopped_by, self.is_interrupted = reason, True
 
+    def suspend(self, folder: str | Path, reason: str) -> None:
+        """Write a checkpoint that also holds the work still due at this step, and `interrupt` (a collective call).
+
+        If that fails, so does the run.
+        """
+        self.unfinished = self.unfinished or Unfinished(self.progress.previous_step, self.stopped_by, self._metrics)
+        try:
+            self.save(folder)
+        except CheckpointError as error:
+            self.fail(str(error))
+        else:
+            self.interrupt(reason)
+        self.unfinished = None
+
     def fail(self, problem: str) -> None:
         """End after this step, with status 1."""
         self._problem = self._problem or problem
 
-    def evaluate(self) -> dict[str, float]:
-        """Return the metrics on the test set (a collective call). They are computed at most once a step."""
+    def evaluate(self, *, interruptible: bool = False) -> dict[str, float]:
+        """Return the metrics on the test set (a collective call). They are computed at most once a step.
+
+        With `interruptible`, which is for `on_step`, a signal ends the callback here; the resumed run calls it again.
+        """
         if self._metrics is None:
-            with self.strategy.consensus():
-                self._metrics = self.strategy.evaluate()
+            if interruptible and self._preemption and not (self._problem or self.is_interrupted):
+                self.strategy.poll = self._preemption.poll
+            try:
+                with self.strategy.consensus():
+                    self._metrics = self.strategy.evaluate()
+            finally:
+                self.strategy.poll = None
             if self._metrics:
                 if not self.is_extra_evaluation:
                     after_evaluation(self.learner.scheduler, self._metrics)
@@ -321,6 +346,17 @@ class Run:
     def train(self) -> Iterator[Figures]:
         """Train until a limit of `progress` or a stop, and yield the figures of each epoch."""
         self.check()
+        try:
+            self._finish_step()
+            yield from self._epochs()
+        except Interrupted:
+            assert self._preemption is not None
+            self._preemption.suspend(self)
+        self.finish_saving()
+        if self.strategy.runs_callbacks and not self.is_interrupted:
+            self.strategy.settle()
+
+    def _epochs(self) -> Iterator[Figures]:
         progress, strategy = self.progress, self.strategy
         logs = any(type(each).on_log is not Callback.on_log for each in self.callbacks)
         results = strategy.steps()
@@ -339,10 +375,29 @@ class Run:
                     self.notify(
                         "on_log", strategy.recent_figures(self.meter.take_new()) | self.hyperparameters() | norm
                     )
-                self.notify("on_step", result)
-        self.finish_saving()
-        if strategy.runs_callbacks and not self.is_interrupted:
-            strategy.settle()
+                self._notify_step(result)
+
+    def _notify_step(self, result: StepResult, notified: Container[Callback] = ()) -> None:
+        """Call `on_step` of the callbacks that have not had it. If a signal interrupts one, note how far this came."""
+        for number, callback in enumerate(self.callbacks if self.strategy.runs_callbacks else ()):
+            try:
+                if callback not in notified:
+                    callback.on_step(self, result)
+            except Interrupted:
+                names = [name for name, _ in callback_states.named(self.callbacks[:number])]
+                result = replace(result, sums={name: float(each) for name, each in result.sums.items()})
+                self.unfinished = Unfinished(self.progress.previous_step, self.stopped_by, None, result, names)
+                raise
+
+    def _finish_step(self) -> None:
+        """After a resume, continue where a signal has interrupted the work that follows a step."""
+        left, self.unfinished = self.unfinished, None
+        if left:
+            self.progress.previous_step, self._metrics = left.previous_step, left.metrics
+            self.stopped_by = self.stopped_by or left.stopped_by
+            if left.result:
+                notified = [each for name, each in callback_states.named(self.callbacks) if name in left.notified]
+                self._notify_step(left.result, notified)
 
     def _step(self, results: Iterator[StepResult], logs: bool) -> StepResult | None:
         is_logged = logs and (self.progress.step + 1) % self.config.log_every == 0
@@ -368,8 +423,11 @@ class Run:
         trained = self.strategy.epoch_figures(self.meter.sums)
         first = Figures(number=number, batch=self.growth.batch(progress.epoch), lr=self.last_lr, loss=trained["loss"])
         self.is_extra_evaluation = progress.ending_epoch is None
-        figures = first | self.evaluate() | trained | {"skipped": trained.get("skipped", progress.skipped)}
-        self.is_extra_evaluation = False
+        try:
+            metrics = self.evaluate(interruptible=math.isfinite(first.loss))  # a diverged model is not to be saved
+        finally:
+            self.is_extra_evaluation = False
+        figures = first | metrics | trained | {"skipped": trained.get("skipped", progress.skipped)}
         self.history.append(figures)
         if progress.ending_epoch is None:
             self.ends_inside_epoch = True

@@ -46,6 +46,26 @@ class StepResult:
     lr: float | None = None
 
 
+class Interrupted(BaseException):
+    """Abandons an evaluation after a signal, on all ranks at the same batch. `except Exception` does not catch it."""
+
+
+@dataclass
+class Unfinished:
+    """What a signal has left of the work between two steps, for the resumed run to complete.
+
+    - `previous_step`, `stopped_by`: as in `Progress` and `Run`.
+    - `metrics`: those of this step, if its evaluation is complete.
+    - `result`, `notified`: the step, if some callbacks still await its `on_step`, and the names of the others.
+    """
+
+    previous_step: int
+    stopped_by: str | None
+    metrics: dict[str, float] | None
+    result: StepResult | None = None
+    notified: list[str] = field(default_factory=list)
+
+
 @dataclass
 class Result:
     """The outcome of a run.

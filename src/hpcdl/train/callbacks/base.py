@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from hpcdl.torch.learner import Learner
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.data import Batches
-    from hpcdl.train.progress import Figures, Result, StepResult
+    from hpcdl.train.progress import Figures, Result, StepResult, Unfinished
     from hpcdl.train.ranks.members import Change
     from hpcdl.train.task.definition import Task
 
@@ -43,6 +43,7 @@ class RunState(RunProgress, Protocol):
     stopped_by: str | None
     strategy: Strategy
     task: Task
+    unfinished: Unfinished | None
 
     @property
     def model(self) -> nn.Module: ...
@@ -59,7 +60,9 @@ class RunState(RunProgress, Protocol):
 
     def interrupt(self, reason: str) -> None: ...
 
-    def evaluate(self) -> dict[str, float]: ...
+    def suspend(self, folder: str | Path, reason: str) -> None: ...
+
+    def evaluate(self, *, interruptible: bool = False) -> dict[str, float]: ...
 
     def save(self, folder: str | Path) -> Path: ...
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks.base import Callback
+from hpcdl.train.progress import Interrupted
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
@@ -61,8 +62,17 @@ class Preemption(Callback):
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Ask whether a signal has come."""
-        if self._flag and result.is_sync_point and self._flag() and _save(run, self.folder):
-            run.interrupt(self._flag.reason or "a signal")
+        if self._flag and result.is_sync_point and self._flag():
+            self.suspend(run)
+
+    def poll(self) -> None:
+        """Raise `Interrupted` if a signal has come (a collective call)."""
+        if self._flag and self._flag():
+            raise Interrupted
+
+    def suspend(self, run: RunState) -> None:
+        """Save and end the run, after a signal (a collective call)."""
+        run.suspend(self.folder, (self._flag and self._flag.reason) or "a signal")
 
     def close(self, error: BaseException | None) -> None:
         """Give the signals their earlier meaning."""
@@ -70,10 +80,8 @@ class Preemption(Callback):
         self._opened.__exit__(error and type(error), error, error and error.__traceback__)  # type: ignore[arg-type]
 
 
-def _save(run: RunState, folder: str | Path, *, background: bool = False) -> bool:
+def _save(run: RunState, folder: str | Path, *, background: bool) -> None:
     try:
         (run.start_saving if background else run.save)(folder)
     except CheckpointError as error:  # on all ranks
         run.fail(str(error))
-        return False
-    return True

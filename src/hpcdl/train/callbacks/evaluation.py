@@ -42,7 +42,7 @@ class Evaluator(Callback):
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Evaluate if it is due."""
         if run.progress.crossed(self.every):
-            run.evaluate()
+            run.evaluate(interruptible=True)
 
 
 class Best:

@@ -6,6 +6,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -31,7 +32,7 @@ from hpcdl.train.migrations import from_b8bc976 as migrate_b8bc976
 from hpcdl.train.migrations.from_8368694 import Migration
 from hpcdl.train.migrations.released import as_released, continued, is_released
 from hpcdl.train.optim.optimizers import newly_chosen
-from hpcdl.train.progress import Figures, Meter
+from hpcdl.train.progress import Figures, Meter, StepResult, Unfinished
 from hpcdl.train.ranks.randomness import separate_streams
 
 if TYPE_CHECKING:
@@ -100,6 +101,9 @@ def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     if callbacks.by_rank:
         shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
         own["callbacks"] = callbacks.own
+    if run.unfinished:
+        shared["unfinished"] = asdict(run.unfinished)
+        own["unfinished"] = asdict(run.unfinished)  # with this rank's sums of the step
 
     def write(comm: MPI.Intracomm) -> T:
         # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
@@ -211,6 +215,7 @@ def resume(run: RunState, folder: Path) -> Checkpoint | None:
         strategy.load_state(saved["common"] | {"ranks": saved["ranks"]}, own)
     except ValueError as error:
         raise CheckpointError(f"{checkpoint.path}: {error}") from error
+    run.unfinished = _unfinished((own or saved).get("unfinished"))
     if learner.scheduler is None:  # without a schedule they are for whoever resumes to choose
         _set_hyperparameters(run, newly_chosen(chosen, saved.get("initial_groups")))
     if not is_current:
@@ -219,6 +224,12 @@ def resume(run: RunState, folder: Path) -> Checkpoint | None:
     if own is None or (strategy.random_stream and not is_current):
         separate_streams(run.config.seed, strategy.random_stream, checkpoint.step)
     return checkpoint
+
+
+def _unfinished(saved: dict[str, Any] | None) -> Unfinished | None:
+    if saved is None:
+        return None
+    return Unfinished(**saved | {"result": saved["result"] and StepResult(**saved["result"])})
 
 
 def _own_sums(key: str, saved: dict[str, Any], own: dict[str, Any] | None, ranks: int) -> dict[str, float]:

@@ -56,6 +56,7 @@ def evaluate(
     workers: int | None = None,
     trial: int = 0,
     on_predictions: Callable[[Any, int], object] | None = None,
+    poll: Callable[[], None] | None = None,
 ) -> dict[str, float]:
     """Return the task's metrics on its test set, with the loss as "test_loss"; a collective call.
 
@@ -68,6 +69,7 @@ def evaluate(
     - `workers`: processes that load batches; by default those of the test DataLoader.
     - `trial`: each rank takes only this many batches from the start. If a task's function fails, raise TrialError.
     - `on_predictions`: gets the output of `predict` and the number of samples, for all ranks' batches in their order.
+    - `poll`: is called on all ranks before each of their batches, and may raise on all to abandon the evaluation.
     """
     test = task.test
     if test is None:
@@ -94,6 +96,8 @@ def evaluate(
     with _evaluating(model), closing(open_batches(test, loading, group, lockstep=False, notes=False)) as batches:
         try:
             for batch in batches:
+                if poll:
+                    poll()
                 micro_batches, outputs = batch.micro_batches, []
                 if equal_passes:
                     missing = max(group.gather(len(micro_batches))) - len(micro_batches)

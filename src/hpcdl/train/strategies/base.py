@@ -127,6 +127,9 @@ class Strategy:
     local_rank: int | None = None
     """The number by which this rank takes a GPU, if it is not the one on its node in `comm`."""
 
+    poll: Callable[[], None] | None = None
+    """While a signal may interrupt the evaluation: a collective call that raises `Interrupted` if one has come."""
+
     frozen: Iterable[nn.Module] = ()
     """The modules that stay in evaluation mode."""
 
@@ -291,7 +294,7 @@ class Strategy:
 
     def evaluate(self) -> dict[str, float]:
         """Return the metrics on the test set; a collective call inside `consensus`."""
-        return self.evaluate_among(self.group)
+        return self.evaluate_among(self.group, poll=self.poll)
 
     def try_evaluation(self, batches: int) -> dict[str, float]:
         """Return the metrics on the first test batches, or raise TrialError (a collective call)."""

@@ -295,7 +295,7 @@ class ServedStrategy(Strategy):
                 self._first.serve_ahead(self._is_due)
             return self.learner.autocast()
 
-        return {} if self.comm.rank else self.evaluate_among(self.group, within=within)
+        return {} if self.comm.rank else self.evaluate_among(self.group, within=within, poll=self.poll)
 
     def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
         """Catch signals on rank 0. Workers report theirs with their next gradient."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import torch
@@ -12,6 +12,7 @@ from torch import nn
 from hpcdl.torch.pipeline.link import Link, pack
 from hpcdl.torch.pipeline.stages import Pipeline
 from hpcdl.train.data.fingerprint import fingerprint
+from hpcdl.train.progress import Interrupted
 
 T = TypeVar("T")
 ONE_CALL = "in a pipeline, loss() must call the model exactly once, with one positional argument"
@@ -98,6 +99,8 @@ class _Request(NamedTuple):
 
     value: Any
     error: str | None = None
+    is_poll: bool = False
+    """Whether the stages are to look for a signal instead of running a pass."""
 
 
 class RemoteModel(nn.Module):
@@ -123,13 +126,14 @@ def on_last_stage(
     pipeline: Pipeline,
     model: nn.Module,
     within: Callable[[], AbstractContextManager[Any]],
+    poll: Callable[[], None] | None = None,
 ) -> T | None:
     """Return `function(whole model)` on the last stage, while the other stages run its forward passes `within()`."""
     modes = [(module, module.training) for module in pipeline.stage.modules()]
     pipeline.stage.eval()
     try:
         if not pipeline.last:
-            _serve(pipeline, within)
+            _serve(pipeline, within, poll)
             return None
         try:
             return function(RemoteModel(pipeline, model))
@@ -141,6 +145,12 @@ def on_last_stage(
             module.training = training
 
 
+def poll_on_all_stages(pipeline: Pipeline, poll: Callable[[], None]) -> None:
+    """Inside `on_last_stage`: make the collective call `poll`, together with the stages that serve this one."""
+    _around(pipeline, _Request(None, is_poll=True))
+    poll()
+
+
 def _around(pipeline: Pipeline, request: _Request | None) -> Any:
     """Send a request from the last stage to the first, and return what the stages before the last make of it."""
     if pipeline.first:
@@ -149,9 +159,16 @@ def _around(pipeline: Pipeline, request: _Request | None) -> Any:
     return pipeline.link.receive(pipeline.mesh.stage - 1).value
 
 
-def _serve(pipeline: Pipeline, within: Callable[[], AbstractContextManager[Any]]) -> None:
+def _serve(
+    pipeline: Pipeline, within: Callable[[], AbstractContextManager[Any]], poll: Callable[[], None] | None
+) -> None:
     here, link = pipeline.mesh.stage, pipeline.link
     while request := link.receive((here - 1) % pipeline.mesh.shape[1]).value:
+        if poll and request.is_poll:
+            link.send(here + 1, pack(request))
+            with suppress(Interrupted):  # the last stage gets it too, and ends the passes
+                poll()
+            continue
         try:
             with within():
                 packed = pack(request if request.error else _Request(pipeline.stage(request.value)))

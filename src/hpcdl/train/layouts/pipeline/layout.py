@@ -43,6 +43,7 @@ from hpcdl.train.layouts.pipeline.state import (
     load_stage_optimizer,
     skeleton,
 )
+from hpcdl.train.progress import Interrupted
 from hpcdl.train.ranks.consistency import sha256_of_tensors, spread
 from hpcdl.train.ranks.group import Group
 from hpcdl.train.ranks.process_group import start_process_group
@@ -248,24 +249,26 @@ class PipelineLayout(Layout):
 
     def evaluate(self, trial: int | None = None) -> dict[str, float]:
         """Each replica evaluates its part of the test set on its last stage. The others hear of a trial's error."""
-        options = {} if trial is None else {"trial": trial}
+        options: dict[str, Any] = {} if trial is None else {"trial": trial}
+        if poll := self.strategy.poll:
+            options["poll"] = partial(calls.poll_on_all_stages, self.pipeline, poll)
 
-        def attempt(whole: nn.Module) -> dict[str, float] | TrialError:
+        def attempt(whole: nn.Module) -> dict[str, float] | TrialError | Interrupted:
             try:
                 return self.strategy.evaluate_among(self._replicas, model=whole, **options)
-            except TrialError as error:
+            except (TrialError, Interrupted) as error:
                 return error
 
-        found: dict[str, float] | TrialError = watched(self.comm).bcast(
+        found: dict[str, float] | TrialError | Interrupted = watched(self.comm).bcast(
             self._on_last_stage(attempt, cast=True), self._leader
         )
-        if isinstance(found, TrialError):
+        if isinstance(found, TrialError | Interrupted):
             raise found
         return found
 
     def _on_last_stage(self, function: Callable[[nn.Module], T], *, cast: bool = False) -> T | None:
         within = partial(autocast, self.config.precision if cast else "fp32", self.strategy.module)
-        return calls.on_last_stage(function, self.pipeline, self.model, within)
+        return calls.on_last_stage(function, self.pipeline, self.model, within, self.strategy.poll)
 
     def spread(self) -> float:
         """Return the largest difference of a parameter between replicas."""

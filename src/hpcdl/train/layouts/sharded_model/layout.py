@@ -50,6 +50,7 @@ from hpcdl.train.layouts.sharded_model.overlap import (
 )
 from hpcdl.train.layouts.sharded_model.quantised import QuantisedReduceScatter
 from hpcdl.train.layouts.sharded_model.shards import SavedModel, gathered, local
+from hpcdl.train.progress import Interrupted
 from hpcdl.train.ranks.consistency import hash_line, spread
 from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel
@@ -182,8 +183,17 @@ class ShardedModelLayout(ShardedLayout):
         if self.strategy.task.test is None:
             return {}
         options: dict[str, Any] = {"equal_passes": True, "within": self._evaluating}
-        options |= {} if trial is None else {"trial": trial}
-        return self.sharded.run(lambda: self.strategy.evaluate_among(self.strategy.group, **options))
+        options |= {"poll": self.strategy.poll} if trial is None else {"trial": trial}
+
+        def attempt() -> dict[str, float] | Interrupted:
+            try:
+                return self.strategy.evaluate_among(self.strategy.group, **options)
+            except Interrupted as error:  # `fully_shard` must finish its forward pass, or the model stays gathered
+                return error
+
+        if isinstance(found := self.sharded.run(attempt), Interrupted):
+            raise found
+        return found
 
     @contextmanager
     def _autocast(self) -> Iterator[None]:

@@ -1,0 +1,122 @@
+"""A signal ends an evaluation within a batch or two, and the resumed run equals an unbroken one."""
+
+import json
+import os
+import signal
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+
+from hpcdl.train import Task  # noqa: E402
+from hpcdl.train.callbacks import Callback  # noqa: E402
+from hpcdl.train.config.flat import from_options  # noqa: E402
+from hpcdl.train.layouts.sharded_model.shards import local  # noqa: E402
+from hpcdl.train.loop import fit  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+MODES = {
+    "ema": {"ema": 0.5},
+    "sharded": {"shard": "model"},
+    "pipeline": {"mode": "pipeline", "stages": 2},
+    "local": {"mode": "local", "every": 4},
+    "diloco": {"mode": "diloco", "every": 4},
+    "federated": {"mode": "federated", "clients": 3, "fraction": 1.0},
+    "server": {"mode": "parameter-server"},
+}
+
+
+class Watcher(Callback):
+    """Records the events. In the evaluation of step `at`, its `forward` hook sends the signal on one rank."""
+
+    def __init__(self, at=None, rank=0, stop_at=None):
+        self.at, self.rank, self.stop_at = at, rank, stop_at
+        self.events, self.run, self.passes = [], None, 0
+
+    def forward(self, module, inputs):
+        run = self.run
+        if run and not module.training and run.progress.step == self.at and run.comm.rank == self.rank:
+            self.passes += 1
+            if self.passes == 2:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    def on_start(self, run):
+        self.run = run
+
+    def on_step(self, run, result):
+        self.events.append(("step", run.progress.step, result.samples, result.sums["loss"]))
+        if run.progress.step == self.stop_at:
+            run.stop("the test")
+
+    def on_evaluation(self, run, metrics):
+        self.events.append(("evaluation", run.progress.step, metrics["test_loss"]))
+
+    def on_epoch(self, run, figures):
+        self.events.append(("epoch", figures.number, figures.loss, figures.test_loss, figures.lr))
+
+
+def train(comm, folder, watcher, *more, **options):
+    """Train 7 steps, 3 an epoch. The last of the 31 or more test batches has no sample for rank 1."""
+
+    def make():
+        model = nn.Sequential(nn.Linear(4, 6), nn.Dropout(0.2), nn.Linear(6, 3))
+        model[0].register_forward_pre_hook(watcher.forward)
+        return model
+
+    generator = torch.Generator().manual_seed(0)
+    x, y = torch.randn(85, 4, generator=generator), torch.randint(3, (85,), generator=generator)
+    task = Task("points", make, (x[:24], y[:24]), (x[24:], y[24:]))
+    options |= {"batch_size": 8, "eval_batch_size": 1, "device": "cpu", "max_steps": 7, "lr": 0.1}
+    config = from_options(options | {"checkpoint": folder, "resume": True, "log_dir": folder})
+    return fit(task, config, comm, callbacks=[watcher, *more])
+
+
+def evaluations(comm, folder):
+    comm.Barrier()
+    records = map(json.loads, (folder / "log.jsonl").read_text().splitlines())
+    return [(each["kind"], each["step"], each["test_loss"]) for each in records if "test_loss" in each]
+
+
+def assert_resumes(comm, folder, signals, stop_at=None, **options):
+    whole = train(comm, folder / "whole", unbroken := Watcher(stop_at=stop_at), **options)
+    events = []
+    for at in signals:
+        result = train(comm, folder / "broken", watcher := Watcher(at, stop_at=stop_at), **options)
+        assert result.status == 75 and result.stopped_by.startswith("SIGTERM") and watcher.passes <= 8
+        events += watcher.events
+    resumed = train(comm, folder / "broken", watcher := Watcher(stop_at=stop_at), **options)
+    assert resumed.status == 0 and resumed.stopped_by == whole.stopped_by
+    assert events + watcher.events == unbroken.events
+    assert evaluations(comm, folder / "broken") == evaluations(comm, folder / "whole")
+    for one, other in zip(resumed.model.parameters(), whole.model.parameters(), strict=True):
+        assert one.is_meta or local(one).equal(local(other))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("mode", MODES)
+def test_interrupted_evaluations_are_repeated_once(comm, folder, mode):
+    """By steps, twice in a row; at an epoch's end; both at one step; and the last, inside an epoch."""
+    signals = [3, 3, 6, 7] if mode == "federated" else [2, 2, 3, 6, 7]
+    assert_resumes(comm, folder, signals, eval_every=2, **MODES[mode])
+
+
+def test_a_run_that_a_callback_has_stopped_stays_stopped(comm, folder):
+    assert_resumes(comm, folder, [4], stop_at=4)
+
+
+def test_a_complete_evaluation_is_not_repeated_for_its_epoch(comm, folder):
+    class Signal(Callback):
+        def on_step(self, run, result):
+            if run.progress.step == 2 and run.comm.rank == 1:  # the ranks know it a step later
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    class Evaluate(Callback):
+        def on_step(self, run, result):
+            run.evaluate()
+
+    train(comm, folder / "whole", unbroken := Watcher(), Evaluate())
+    assert train(comm, folder / "broken", first := Watcher(), Evaluate(), Signal()).status == 75
+    train(comm, folder / "broken", second := Watcher(), Evaluate())
+    assert first.events[-1][:2] == ("evaluation", 3) and first.events + second.events == unbroken.events
