@@ -47,7 +47,7 @@ class StepResult:
 
 
 class Interrupted(BaseException):
-    """Abandons an evaluation after a signal, on all ranks at the same batch. `except Exception` does not catch it."""
+    """Abandons an evaluation or a long step after a signal, on all ranks. `except Exception` does not catch it."""
 
 
 @dataclass

@@ -54,10 +54,10 @@ class Watcher(Callback):
         self.events.append(("evaluation", run.progress.step, metrics["test_loss"]))
 
     def on_epoch(self, run, figures):
-        self.events.append(("epoch", figures.number, figures.loss, figures.test_loss, figures.lr))
+        self.events.append(("epoch", figures.number, figures.loss, figures.get("test_loss"), figures.lr))
 
 
-def train(comm, folder, watcher, *more, **options):
+def train(comm, folder, watcher, *more, scheduler=None, **options):
     """Train 7 steps, 3 an epoch. The last of the 31 or more test batches has no sample for rank 1."""
 
     def make():
@@ -67,8 +67,9 @@ def train(comm, folder, watcher, *more, **options):
 
     generator = torch.Generator().manual_seed(0)
     x, y = torch.randn(85, 4, generator=generator), torch.randint(3, (85,), generator=generator)
-    task = Task("points", make, (x[:24], y[:24]), (x[24:], y[24:]))
+    task = Task("points", make, (x[:24], y[:24]), (x[24:], y[24:]), scheduler=scheduler)
     options |= {"batch_size": 8, "eval_batch_size": 1, "device": "cpu", "max_steps": 7, "lr": 0.1}
+    options |= {"output": folder / "model"} if "keep_best" in options else {}
     config = from_options(options | {"checkpoint": folder, "resume": True, "log_dir": folder})
     return fit(task, config, comm, callbacks=[watcher, *more])
 
@@ -102,6 +103,17 @@ def test_interrupted_evaluations_are_repeated_once(comm, folder, mode):
     assert_resumes(comm, folder, signals, eval_every=2, **MODES[mode])
 
 
+@pytest.mark.thorough
+def test_early_stopping_a_plateau_and_the_best_model_count_each_evaluation_once(comm, folder):
+    def scheduler(optimizer):  # every evaluation but the first halves the rate
+        return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.9)
+
+    options = {"eval_every": 1, "early_stopping": 2, "keep_best": "max:test_loss", "scheduler": scheduler}
+    assert_resumes(comm, folder, [1, 2, 3], **options)
+    one, other = ((folder / name / "model/model.safetensors").read_bytes() for name in ("whole", "broken"))
+    assert one == other
+
+
 def test_a_run_that_a_callback_has_stopped_stays_stopped(comm, folder):
     assert_resumes(comm, folder, [4], stop_at=4)
 
@@ -120,3 +132,41 @@ def test_a_complete_evaluation_is_not_repeated_for_its_epoch(comm, folder):
     assert train(comm, folder / "broken", first := Watcher(), Evaluate(), Signal()).status == 75
     train(comm, folder / "broken", second := Watcher(), Evaluate())
     assert first.events[-1][:2] == ("evaluation", 3) and first.events + second.events == unbroken.events
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("kind", "saved_step"), [("plain", 1), ("stream", 1), ("codebook", 2), ("first", 0)])
+def test_a_step_of_many_passes_is_abandoned_unless_they_change_a_parameter(comm, folder, kind, saved_step):
+    generator = torch.Generator().manual_seed(0)
+    x, y = torch.randn(132, 4, generator=generator), torch.randint(3, (132,), generator=generator)
+
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return zip(x, y, strict=True)
+
+    def make():
+        return nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Dropout(0.2), nn.Linear(6, 3))
+
+    def train(saves=True, signals=False):
+        watcher = Watcher()
+
+        def loss(model, batch):
+            if watcher.run and model.training:
+                watcher.passes += 1
+                if kind == "codebook":
+                    model[0].bias.data.mul_(0.99)
+                if signals and comm.rank == 1 and watcher.passes == (3 if kind == "first" else 19):
+                    os.kill(os.getpid(), signal.SIGTERM)
+            return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+        task = Task("points", make, Stream() if kind == "stream" else (x, y), None, loss=loss)
+        options = {"batch_size": 66, "micro_batch": 2, "max_steps": 3, "device": "cpu"}  # 17 and 16 passes
+        config = from_options(options | ({"checkpoint": folder, "resume": True} if saves else {}))
+        return fit(task, config, comm, callbacks=[watcher]), watcher
+
+    whole, unbroken = train(saves=False)
+    stopped, first = train(signals=True)
+    assert stopped.status == 75 and first.run.progress.step == saved_step
+    resumed, _ = train()
+    assert first.events == unbroken.events[:saved_step]
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)

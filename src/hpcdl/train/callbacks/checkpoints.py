@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks.base import Callback
+from hpcdl.train.long_steps import MANY_PASSES, passes_in
 from hpcdl.train.progress import Interrupted
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ class Preemption(Callback):
         self.folder = folder
         self._opened = ExitStack()
         self._flag: StopFlag | None = None
+        self._passes = 0
+        """About how many micro-batches each rank has run since the last sync point."""
 
     def on_start(self, run: RunState) -> None:
         """Catch the signals."""
@@ -62,8 +65,12 @@ class Preemption(Callback):
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Ask whether a signal has come."""
-        if self._flag and result.is_sync_point and self._flag():
-            self.suspend(run)
+        self._passes += max(result.steps, passes_in(run.strategy, result.samples))
+        if self._flag and result.is_sync_point:
+            is_long, self._passes = self._passes >= MANY_PASSES, 0
+            # The flag answers for its previous call. A second call waits for all ranks, and answers for now.
+            if self._flag() or (is_long and self._flag()):
+                self.suspend(run)
 
     def poll(self) -> None:
         """Raise `Interrupted` if a signal has come (a collective call)."""

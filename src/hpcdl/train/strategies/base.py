@@ -128,7 +128,7 @@ class Strategy:
     """The number by which this rank takes a GPU, if it is not the one on its node in `comm`."""
 
     poll: Callable[[], None] | None = None
-    """While a signal may interrupt the evaluation: a collective call that raises `Interrupted` if one has come."""
+    """While a signal may end the evaluation or step: a collective call that raises `Interrupted` if one has come."""
 
     frozen: Iterable[nn.Module] = ()
     """The modules that stay in evaluation mode."""
@@ -226,6 +226,11 @@ class Strategy:
     def ranks(self) -> int:
         """The number of ranks that train."""
         return self.comm.size
+
+    @property
+    def can_abandon_step(self) -> bool:
+        """Whether a step calls `poll` between its passes, before it has changed any state of the strategy."""
+        return False
 
     @property
     def random_stream(self) -> int:

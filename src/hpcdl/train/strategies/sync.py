@@ -20,6 +20,7 @@ from hpcdl.train.parts import make_parts
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel, State, Strategy
+from hpcdl.train.sums.allreduce import AllReduceSums
 from hpcdl.train.sums.rules import loss_scaler
 from hpcdl.train.task.loss import Loss
 
@@ -114,6 +115,12 @@ class SyncStrategy(Strategy):
 
     def _parts_in_words(self) -> str:
         return ", ".join(filter(None, [self.layout.summary, self.sums.summary]))
+
+    @property
+    def can_abandon_step(self) -> bool:
+        """With the plain all-reduce and no override, if all ranks have about equally many micro-batches."""
+        is_plain = type(self) is SyncStrategy and "step" not in vars(self) and type(self.sums) is AllReduceSums
+        return is_plain and not self.batches.is_sharded
 
     @property
     def random_stream(self) -> int:
