@@ -3,10 +3,14 @@
 MPI moves data only while it is called, one call may move only 8 KiB, and it does not say whether it has moved any. But
 such a call takes several times as long as an idle one. A fixed number of calls would either waste the core or fall
 behind the network.
+
+The calls test a generalized request, which involves no communicator and no message. A probe would need a communicator
+of several ranks, as MPICH makes no progress on others, and COMM_WORLD may have only one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from time import monotonic_ns, thread_time_ns
 
 from mpi4py import MPI
@@ -20,8 +24,6 @@ DRIFT = 1.0005
 AWAY_NS = 500_000
 """Pumping ends once its thread was off the processor for this long. An MPI that is set to yield when it is idle gives
 a computing thread a whole time slice at each call, and the switches would pass for work."""
-UNUSED_TAG = 32_767
-"""A probe that finds a message makes no progress."""
 
 
 class Pump:
@@ -32,11 +34,19 @@ class Pump:
 
     def __call__(self) -> bool:
         """Return whether MPI was still busy at the end."""
-        probe, before = MPI.COMM_SELF.Iprobe, thread_time_ns()
+        request = MPI.Grequest.Start()  # one for each call: two threads must not test the same request
+        try:
+            return self._until_idle(request.Test)
+        finally:
+            request.Complete()
+            request.Wait()
+
+    def _until_idle(self, probe: Callable[[], object]) -> bool:
+        before = thread_time_ns()
         away = monotonic_ns() - before
         for _ in range(MOST_ROUNDS):
             for _ in range(PROBES):
-                probe(0, UNUSED_TAG)
+                probe()
             after = thread_time_ns()
             took, before = after - before, after
             self._idle_ns = min(max(took, 1000), DRIFT * self._idle_ns)
