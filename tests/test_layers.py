@@ -157,6 +157,15 @@ def test_import_loads_neither_mpi_nor_torch() -> None:
     assert run.stdout.strip() == "[]"
 
 
+def test_an_algorithm_is_verified_with_the_standard_library_alone() -> None:
+    import hpcdl
+
+    code = "from hpcdl import collectives as c; c.verify(c.schedule('binary_blocks', 6))"
+    command = [sys.executable, "-S", "-E", "-c", code]  # no site-packages, no PYTHONPATH
+    run = subprocess.run(command, cwd=Path(hpcdl.__file__).parents[1], capture_output=True, text=True, timeout=60)
+    assert run.returncode == 0, run.stderr
+
+
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_a_data_loaders_worker_may_import_it(method: str) -> None:
     with multiprocessing.get_context(method).Pool(1) as pool:

@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl import collectives
-from hpcdl.arrays.host import Array
 from hpcdl.collectives.schedule import block
 from hpcdl.diagnostics.record import traffic
 from hpcdl.tuning.units import whole_number
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from hpcdl.runtime.plan import Plan, Work
     from hpcdl.tuning.choice import Explanation
 
+Array: TypeAlias = Any  # not that of arrays/host.py: `hpcdl.collectives` must import without NumPy
 Comm: TypeAlias = "MPI.Comm | None"
 Op: TypeAlias = "str | MPI.Op"
 Counts: TypeAlias = Sequence[int] | None
@@ -206,8 +206,8 @@ def plan_broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way
 def gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Array:
     """Concatenate the x of all ranks along the first dimension, on the root; the other ranks return None.
 
-    The root returns a new array, or `out`, which may have any shape with `size` times the elements of x. The other
-    ranks' `out` is left as it is.
+    The root returns a new array, or `out`, which may have any shape with `size` times the elements of x, and may
+    contain x. The other ranks' `out` is ignored.
     """
     return _running.run(comm, "gather", x, None, algorithm, out, root)
 
@@ -225,7 +225,8 @@ def plan_gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = 
 def scatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Array:
     """Split the root's x evenly along its first dimension, and return this rank's piece, in `out` or a new array.
 
-    Only the root's x is read. The other ranks pass None and an `out`, or an x of the same shape and type.
+    Only the root's x is read, and its `out` may be a part of x. The other ranks pass an `out` of any shape, and then
+    their x is ignored; or an x of the root's shape and type.
     """
     return _running.run(comm, "scatter", x, None, algorithm, out, root)
 
@@ -270,9 +271,9 @@ def gatherv(
 ) -> Array:
     """Concatenate arrays whose first dimensions differ from rank to rank, on the root; the other ranks return None.
 
-    The root returns `out` or a new array. `counts` are the rows of every rank; any rank may pass them, and none has to.
-    A scalar counts as one row. With `displs`, `counts` and `out` on the root, rank r's rows go to `out[displs[r]:]`,
-    and the rest of `out` is left as it is.
+    The root returns `out` or a new array. `counts` are the rows of every rank; they are optional, and ignored off
+    the root. A scalar counts as one row. With `displs`, `counts` and `out` on the root, rank r's rows go to
+    `out[displs[r]:]`, and the rest of `out` is left as it is.
     """
     from hpcdl.runtime import exchanged, rooted, uneven
 
@@ -323,7 +324,7 @@ def scatterv(
 ) -> Array:
     """Send the first `counts[0]` rows of the root's x to rank 0, the next `counts[1]` to rank 1, and so on.
 
-    Returns this rank's rows, in `out` or a new array. Only the root needs `counts`, and only its x is read. The other
+    Returns this rank's rows, in `out` or a new array. Only the root's x, `counts` and `displs` are read. The other
     ranks pass None and an `out`, or an x with the root's type and any number of rows of the same shape. With `displs`
     on the root, rank r's rows begin at `x[displs[r]]`.
     """

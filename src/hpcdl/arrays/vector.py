@@ -16,6 +16,7 @@ from typing import TypeAlias
 import numpy as np
 
 from hpcdl.arrays.cupy import CupyFamily
+from hpcdl.arrays.dlpack import from_dlpack
 from hpcdl.arrays.host import HALVES, INTEGERS, NUMPY, NUMPY_NAMES, TYPES, Action, Array, NumpyFamily
 from hpcdl.arrays.opaque import Opaque, opaque
 from hpcdl.arrays.torch import TorchFamily
@@ -44,7 +45,7 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
         return CUPY, CUPY.adopt(x, kind)
     if hasattr(x, "__dlpack__"):
         try:
-            return NUMPY, np.from_dlpack(x)
+            return NUMPY, from_dlpack(x)
         except (BufferError, RuntimeError, TypeError) as error:
             raise UnsupportedArrayError(f"a {kind} whose memory cannot be accessed through DLPack: {error}") from None
     try:

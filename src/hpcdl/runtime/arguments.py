@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import prod
 from operator import index
 from typing import Any, TypeAlias
 
@@ -12,6 +13,7 @@ from mpi4py import MPI
 from numpy import ndarray
 
 from hpcdl.arrays.device import device_of
+from hpcdl.arrays.dlpack import is_presumed_writable
 from hpcdl.arrays.host import NUMPY_NAMES, Array
 from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
 from hpcdl.arrays.vector import Given, family, new_like, shape_of, shares_memory
@@ -24,7 +26,7 @@ from hpcdl.runtime import ipc, routes
 from hpcdl.runtime.compiled import Compiled, compiled_for, of_kind
 from hpcdl.runtime.native import op_name
 from hpcdl.runtime.nccl_setup import Connection
-from hpcdl.runtime.parts import Parts, as_given
+from hpcdl.runtime.parts import Parts, as_given, staged
 from hpcdl.runtime.relay import Relayed
 from hpcdl.runtime.signature import rows_of_each
 from hpcdl.runtime.turn import Turn
@@ -159,6 +161,8 @@ def _roles(own: Channel, collective: str, x: Array, out: Array, root: int) -> tu
             if x is None:
                 raise ValueError("scatter needs out, or an x of the root's shape and type, on every rank")
             shape = shape_of(x)
+            if own.rank == root and shape and shape[0] % own.size and not prod(shape) % own.size:
+                shape = (prod(shape),)  # MPI's in-place scatter: the other ranks' out takes elements, not rows
             out = new_like(x, (rows_of_each(shape, own.size), *shape[1:]))
         return (x, out, True) if own.rank == root else (out, None, True)
     if collective in ("reduce", "gather", "gatherv") and own.rank != root:
@@ -205,11 +209,20 @@ class Arrays:
         self.x = self.target = as_given(
             x, is_read=True, writable=out is None and gets and not broadcasts, reduced=reduced
         )
-        if broadcasts and out is None and (self.x.look.read_only or self.x.look.overlaps_itself()):
+        if (
+            broadcasts
+            and out is None
+            and (self.x.look.read_only or self.x.look.overlaps_itself() or is_presumed_writable(self.x.array))
+        ):
             out = new_like(x, self.x.look.shape)  # most algorithms also pass the data through the root's array
         self._share: slice | None = None
         if out is not None:
             self.target = as_given(out, is_read=False, reduced=reduced)
+            # MPI's in-place forms: the root's piece lies in the whole.
+            if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
+                self.x = as_given(staged(x), is_read=True)
+            elif collective in ("scatter", "scatterv") and shares_memory(self.x, self.target):
+                self.target = as_given(staged(out), is_read=False)
             self._check_out(collective)
         if self.x.device is not None:
             device = device_of(self.x.flat)

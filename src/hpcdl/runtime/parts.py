@@ -60,6 +60,13 @@ def as_given(x: Array, *, is_read: bool, writable: bool = True, reduced: bool = 
     return GivenParts(x, is_read=is_read) if type(x) is Parts else Given(x, writable=writable, reduced=reduced)
 
 
+def staged(x: Array) -> Parts:
+    """Return x as the only part of a new array, for a call in which it overlaps the other array."""
+    array = family(x)[1]
+    copy = new_like(array, array.shape)
+    return Parts(x, copy, [(array, copy)])
+
+
 def displaced(name: str, x: Array, row: Sequence[int], counts: Sequence[int], displs: Sequence[int]) -> Parts:
     """Return the pieces of "x" or "out" that have so many rows and begin at these. Raise if there are none such."""
     array, size = _checked(x, writable=name == "out"), prod(row)

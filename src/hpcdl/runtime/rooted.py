@@ -1,4 +1,4 @@
-"""gatherv and scatterv. As in MPI only the root needs the counts, so the ranks first compare what each knows."""
+"""gatherv and scatterv. As in MPI only the root's counts are read, so the ranks first compare what each knows."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Rooted(Pieces):
         self._receives = is_root or not gathers
         reads_x = gathers or is_root or out is None
         rows, *self._row = (shape_of(x) or (1,)) if reads_x else (0,)
-        self._rows = None if counts is None else checked_counts(counts, own.size)
+        self._rows = checked_counts(counts, own.size) if is_root and counts is not None else None
         self._displs = checked_displs("displs", displs, counts, out if gathers else x, own.size) if is_root else None
 
         # Each statement and its negative: their maxima over the ranks are the highest and the lowest statement.
@@ -73,7 +73,7 @@ class Rooted(Pieces):
         rank, hint = self.own.rank, "; to count elements, pass x.reshape(-1)" if self._row else ""
         if self.collective == "gatherv" and counts[rank] != rows:
             raise ValueError(f"counts[{rank}] must be the {rows} rows of this rank's x, got {counts[rank]}{hint}")
-        if self.collective == "scatterv" and rank == self.root and sum(counts) != rows and self._displs is None:
+        if self.collective == "scatterv" and sum(counts) != rows and self._displs is None:
             raise ValueError(f"counts must add up to the {rows} rows of the root's x, got {list(counts)}{hint}")
 
     def exchange(self) -> Bound:

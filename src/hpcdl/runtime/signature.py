@@ -70,8 +70,9 @@ class Signature(NamedTuple):
             return sum(self.counts), *self.shape[1:]
         if self.collective in ("gatherv", "scatterv"):
             return (sum(self.counts),)
-        by_out = self.out is not None and self.collective in ("allgather", "scatter")
-        return self.out or () if by_out else self.shape
+        if self.collective == "scatter":  # each rank chooses the shape of its piece
+            return (prod(self.shape if self.out is None else self.out),)
+        return self.out if self.out is not None and self.collective == "allgather" else self.shape
 
     @property
     def edges(self) -> tuple[int, ...] | None:
