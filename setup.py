@@ -38,6 +38,13 @@ kernel = Extension(
     optional=True,
 )
 
+# src/hpcdl/collectives is a link to collectives/, which find_packages follows. In a zip archive, or a checkout without
+# symbolic links, it is a text file instead.
+package_dir, packages = {"": "src"}, find_packages("src")
+if "hpcdl.collectives" not in packages:
+    package_dir["hpcdl.collectives"] = "collectives"
+    packages += [f"hpcdl.{name}" for name in find_packages(include=["collectives", "collectives.*"])]
+
 setup(
     name="hpcdl",
     version="0.4.0",
@@ -46,9 +53,8 @@ setup(
     long_description_content_type="text/markdown",
     license="MIT",
     python_requires=">=3.10",
-    package_dir={"": "src"},
-    # src/hpcdl/collectives is a link to collectives/: find_packages follows it, so wheels hold it too.
-    packages=find_packages("src"),
+    package_dir=package_dir,
+    packages=packages,
     ext_modules=[kernel],
     py_modules=["hpcdl_backend", "hpcdl_pytest", "hpcdl_pytest_marks"],
     package_data={
