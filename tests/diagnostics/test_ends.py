@@ -169,13 +169,14 @@ def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_ran
 
 
 @pytest.mark.thorough
-def test_the_first_example_prints_the_right_sum_by_each_algorithm() -> None:
+@pytest.mark.parametrize(("nodes", "unfit"), [("2+1", ("halving", "shared")), ("", ("halving",))])
+def test_the_first_example_prints_the_right_sum_by_each_algorithm(nodes: str, unfit: tuple[str, ...]) -> None:
     import hpcdl
 
-    done = run_ranks(3, str(ROOT / "examples" / "allreduce.py"), timeout_s=60)
+    done = run_ranks(3, str(ROOT / "examples" / "allreduce.py"), env={"HPCDL_NODES": nodes}, timeout_s=60)
     assert done.returncode == 0, done.stderr
     found = sorted(line.split() for line in done.stdout.splitlines())
-    assert found == [[name, "sum:", "6"] for name in sorted(hpcdl.algorithms()) if name != "halving"]
+    assert found == [[name, "sum:", "6"] for name in sorted(hpcdl.algorithms()) if name not in unfit]
 
 
 TRAIN = """

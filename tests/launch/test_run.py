@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -40,6 +41,18 @@ def test_the_program_finds_what_torch_looks_for(tmp_path: Path) -> None:
     assert [each[0][:4] for each in told] == [["0", "3", "0", "2"], ["1", "3", "1", "2"], ["2", "3", "0", "1"]]
     assert len({tuple(each[0][4:]) for each in told}) == 1 and int(told[0][0][5]) > 0
     assert all(each[1:] == [[script, "--epochs", "3"], "__main__", str(tmp_path)] for each in told)
+
+
+@pytest.mark.thorough
+def test_options_may_describe_the_real_node_while_others_are_simulated(tmp_path: Path) -> None:
+    script, env = write(tmp_path, SHOW), {"HPCDL_NODES": "1+1"}
+    command = [sys.executable, *RUN, "--standalone", "--nproc-per-node", "2", script]
+    run = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, timeout=120)
+    assert run.returncode == 0, run.stderr
+    found = sorted(json.loads(line)[0][:4] for line in run.stdout.splitlines())
+    assert found == [["0", "2", "0", "1"], ["1", "2", "0", "1"]]
+    refused = run_ranks(2, *RUN, "--nproc-per-node", "3", script, env=env)
+    assert refused.returncode != 0 and "HPCDL_NODES=1+1" in refused.stderr
 
 
 def test_a_module_is_run_by_its_name_and_what_the_user_has_set_for_the_master_stays(tmp_path: Path) -> None:

@@ -50,7 +50,9 @@ from importlib.util import find_spec
 from io import TextIOWrapper
 from typing import TYPE_CHECKING, NoReturn
 
+from hpcdl import settings
 from hpcdl.comm.launch import started_alone
+from hpcdl.comm.nodes import group_by
 from hpcdl.comm.waits import watched
 from hpcdl.launch import children, launcher, logs, script
 from hpcdl.launch.ending import Ending
@@ -62,6 +64,8 @@ from hpcdl.preemption import keep_for_later
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+    from hpcdl.comm.channel import Channel
 
 __all__ = ["main", "master"]
 
@@ -91,7 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if alone := started_alone(world.size, vendor=MPI.get_vendor()[0]):
         _refuse(alone, 0)
     own = channel(world)
-    problem = problem or disagreement(options, own.nodes, world.rank) or script.missing(options)
+    problem = problem or _disagreement(options, own) or script.missing(options)
     if problem := next(filter(None, watched(world).allgather(problem)), None):
         _refuse(problem, world.rank)
     try:
@@ -99,6 +103,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except UsageError as error:
         _refuse(str(error), world.rank)
     _run(world, own.node, options, log_folder)
+
+
+def _disagreement(options: Options, own: Channel) -> str | None:
+    """Say how the options contradict the ranks. With HPCDL_NODES they may describe the simulated or the real nodes."""
+    problem = disagreement(options, own.nodes, own.rank)
+    if not problem or not settings.NODES:
+        return problem
+    problem = disagreement(options, group_by(peer.host for peer in own.peers), own.rank)
+    return problem and f"{problem} (the nodes of HPCDL_NODES={settings.NODES} do not match the options either)"
 
 
 def _refuse(problem: str, rank: int) -> NoReturn:
