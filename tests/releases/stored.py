@@ -36,13 +36,14 @@ from hpcdl.cli.main import parse
 comm, ACT, WORD = MPI.COMM_WORLD, sys.argv[1], "".join(sys.argv[2:])
 WRITES, PATIENCE_S = ACT == "write", 30
 if WRITES and comm.rank == 0:
-    later = "b33d3a6" if hasattr(ht, "ShardedOptimizer") else "b8bc976"
-    Path("release").write_text(later if find_spec("hpcdl.train") else "8368694")
+    novelties = find_spec("hpcdl.train"), hasattr(ht, "ShardedOptimizer"), hasattr(ht, "start_checkpoint")
+    Path("release").write_text(str(1 + sum(map(bool, novelties))))
 comm.Barrier()
-FIRST = Path("release").read_text() == "8368694"
+RELEASE = int(Path("release").read_text())
+"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6 and 4 is 73688df."""
+FIRST = RELEASE == 1
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
-THIRD = Path("release").read_text() == "b33d3a6"
-FORGET = ".saving.remove_before" if THIRD else "._forget"
+FORGET = ".saving.remove_before" if RELEASE >= 3 else "._forget"
 """What removes old checkpoints in the release."""
 
 
@@ -164,6 +165,26 @@ def diloco(model: nn.Module) -> tuple[nn.Module, Any]:
     return model, sgd.DiLoCo(model, every=2, fragments=1, delay=1, compress="chunked")
 
 
+def several(folder: str) -> object:
+    """Resume two optimisers, and frozen weights in a file of their own, from a checkpoint written in the background."""
+    for seed in (0, 1)[not WRITES :]:
+        model = network(seed)
+        model.table = nn.Parameter(torch.randn(600, 600), requires_grad=False)
+        model = ht.DistributedDataParallel(model)
+        first = torch.optim.AdamW(model.module[0].parameters(), lr=0.01)
+        last = torch.optim.SGD(model.module[2].parameters(), lr=0.1, momentum=0.9)
+
+        def after(last: torch.optim.Optimizer = last) -> None:
+            last.step()
+            last.zero_grad()
+
+        if seed == 0:
+            steps(model, first, after)
+            ht.start_checkpoint(folder, model=model, optimizer=[first, last], share_frozen=True).wait()
+    ht.load_checkpoint(folder, model=model, optimizer=[first, last])
+    return steps(model, first, after)
+
+
 def command(line: str) -> str:
     with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as said:
         arguments = parse(line.split())
@@ -275,10 +296,10 @@ def asked_for(line: str, flags: str) -> str:
     return flags
 
 
-def table(folder: str) -> object:
+def table(folder: str, options: str = "") -> object:
     file = Path(f"{folder}.json")
     if WRITES:
-        command(f"tune --max 1KiB {'--budget 1' if FIRST else '--time 1s'} --output {file}")
+        command(f"tune --max 1KiB {'--budget 1' if FIRST else '--time 1s'} --output {file} {options}")
     before, settings.TUNING = settings.TUNING, str(file)
     try:
         other = comm.Dup()
@@ -324,6 +345,10 @@ def model():
 def data(data=None):
     x = torch.randn(100, 4, generator=torch.Generator().manual_seed(0))
     return (x[:96], (x[:96, 0] > 0).long()), (x[96:], (x[96:, 0] > 0).long())
+"""
+LISTED = f"""{TASK}def optimizer(parameters):
+    weight, bias = parameters
+    return [torch.optim.AdamW([weight], lr=0.01), torch.optim.SGD([bias], lr=0.1, momentum=0.9)]
 """
 LOADER = """import torch
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -403,7 +428,7 @@ if not FIRST:  # which had no such states and modes, and could not load its own 
     CASES["loader.py by Elastic"] = partial(by_class, name="Elastic", schedule="cosine")
     CASES["play of ParameterServer"] = partial(played, name="ParameterServer")
     CASES["play of BackupWorkers"] = partial(played, name="BackupWorkers", backups=0)
-if THIRD:
+if RELEASE >= 3:
     CASES["ShardedOptimizer"] = partial(sharded_optimizer, dtype=torch.float32)
     CASES["ShardedOptimizer bfloat16"] = partial(sharded_optimizer, dtype=torch.bfloat16)
     CASES["state DiLoCo"] = partial(with_state, make=diloco)
@@ -419,11 +444,24 @@ if THIRD:
     ):
         CASES[f"train {options}"] = partial(train, options=options)
 
+if RELEASE >= 4:
+    CASES["several optimisers, frozen weights"] = several
+    CASES["tuning table with a topology"] = partial(table, options="--topology fat-tree:nodes=32,uplinks=8")
+    for options in (
+        "--ema 0.9",
+        "--background-save --shard optimizer --optimizer adamw",
+        "listed.py --schedule cosine",
+        "listed.py --shard optimizer",
+        "--activation-checkpointing --model cnn",
+    ):
+        CASES[f"train {options}"] = partial(train, options=options)
+
 
 def write_datasets() -> None:
     Path("words.txt").write_text("the ranks add up what each has found\n" * 20)
     Path("windows.txt").write_bytes(b"\xef\xbb\xbf" + b"the ranks add up what each has found\r\n" * 20)
     Path("task.py").write_text(TASK)
+    Path("listed.py").write_text(LISTED)
     Path("loader.py").write_text(LOADER)
     Path("idx").mkdir()
     for part in ("train", "t10k"):
