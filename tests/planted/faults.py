@@ -540,7 +540,7 @@ FAULTS = [Fault(*row) for row in [
      "between.alpha"),
     # ---- the sharded optimiser
     ("a parameter in flight is used without a wait",
-     "torch/sharded/incoming.py", "torch/test_random_training mpi/torch/test_torch_sharded_overlap",
+     "torch/sharded/incoming.py", "torch/test_random_training",
      "        self.queue.wait(self.ticket)",
      "        pass"),
     ("a first reduction of objects withholds the shards",

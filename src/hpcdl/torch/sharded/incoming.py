@@ -107,7 +107,7 @@ class Incoming(nn.Parameter):
     def __new__(cls, data: Tensor | None = None, requires_grad: bool = True) -> Any:
         """`type(p)(data)` makes an ordinary parameter."""
         wait_for([data])
-        return nn.Parameter(data, requires_grad)
+        return nn.Parameter(torch.empty(0) if data is None else data, requires_grad)
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
