@@ -105,7 +105,7 @@ def test_interrupted_evaluations_are_repeated_once(comm, folder, mode):
 
 @pytest.mark.thorough
 def test_early_stopping_a_plateau_and_the_best_model_count_each_evaluation_once(comm, folder):
-    def scheduler(optimizer):  # every evaluation but the first halves the rate
+    def scheduler(optimizer, *lengths):  # every evaluation but the first halves the rate
         return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.9)
 
     options = {"eval_every": 1, "early_stopping": 2, "keep_best": "max:test_loss", "scheduler": scheduler}
