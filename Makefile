@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest redundant planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -113,12 +113,6 @@ test-oldest:
 test-newest:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	bash tests/newest.sh $(ARGS)
-
-# Find the slow tests that take no branch of their own, which CI leaves to test-all: 45 minutes
-redundant: $(READY)
-	: > tests/branches/redundant.txt
-	-$(PYTHON) tests/branches/measure.py sh -c '$(MAKE) test; $(MAKE) --keep-going test-rest test-gpu ARGS=--ci'
-	$(PYTHON) tests/branches/choose.py
 
 # Mutation testing: list the mutants that the tests miss: an hour
 planted: $(READY)

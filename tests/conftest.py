@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import builtins
 import gc
 import os
 import re
@@ -55,33 +54,26 @@ TRAINING = re.compile(
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
 FIRST_CASE = "first_case_in_ci"
-REDUNDANT = Path(__file__).with_name("branches") / "redundant.txt"
 LEFT_OUT = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
     parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
-    parser.addoption("--ci", action="store_true", help="leave out the exhaustive and the redundant tests, as CI does")
+    parser.addoption("--ci", action="store_true", help="leave out the exhaustive cases, as CI does")
     parser.addoption("--prefer-ranks", type=int, metavar="N", help="run each test on N ranks instead, if it takes N")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "thorough: left to make test-all, as are all tests on other than 2 or 3 ranks")
-    config.addinivalue_line("markers", "exhaustive: thorough, and left out of CI for its time")
+    config.addinivalue_line("markers", "exhaustive: thorough, and in CI only if its function has no other case")
     config.addinivalue_line("markers", "first_case_in_ci: CI leaves its other cases to make test-all")
-    if plugin := getattr(builtins, "_probes_plugin", None):  # under branches/measure.py
-        config.pluginmanager.register(plugin(is_rank(), quick=not (config.option.all or config.option.rest)))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_rank():
         return
-    chosen = {item for item in items if not (config.option.ci and is_exhaustive(item))}
-    if config.option.ci:
-        chosen -= all_but_first([item for item in items if item in chosen and item.get_closest_marker(FIRST_CASE)])
-        redundant = set(REDUNDANT.read_text().splitlines())
-        chosen -= {item for item in chosen if item.nodeid in redundant}
+    chosen = cases_of_ci(items) if config.option.ci else set(items)
     if not config.option.all:
         quick = {item for item in items if not is_thorough(item)}
         quick -= later_cases([item for item in items if item in quick], config.args)
@@ -93,6 +85,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.stash[LEFT_OUT] = len(items) - len(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
+
+
+def cases_of_ci(items: list[pytest.Item]) -> set[pytest.Item]:
+    """Return the cases that are not exhaustive, and at least one of each function, on several ranks if it has one."""
+    ordered = sorted(items, key=lambda item: (is_exhaustive(item), ranks_of(item) == 1))
+    return set(items) - {
+        item for item in all_but_first(ordered) if is_exhaustive(item) or item.get_closest_marker(FIRST_CASE)
+    }
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Record what has run, for the last step of CI."""
+    if (file := os.environ.get("TEST_RECORD")) and not is_rank() and (report.when == "call" or report.skipped):
+        with open(file, "a", encoding="utf-8") as record:
+            record.write(f"{report.outcome} {report.duration:.2f} {report.nodeid}\n")
 
 
 def without_ranks(item: pytest.Item) -> str:

@@ -23,5 +23,9 @@ if [ ! -e "$venv/.ready" ]; then
     "$venv/bin/pip" install --quiet --no-deps --editable .
     touch "$venv/.ready"
 fi
-exec "$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
-    tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@"
+status=0
+"$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
+    tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@" || status=$?
+# Since no file is named, this runs one case of each quick test of ShardedOptimizer.
+"$venv/bin/python" -m pytest tests/mpi/torch -k test_torch_sharded "$@" || status=$?
+exit "$status"

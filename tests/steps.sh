@@ -2,7 +2,10 @@
 
 failed=()
 times=()
-ci=${ci:-}  # .ci/run sets it to --ci, which leaves out what repeats the branches of other tests
+ci=${ci:-}  # .ci/run sets it to --ci, which leaves out the exhaustive cases
+mkdir -p build
+export TEST_RECORD=$PWD/build/test-record  # each case that has run, with its outcome and seconds
+: >"$TEST_RECORD"
 
 limited() {
     echo "== $*"
@@ -117,6 +120,7 @@ all_but_make_test() {
     # The oldest MPICH never yields a core, so it runs alone, and is slow on more ranks than CI has cores.
     local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
     once make test-oldest ARGS="${ci:+--prefer-ranks=2 $faults}"
+    once .venv/bin/python tests/ran.py "$TEST_RECORD"
 }
 
 report() {
