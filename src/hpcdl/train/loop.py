@@ -40,7 +40,7 @@ from hpcdl.train.ranks.placement import (
 )
 from hpcdl.train.ranks.randomness import separate_streams
 from hpcdl.train.task.definition import Task, told
-from hpcdl.train.task.forward import checkpoint_activations, compile_model, require_compiler
+from hpcdl.train.task.forward import check_recomputation, checkpoint_activations, compile_model, require_compiler
 from hpcdl.train.task.training_mode import frozen_modules
 
 if TYPE_CHECKING:
@@ -176,6 +176,8 @@ class Run:
             use_deterministic_kernels(self.device)
         self.batches = strategy.batches = strategy.make_batches()
         strategy.loss = strategy.make_loss()
+        if config.activation_checkpointing and not (strategy.divides_model or strategy.has_joined):
+            check_recomputation(self.task, strategy.model, self.batches, strategy.start_group)
         if not any(each.requires_grad for each in strategy.model.parameters()):
             raise ValueError("the model has no parameter to train: set requires_grad on at least one")
         optimizer = strategy.make_optimizer(strategy.optimized)

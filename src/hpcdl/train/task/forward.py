@@ -9,17 +9,28 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable
-from contextlib import nullcontext
+from copy import deepcopy
 from functools import cache, partial
 from inspect import Signature, signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
+from hpcdl.logs import logger
+from hpcdl.torch.random_states import keeping_random_states
+from hpcdl.train.config.fields import ConfigError
+from hpcdl.train.data.randomness import own_generators, preserved
 from hpcdl.train.task.blocks import blocks_of
-from hpcdl.train.task.loss import preserved_buffers
+from hpcdl.train.task.checks import eagerly
+from hpcdl.train.task.recomputation import RecomputationError, recomputed, try_block
+from hpcdl.train.task.snapshot import Snapshot
+from hpcdl.train.task.training_mode import frozen_modules
+
+if TYPE_CHECKING:
+    from hpcdl.train.data import Batches
+    from hpcdl.train.ranks.group import Group
+    from hpcdl.train.task.definition import Task
 
 
 def checkpoint_activations(model: nn.Module) -> None:
@@ -33,8 +44,38 @@ def checkpoint_activations(model: nn.Module) -> None:
             "--activation-checkpointing: the model has no blocks to recompute: put its layers into a ModuleList or "
             "Sequential, or name their classes in its _no_split_modules"
         )
-    for block in blocks.values():
-        _Forward.of(block).recomputes = True
+    for name, block in blocks.items():
+        forward = _Forward.of(block)
+        forward.recomputes, forward.name = True, name
+
+
+def check_recomputation(task: Task, model: nn.Module, batches: Batches, group: Group) -> None:
+    """Try the blocks on a few samples, and raise ConfigError if one cannot be recomputed (a collective call).
+
+    A block that this does not reach is tried in its first training pass.
+    """
+    forwards = [each for module in model.modules() if isinstance(each := vars(module).get("forward"), _Forward)]
+    problem, modules = None, [*model.modules()]
+    if any(each.recomputes for each in forwards) and not any(map(nn.parameter.is_lazy, model.parameters())):
+        generators = own_generators(task.loss, *(type(each).forward for each in modules))
+        frozen = {*frozen_modules(model, notes=False)}
+        with eagerly(), keeping_random_states(), preserved(generators), torch.no_grad():
+            try:
+                with Snapshot(model, (task.loss,)).rewound():
+                    for module in modules:
+                        module.training = module not in frozen
+                    for each in forwards:
+                        each.is_on_trial = True
+                    task.loss(model, deepcopy(batches.probes[0].whole[1]))
+            except RecomputationError as error:
+                problem = str(error)
+            except Exception as error:  # the loss may need gradients or a certain batch size
+                logger.debug("recomputation could not be tried before training: %s", error)
+            finally:
+                for each in forwards:
+                    each.is_on_trial = False
+    if problem := next(filter(None, group.gather(problem)), None):
+        raise ConfigError(problem)
 
 
 def compile_model(model: nn.Module, *, is_divided: bool) -> None:
@@ -60,7 +101,8 @@ class _Forward:
 
     def __init__(self, module: nn.Module) -> None:
         self.module, self.own = module, vars(module).get("forward")
-        self.recomputes = self.compiles = False
+        self.recomputes = self.compiles = self.is_on_trial = self.is_tried = False
+        self.name = ""
 
     @classmethod
     def of(cls, module: nn.Module) -> _Forward:
@@ -76,11 +118,13 @@ class _Forward:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         trains = torch.is_grad_enabled()  # evaluation would be compiled again, for other shapes and another mode
         function = self._function(compiled=self.compiles and trains)
+        if self.recomputes and not self.is_tried and (trains or self.is_on_trial):
+            with eagerly():
+                try_block(self.name, self.module, self._function(compiled=False), args, kwargs)
+            self.is_tried = True
         if not (self.recomputes and trains):
             return function(*args, **kwargs)
-        # Running statistics count a batch once.
-        contexts = lambda: (nullcontext(), preserved_buffers(self.module))  # noqa: E731
-        return checkpoint(partial(function, **kwargs), *args, use_reentrant=False, context_fn=contexts)
+        return recomputed(self.name, self.module, function, args, kwargs)
 
     def _function(self, *, compiled: bool) -> Callable[..., Any]:
         plain, first = (_call, self.own) if self.own else (type(self.module).forward, self.module)

@@ -1,0 +1,195 @@
+"""What a forward pass starts from, kept so that the pass can be repeated without lasting effects."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpcdl.arrays.torch import is_dtensor
+from hpcdl.train.data.randomness import DEPTH, GENERATORS, WIDTH, get_state, set_state
+
+SMALL_BYTES = 2**20
+"""The copy of a larger buffer is kept only if a forward pass changes it."""
+LIBRARIES = {*sys.stdlib_module_names, "torch", "numpy", "hpcdl", "mpi4py", "transformers"}
+"""Objects of their classes, such as loggers and communicators, are not looked into."""
+MACHINERY = {*vars(nn.Module()), "forward"} - {"training", "_buffers"}
+"""A module's attributes that are left alone: sharding changes hooks and parameters between the passes."""
+
+
+class Snapshot:
+    """A module's attributes, buffers and parameters, its arguments, and the generators of NumPy and `random`."""
+
+    def __init__(self, module: nn.Module, arguments: Any = ()) -> None:
+        self._tensors: dict[int, _Saved] = {}
+        self._contents: dict[int, tuple[Any, Any]] = {}
+        self._generators: list[tuple[Any, Any]] = [(each, _state(each)) for each in (random, np.random)]
+        self._modules = [(each, _attributes(each)) for each in module.modules()]
+        self._arguments = self._save(arguments, 0)
+        self._inputs = [*self._tensors.values()]
+        self._modules = [(each, {key: self._save(it, 0) for key, it in its.items()}) for each, its in self._modules]
+        for parameter in module.parameters():
+            self._save(parameter, 0)
+
+    def trim(self, earlier: list[Snapshot]) -> None:
+        """After the pass, free the large copies that it has not changed. `earlier` passes get those that it has."""
+        inputs = {*self._inputs}
+        for key, saved in self._tensors.items():
+            tensor = saved.tensor
+            assert tensor is not None
+            is_large = saved in inputs or isinstance(tensor, nn.Parameter) or saved.data.nbytes > SMALL_BYTES
+            if is_large and not saved.has_changed():
+                saved.values = None
+            elif is_large:
+                for other in (each._tensors.get(key) for each in earlier):
+                    if other and other.values is None and other.data.is_set_to(saved.data):
+                        other.values = saved.values
+            if tensor.grad_fn is not None:
+                saved.tensor = None  # else each step's graph would keep that of the step before
+        # A loader's thread may draw from a global generator, which must not be rewound without need.
+        self._generators[:2] = [(each, state) for each, state in self._generators[:2] if _state(each) != state]
+
+    def has_lost_input(self) -> bool:
+        """Return whether an input was changed in place after the pass."""
+        return any(each.values is None and each.data._version != each.version for each in self._inputs)
+
+    @contextmanager
+    def rewound(self) -> Iterator[Any]:
+        """Inside, all is as it was; afterwards, as it is now. Yield the arguments."""
+        with ExitStack() as undo:
+            tensors = {each: each.rewind(undo) for each in self._tensors.values()}
+            for owner, state in self._generators:
+                undo.callback(_set_state, owner, _state(owner))
+                _set_state(owner, state)
+            for container, items in self._contents.values():
+                undo.callback(_fill, container, _items(container))
+                _fill(container, _resolved(items, tensors))
+            for module, attributes in self._modules:
+                undo.callback(_set_attributes, module, _attributes(module))
+                _set_attributes(module, {key: _resolved(each, tensors) for key, each in attributes.items()})
+            yield _resolved(self._arguments, tensors)
+
+    def _save(self, value: Any, depth: int) -> Any:
+        """Record what is mutable in a value, and return the value with a `_Saved` for each tensor."""
+        if value is None or isinstance(value, int | float | str | nn.Module) or depth > DEPTH:
+            return value
+        if isinstance(value, Tensor):
+            if id(value) not in self._tensors and _can_copy(value):
+                self._tensors[id(value)] = _Saved(value)
+            return self._tensors.get(id(value), value)
+        if isinstance(value, tuple):
+            return _like(value, [self._save(each, depth + 1) for each in value])
+        if isinstance(value, GENERATORS):
+            if not isinstance(value, random.SystemRandom):
+                self._generators.append((value, _state(value)))
+        elif isinstance(value, np.ndarray):
+            if value.flags.writeable and value.nbytes <= SMALL_BYTES:
+                self._contents[id(value)] = value, _items(value)
+        elif isinstance(value, list | dict | set | deque):
+            if id(value) not in self._contents:
+                self._contents[id(value)] = value, (items := _items(value))
+                if len(items) <= WIDTH:
+                    self._contents[id(value)] = value, self._save(items, depth - isinstance(value, dict))
+        elif isinstance(value, SimpleNamespace) or str(type(value).__module__).partition(".")[0] not in LIBRARIES:
+            self._save(getattr(value, "__dict__", None), depth + 1)
+        return value
+
+
+class _Saved:
+    """A tensor, its memory and a copy of its values. One that autograd has computed is repeated by a stand-in."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor: Tensor | None = tensor
+        self.data, self.version, self.requires_grad = tensor.detach(), tensor._version, tensor.requires_grad
+        self.values = None if 0 in tensor.stride() else self.data.clone()  # an expanded one cannot be written to
+
+    def has_changed(self) -> bool:
+        assert self.tensor is not None
+        if self.values is None:
+            return False
+        is_same = self.data._version == self.version and self.tensor.is_set_to(self.data)
+        return not (is_same and torch.equal(self.data, self.values))  # a write through .data has no version
+
+    def rewind(self, undo: ExitStack) -> Tensor:
+        tensor, values = self.tensor, self.values
+        if tensor is None or tensor.grad_fn is not None:
+            with torch.enable_grad():
+                leaf = (self.data if values is None else values).detach().requires_grad_(self.requires_grad)
+                return leaf if values is None else leaf.clone()
+        if values is not None:
+            # In the same memory, so that backward sees later writes through .data, as it does without recomputation.
+            undo.callback(setattr, tensor, "data", tensor.data)
+            undo.callback(self.data.data.copy_, self.data.clone())
+            self.data.data.copy_(values)
+            tensor.data = self.data
+        return tensor
+
+
+def _can_copy(tensor: Tensor) -> bool:
+    if nn.parameter.is_lazy(tensor) or is_dtensor(tensor) or tensor.layout != torch.strided:
+        return False
+    is_special = tensor.is_meta or tensor.is_nested or tensor.is_quantized or tensor.is_inference()
+    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    return not (is_special or is_wrapper) and tensor.untyped_storage().nbytes() > 0  # sharding frees storages
+
+
+def _resolved(value: Any, tensors: dict[_Saved, Tensor]) -> Any:
+    if isinstance(value, tuple):
+        return _like(value, [_resolved(each, tensors) for each in value])
+    return tensors[value] if isinstance(value, _Saved) else value
+
+
+def _like(original: tuple[Any, ...], items: list[Any]) -> Any:
+    if all(new is old for new, old in zip(items, original, strict=True)):
+        return original
+    return getattr(original, "_make", type(original))(items)
+
+
+def _items(container: Any) -> Any:
+    if isinstance(container, np.ndarray):
+        return container.copy()
+    return tuple(container.items() if isinstance(container, dict) else container)
+
+
+def _fill(container: Any, items: Any) -> None:
+    if isinstance(container, np.ndarray):
+        container[...] = items
+    elif isinstance(container, dict):
+        if [(key, id(each)) for key, each in container.items()] != [(key, id(each)) for key, each in items]:
+            container.clear()
+            for key, each in items:  # a Counter's update would count the pairs
+                container[key] = each
+    elif [*map(id, container)] != [*map(id, items)]:
+        container.clear()
+        (container.update if isinstance(container, set) else container.extend)(items)
+
+
+def _attributes(module: nn.Module) -> dict[str, Any]:
+    return {key: each for key, each in vars(module).items() if key not in MACHINERY}
+
+
+def _set_attributes(module: nn.Module, attributes: dict[str, Any]) -> None:
+    for key in vars(module).keys() - MACHINERY - attributes.keys():
+        del vars(module)[key]
+    vars(module).update(attributes)
+
+
+def _state(generator: Any) -> Any:
+    if generator is np.random:
+        return get_state(np.random.mtrand._rand)
+    return random.getstate() if generator is random else get_state(generator)
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if generator is random:
+        random.setstate(state)
+    else:
+        set_state(generator, state)
