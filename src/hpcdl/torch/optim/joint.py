@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from hpcdl.torch.optimizer_state import parameters_of
+from hpcdl.torch.optimizer_state import load_state, parameters_of
 
 MEMBER = "optimizer"
 """The entry of a parameter group that holds the number of its optimiser."""
+EXTRAS = "members"
+"""The entry of a state dict with what members save beyond torch's layout, by their numbers."""
+STATE_HOOKS = [f"_optimizer_{call}state_dict_{when}_hooks" for call in ("", "load_") for when in ("pre", "post")]
 
 
 class JointOptimizer(Optimizer):
-    """Takes over the groups and the state of optimisers, and lends each its own for a step.
+    """Takes over the groups and the state of optimisers, and lends each its own for a call.
 
     So a scheduler, a scaler, sharding and checkpoints see one ordinary optimiser. Raises ValueError if two of them
     have the same parameter, or one needs a closure.
@@ -40,25 +45,130 @@ class JointOptimizer(Optimizer):
         self.defaults = {name: first[name] for name in first if all(name in each.defaults for each in members)}
         self.param_groups = []
         for number, member in enumerate(members):
-            self.param_groups += [group | {MEMBER: number} for group in member.param_groups]
-            self.state.update(member.state)
-            member.param_groups, member.state = [], defaultdict(dict)
+            self._take_back(number, member, self.state)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step each optimiser, in their order."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        for number, member in enumerate(self.members):
-            member.param_groups = [group for group in self.param_groups if group.get(MEMBER, 0) == number]
-            member.state = self.state
-            try:
+        for number in range(len(self.members)):
+            with self._lent(number) as member:
                 member.step()
-            finally:
-                member.param_groups, member.state = [], defaultdict(dict)
         return loss
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Have each optimiser reset its gradients."""
+        for number in range(len(self.members)):
+            with self._lent(number) as member:
+                member.zero_grad(*([] if set_to_none else [False]))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state in torch's layout, with `EXTRAS` if a member has its own way to save."""
+        whole = super().state_dict()
+        for number in range(len(self.members)):
+            if not _saves_itself(self.members[number]):
+                continue
+            with self._lent(number) as member:
+                saved = member.state_dict()
+            groups = _groups_of(number, whole["param_groups"])
+            extras = {"whole": saved}
+            if _has_layout(saved, groups):  # by parameter, so that it can be sharded
+                ours = dict(zip(_numbers(saved["param_groups"]), _numbers(groups), strict=True))
+                for key in ours.values():
+                    whole["state"].pop(key, None)
+                whole["state"] |= {ours[key]: each for key, each in saved["state"].items() if key in ours}
+                for group, its in zip(groups, saved["param_groups"], strict=True):
+                    group.update(its | {"params": group["params"]})
+                rest = {key: each for key, each in saved["state"].items() if key not in ours}
+                extras = {"rest": {key: each for key, each in saved.items() if key != "param_groups"} | {"state": rest}}
+            whole.setdefault(EXTRAS, {})[number] = extras
+        return whole
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state, through the method of each member that has its own."""
+        groups = self.param_groups
+        super().load_state_dict(state_dict)
+        for group, loaded in zip(groups, self.param_groups, strict=True):  # a wrapped optimiser holds these objects
+            group.clear()
+            group.update(loaded)
+        self.param_groups = groups
+        state: dict[Any, Any] = self.state
+        for key in [key for key in state if not isinstance(key, Tensor | tuple)]:  # release 0.3.0 shared these
+            value = state.pop(key)
+            state.update({(number, key): deepcopy(value) for number in range(len(self.members))})
+        for number, extras in state_dict.get(EXTRAS, {}).items():
+            if "rest" in extras:
+                its = _groups_of(number, state_dict["param_groups"])
+                local = {key: at for at, key in enumerate(_numbers(its))}
+                states = {local[key]: each for key, each in state_dict["state"].items() if key in local}
+                saved = extras["rest"] | {"state": extras["rest"]["state"] | states}
+                saved["param_groups"] = [each | {"params": [local[key] for key in each["params"]]} for each in its]
+            with self._lent(number) as member:
+                if "rest" in extras:
+                    load_state(member, saved, own_kernels=False)
+                else:
+                    member.load_state_dict(extras["whole"])
+
+    def __getattr__(self, name: str) -> Any:
+        """Offer `train` and `eval` if a member does, as schedule-free optimisers do."""
+        if name in ("train", "eval") and any(hasattr(each, name) for each in self.members):
+            return partial(self._set_mode, name)
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    def _set_mode(self, name: str) -> None:
+        for number in range(len(self.members)):
+            with self._lent(number) as member:
+                getattr(member, name, lambda: None)()
+
+    @contextmanager
+    def _lent(self, number: int) -> Iterator[Optimizer]:
+        """Inside, a member has its groups and state, in the list and the dict that it may share with another."""
+        member = self.members[number]
+        state: dict[Any, Any] = self.state if isinstance(self.state, dict) else {}  # else it is sharded
+        member.param_groups[:] = _groups_of(number, self.param_groups)
+        own = getattr(member, "state", {})
+        own.update({each: state.pop(each) for each in parameters_of(member) if each in state})
+        own.update({key[1]: state.pop(key) for key in [*state] if isinstance(key, tuple) and key[0] == number})
+        try:
+            yield member
+        finally:
+            self._take_back(number, member, state)
+
+    def _take_back(self, number: int, member: Optimizer, state: dict[Any, Any]) -> None:
+        """Move a member's groups and state here. It may have replaced them, or added groups."""
+        groups = iter(member.param_groups)
+        for group in member.param_groups:
+            group[MEMBER] = number
+        kept = [next(groups, None) if each.get(MEMBER, 0) == number else each for each in self.param_groups]
+        self.param_groups[:] = [*filter(None, kept), *groups]
+        member.param_groups.clear()
+        own = getattr(member, "state", {})
+        state.update({key if isinstance(key, Tensor) else (number, key): each for key, each in own.items()})
+        own.clear()
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"members": self.members, "member_of": self.member_of}
+
+
+def _saves_itself(member: Optimizer) -> bool:
+    methods = ("state_dict", "load_state_dict")
+    overrides = any(getattr(type(member), each) is not getattr(Optimizer, each) for each in methods)
+    return overrides or any(vars(member).get(each) for each in (*methods, *STATE_HOOKS))
+
+
+def _groups_of(number: int, groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [group for group in groups if group.get(MEMBER, 0) == number]
+
+
+def _numbers(groups: list[dict[str, Any]]) -> list[Any]:
+    return [each for group in groups for each in group["params"]]
+
+
+def _has_layout(saved: Any, groups: list[dict[str, Any]]) -> bool:
+    """Return whether a member's state dict has torch's layout for these groups."""
+    if not (isinstance(saved, dict) and isinstance(saved.get("state"), dict) and "param_groups" in saved):
+        return False
+    return [len(each["params"]) for each in saved["param_groups"]] == [len(each["params"]) for each in groups]
 
 
 def members_of(optimizer: Optimizer) -> list[Optimizer]:
