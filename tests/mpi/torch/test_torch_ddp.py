@@ -265,6 +265,22 @@ def test_what_one_rank_does_alone_all_are_told_of(comm: MPI.Intracomm, overlap: 
         train()
 
 
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_unequal_numbers_of_backward_passes_are_named_as_the_cause(comm, overlap, set_to_none):
+    ddp = DistributedDataParallel(network(), comm, overlap=overlap, **SMALL)
+    optimiser = torch.optim.SGD(ddp.parameters(), 0.1)
+
+    def train():
+        for step in range(9):
+            optimiser.zero_grad(set_to_none)
+            for _ in range(2 if step == 2 and comm.rank == 1 else 1):
+                loss_of(ddp, data(step, comm.rank)).backward()
+            optimiser.step()
+
+    with pytest.raises(hpcdl.MismatchError, match=r"and rank 1 has not\. .*same number of backward passes.*no_sync"):
+        train()
+
+
 @pytest.mark.ranks(3)
 def test_a_rank_that_leaves_out_a_synchronised_forward_is_told_of_by_all(comm: MPI.Intracomm) -> None:
     ddp = DistributedDataParallel(nn.Sequential(nn.Linear(WIDTH, 2), SyncBatchNorm(2, comm=comm)), comm)

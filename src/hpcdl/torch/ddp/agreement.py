@@ -15,6 +15,7 @@ from hpcdl.arrays.torch import lent
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.memory import zeros
 from hpcdl.torch.objects import as_bytes
+from hpcdl.torch.private import version
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -25,7 +26,7 @@ SAMPLE = 1024
 FRESH = 128
 """A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
 
-FLAGS = 14
+FLAGS = 16
 
 
 @dataclass(slots=True)
@@ -81,18 +82,23 @@ class Agreement:
         self._named, self._comm, self._count = named, comm, 0
         self._said = zeros(FLAGS + len(named), torch.int64, comm)
         self._numbers = self._said.numpy()
+        self._version: int | None = None
+        """The version counter of the parameter that is compared next, as it was at the last exchange."""
 
     def exchange(self, report: Report, fresh: set[int], *, compares: bool) -> Verdict:
         """Return the verdict (a collective call). `fresh`: the parameters whose gradient is new.
 
         MismatchError: backward raised on some ranks only, or the ranks' parameters differ.
         """
-        name, sample = "", 0
+        name, sample, is_updated = "", 0, None
         if compares and report.reduces and self._named:
             name, parameter = self._named[self._count % len(self._named)]
             piece = parameter.detach().as_strided((min(SAMPLE, parameter.numel()),), (1,))
             sample = crc32(lent(as_bytes(piece).cpu()).data)
+            is_updated = None if self._version is None else version(parameter) != self._version
         self._count += 1
+        if compares and self._named:
+            self._version = version(self._named[self._count % len(self._named)][1])
         usage = [(1 + FRESH * (number in fresh)) * has for number, has in enumerate(report.has_gradient)]
         for number, dimensions in report.sparse.items():
             if usage[number]:
@@ -108,12 +114,14 @@ class Agreement:
             report.tables,
             -report.tables,
             report.provisional,
+            self._comm.rank if is_updated else -1,
+            self._comm.rank if is_updated is False else -1,
             *usage,
         ]
         hpcdl.allreduce(self._said, self._comm, op="max")
         said = self._numbers.tolist()
         some_raised, some_did_not, some_changed, some_kept, overflowed, started, late = said[: len(flags)]
-        largest, smallest, most, least, highest, lowest, provisional = said[len(flags) : FLAGS]
+        largest, smallest, most, least, highest, lowest, provisional, ahead, behind = said[len(flags) : FLAGS]
         if some_raised and some_did_not:
             raise in_step(
                 MismatchError(
@@ -121,14 +129,7 @@ class Agreement:
                 )
             )
         if name and not some_changed and largest != -smallest:
-            raise in_step(
-                MismatchError(
-                    f"the ranks do not have the same parameters any more, as {name} shows, so they would train "
-                    "different models. Were parameters, or the optimiser's state or options, changed on some of them "
-                    "only, as by loading a checkpoint? Call broadcast_parameters and broadcast_optimizer_state then. "
-                    "If processors only round differently, pass compare_parameters=False"
-                )
-            )
+            raise in_step(MismatchError(_diverged(name, ahead, behind)))
         usage = said[FLAGS:]
         sparse = [(self._named[number][1], code % FRESH - 1) for number, code in enumerate(usage) if code % FRESH > 1]
         return Verdict(
@@ -143,3 +144,27 @@ class Agreement:
             usage,
             sparse,
         )
+
+
+def _diverged(name: str, ahead: int, behind: int) -> str:
+    """Return the message for a parameter that differs.
+
+    Rank `ahead` has changed it since the last exchange, and rank `behind` has not; -1 if there is no such rank.
+    """
+    problem = (
+        f"the ranks do not have the same parameters any more, as {name} shows, so they would train different models"
+    )
+    passes = (
+        "All ranks must run the same number of backward passes between two optimiser steps: put extra passes under "
+        "no_sync(), use join() if ranks have different numbers of batches, and skip a step on all ranks or on none"
+    )
+    if min(ahead, behind) >= 0:
+        return (
+            f"{problem}: rank {ahead} has updated it since the last backward pass, and rank {behind} has not. "
+            f"{passes}. After you set parameters on some ranks only, call broadcast_parameters"
+        )
+    return (
+        f"{problem}. {passes}. If parameters, or the optimiser's state or options, were changed or loaded on some "
+        "ranks only, call broadcast_parameters and broadcast_optimizer_state. If processors only round differently, "
+        "pass compare_parameters=False"
+    )
