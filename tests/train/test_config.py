@@ -78,6 +78,7 @@ REFUSALS = {
     "--mode my.py:Slow --survive": "--survive cannot be combined with --mode my.py:Slow",
     "--epoch 3": "unrecognised option --epoch: neither hpcdl train nor the task digits has it; did you mean --epochs?",
     "a.py b.py": "unrecognised argument b.py",
+    "-n 2 a.py": "unrecognised argument -n; the launcher starts the ranks, as in mpiexec",
     "-x": "unrecognised argument -x",
 }
 

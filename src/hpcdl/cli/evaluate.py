@@ -145,7 +145,7 @@ def _evaluate(
         if changes := loaded.other_options({**task.options, "seed": config.seed}):
             logger.warning("%s was trained with %s", loaded.path, changes)
         print(f"hpcdl evaluate: ranks {comm.size}, {loaded}, device {device.name}, {config.precision}")
-        print(f"task {task.name} ({task.counts})", flush=True)
+        print(f"task {task.name} ({task.summary})", flush=True)
 
     def keep(output: Any, samples: int) -> None:
         if outputs is not None and comm.rank == 0:

@@ -19,6 +19,7 @@ from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks import Callback, Output, Preemption, built_in
 from hpcdl.train.checkpoint import callback_states, state
+from hpcdl.train.checkpoint.data_checksums import checksums_of
 from hpcdl.train.checkpoint.description import describe_run
 from hpcdl.train.config.recipe_options import momentum_of
 from hpcdl.train.data.shards import unite_shards
@@ -175,6 +176,7 @@ class Run:
         if strategy.is_reproducible:
             use_deterministic_kernels(self.device)
         self.batches = strategy.batches = strategy.make_batches()
+        self.data_checksums = checksums_of(self.task, self.batches, config)
         strategy.loss = strategy.make_loss()
         if config.activation_checkpointing and not (strategy.divides_model or strategy.has_joined):
             check_recomputation(self.task, strategy.model, self.batches, strategy.start_group)

@@ -15,6 +15,7 @@ def model(): return torch.nn.Linear(8, 3)
 def data(tested=False): return (x, x[:, :3].argmax(1)), (x, x[:, :3].argmax(1)) if tested else None
 """
 LOSS, OPTIMIZER = "hpcdl calls loss(model, batch)", "hpcdl calls optimizer(parameters)"
+NARROW = "def model(): return torch.nn.Sequential(torch.nn.Linear(8, 6), torch.nn.Tanh(), torch.nn.Linear(7, 3))"
 MISTAKES = [
     ("loss = torch.nn.CrossEntropyLoss(label_smoothing=0.1)", "", "task.py:5: TypeError in loss()", LOSS),
     ("loss = torch.nn.CrossEntropyLoss()", "--tested", "task.py:5: TypeError in ", LOSS),
@@ -26,7 +27,16 @@ MISTAKES = [
     ("def optimizer(model): return torch.optim.SGD(model.parameters())", "", "task.py:5: AttributeError", OPTIMIZER),
     ("def optimizer(): pass", "", "task.py:5: TypeError in optimizer()", OPTIMIZER),
     ("def scheduler(optimizer): return optimizer.lr", "", "task.py:5: AttributeError", "calls scheduler(optimizer)"),
-    ("def model(): return torch.nn.Linear(7, 3)", "", "RuntimeError in the default loss(): mat1", "loss(model, batch)"),
+    ("def model(): return torch.nn.Linear(7, 3)", "", "task.py:5: RuntimeError in the model: mat1", "model() must"),
+    (NARROW, "--tested", "the model fails on the first test samples", "layer 2, Linear(in_features=7, "),
+    (NARROW, "", "task.py:5: RuntimeError in the model", "bias=True) got ["),
+    (
+        f"{NARROW}\ndef loss(model, batch): model(batch[0])",
+        "--tested",
+        "task.py:6: RuntimeError",
+        "layer 2, Linear(",
+    ),
+    ("", "--nproc-per-node 2", "unrecognised option --nproc-per-node", "mpiexec -n 2 hpcdl train"),
 ]
 
 

@@ -194,7 +194,7 @@ def header(run: RunState) -> str:
     trainable = f"{strategy.parameters - run.frozen_parameters}" if run.frozen_parameters else "all"
     lines = [
         [f"hpcdl train: ranks {strategy.ranks}", f"threads {torch.get_num_threads()}", summary],
-        [f"task {run.task.name} ({run.task.counts})", functions and f"with {functions}"],
+        [f"task {run.task.name} ({run.task.summary})", functions and f"with {functions}"],
         [
             f"parameters {strategy.parameters} ({trainable} trainable)",
             f"device {describe(run.device)}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,6 +11,7 @@ import hpcdl
 from hpcdl.train.config.fields import FILE, SWITCH, Option, listed
 from hpcdl.train.config.flat import OPTIONS as RUN_OPTIONS
 from hpcdl.train.config.values import BOOLEANS, Words
+from hpcdl.train.task.options import USE_LAUNCHER
 
 TASKS = Path(hpcdl.__file__).parent / "tasks"
 BUILT_IN = ("digits", "text", "finetune")
@@ -59,7 +61,8 @@ def split(words: Sequence[str]) -> CommandLine:
     if not lone:
         lone = _take_task([group for at, group in enumerate(groups) if at not in closed])
     if strays := [word for word in lone if word.startswith("-")] or lone[1:]:
-        raise ValueError(f"unrecognised argument {strays[0]}")
+        hint = f"; {USE_LAUNCHER}" if re.fullmatch(r"-(np?|N)\d*", strays[0]) else ""
+        raise ValueError(f"unrecognised argument {strays[0]}{hint}")
     line = CommandLine(lone[0] if lone else None)
     for name, values in groups:
         before = line.flags.get(name, ()) if name == "fault" else ()

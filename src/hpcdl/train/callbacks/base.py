@@ -32,6 +32,7 @@ class RunState(RunProgress, Protocol):
     ends_inside_epoch: bool
     extra_settings: dict[str, Any]
     frozen_parameters: int
+    data_checksums: dict[str, str]
     initial_groups: list[dict[str, Any]]
     is_extra_evaluation: bool
     is_interrupted: bool

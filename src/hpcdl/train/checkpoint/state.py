@@ -26,7 +26,7 @@ from hpcdl.torch.checkpoint import (
 from hpcdl.torch.checkpoint.folder import folder_of, names_checkpoint
 from hpcdl.torch.checkpoint.loading import broadcast_state
 from hpcdl.torch.versions import VERSION, version_of
-from hpcdl.train.checkpoint import callback_states
+from hpcdl.train.checkpoint import callback_states, data_checksums
 from hpcdl.train.checkpoint.description import FORMAT, require_same
 from hpcdl.train.migrations import from_b8bc976 as migrate_b8bc976
 from hpcdl.train.migrations.from_8368694 import Migration
@@ -95,6 +95,7 @@ def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     every = strategy.group.gather((run.meter.sums, run.meter.taken, callback_states.digests(states)))
     sums, logged_sums, digests = zip(*every, strict=True)
     shared |= {"sums": _total(sums), "logged_sums": _total(logged_sums), "released": run.task.is_released}
+    shared |= {"data_checksums": run.data_checksums} if run.data_checksums else {}
     shared |= {"groups": _hyperparameters(run), "initial_groups": run.initial_groups}
     callbacks = callback_states.divided(states, digests, run)
     own = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
@@ -323,5 +324,7 @@ def accepted(content: Content, run: RunState) -> Content:
         else:
             raise CheckpointError(f"{path} holds no trainer's state: load it with hpcdl.torch.load_checkpoint")
         require_same(whose, state["run"], run.settings, CheckpointError)
+    if run.comm.rank == 0:
+        data_checksums.warn_of_changes(path, state.get("data_checksums", {}), run.data_checksums)
     state = callback_states.for_these_ranks(run, state, content.root.get("extra"), path)
     return content._replace(parts=parts | {"sampler": state})

@@ -20,7 +20,7 @@ from hpcdl.train.evaluation.metrics import WholeSetMetrics
 from hpcdl.train.evaluation.predictions import on_host
 from hpcdl.train.task.labels import usual_labels
 from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_counted
-from hpcdl.train.task.mistakes import failed_function, location
+from hpcdl.train.task.mistakes import failed_function, failed_layer, location, of_model
 from hpcdl.train.task.options import SIGNATURES
 
 if TYPE_CHECKING:
@@ -137,9 +137,9 @@ def evaluate(
 class TrialError(Exception):
     """A task's function has failed in a trial of the evaluation; raised on all ranks of its group."""
 
-    def __init__(self, text: str, kind: str, in_metrics: bool) -> None:
-        super().__init__(text, kind, in_metrics)
-        self.kind, self.in_metrics = kind, in_metrics
+    def __init__(self, text: str, kind: str, in_metrics: bool, in_model: bool = False) -> None:
+        super().__init__(text, kind, in_metrics, in_model)
+        self.kind, self.in_metrics, self.in_model = kind, in_metrics, in_model
 
     def __str__(self) -> str:
         return str(self.args[0])
@@ -151,7 +151,7 @@ class _Failures:
     def __init__(self, group: Group, task: Task, *, is_trial: bool) -> None:
         self._group, self._task, self._is_trial = group, task, is_trial
         self._error: Exception | None = None
-        self._report: tuple[str, str, bool] | None = None
+        self._report: tuple[str, str, bool, bool] | None = None
 
     @contextmanager
     def caught(self, function: str) -> Iterator[None]:
@@ -162,10 +162,12 @@ class _Failures:
                 raise
             kind = type(error).__name__
             text = f"{location(error, self._task)}{kind} in {function}: {' '.join(str(error).split())}"
+            text += failed_layer(error)
             if (name := failed_function(error, self._task)) and name in self._task.functions:
                 text += f"; hpcdl calls {SIGNATURES[name]}"
             if self._error is None:
-                self._error, self._report = error, (text, kind, function == "metrics()")
+                models = of_model(error, self._task) if self._task.path else None
+                self._error, self._report = error, (models or text, kind, function == "metrics()", bool(models))
 
     def share(self) -> None:
         if self._is_trial and (report := next(filter(None, self._group.gather(self._report)), None)):

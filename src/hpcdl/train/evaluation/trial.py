@@ -36,6 +36,7 @@ class Outcome(NamedTuple):
     """The name of the error's class."""
     in_metrics: bool = False
     """Whether the error is of the whole set's metrics, and so may be gone with more samples."""
+    in_model: bool = False
 
 
 def check_evaluation(run: RunState) -> None:
@@ -71,7 +72,8 @@ def check_evaluation(run: RunState) -> None:
     elif outcome.kind in NEEDS_VALUES or (outcome.kind == "ValueError" and outcome.in_metrics and not is_whole):
         logger.info("the evaluation could not be checked before training (%s)", outcome.error)
     else:
-        raise ConfigError(f"the evaluation fails on the first test samples, so nothing was trained: {outcome.error}")
+        what = "model" if outcome.in_model else "evaluation"
+        raise ConfigError(f"the {what} fails on the first test samples, so nothing was trained: {outcome.error}")
 
 
 def _needed(run: RunState) -> dict[str, str]:
@@ -103,7 +105,7 @@ def _try(run: RunState, batches: int) -> Outcome:
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
             return Outcome([*strategy.try_evaluation(batches)])
     except TrialError as error:
-        return Outcome([], str(error), error.kind, error.in_metrics)
+        return Outcome([], str(error), error.kind, error.in_metrics, error.in_model)
 
 
 def _refuse_names(missing: Mapping[str, str], names: list[str], is_whole: bool) -> None:

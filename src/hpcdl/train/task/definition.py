@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.train.config.fields import ConfigError
-from hpcdl.train.data.fingerprint import source_of
+from hpcdl.train.data.fingerprint import fingerprint, source_of
 from hpcdl.train.data.order import Indices
 from hpcdl.train.data.samples import Samples as Samples
 from hpcdl.train.task.functions import OPTIONAL, is_helper, unused_lookalikes
@@ -30,6 +30,7 @@ from hpcdl.train.task.loss import Loss, predictions
 from hpcdl.train.task.loss import accuracy as accuracy
 from hpcdl.train.task.loss import cross_entropy as cross_entropy
 from hpcdl.train.task.options import bind, check_names, task_options
+from hpcdl.train.task.scripts import REQUIRED, no_task, refusing_scripts
 
 Numbers: TypeAlias = Indices
 Optimizing: TypeAlias = Callable[[Any], torch.optim.Optimizer]
@@ -110,10 +111,20 @@ class Task:
     def counts(self) -> str:
         """The sizes of the data and a checksum, which must be the same on all ranks."""
         checksum = self.checksum ^ self.train.checksum ^ (self.test.checksum if self.test else 0)
+        return f"{self._sizes}, checksum {checksum:08x}"
+
+    @property
+    def summary(self) -> str:
+        """The sizes of the data, and a checksum of all samples if they lie in memory."""
+        checksums = [each.fingerprint for each in (self.train, self.test) if each]
+        return f"{self._sizes}, checksum {fingerprint(checksums)}" if all(checksums) else self._sizes
+
+    @property
+    def _sizes(self) -> str:
         train, test = (
             "no" if not each else "streamed" if each.is_stream else len(each) for each in (self.train, self.test)
         )
-        return f"{train} training and {test} test samples, checksum {checksum:08x}"
+        return f"{train} training and {test} test samples"
 
     @property
     def is_built_in(self) -> bool:
@@ -147,16 +158,15 @@ def load_functions(path: str | Path) -> dict[str, Any]:
         # A module that stays registered, so that workers can pickle instances of its classes.
         module = ModuleType(f"hpcdl_task_{zlib.crc32(source):08x}")
         module.__file__, sys.modules[module.__name__] = path, module
-        with _siblings_first(path):
-            exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+        code = compile(source, path, "exec", dont_inherit=True)
+        with _siblings_first(path), refusing_scripts(path, source, vars(module)):
+            exec(code, vars(module))
     found = vars(module)
-    if missing := [name for name in FUNCTIONS[:2] if not callable(found.get(name))]:
+    if missing := [name for name in REQUIRED if not callable(found.get(name))]:
         others = [
             f"; {name}() belongs in {meant}()" for name, meant in unused_lookalikes(found, {}) if meant in missing
         ]
-        raise DataError(
-            f"{path} has no function {' and no '.join(missing)}: a task has model and data{''.join(others[:2])}"
-        )
+        raise no_task(path, missing, "".join(others[:2]))
     functions = {name: found[name] for name in FUNCTIONS if callable(found.get(name))}
     if isinstance(built := functions["model"], nn.Module):
         functions["model"] = lambda: built

@@ -9,6 +9,8 @@ from pathlib import Path
 from traceback import extract_tb, walk_tb
 from typing import TYPE_CHECKING
 
+from torch import Tensor, nn
+
 from hpcdl.errors import HpcdlError
 from hpcdl.train.task import loss
 from hpcdl.train.task.options import SIGNATURES
@@ -30,9 +32,11 @@ def explain(error: BaseException, task: Task) -> str | None:
     if not (name or places):
         return None
     is_default = name is not None and name not in task.functions
+    if is_default and (text := of_model(error, task)):
+        return text
     inside = f" in {'the default ' * is_default}{name}()" if name else ""
     where = location(error, task) or f"{task.path.name}: "
-    lines = [f"{where}{type(error).__name__}{inside}: {' '.join(str(error).split())}"]
+    lines = [f"{where}{type(error).__name__}{inside}: {' '.join(str(error).split())}{failed_layer(error)}"]
     linecache.checkcache(str(task.path))
     lines += [
         f"{number:>6} | {linecache.getline(str(task.path), number).strip()}" for _, number in places[-MOST_LINES:]
@@ -40,6 +44,30 @@ def explain(error: BaseException, task: Task) -> str | None:
     if name:
         lines += [f"to replace it, define {SIGNATURES[name]}" if is_default else f"hpcdl calls {SIGNATURES[name]}"]
     return "\n".join(lines)
+
+
+def of_model(error: BaseException, task: Task) -> str | None:
+    """Return a line about an error that the model raised when a default function called it; else None."""
+    if not (layer := failed_layer(error)) or failed_function(error, task) in task.functions:
+        return None
+    where = location(error, task)
+    if task.path and not where:
+        where = "".join(f"{task.path.name}:{number}: " for number in _definition(task.path, "model"))
+    remedy = "model() must fit the batches of data()"
+    return f"{where}{type(error).__name__} in the model: {' '.join(str(error).split())}{layer}: {remedy}"
+
+
+def failed_layer(error: BaseException) -> str:
+    """Return the name of the model's layer in which an error arose, and its inputs' shapes; "" if it is in none."""
+    frames = [frame.f_locals for frame, _ in walk_tb(error.__traceback__) if frame.f_code.co_name == "_call_impl"]
+    calls = [(each["self"], each.get("args", ())) for each in frames if isinstance(each.get("self"), nn.Module)]
+    if not calls or next(calls[0][0].parameters(), None) is None:  # a loss module is no model
+        return ""
+    layer, inputs = calls[-1]
+    name = next((name for name, each in calls[0][0].named_modules() if each is layer), "")
+    shapes = " and ".join(str([*each.shape]) for each in inputs if isinstance(each, Tensor) and not each.is_nested)
+    described = f"{f'layer {name}, ' if name else ''}{type(layer).__name__}({layer.extra_repr()})"
+    return f"; {described} got {shapes}" if shapes else f"; in {described}"
 
 
 def location(error: BaseException, task: Task) -> str:

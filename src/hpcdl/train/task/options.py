@@ -33,6 +33,8 @@ SIGNATURES = {
     "save": "save(directory), which writes files there",
 }
 """How hpcdl calls each function of a task."""
+LAUNCHER_OPTIONS = ("n", "np", "nproc", "nproc_per_node", "nnodes", "nodes", "ntasks", "num_processes", "num_gpus")
+USE_LAUNCHER = "the launcher starts the ranks, as in mpiexec -n 2 hpcdl train ..."
 ELSEWHERE = {
     "learning_rate": "lr",
     **dict.fromkeys(("gradient_accumulation_steps", "accumulate_grad_batches"), "micro_batch"),
@@ -161,6 +163,8 @@ def check_names(
         if (ours := ELSEWHERE.get(unknown[0])) and ours.split()[0] in others:
             close, meaning = [ours], f" {MEANINGS[ours]}" if ours in MEANINGS else ""
         has = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
+        if unknown[0] in LAUNCHER_OPTIONS:
+            close, has = [], USE_LAUNCHER
         raise ConfigError(
             f"unrecognised option {listed(spelt, 'and')}: neither hpcdl train nor {task} has it; "
             f"{f'did you mean {flag(close[0])}?' if close else has}{meaning}",
