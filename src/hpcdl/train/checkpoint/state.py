@@ -41,8 +41,9 @@ if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
 
 T = TypeVar("T")
-NEWEST_VERSION = 3
-"""Version 3 adds callbacks' states by rank to version 2, and is written only for a run that has one."""
+ADDED_IN = {"callbacks_by_rank": 3, "unfinished": 4, "data_checksums": 4}
+"""The version that has added each key to version 2. A state gets the lowest version that has all its keys."""
+NEWEST_VERSION = max(ADDED_IN.values())
 
 
 # ---- where the run is ------------------------------------------------------------------------------------------------
@@ -100,11 +101,12 @@ def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     callbacks = callback_states.divided(states, digests, run)
     own = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
     if callbacks.by_rank:
-        shared |= {"version": NEWEST_VERSION, "callbacks_by_rank": callbacks.by_rank}
+        shared["callbacks_by_rank"] = callbacks.by_rank
         own["callbacks"] = callbacks.own
     if run.unfinished:
         shared["unfinished"] = asdict(run.unfinished)
         own["unfinished"] = asdict(run.unfinished)  # with this rank's sums of the step
+    shared["version"] = max(ADDED_IN.get(key, VERSION) for key in shared)
 
     def write(comm: MPI.Intracomm) -> T:
         # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
