@@ -9,6 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from layouts import LAYOUTS  # noqa: E402
 from torch import nn  # noqa: E402
 
 from hpcdl.train import ConfigError, Task, fit  # noqa: E402
@@ -137,3 +138,16 @@ def test_a_block_that_cannot_be_restored_on_one_rank_is_refused_on_all(comm):
 
     with pytest.raises(ConfigError, match=r"block blocks\.0 \(Counting\) gives another result.*in a buffer"):
         trained(comm, lambda: Model(lambda: Counting(4, 4)), activation_checkpointing=True)
+
+
+@pytest.mark.parametrize("layout", ["sharded optimiser", "sharded model", "stages"])
+def test_blocks_with_state_are_recomputed_in_other_layouts(comm, layout):
+    def make():
+        second = "batch norm" if layout == "sharded model" else "starts in place"  # FSDP2 forbids changing an input
+        return nn.Sequential(nn.Linear(4, 4), BLOCKS[second](), Router(), Noisy(), Codebook("in place"))
+
+    def run(recomputes):
+        state = trained(comm, make, activation_checkpointing=recomputes, **LAYOUTS[layout]).state_dict()
+        return [getattr(each, "to_local", each.detach)() for each in state.values() if not each.is_meta]
+
+    torch.testing.assert_close(run(True), run(False), rtol=0, atol=0)
