@@ -9,6 +9,7 @@ from itertools import chain
 import torch
 from torch import nn
 
+from hpcdl.torch.local_shards import local
 from hpcdl.torch.random_states import random_states, restore_random
 from hpcdl.train.progress import Interrupted
 from hpcdl.train.strategies.base import Strategy
@@ -64,5 +65,6 @@ def abandonable(strategy: Strategy, poll: Callable[[], None]) -> Iterator[None]:
 
 def _checksums(model: nn.Module) -> list[torch.Tensor]:
     """Return the sum of each parameter's bits. A forward pass may update one through `.data`, as some codebooks do."""
-    bits = (each.detach().reshape(-1).view(_INTEGERS.get(each.itemsize, torch.uint8)) for each in model.parameters())
+    parameters = (local(each.detach()) for each in model.parameters())
+    bits = (each.reshape(-1).view(_INTEGERS.get(each.itemsize, torch.uint8)) for each in parameters)
     return [each.sum(dtype=each.dtype) for each in bits]

@@ -26,6 +26,7 @@ MODES = {
     "federated": {"mode": "federated", "clients": 3, "fraction": 1.0},
     "server": {"mode": "parameter-server"},
 }
+SUMS = {"dgc": {"compress": "dgc"}, "optimizer": {"shard": "optimizer"}, "model": {"shard": "model"}}
 
 
 class Watcher(Callback):
@@ -135,7 +136,9 @@ def test_a_complete_evaluation_is_not_repeated_for_its_epoch(comm, folder):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("kind", "saved_step"), [("plain", 1), ("stream", 1), ("codebook", 2), ("first", 0)])
+@pytest.mark.parametrize(
+    ("kind", "saved_step"), [("plain", 1), ("stream", 1), ("codebook", 2), ("first", 0), *((each, 1) for each in SUMS)]
+)
 def test_a_step_of_many_passes_is_abandoned_unless_they_change_a_parameter(comm, folder, kind, saved_step):
     generator = torch.Generator().manual_seed(0)
     x, y = torch.randn(132, 4, generator=generator), torch.randint(3, (132,), generator=generator)
@@ -161,6 +164,7 @@ def test_a_step_of_many_passes_is_abandoned_unless_they_change_a_parameter(comm,
 
         task = Task("points", make, Stream() if kind == "stream" else (x, y), None, loss=loss)
         options = {"batch_size": 66, "micro_batch": 2, "max_steps": 3, "device": "cpu"}  # 17 and 16 passes
+        options |= SUMS.get(kind, {})
         config = from_options(options | ({"checkpoint": folder, "resume": True} if saves else {}))
         return fit(task, config, comm, callbacks=[watcher]), watcher
 
@@ -169,4 +173,26 @@ def test_a_step_of_many_passes_is_abandoned_unless_they_change_a_parameter(comm,
     assert stopped.status == 75 and first.run.progress.step == saved_step
     resumed, _ = train()
     assert first.events == unbroken.events[:saved_step]
-    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+    states = ({name: local(each) for name, each in run.model.state_dict().items()} for run in (resumed, whole))
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("mode", ["local", "diloco", "gossip", "elastic"])
+def test_a_signal_does_not_wait_for_a_distant_averaging(comm, folder, mode):
+    class Signal(Callback):
+        def on_step(self, run, result):
+            if run.progress.step == 3 and run.comm.rank == 1:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    x = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
+    task = Task("points", lambda: nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 2)), (x, (x[:, 0] > 0).long()), None)
+
+    def train(name, *callbacks):
+        options = {"mode": mode, "every": 50, "batch_size": 4, "max_steps": 60, "device": "cpu"}
+        return fit(
+            task, from_options(options | {"checkpoint": folder / name, "resume": True}), comm, callbacks=callbacks
+        )
+
+    assert train("broken", Signal(), watcher := Watcher()).status == 75 and watcher.run.progress.step == 32
+    torch.testing.assert_close(train("broken").model.state_dict(), train("whole").model.state_dict(), rtol=0, atol=0)

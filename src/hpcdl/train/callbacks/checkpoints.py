@@ -56,7 +56,7 @@ class Preemption(Callback):
         self._opened = ExitStack()
         self._flag: StopFlag | None = None
         self._passes = 0
-        """About how many micro-batches each rank has run since the last sync point."""
+        """About how many micro-batches each rank has run since it last asked for a signal."""
 
     def on_start(self, run: RunState) -> None:
         """Catch the signals."""
@@ -66,10 +66,11 @@ class Preemption(Callback):
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Ask whether a signal has come."""
         self._passes += max(result.steps, passes_in(run.strategy, result.samples))
-        if self._flag and result.is_sync_point:
-            is_long, self._passes = self._passes >= MANY_PASSES, 0
+        is_long = self._passes >= MANY_PASSES
+        if self._flag and (result.is_sync_point or (is_long and run.strategy.stops_between_sync_points)):
+            self._passes = 0
             # The flag answers for its previous call. A second call waits for all ranks, and answers for now.
-            if self._flag() or (is_long and self._flag()):
+            if self._flag() or (is_long and result.is_sync_point and self._flag()):
                 self.suspend(run)
 
     def poll(self) -> None:

@@ -53,6 +53,7 @@ class AveragingStrategy(Strategy):
     """The ranks are averaged at intervals, and their consensus is evaluated and saved."""
 
     averaging: Averaging
+    stops_between_sync_points = True
 
     def make_averaging(self) -> Averaging:
         """Return what averages the model over the ranks."""

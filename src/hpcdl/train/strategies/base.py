@@ -127,6 +127,9 @@ class Strategy:
     local_rank: int | None = None
     """The number by which this rank takes a GPU, if it is not the one on its node in `comm`."""
 
+    stops_between_sync_points = False
+    """Whether all ranks take the same steps between sync points, and can save after any of them."""
+
     poll: Callable[[], None] | None = None
     """While a signal may end the evaluation or step: a collective call that raises `Interrupted` if one has come."""
 

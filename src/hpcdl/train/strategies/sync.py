@@ -20,7 +20,6 @@ from hpcdl.train.parts import make_parts
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel, State, Strategy
-from hpcdl.train.sums.allreduce import AllReduceSums
 from hpcdl.train.sums.rules import loss_scaler
 from hpcdl.train.task.loss import Loss
 
@@ -118,8 +117,8 @@ class SyncStrategy(Strategy):
 
     @property
     def can_abandon_step(self) -> bool:
-        """With the plain all-reduce and no override, if all ranks have about equally many micro-batches."""
-        is_plain = type(self) is SyncStrategy and "step" not in vars(self) and type(self.sums) is AllReduceSums
+        """With sums that poll and no override, if all ranks have about equally many micro-batches."""
+        is_plain = type(self) is SyncStrategy and "step" not in vars(self) and self.sums.polls
         return is_plain and not self.batches.is_sharded
 
     @property

@@ -21,15 +21,14 @@ from hpcdl.train.sums.algorithm import RELEASED, algorithm_of, algorithm_state, 
 from hpcdl.train.sums.base import Sums, Totals
 from hpcdl.train.sums.rules import gradient_dtype, report_idle_ranks, torch_dtype
 
-PASSES_BETWEEN_POLLS = 4
-"""A rank may be this many micro-batches ahead of another without waiting for it."""
-
 
 class AllReduceSums(Sums[GlobalBatch]):
     """Each loss is weighted by its part of the global batch, so the gradients are summed, not averaged."""
 
     compressed: Any = None
     method: Any = None
+
+    polls = True
 
     def __init__(self, strategy: Strategy, mode: SyncConfig) -> None:
         super().__init__(strategy)
@@ -100,10 +99,8 @@ class AllReduceSums(Sums[GlobalBatch]):
         losses, counted = [], 0.0
         if earlier:
             with self._wrapper.no_sync():
-                of_every_rank = len(batch.sizes) // self.comm.size - 1
                 for number, micro in enumerate(earlier):
-                    if strategy.poll and number < of_every_rank and number % PASSES_BETWEEN_POLLS == 0:
-                        strategy.poll()
+                    self.poll(number, len(batch.sizes))
                     value, count = strategy.backward(micro, batch.samples, self._begin_backward)
                     losses.append(value)
                     counted += count
