@@ -1,0 +1,52 @@
+"""The layers of a model of Transformers are recomputed from the state in which they started."""
+
+import itertools
+import random
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+transformers = pytest.importorskip("transformers")
+
+from hpcdl.train import ConfigError, Task, fit  # noqa: E402
+from hpcdl.train.config.flat import from_options  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+
+
+@pytest.fixture(autouse=True)
+def no_process_group_is_left(comm):
+    yield
+    if torch.distributed.is_initialized():
+        comm.Barrier()
+        torch.distributed.destroy_process_group()
+
+
+def trained(comm, factor, **options):
+    def make():
+        sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2}
+        config = transformers.LlamaConfig(
+            vocab_size=30, tie_word_embeddings=True, initializer_range=0.3, attention_dropout=0.1, **sizes
+        )
+        model = transformers.LlamaForCausalLM(config)
+        for layer in model.model.layers:
+            layer.mlp.register_forward_hook(lambda module, _, y: y * factor() if module.training else y)
+        return model
+
+    random.seed(0)
+    tokens = torch.randint(30, (16, 6), generator=torch.Generator().manual_seed(0))
+    task = Task("llama", make, tokens, None, loss=lambda model, batch: model(batch, labels=batch).loss)
+    model = fit(task, from_options({"epochs": 1, "batch_size": 8, "optimizer": "sgd", **options}), comm).model
+    return [getattr(each, "to_local", each.detach)().clone() for each in model.state_dict().values()]
+
+
+@pytest.mark.parametrize("options", [{}, {"precision": "bf16"}, {"shard": "optimizer"}, {"shard": "model"}], ids=str)
+def test_the_result_is_that_without_recomputation(comm, monkeypatch, options):
+    monkeypatch.setattr("mpi4py.MPI.COMM_WORLD", comm)
+    plain, again = (trained(comm, random.random, activation_checkpointing=each, **options) for each in (False, True))
+    torch.testing.assert_close(again, plain, rtol=0, atol=0)
+
+
+def test_a_layer_that_cannot_be_repeated_is_refused_by_name(comm):
+    with pytest.raises(ConfigError, match=r"block model\.layers\.0 \(LlamaDecoderLayer\)"):
+        trained(comm, itertools.count(1).__next__, activation_checkpointing=True)
