@@ -17,6 +17,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl.api import plan_allreduce
+from hpcdl.comm.signals import SIGACTION_BYTES
 from hpcdl.logs import host, logger
 
 if TYPE_CHECKING:
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     Handler: TypeAlias = Callable[[int, FrameType | None], object] | int | None
 
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
-SIGACTION_BYTES = 1 << 10  # more than any system's struct has
 CODES = 1 << 10  # more than there are signals
 
 _early: set[int] = set()

@@ -7,6 +7,7 @@ needed the call's result, it would wait for the code that it has interrupted.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # signal's wrappers convert to enums, at 50 times the cost
+import ctypes
 import threading
 import time
 from collections.abc import Iterator
@@ -15,6 +16,8 @@ from types import FrameType
 
 INSIST_S = 2.0
 """A second Ctrl-C this long after the first is not postponed, so that a wait for a stuck rank can be ended."""
+SIGACTION_BYTES = 1 << 10  # more than any system's struct has
+_sigaction = ctypes.PyDLL(None).sigaction
 _NUMBERS = sorted(_signal.valid_signals())
 _postponing: set[object] = set()
 
@@ -26,6 +29,8 @@ def signals_postponed() -> Iterator[None]:
         yield
         return
     handlers = {number: each for number in _NUMBERS if callable(each := _signal.getsignal(number))}
+    # Python does not know of a handler's flags, nor of a library's handler that passes signals on to it.
+    actions = {number: ctypes.create_string_buffer(SIGACTION_BYTES) for number in handlers}
     arrived: dict[int, tuple[float, FrameType | None]] = {}
 
     def record(number: int, frame: FrameType | None) -> None:
@@ -37,6 +42,7 @@ def signals_postponed() -> Iterator[None]:
     # Until `record` is in the set, and after it has left, it passes signals on. So no moment loses one.
     try:
         for number in handlers:
+            _sigaction(number, None, actions[number])
             _signal.signal(number, record)
         _postponing.add(record)
         yield
@@ -45,6 +51,7 @@ def signals_postponed() -> Iterator[None]:
         for number, handler in handlers.items():
             if _signal.getsignal(number) is record:
                 _signal.signal(number, handler)
+                _sigaction(number, actions[number], None)
         if arrived:
             with ExitStack() as stack:  # all run, even if one raises
                 for number, (_, frame) in reversed([*arrived.items()]):
