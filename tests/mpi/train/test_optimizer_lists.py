@@ -1,8 +1,10 @@
 """Each member of a list of optimisers behaves as it does alone."""
 
+import shutil
 from copy import deepcopy
 
 import pytest
+from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -91,19 +93,35 @@ def test_members_step_and_resume_as_they_do_alone(kind):
     torch.testing.assert_close(run(lambda each: [JointOptimizer(each)]), run(list), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("shard", [{}, {"shard": "optimizer"}], ids=["replicated", "sharded"])
+OPTIONS = {
+    "replicated": {},
+    "sharded": {"shard": "optimizer"},
+    "fp16": {"precision": "fp16"},
+    "averaged": {"ema": 0.5, "warmup_steps": 2},
+    "one rank resumes": {},
+}
+
+
+@pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.parametrize("kind", [Outer, Counting])
-def test_a_resumed_list_trains_the_model_of_one_optimiser(comm, folder, kind, shard):
-    def trained(optimizer, **options):
+def test_a_resumed_list_trains_the_model_of_one_optimiser(comm, folder, tmp_path, kind, name):
+    def trained(optimizer, comm=comm, **options):
         x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
         make = lambda: nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))  # noqa: E731
         task = Task("list", make, (x, (x[:, 0] > 0).long()), None, optimizer=optimizer)
-        return fit(task, from_options({"batch_size": 8, "lr": 0.02, **options}), comm).model.state_dict()
+        return fit(
+            task, from_options({"batch_size": 8, "lr": 0.02, **OPTIONS[name], **options}), comm
+        ).model.state_dict()
 
     def listed(parameters):
         parameters = [*parameters]
         return [kind(parameters[:2], 0.1), kind(parameters[2:], 0.1)]
 
-    trained(listed, max_steps=2, checkpoint=folder, **shard)
-    resumed = trained(listed, max_steps=6, checkpoint=folder, resume=True, **shard)
+    trained(listed, max_steps=2, checkpoint=folder)
+    if name == "one rank resumes":
+        copy = shutil.copytree(folder, tmp_path / "copy") if comm.rank else None
+        comm.Barrier()
+        resumed = trained(listed, MPI.COMM_SELF, max_steps=6, checkpoint=copy or folder, resume=True)
+    else:
+        resumed = trained(listed, max_steps=6, checkpoint=folder, resume=True)
     torch.testing.assert_close(resumed, trained(lambda each: kind(each, 0.1), max_steps=6))

@@ -25,6 +25,7 @@ from hpcdl.torch.checkpoint import (
 )
 from hpcdl.torch.checkpoint.folder import folder_of, names_checkpoint
 from hpcdl.torch.checkpoint.loading import broadcast_state
+from hpcdl.torch.optim.joint import JointOptimizer
 from hpcdl.torch.versions import VERSION, version_of
 from hpcdl.train.checkpoint import callback_states, data_checksums
 from hpcdl.train.checkpoint.description import FORMAT, require_same
@@ -43,7 +44,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 ADDED_IN = {"callbacks_by_rank": 3, "unfinished": 4, "data_checksums": 4}
 """The version that has added each key to version 2. A state gets the lowest version that has all its keys."""
-NEWEST_VERSION = max(ADDED_IN.values())
+LISTS_VERSION = 4
+"""From this version on, each optimiser of a task's list has its own state."""
+NEWEST_VERSION = 4
 
 
 # ---- where the run is ------------------------------------------------------------------------------------------------
@@ -106,7 +109,9 @@ def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     if run.unfinished:
         shared["unfinished"] = asdict(run.unfinished)
         own["unfinished"] = asdict(run.unfinished)  # with this rank's sums of the step
-    shared["version"] = max(ADDED_IN.get(key, VERSION) for key in shared)
+    optimizer: Any = run.learner.optimizer
+    is_list = isinstance(getattr(optimizer, "optimizer", optimizer), JointOptimizer)
+    shared["version"] = max(LISTS_VERSION if is_list else VERSION, *(ADDED_IN.get(key, VERSION) for key in shared))
 
     def write(comm: MPI.Intracomm) -> T:
         # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
