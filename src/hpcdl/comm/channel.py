@@ -7,6 +7,7 @@ is freed with it.
 from __future__ import annotations
 
 import atexit
+import gc
 import os
 import threading
 import weakref
@@ -376,6 +377,8 @@ def _first_use() -> None:
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _finalizing()), True)
     stop_before_finalize()
+    # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
+    os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
     # is freed here, since a dead rank would let a collective call hang.
     atexit.register(_at_exit)

@@ -297,3 +297,22 @@ def test_who_lacks_the_memory_is_every_ranks_error(
         assert hpcdl.allreduce(np.ones(3), own)[0] == 2
         own.Free()
     assert hpcdl.allreduce(np.ones(3), comm)[0] == 2
+
+
+@pytest.mark.ranks(2)
+def test_a_forked_child_does_not_finalise_its_parents_garbage(comm):
+    """That of a plan calls MPI, whose lock the progress thread may have held at the fork."""
+    plan = hpcdl.plan_allreduce(np.ones(1 << 16), comm, algorithm="ring")
+    plan()
+    gc.disable()
+    try:
+        plan.cycle, alive = plan, weakref.ref(plan)
+        del plan
+        if not (child := os.fork()):
+            gc.collect()
+            os._exit(alive() is None)
+    finally:
+        gc.enable()
+    assert os.waitpid(child, 0)[1] == 0
+    gc.collect()
+    assert alive() is None
