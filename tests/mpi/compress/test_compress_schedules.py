@@ -21,6 +21,7 @@ from training import same  # noqa: E402
 
 from hpcdl.compress import METHODS, Compression, Piece, PowerSGD, Wire, make  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
+from hpcdl.torch.ddp.agreement import FLAGS  # noqa: E402
 
 PEERS = defaultdict(set)
 """By communicator."""
@@ -151,11 +152,14 @@ def gradient(among, method=None, exchange="flat", **options):
 @pytest.mark.ranks(2, 3, 5)
 def test_the_wrappers_schedule_carries_its_compression_and_its_16_bits(comm):
     with on_nodes(comm, "+".join("1" * comm.size)) as among:
+        before = hpcdl.sent_bytes()
+        hpcdl.allreduce(torch.zeros(FLAGS + 2, dtype=torch.int64), among, op="max")  # as a step of two parameters does
+        agreed = hpcdl.sent_bytes() - before
         for algorithm in ("ring", "binary_blocks", "tree"):
             assert gradient(among, make("topk"), algorithm=algorithm)[2] == peers_in(algorithm, comm)
             exact, wide, _ = gradient(among, algorithm=algorithm)
             got, narrow, _ = gradient(among, algorithm=algorithm, wire_dtype=torch.bfloat16)
-            assert narrow == pytest.approx(wide / 2, rel=0.05)
+            assert narrow - agreed == (wide - agreed) / 2
             assert 0 < (got - exact).norm() + (comm.size == 2) * 1e-9 < 2**-7 * exact.norm() and same(comm, got)
 
 
