@@ -39,7 +39,8 @@ OTHERWISE = {
     "torch/backend/messages.py": "the same",
     "torch/backend/steps.py": "the same",
     "torch/backend/monitored.py:_cancel": "a cancelled request completes at once",
-    "sgd/server/messages.py:close": "the same",
+    "comm/pump.py:__call__": "its own generalized request, which it has just completed",
+    "sgd/server/messages.py:close": "a cancelled request completes at once",
     "sgd/server/session.py:_close": "MPI's agreement among survivors ends whoever fails",
 }
 """By path or path:function, the calls that are watched in another way."""

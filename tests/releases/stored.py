@@ -43,7 +43,7 @@ RELEASE = int(Path("release").read_text())
 """Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6 and 4 is 73688df."""
 FIRST = RELEASE == 1
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
-FORGET = ".saving.remove_before" if RELEASE >= 3 else "._forget"
+FORGET = {3: ".saving.remove_before", 4: ".pending.prune"}.get(RELEASE, "._forget")
 """What removes old checkpoints in the release."""
 
 

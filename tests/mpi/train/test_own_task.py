@@ -89,7 +89,7 @@ def test_the_examples_are_trained_in_every_mode(train: Train, name: str, limit: 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("1 / 0", "task.py:1: ZeroDivisionError: division by zero"),
+        ("model = data = 1 / 0", "task.py:1: ZeroDivisionError: division by zero"),
         ("def model(): ...", "task.py has no function data: a task has model and data"),
         (
             "def model(): ...\ndef loss(): ...\ndef data(): return 1",

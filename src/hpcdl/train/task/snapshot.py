@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.arrays.torch import is_dtensor
+from hpcdl.torch.private import version
 from hpcdl.train.data.randomness import DEPTH, GENERATORS, WIDTH, get_state, set_state
 
 SMALL_BYTES = 2**20
@@ -23,6 +24,8 @@ LIBRARIES = {*sys.stdlib_module_names, "torch", "numpy", "hpcdl", "mpi4py", "tra
 """Objects of their classes, such as loggers and communicators, are not looked into."""
 MACHINERY = {*vars(nn.Module()), "forward"} - {"training", "_buffers"}
 """A module's attributes that are left alone: sharding changes hooks and parameters between the passes."""
+_NUMPY = np.random.get_state.__self__  # type: ignore[attr-defined]
+"""The generator behind NumPy's global functions."""
 
 
 class Snapshot:
@@ -59,7 +62,7 @@ class Snapshot:
 
     def has_lost_input(self) -> bool:
         """Return whether an input was changed in place after the pass."""
-        return any(each.values is None and each.data._version != each.version for each in self._inputs)
+        return any(each.values is None and version(each.data) != each.version for each in self._inputs)
 
     @contextmanager
     def rewound(self) -> Iterator[Any]:
@@ -108,14 +111,14 @@ class _Saved:
 
     def __init__(self, tensor: Tensor) -> None:
         self.tensor: Tensor | None = tensor
-        self.data, self.version, self.requires_grad = tensor.detach(), tensor._version, tensor.requires_grad
+        self.data, self.version, self.requires_grad = tensor.detach(), version(tensor), tensor.requires_grad
         self.values = None if 0 in tensor.stride() else self.data.clone()  # an expanded one cannot be written to
 
     def has_changed(self) -> bool:
         assert self.tensor is not None
         if self.values is None:
             return False
-        is_same = self.data._version == self.version and self.tensor.is_set_to(self.data)
+        is_same = version(self.data) == self.version and self.tensor.is_set_to(self.data)
         return not (is_same and torch.equal(self.data, self.values))  # a write through .data has no version
 
     def rewind(self, undo: ExitStack) -> Tensor:
@@ -184,7 +187,7 @@ def _set_attributes(module: nn.Module, attributes: dict[str, Any]) -> None:
 
 def _state(generator: Any) -> Any:
     if generator is np.random:
-        return get_state(np.random.mtrand._rand)
+        return get_state(_NUMPY)
     return random.getstate() if generator is random else get_state(generator)
 
 
