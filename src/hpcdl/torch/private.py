@@ -340,7 +340,8 @@ def storage_info(file: str, offset: int, length: int) -> Any:
 
 def storage_users(tensor: torch.Tensor) -> int:
     """Return how many tensors use this one's memory, itself included."""
-    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)) - 1  # the Python object is one more
+    storage = tensor.untyped_storage()  # one more user; in torch 2.9 only for as long as it is held
+    return int(torch._C._storage_Use_Count(storage._cdata)) - 1
 
 
 def shares_storage(tensor: torch.Tensor) -> bool:
