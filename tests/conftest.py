@@ -54,6 +54,7 @@ TRAINING = re.compile(
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
 FIRST_CASE = "first_case_in_ci"
+RECORD = None if is_rank() else os.environ.get("TEST_RECORD")
 LEFT_OUT = pytest.StashKey[int]()
 
 
@@ -97,8 +98,8 @@ def cases_of_ci(items: list[pytest.Item]) -> set[pytest.Item]:
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Record what has run, for the last step of CI."""
-    if (file := os.environ.get("TEST_RECORD")) and not is_rank() and (report.when == "call" or report.skipped):
-        with open(file, "a", encoding="utf-8") as record:
+    if RECORD and (report.when == "call" or report.skipped):
+        with open(RECORD, "a", encoding="utf-8") as record:
             record.write(f"{report.outcome} {report.duration:.2f} {report.nodeid}\n")
 
 

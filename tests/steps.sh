@@ -90,6 +90,7 @@ with_releases_gpus_and_numpy() {
     # Another transport and order of kernels, for the tests that they can change.
     local aware=(tests/gpu/test_{arrays,collectives,ddp,handoff,ipc}.py)
     [ "$ci" ] || aware+=(tests/gpu/test_{backend,commands,pipeline,torchdevice}.py)
+    [ -z "$ci" ] || aware+=(tests/gpu/test_pipeline.py::test_{device_pointers_need_no_copy,ranks_may_decide_differently_about_device_pointers})
     once make test-gpu MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 TESTS="${aware[*]}"
     exhaustive make test-gpu MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
     exhaustive make test-gpu FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
