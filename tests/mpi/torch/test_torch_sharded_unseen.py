@@ -1,6 +1,7 @@
 """A program cannot tell that parameters are in flight: not by mpi4py's reductions, signals, or torch's compilers."""
 
 import copy
+import os
 import signal
 import threading
 
@@ -13,7 +14,7 @@ from torch import nn  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
-from hpcdl.torch.sharded.incoming import Incoming, wait_for_all  # noqa: E402
+from hpcdl.torch.sharded.incoming import Arrival, Incoming, wait_for_all  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.timeout(100), pytest.mark.filterwarnings("ignore")]
 X = torch.ones(2, 8)
@@ -173,3 +174,14 @@ def test_the_class_of_a_parameter_in_flight_makes_ordinary_parameters(run):
     kind = type(weight)
     assert type(kind(torch.ones(2))) is nn.Parameter
     torch.testing.assert_close(kind(weight, requires_grad=False), run.plain[2].weight)
+
+
+def test_a_forked_child_waits_for_no_all_gather(run, monkeypatch):
+    """One of an interrupted step may be incomplete at the fork, and only the parent can complete it."""
+    parent, complete = os.getpid(), Arrival.complete
+    monkeypatch.setattr(Arrival, "complete", lambda self: complete(self) if os.getpid() == parent else os._exit(1))
+    run.step()
+    if not (child := os.fork()):
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    run.check(run.model.state_dict())

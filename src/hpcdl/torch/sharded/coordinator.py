@@ -322,6 +322,8 @@ def _flags(entry: Entry, is_current: bool, is_written: bool) -> int:
 def _leave_to_parent() -> None:
     """A forked process, such as a DataLoader's worker, must not write to its parent's gradients."""
     for each in [*_open]:
+        if each.parameters.overlap:
+            each.parameters.overlap.leave_to_parent()
         if each.gradients:
             for parameter in each.parameters.entries:
                 if parameter.is_cpu:

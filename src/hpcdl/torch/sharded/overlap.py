@@ -167,6 +167,10 @@ class Overlap:
         for arrival in self._arrivals:
             arrival.unguard()
 
+    def leave_to_parent(self) -> None:
+        """In a forked process, forget the all-gathers. One of an interrupted step would never complete here."""
+        self._arrivals = []
+
     def wait_for_parameters(self) -> None:
         """Wait for all blocks."""
         for arrival in self._arrivals:
