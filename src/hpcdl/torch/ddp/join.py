@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from dataclasses import replace
 from typing import Any
 from weakref import WeakSet
 
@@ -16,7 +16,7 @@ import hpcdl
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Wrapped
-from hpcdl.torch.ddp.reducer import Reducer, nothing
+from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.nested import downloaded, uploaded
 from hpcdl.torch.norm import SyncBatchNorm
@@ -48,31 +48,33 @@ class Join:
     @contextmanager
     def block(self) -> Iterator[None]:
         """Run the caller's loop, then stand in until all ranks have finished, then make the ranks equal."""
-        reducer, scaler = self._reducer, self._reducer.scaler
+        reducer, scaler, on = self._reducer, self._reducer.scaler, self._reducer.on
         # A rank that has finished takes no more steps, so its parameters differ until the end.
-        compares, reducer.compares, reducer.then = reducer.compares, False, self._rescale
+        compares, reducer.compares = reducer.compares, False
+        rescaling = replace(on, after_reduction=[*on.after_reduction, self._rescale])
+        reducer.on = replace(rescaling, before_exchange=[*on.before_exchange, lambda *_: self._meet(REDUCING)])
         try:
-            self._announce(partial(self._meet, REDUCING), partial(self._meet, UNSCALING))
+            self._before_unscaling(lambda: self._meet(UNSCALING))
             try:
                 yield
                 reducer.settle()
             finally:
-                self._announce(nothing, nothing)
+                reducer.on = rescaling
+                self._before_unscaling(lambda: None)
             while (doing := self._meet(FINISHED)) != FINISHED:
                 if scaler is not None and doing == UNSCALING:
                     scaler.take_part()
                 else:
                     reducer.stand_in()
         finally:
-            reducer.compares, reducer.then = compares, nothing
+            reducer.compares, reducer.on = compares, on
             if reducer.buffers:
                 reducer.buffers.root = 0
         self._copy_from(self._active[0])
 
-    def _announce(self, reducing: Any, unscaling: Any) -> None:
-        self._reducer.announce = reducing
+    def _before_unscaling(self, call: Callable[[], object]) -> None:
         if self._reducer.scaler is not None:
-            self._reducer.scaler.announce = unscaling
+            self._reducer.scaler.announce = call
 
     def _meet(self, doing: int) -> int:
         """Tell all ranks what this one does next. Return what those that have data do."""
@@ -90,7 +92,7 @@ class Join:
                 raise in_step(RuntimeError(f"{ended}, and join(throw_on_early_termination=True) stops all ranks"))
         return max(everybody)
 
-    def _rescale(self) -> None:
+    def _rescale(self, *_: object) -> None:
         if self._among_active and len(self._active) < self._comm.size:
             for bucket in self._reducer.buckets:
                 bucket.flat.mul_(self._comm.size / len(self._active))

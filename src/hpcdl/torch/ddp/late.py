@@ -18,7 +18,7 @@ def watch(reducer: BucketReducer) -> None:
     """Hook the parameters of new buckets, so that such gradients stay out of the buckets in flight."""
     if _is_watched(reducer):
         parameters = [each for _, each in reducer.named]
-        reducer.parameter_hooks.add_before(parameters, partial(_before_gradient, weakref.ref(reducer)))
+        reducer.parameter_hooks.add_before(parameters, partial(_keep_out, weakref.ref(reducer)))
 
 
 def _is_watched(reducer: BucketReducer) -> bool:
@@ -57,24 +57,20 @@ def clear_buckets(reducer: BucketReducer) -> None:
                 slot.show()
 
 
-def keep_out(reducer: BucketReducer, number: int) -> None:
+def _keep_out(me: weakref.ref[BucketReducer], identity: int, _: Tensor) -> None:
     """Before autograd accumulates a gradient, make sure that it does not write to a bucket in flight."""
-    overlap = reducer.in_flight
-    if reducer.end() is None:
-        reducer.settle()
-    elif overlap and overlap.has_started(number) and reducer.hook is reducer.allreduce:
-        if number in overlap.provisional:
-            return
-        if number not in overlap.kept_out:
-            reducer.slots[number].parameter.grad = None
-        overlap.kept_out.add(number)
-
-
-def _before_gradient(me: weakref.ref[BucketReducer], identity: int, _: Tensor) -> None:
-    if (reducer := me()) is None or not (reducer.end() is None or (reducer.in_flight and reducer.in_flight.started)):
+    if (reducer := me()) is None:
         return
-    if (number := reducer.numbers.get(identity)) is not None:
-        keep_out(reducer, number)
+    if reducer.end() is None:
+        if identity in reducer.numbers:
+            reducer.settle()
+    elif (overlap := reducer.in_flight) and overlap.started and reducer.hook is reducer.allreduce:
+        number = reducer.numbers.get(identity)
+        if number in overlap.provisional or number in overlap.kept_out:
+            return
+        if number is not None and overlap.has_started(number):
+            reducer.slots[number].parameter.grad = None
+            overlap.kept_out.add(number)
 
 
 def _late(reducer: BucketReducer) -> set[int]:

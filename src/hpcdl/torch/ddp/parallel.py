@@ -16,7 +16,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.errors import HpcdlError
+from hpcdl.logs import warn
 from hpcdl.torch.ddp import arguments
+from hpcdl.torch.ddp.agreement import Report
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.exact import ExactReducer
@@ -25,7 +27,6 @@ from hpcdl.torch.ddp.join import Join, OptimizerStates
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.state import use_plain_keys, with_inner_versions
 from hpcdl.torch.ddp.steps import listen
-from hpcdl.torch.ddp.unused import UnusedWarning
 from hpcdl.torch.nested import moved
 from hpcdl.torch.objects import Named, broadcast_parameters, copy_from_root
 from hpcdl.torch.optim.scaler import GradScaler
@@ -147,9 +148,8 @@ class DistributedDataParallel(nn.Module):
         reducer.on_change = partial(_broadcast_new, WeakIdKeyDictionary({p: None for _, p in named}), reducer.meeting)
         if broadcast_buffers and not same_result:
             reducer.buffers = Buffers(wrapped, reducer.meeting)
-        if find_unused_parameters:
-            warning = UnusedWarning(reducer.comm.rank)
-            reducer.on_usage = lambda each: warning(each.unused)
+        if find_unused_parameters and reducer.comm.rank == 0:
+            reducer.on.after_exchange.append(partial(_warn_of_unused, set()))
         self.scaler = reducer.scaler = scaler if scaler is not None and scaler.is_enabled() else None
         if self.scaler:
             self.scaler.saves_step = True
@@ -260,6 +260,13 @@ def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: Named) -> None:
     new = [each for _, each in changed if each not in known]
     known.update(dict.fromkeys(new))
     copy_from_root([each.data for each in new], comm, 0)  # through .data, as a graph may have saved them
+
+
+def _warn_of_unused(warned: set[str], reducer: Reducer, report: Report, _: object) -> None:
+    """Warn once for each parameter."""
+    if report.reduces and (names := [name for name in reducer.unused if name not in warned]):
+        warned.update(names)
+        warn(f"no rank used these parameters in this step: {', '.join(names)}")
 
 
 def overlap_options(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The reducer that DistributedDataParallel and DistributedOptimizer share: core.py, with its extensions attached.
 
 Read core.py first. This file chooses the buckets' sizes and whether they overlap backward, and `_points` lists what
-runs at each extension point.
+runs at each extension point. `join()`, `same_result` and `find_unused_parameters` append theirs when they are used.
 """
 
 from __future__ import annotations
@@ -32,10 +32,6 @@ if TYPE_CHECKING:
     from hpcdl.torch.ddp.changes import Changes
 
 
-def nothing(*_: object) -> None:
-    """The callback that is not set."""
-
-
 class Reducer(overflow.ScaledReducer):
     """The gradients of some parameters in buckets, and their reduction; made on all ranks."""
 
@@ -64,14 +60,8 @@ class Reducer(overflow.ScaledReducer):
         # The wrappers set the rest.
         self.changes: Changes | None = None
         self.buffers: Buffers | None = None
-        self.announce: Callable[[], object] = nothing
-        """Called before each agreement of the ranks."""
-        self.on_usage: Callable[[Reducer], object] = nothing
-        """Called once `unused` is known."""
-        self.on_change: Callable[[Named], object] = nothing
+        self.on_change: Callable[[Named], object] = lambda _: None
         """Called with the parameters that were unfrozen, converted or added, once all ranks have the same."""
-        self.then: Callable[[], object] = nothing
-        """Called after each reduction."""
 
         allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
         super().__init__(allreduce, meeting, self._points(), compares=compare_parameters)
@@ -83,11 +73,11 @@ class Reducer(overflow.ScaledReducer):
             before_pass=[lambda reducer: reducer.refresh(), self.tied.find_output_layer],
             take=self.sparse.take,
             before_start=[overflow.look, self.tied.keep],
-            before_exchange=[overflow.report, self.tied.compare, late.report, self.sparse.report, _announce],
-            after_exchange=[rebuild.refuse_one_sided, self.tied.agree, _on_usage],
+            before_exchange=[overflow.report, self.tied.compare, late.report, self.sparse.report, _report_buffers],
+            after_exchange=[rebuild.refuse_one_sided, self.tied.agree],
             skips_sum=[overflow.skip_hook],
             after_sum=[self.tied.correct, late.add],
-            after_reduction=[unused.show_residuals, self.sparse.exchange, _conclude],
+            after_reduction=[unused.show_residuals, self.sparse.exchange, _broadcast_buffers],
             after_drain=[late.clear_buckets, self.tied.show],
         )
 
@@ -152,8 +142,6 @@ class Reducer(overflow.ScaledReducer):
         ids = {id(each) for (_, each), code in zip(self.named, self._usage, strict=False) if code < FRESH}
         return [name for name, each in self.named_parameters() if id(each) in ids]
 
-    arriving = late.keep_out
-
     def first_arrived(self, parameter: Tensor) -> None:
         """Begin the backward pass, also if it bypasses the wrapper and has reached a parameter unfrozen since."""
         if id(parameter) in self.numbers or any(each is parameter for _, each in self.named_parameters()):
@@ -185,18 +173,11 @@ class Reducer(overflow.ScaledReducer):
             parameter.grad = None
 
 
-def _on_usage(reducer: Reducer, report: Report, _: Verdict) -> None:
-    if report.reduces:
-        reducer.on_usage(reducer)
-
-
-def _announce(reducer: Reducer, report: Report) -> None:
-    reducer.announce()
+def _report_buffers(reducer: Reducer, report: Report) -> None:
     if reducer.buffers and report.reduces:
         report.buffers = reducer.buffers.checksum()
 
 
-def _conclude(reducer: Reducer, verdict: Verdict) -> None:
-    reducer.then()
+def _broadcast_buffers(reducer: Reducer, verdict: Verdict) -> None:
     if reducer.buffers:
         reducer.buffers.broadcast(alike=verdict.buffers == verdict.lowest.buffers)

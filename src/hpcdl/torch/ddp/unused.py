@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hpcdl.logs import warn
 from hpcdl.torch.checksums import read
 from hpcdl.torch.ddp.agreement import Verdict
 from hpcdl.torch.ddp.core import BucketReducer
@@ -16,17 +15,3 @@ def show_residuals(reducer: BucketReducer, _: Verdict) -> None:
     for slot, has_residual in zip(unused, read([slot.view.any() for slot in unused]), strict=True):
         if has_residual:
             slot.show()
-
-
-class UnusedWarning:
-    """The warning of `find_unused_parameters=True`: on rank 0, once for each parameter."""
-
-    def __init__(self, rank: int) -> None:
-        self._rank = rank
-        self._warned: set[str] = set()
-
-    def __call__(self, unused: list[str]) -> None:
-        names = [name for name in unused if name not in self._warned]
-        self._warned.update(names)
-        if names and self._rank == 0:
-            warn(f"no rank used these parameters in this step: {', '.join(names)}")
