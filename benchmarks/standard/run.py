@@ -111,7 +111,7 @@ def measurements(quick: bool) -> Iterator[Measurement]:
             yield Measurement("training", mpi, ranks, [str(HERE / "step_overhead.py"), *rounds])
     for mpi in ("mpich", "openmpi"):
         for nodes in ("2", "1+1"):
-            rounds = ["--rounds", "2", "--repeats", "1"] if quick else ["--rounds", "30"]
+            rounds = ["--rounds", "2", "--repeats", "1"] if quick else ["--rounds", "100"]
             yield Measurement("hooks", mpi, "2", [str(HERE / "step_overhead.py"), "--hooks", *rounds], nodes)
     for mpi in ("mpich", "openmpi"):
         for ranks in "24":
