@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, wraps
@@ -26,6 +27,22 @@ def at_the_end_of_backward(then: Callable[[], None]) -> None:
     FullyShardedDataParallel use this entry.
     """
     torch.autograd.Variable._execution_engine.queue_callback(then)
+
+
+def add_leaf_hook(leaf: torch.Tensor, key: int, hook: Callable[[torch.Tensor], None]) -> None:
+    """`leaf.register_hook(hook)`, under a negative key that torch's handles do not use."""
+    if (hooks := leaf._backward_hooks) is None:
+        hooks = leaf._backward_hooks = OrderedDict()
+    hooks[key] = hook
+
+
+def remove_leaf_hook(leaf: torch.Tensor, key: int) -> None:
+    """Remove that hook; never from within one of the leaf's hooks.
+
+    After a handle's `remove`, autograd would still enter Python for each gradient, which is half of a hook's cost.
+    """
+    if (hooks := leaf._backward_hooks) and hooks.pop(key, None) and not hooks:
+        leaf._backward_hooks = None
 
 
 def running_node() -> Any:

@@ -177,6 +177,38 @@ def test_sums_of_a_pass_that_raised_do_not_reach_the_next(nodes, inner):
     follow(nodes, ddp.module if inner else ddp, alone, set_to_none=False)
 
 
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_after_a_pass_that_raised_the_next_may_begin_in_a_bucket_that_had_not_started(nodes, set_to_none):
+    ddp, alone = DistributedDataParallel(model := wide(), nodes, **SMALL), wide()
+    loss_of(ddp, data(0, nodes.rank)).backward()
+    failing = model[2].register_full_backward_pre_hook(lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        loss_of(ddp, data(1, nodes.rank)).backward()
+    failing.remove()
+    ddp.zero_grad(set_to_none)
+    model[0](data(2, nodes.rank)).square().mean().backward()
+    alone[0](everything(2, nodes.size)).square().mean().backward()
+    for ours, theirs in zip(model[0].parameters(), alone[0].parameters(), strict=True):
+        torch.testing.assert_close(ours.grad, theirs.grad)
+
+
+def test_hooks_against_late_gradients_last_one_pass_and_leave_the_programs_own(nodes):
+    ddp, calls = DistributedDataParallel(model := wide(), nodes, **SMALL), []
+    model[-1].weight.register_hook(lambda _: calls.append("from the start"))
+
+    def in_flight(_):
+        if len(calls) == 2:
+            assert model[-1].bias._backward_hooks
+            model[-1].bias.register_hook(lambda _: calls.append("in flight"))
+
+    for step in range(3):
+        x = data(step, nodes.rank).requires_grad_()
+        x.register_hook(in_flight)
+        loss_of(ddp, x).backward()
+    assert sorted(calls) == ["from the start"] * 3 + ["in flight"]
+    assert all(each._backward_hooks is None for each in model[:-1].parameters())
+
+
 def clip(model):
     for each in model.parameters():
         each.grad.data.clamp_(-0.01, 0.01)

@@ -1,6 +1,6 @@
 """The path of a gradient: from its parameter's hook into a bucket, through a collective, and back as `.grad`.
 
-1. `arrived` counts a gradient, and copies it unless it is short. With overlap, a full bucket starts at once.
+1. `_on_gradient` counts a gradient, and copies it unless it is short. With overlap, a full bucket starts at once.
 2. The first gradient of a backward pass calls `begin`, which has autograd call `reduce` at the end of that pass.
 3. `finish` compares the ranks' states in one small all-reduce, passes the other buckets to `hook`, and waits for all.
 
@@ -45,14 +45,13 @@ class BucketReducer:
         self.waited_s = 0.0
         """The time that backward has spent waiting for reductions."""
         # Parameters own their hooks in C++, where the garbage collector cannot see a cycle.
-        self.parameter_hooks = ParameterHooks(partial(_on_gradient, weakref.ref(self)))
+        self.parameter_hooks = ParameterHooks(partial(self._on_gradient, weakref.ref(self)))
 
     def use(self, buckets: list[Bucket], in_flight: Overlap | None) -> None:
         """Plan the all-reduce of these buckets and hook their parameters (a collective call)."""
-        self.buckets, self.in_flight = buckets, in_flight
+        self.buckets, self.in_flight, self._short = buckets, in_flight, ShortGradients()
         self.allreduce.bind(buckets)
         self.slots = [slot for bucket in buckets for slot in bucket.slots]
-        self._short = ShortGradients()
         self._watch([(slot.name, slot.parameter) for slot in self.slots])
         self._reset()
 
@@ -87,20 +86,22 @@ class BucketReducer:
         """Return whether a backward pass is running that will end with a reduction."""
         return self._unfinished and self.end() is not None
 
-    def first_arrived(self, parameter: Tensor) -> None:
-        """Begin the backward pass with a parameter's gradient, unless that parameter is no longer reduced here."""
-        if id(parameter) in self.numbers:
-            self.begin()
-
-    def arrived(self, number: int) -> None:
-        """Count an accumulated gradient, and start the buckets that are full."""
+    @staticmethod
+    def _on_gradient(me: weakref.ref[BucketReducer], parameter: Tensor) -> None:
+        """The hook that autograd calls once it has accumulated a gradient. It runs for each, so it makes few calls."""
+        if (self := me()) is None:
+            return
+        if self.end() is None:
+            self.first_arrived(parameter)  # which may make new buckets
+        if (number := self.numbers.get(id(parameter))) is None:
+            return
+        self._fresh.add(number)
         if (overlap := self.in_flight) and overlap.started and overlap.is_repeat(number):
             return
         if number not in self._short.numbers:
-            self._short.learn(number, self.slots[number])
-            self.on.take(self.slots[number], self._unfinished)
+            self.arrived(number)
         if overlap and self._unfinished and overlap.count(number):
-            if overlap.full and not self.parameter_hooks.others_may_write(self.slots[number].parameter):
+            if overlap.full and not self.parameter_hooks.others_may_write(parameter):
                 for bucket in overlap.ready(self.hook):
                     if bucket.device.is_host:
                         bucket.gather(self.on.take, is_due=True)
@@ -108,6 +109,16 @@ class BucketReducer:
                         call(self, bucket)
                     overlap.start(self.hook, bucket)
             overlap.poll()
+
+    def first_arrived(self, parameter: Tensor) -> None:
+        """Begin the backward pass with a parameter's gradient, unless that parameter is no longer reduced here."""
+        if id(parameter) in self.numbers:
+            self.begin()
+
+    def arrived(self, number: int) -> None:
+        """Copy a gradient into its bucket, and learn whether the next ones may wait for `Bucket.gather`."""
+        self._short.learn(number, self.slots[number])
+        self.on.take(self.slots[number], self._unfinished)
 
     def _ended(self, synchronises: bool) -> None:
         if synchronises:
@@ -187,14 +198,3 @@ class BucketReducer:
             for call in self.on.after_drain:
                 call(self)
         self._reset()
-
-
-def _on_gradient(me: weakref.ref[BucketReducer], parameter: Tensor) -> None:
-    """The hook of each parameter, which autograd calls once it has accumulated a gradient."""
-    if (reducer := me()) is None:
-        return
-    if reducer.end() is None:
-        reducer.first_arrived(parameter)  # which may make new buckets
-    if (number := reducer.numbers.get(id(parameter))) is not None:
-        reducer._fresh.add(number)
-        reducer.arrived(number)

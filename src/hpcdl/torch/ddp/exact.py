@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 import hpcdl
 from hpcdl.errors import in_step
@@ -78,12 +78,6 @@ class ExactReducer(Reducer):
             self._sums.begin()
             self._guard.begin(self._steps)
             self._version = now
-
-    def first_arrived(self, parameter: Tensor) -> None:
-        """Begin the pass, which drops all gradients but this one."""
-        gradient = parameter.grad
-        super().first_arrived(parameter)
-        parameter.grad = gradient
 
     def arrived(self, number: int) -> None:
         """The gradient stays with its parameter until backward ends."""

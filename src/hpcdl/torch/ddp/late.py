@@ -11,13 +11,14 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.core import BucketReducer
 
 
-def watch(reducer: BucketReducer) -> None:
-    """Hook the parameters of new buckets, so that such gradients stay out of the buckets in flight."""
+def guard(reducer: BucketReducer, bucket: Bucket) -> None:
+    """Hook the parameters of a bucket that starts, so that such gradients stay out of it."""
     if _is_watched(reducer):
-        parameters = [each for _, each in reducer.named]
+        parameters = [slot.parameter for slot in bucket.slots]
         reducer.parameter_hooks.add_before(parameters, partial(_keep_out, weakref.ref(reducer)))
 
 
@@ -34,7 +35,8 @@ def report(reducer: BucketReducer, report: Report) -> None:
 
 
 def add(reducer: BucketReducer, verdict: Verdict) -> None:
-    """Reduce the gradients that any rank has kept out of the buckets, and add them there (a collective call)."""
+    """End the guard. Reduce the gradients that any rank has kept out, and add them in (a collective call)."""
+    reducer.parameter_hooks.remove_before()
     if not verdict.late:
         return
     late, anywhere = _late(reducer), np.zeros(len(reducer.slots), np.uint8)
@@ -59,18 +61,15 @@ def clear_buckets(reducer: BucketReducer) -> None:
 
 def _keep_out(me: weakref.ref[BucketReducer], identity: int, _: Tensor) -> None:
     """Before autograd accumulates a gradient, make sure that it does not write to a bucket in flight."""
-    if (reducer := me()) is None:
+    if (reducer := me()) is None or (number := reducer.numbers.get(identity)) is None:
         return
     if reducer.end() is None:
-        if identity in reducer.numbers:
-            reducer.settle()
-    elif (overlap := reducer.in_flight) and overlap.started and reducer.hook is reducer.allreduce:
-        number = reducer.numbers.get(identity)
-        if number in overlap.provisional or number in overlap.kept_out:
+        reducer.settle()
+    elif (overlap := reducer.in_flight) and overlap.has_started(number) and reducer.hook is reducer.allreduce:
+        if number in overlap.provisional | overlap.kept_out:
             return
-        if number is not None and overlap.has_started(number):
-            reducer.slots[number].parameter.grad = None
-            overlap.kept_out.add(number)
+        reducer.slots[number].parameter.grad = None
+        overlap.kept_out.add(number)
 
 
 def _late(reducer: BucketReducer) -> set[int]:

@@ -111,7 +111,8 @@ class Overlap:
 
     def learn_counts(self) -> None:
         """From now on, expect at least as many gradients of each parameter as this pass had."""
-        self.expected = [*map(max, self.expected, self.counts)]
+        if self.counts != self.expected:
+            self.expected = [*map(max, self.expected, self.counts)]
 
     def count(self, number: int) -> bool:
         """Note that a parameter has got a gradient. Return whether there may be a bucket to start or to advance."""

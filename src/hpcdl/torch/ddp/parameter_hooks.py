@@ -10,16 +10,19 @@ from typing import Any
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
+from hpcdl.torch.private import add_leaf_hook, remove_leaf_hook
+
 _all: weakref.WeakSet[ParameterHooks] = weakref.WeakSet()
 
 
 class ParameterHooks:
-    """Calls a function once a parameter's gradient has been accumulated. It keeps no parameter alive."""
+    """Calls a function once a parameter's gradient has been accumulated. That keeps no parameter alive."""
 
     def __init__(self, function: Callable[[Tensor], None]) -> None:
         self._function = function
         self._hooked: dict[int, tuple[weakref.ref[Tensor], Any]] = {}
-        self._before: dict[int, Callable[[], Tensor | None]] = {}
+        self._before: dict[int, Callable[[Tensor], None]] = {}
+        self._guarded: list[Tensor] = []
         self._trainable: set[int] = set()
         _all.add(self)
 
@@ -31,12 +34,17 @@ class ParameterHooks:
             self._trainable.add(id(parameter))
 
     def add_before(self, parameters: Iterable[Tensor], function: Callable[[int, Tensor], None]) -> None:
-        """Also call `function(id(parameter), gradient)` before a gradient is accumulated or returned."""
+        """Until `remove_before`, also call `function(id(parameter), gradient)` before a gradient is accumulated."""
         for parameter in parameters:
-            if parameter.requires_grad and self._before.get(id(parameter), lambda: None)() is not parameter:
-                self._before[id(parameter)] = weakref.ref(parameter)
-                hook = unserializable_hook(partial(function, id(parameter)))  # type: ignore[no-untyped-call]
-                parameter.register_hook(hook)  # type: ignore[no-untyped-call]
+            if (identity := id(parameter)) not in self._before:
+                self._before[identity] = unserializable_hook(partial(function, identity))  # type: ignore[no-untyped-call]
+            add_leaf_hook(parameter, -id(self), self._before[identity])
+            self._guarded.append(parameter)
+
+    def remove_before(self) -> None:
+        """Remove the hooks of `add_before`."""
+        while self._guarded:
+            remove_leaf_hook(self._guarded.pop(), -id(self))
 
     def add_frozen(self, parameters: Iterable[Tensor]) -> None:
         """Hook these frozen parameters. torch keeps such a hook, but accepts it only while a gradient is required."""

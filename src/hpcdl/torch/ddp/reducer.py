@@ -72,7 +72,7 @@ class Reducer(overflow.ScaledReducer):
         return Points(
             before_pass=[lambda reducer: reducer.refresh(), self.tied.find_output_layer],
             take=self.sparse.take,
-            before_start=[overflow.look, self.tied.keep],
+            before_start=[overflow.look, self.tied.keep, late.guard],
             before_exchange=[overflow.report, self.tied.compare, late.report, self.sparse.report, _report_buffers],
             after_exchange=[rebuild.refuse_one_sided, self.tied.agree],
             skips_sum=[overflow.skip_hook],
@@ -92,7 +92,6 @@ class Reducer(overflow.ScaledReducer):
             check_host(self.comm, overlaps=self.overlap)
         eager = self._spare_core or on_gpu
         self.use(buckets, Overlap(buckets, between_nodes=self._between_nodes, eager=eager) if self.overlap else None)
-        late.watch(self)
         self.tied.watch(self)
 
     def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
@@ -145,7 +144,11 @@ class Reducer(overflow.ScaledReducer):
     def first_arrived(self, parameter: Tensor) -> None:
         """Begin the backward pass, also if it bypasses the wrapper and has reached a parameter unfrozen since."""
         if id(parameter) in self.numbers or any(each is parameter for _, each in self.named_parameters()):
+            gradient = parameter.grad  # `settle` may drop it, or clear the bucket that it lies in
+            gradient = gradient.clone() if self._unfinished and gradient is not None else gradient
             self.begin()
+            if parameter.grad is not gradient:
+                parameter.grad = gradient
 
     def refresh(self) -> bool:
         """Take in parameters that were unfrozen, converted or added. Return whether any were: then it is collective."""
