@@ -89,7 +89,7 @@ def peers(entries: Iterable[Entry]) -> str:
 
 
 def steps(entries: dict[str, Any]) -> Panel:
-    """Return the training steps."""
+    """Return the training steps whose computation is real."""
     figures = runpy.run_path(str(RESULTS.with_name("steps") / "run.py"))["figures"]
     ways = {
         "hpcdl's wrapper or trainer": ("ddp / gloo", "train / gloo"),
@@ -99,11 +99,10 @@ def steps(entries: dict[str, Any]) -> Panel:
     rows: dict[str, list[Cell]] = {label: [] for label in ways}
     for key, entry in entries.items():
         (model, ranks, *_), found = key.split(), figures(entry["seconds"])
-        case = f"{model}, {ranks.partition('x')[0]} machines"
-        for label, names in ways.items():
-            rows[label] += [Cell(found[name], case) for name in names if name in found]
+        for label, names in ways.items() if ranks == "2x1" else ():
+            rows[label] += [Cell(found[name], model) for name in names if name in found]
     title = "A training step between emulated machines, against PyTorch's own"
-    return Panel(title, "1 Gbit/s; above 2 ranks, layers sleep in place of computing", rows)
+    return Panel(title, "2 machines at 1 Gbit/s", rows)
 
 
 def racks(cases: Sequence[Entry]) -> Panel:
