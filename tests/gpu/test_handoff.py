@@ -1,5 +1,6 @@
 """The device interface, and work that is handed to another thread."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -94,6 +95,53 @@ def test_the_thread_opens_no_other_gpu(comm, library, emulator):
         handoff.join(in_a_thread(handoff.run, hpcdl.allreduce, x, comm))
         assert (read(x) == comm.size).all()
         assert 0 not in emulator.contexts()
+
+
+SUMS_OF_ONES = {
+    "short": lambda ones, comm: hpcdl.iallreduce(ones(8), comm),
+    "long": lambda ones, comm: hpcdl.iallreduce(ones(100_003), comm),
+    "strided": lambda ones, comm: hpcdl.iallreduce(ones(2000)[::2], comm, out=ones(3000)[::3]),
+    "native": lambda ones, comm: hpcdl.iallreduce(ones(1000), comm, algorithm="native"),
+    "mixed": lambda ones, comm: hpcdl.iallreduce(torch.ones(1000) if comm.rank else ones(1000), comm),
+    "scattered": lambda ones, comm: hpcdl.ireduce_scatter(ones(1001), comm),
+    "counts": lambda ones, comm: hpcdl.iallgatherv(ones(5 + comm.rank) * comm.size, comm),
+    "gathered": lambda ones, comm: hpcdl.iallgather(ones(5) * comm.size, comm),
+}
+
+
+@pytest.mark.parametrize("call", SUMS_OF_ONES)
+def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, transport, call):
+    from hpcdl.comm.jobs import Jobs
+    from hpcdl.comm.progress import in_flight
+
+    for _ in range(2):  # the first call also sets up the communicator
+        Jobs().submit(device_of(library.ones(1)).use).result()  # back to GPU 0, where a new thread starts
+        with library.on(1):
+            emulator.forget_contexts()
+            time.sleep(0.02 * comm.rank)
+            work = SUMS_OF_ONES[call](library.ones, comm)
+            while in_flight:  # work.wait() would advance the call on this thread
+                time.sleep(0.001)
+            assert (read(work.result()) == comm.size).all()
+            assert 0 not in emulator.contexts()
+
+
+def test_a_job_keeps_the_gpu_that_it_chose(comm, cupy, fakecuda):
+    from hpcdl.comm.jobs import Jobs
+
+    with cupy.cuda.Device(1):
+        other = device_of(cupy.ones(1))
+    mine = device_of(cupy.ones(1))
+
+    def job():
+        with mine.on(mine.communication_stream()):
+            other.synchronize()
+            in_a_block = cupy.cuda.runtime.getDevice()
+        mine.use()
+        other.synchronize()
+        return in_a_block, cupy.cuda.runtime.getDevice()
+
+    assert Jobs().submit(job).result() == (0, 0)
 
 
 def test_ranks_take_the_gpus_in_turn(gpu):

@@ -20,6 +20,22 @@ Stream: TypeAlias = Any
 """A torch.cuda.Stream or a cupy.cuda.Stream; None on the host."""
 
 
+class _Thread(threading.local):
+    restores_device = True
+
+
+_thread = _Thread()
+
+
+def leave_device_unchosen() -> None:
+    """Let this thread stay on whichever GPU it last worked on, until it chooses one by `Device.use`.
+
+    For the progress thread. A new thread's device is GPU 0, and since CUDA 12 switching back to it creates a
+    context there, on every rank of the node. torch avoids that by itself; CuPy does not.
+    """
+    _thread.restores_device = False
+
+
 class Event:
     """A point on a stream. This form, the host's, has always passed."""
 
@@ -178,6 +194,7 @@ class TorchDevice(Device):
 
     def use(self) -> None:
         self._torch.cuda.set_device(self.index)
+        _thread.restores_device = True
 
     def current_stream(self) -> Stream:
         return self._torch.cuda.current_stream(self.index)
@@ -262,16 +279,20 @@ class CupyDevice(Device):
 
     def use(self) -> None:
         self._cuda.Device(self.index).use()
+        _thread.restores_device = True
 
     @contextmanager
     def _current(self) -> Iterator[None]:
+        """Make it the current device in the block."""
         runtime = self._cuda.runtime
         if (before := runtime.getDevice()) != self.index:
             runtime.setDevice(self.index)
+        restores, _thread.restores_device = _thread.restores_device, True  # a nested block must return to this one
         try:
             yield
         finally:
-            if before != self.index:
+            _thread.restores_device = restores
+            if restores and before != self.index:
                 runtime.setDevice(before)
 
     def current_stream(self) -> Stream:

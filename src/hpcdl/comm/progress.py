@@ -19,6 +19,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from mpi4py import MPI
 
+from hpcdl.arrays.device import leave_device_unchosen
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
@@ -264,6 +265,7 @@ class Engine:
     def _run(self) -> None:
         look_s = FIRST_LOOK_S
         while self._jobs or not self._stopped:
+            leave_device_unchosen()  # also after a job that chose one
             if self._jobs:
                 if not self._run_job():
                     return
