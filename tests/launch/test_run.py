@@ -121,9 +121,10 @@ ALONE = """
 import os, socket
 from mpi4py import MPI
 world = MPI.COMM_WORLD
-free = socket.create_server(("127.0.0.1", 0))
-port = str(world.bcast(free.getsockname()[1]))
-free.close()
+held = socket.socket()  # bound but not listening: the store can take its port, and no outgoing connection can
+held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+held.bind(("127.0.0.1", 0))
+port = str(world.bcast(held.getsockname()[1]))
 os.environ.update(RANK=str(world.rank), WORLD_SIZE=str(world.size), MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
 import hpcdl.torch
 """
