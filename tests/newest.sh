@@ -17,7 +17,7 @@ fi
 [ "${1:-}" != --prepare ] || exit 0
 echo "import site; site.addsitedir('$(echo "$PWD"/.venv/lib/python*/site-packages)')" >"$(echo "$venv"/lib/python*/site-packages)/rest.pth"
 status=0
-"$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp}.py tests/torch/test_private_names.py \
+"$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp}.py tests/torch/test_private_{names,parts}.py \
     tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@" || status=$?
 # Since no file is named, this runs one case of each quick test of ShardedOptimizer.
 "$venv/bin/python" -m pytest tests/mpi/torch -k test_torch_sharded "$@" || status=$?

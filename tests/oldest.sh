@@ -25,7 +25,7 @@ if [ ! -e "$venv/.ready" ]; then
 fi
 status=0
 "$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
-    tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@" || status=$?
+    tests/torch/test_private_parts.py tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@" || status=$?
 # Since no file is named, this runs one case of each quick test of ShardedOptimizer.
 "$venv/bin/python" -m pytest tests/mpi/torch -k test_torch_sharded "$@" || status=$?
 exit "$status"

@@ -215,7 +215,7 @@ FAULTS = [Fault(*row) for row in [
     # ---- training with torch
     ("a parameter that one rank has used has no gradient on the others",
      "torch/ddp/core.py", "mpi/torch/test_torch_ddp",
-     "is_used and slot.parameter.grad is None",
+     "used_anywhere and not used_here and slot.parameter.grad is None",
      "False"),
     ("backward returns before the last gradients are reduced",
      "torch/ddp/core.py", "mpi/torch/test_torch_ddp mpi/train/test_train",

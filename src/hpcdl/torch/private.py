@@ -10,7 +10,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from operator import attrgetter
 from typing import Any
 
@@ -29,20 +29,44 @@ def at_the_end_of_backward(then: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(then)
 
 
-def add_leaf_hook(leaf: torch.Tensor, key: int, hook: Callable[[torch.Tensor], None]) -> None:
-    """`leaf.register_hook(hook)`, under a negative key that torch's handles do not use."""
-    if (hooks := leaf._backward_hooks) is None:
-        hooks = leaf._backward_hooks = OrderedDict()
-    hooks[key] = hook
-
-
-def remove_leaf_hook(leaf: torch.Tensor, key: int) -> None:
-    """Remove that hook; never from within one of the leaf's hooks.
+class LeafHook:
+    """A hook as by `leaf.register_hook`, to be attached and detached in each backward pass without allocating.
 
     After a handle's `remove`, autograd would still enter Python for each gradient, which is half of a hook's cost.
     """
-    if (hooks := leaf._backward_hooks) and hooks.pop(key, None) and not hooks:
-        leaf._backward_hooks = None
+
+    __slots__ = "_alone", "_function"
+
+    def __init__(self, function: Callable[[torch.Tensor], None]) -> None:
+        self._function = torch.utils.hooks.unserializable_hook(function)  # type: ignore[no-untyped-call]
+        self._alone: Any = OrderedDict({-id(self): function})  # the keys of torch's handles are not negative
+
+    def attach(self, leaf: torch.Tensor) -> None:
+        """Add it after the leaf's other hooks."""
+        if (hooks := leaf._backward_hooks) is None:
+            leaf._backward_hooks = self._alone
+        else:
+            hooks[-id(self)] = self._function
+
+    def detach(self, leaf: torch.Tensor) -> None:
+        """Remove it; never from within one of the leaf's hooks."""
+        if (hooks := leaf._backward_hooks) is self._alone and len(hooks) == 1:
+            leaf._backward_hooks = None
+        elif hooks and hooks.pop(-id(self), None) and hooks is self._alone:  # the leaf keeps it for hooks added since
+            self._alone = OrderedDict({-id(self): self._function})
+
+
+def layout_check(tensors: list[torch.Tensor]) -> Callable[[], bool]:
+    """Return a check that these tensors still have their types, shapes, strides and devices, in one call into C++.
+
+    False means "perhaps not": a change of `requires_grad` or of autocast gives it too, as does a torch without guards.
+    """
+    try:
+        guards: Any = torch._C._dynamo.guards
+        check = guards.TensorGuards(*tensors, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
+    except (AttributeError, TypeError):
+        return lambda: False
+    return partial(check, *tensors)
 
 
 def running_node() -> Any:

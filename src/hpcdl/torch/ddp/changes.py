@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from operator import eq
 from typing import Any, Protocol
 
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpcdl.torch.objects import Named
-from hpcdl.torch.private import Tree
+from hpcdl.torch.private import Tree, layout_check
 
 
 class Source(Protocol):
@@ -73,6 +72,7 @@ class Changes:
         """Take these parameters, as they are now, for the covered ones."""
         self._covered = named  # alive, so that their ids stay theirs
         self._descriptions = {id(each): self._describe(each) for _, each in named}
+        self._are_unconverted = layout_check([each for _, each in named])
 
     def is_covered(self, parameter: Tensor) -> bool:
         """Return whether the parameter is known, and still as it was."""
@@ -86,8 +86,9 @@ class Changes:
 
     def find(self) -> Named:
         """Return the trainable parameters that are not covered."""
-        trainable = [each for each in self.source.parameters() if each.requires_grad]
-        if all(map(eq, map(self._descriptions.get, map(id, trainable)), map(self._describe, trainable))):
+        if self._are_unconverted() and not self.may_have_new():
+            return []
+        if all(self.is_covered(each) for each in self.source.parameters() if each.requires_grad):
             return []
         named = self.source.named_parameters()
         return [(name, each) for name, each in named if each.requires_grad and not self.is_covered(each)]

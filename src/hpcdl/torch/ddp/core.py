@@ -154,8 +154,8 @@ class BucketReducer:
         for call in self.on.after_sum:
             call(self, verdict)
         # A parameter that no rank has used keeps None: an optimiser would decay a weight whose gradient is zeros.
-        for slot, is_used in zip(self.slots, verdict.usage, strict=True):
-            if is_used and slot.parameter.grad is None:
+        for slot, used_here, used_anywhere in zip(self.slots, report.usage, verdict.usage, strict=True):
+            if used_anywhere and not used_here and slot.parameter.grad is None:
                 slot.show()
         self._reset()
         for call in self.on.after_reduction:

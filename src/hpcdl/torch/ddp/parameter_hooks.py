@@ -8,9 +8,8 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor
-from torch.utils.hooks import unserializable_hook
 
-from hpcdl.torch.private import add_leaf_hook, remove_leaf_hook
+from hpcdl.torch.private import LeafHook
 
 _all: weakref.WeakSet[ParameterHooks] = weakref.WeakSet()
 
@@ -21,8 +20,8 @@ class ParameterHooks:
     def __init__(self, function: Callable[[Tensor], None]) -> None:
         self._function = function
         self._hooked: dict[int, tuple[weakref.ref[Tensor], Any]] = {}
-        self._before: dict[int, Callable[[Tensor], None]] = {}
-        self._guarded: list[Tensor] = []
+        self._before: dict[int, LeafHook] = {}
+        self._guarded: dict[LeafHook, Tensor] = {}
         self._trainable: set[int] = set()
         _all.add(self)
 
@@ -36,15 +35,16 @@ class ParameterHooks:
     def add_before(self, parameters: Iterable[Tensor], function: Callable[[int, Tensor], None]) -> None:
         """Until `remove_before`, also call `function(id(parameter), gradient)` before a gradient is accumulated."""
         for parameter in parameters:
-            if (identity := id(parameter)) not in self._before:
-                self._before[identity] = unserializable_hook(partial(function, identity))  # type: ignore[no-untyped-call]
-            add_leaf_hook(parameter, -id(self), self._before[identity])
-            self._guarded.append(parameter)
+            if (hook := self._before.get(id(parameter))) is None:
+                hook = self._before[id(parameter)] = LeafHook(partial(function, id(parameter)))
+            hook.attach(parameter)
+            self._guarded[hook] = parameter
 
     def remove_before(self) -> None:
         """Remove the hooks of `add_before`."""
         while self._guarded:
-            remove_leaf_hook(self._guarded.pop(), -id(self))
+            hook, parameter = self._guarded.popitem()
+            hook.detach(parameter)
 
     def add_frozen(self, parameters: Iterable[Tensor]) -> None:
         """Hook these frozen parameters. torch keeps such a hook, but accepts it only while a gradient is required."""
