@@ -335,7 +335,9 @@ SECTIONS = {
     "hooks": Section(
         "Host time for a parameter tensor",
         "The same for a network of 600 tensors so small that only the host's work counts, divided by their number. "
-        "With `HPCDL_NODES=1+1` the two ranks act as two nodes, and the buckets overlap backward.",
+        "With `HPCDL_NODES=1+1` the two ranks act as two nodes, and the buckets overlap backward. The model fills one "
+        "bucket; with several, the hooks also poll and cost more. torch's wrapper has `gradient_as_bucket_view=True`, "
+        "which is faster than its default.",
         hooks_table,
     ),
     "backend": Section(
@@ -400,8 +402,8 @@ def updated_page(page: str, outcomes: Outcomes) -> str:
     sets = {outcome.set for outcome in outcomes}
     old, new = (_by_title(text) for text in (page, write(outcomes, "", short=True)))
     for name in sets:
-        headers = [each.header for each in outcomes if each.set == name and each.rows]
-        when = f"\nMeasured again on {headers[0]['date']}, at commit {headers[0]['commit']}.\n" if headers else ""
+        run = next((each for each in outcomes if each.set == name and each.rows), None)
+        when = f"\nMeasured on {run.header['date']}, at commit {run.header['commit']}: {run.machine}.\n" if run else ""
         old[SECTIONS[name].title] = new[SECTIONS[name].title] + when
     rows = [
         row

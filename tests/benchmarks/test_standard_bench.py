@@ -123,7 +123,7 @@ def test_a_set_that_is_measured_again_replaces_only_its_own_part_of_the_publishe
     (tmp_path / "keep").mkdir()
     (tmp_path / "keep" / "training-mpich-2.json").write_text(json.dumps(training(4.0)._asdict()))
     standard.main(["--only", "training", "--report", "--keep", str(tmp_path / "keep"), "--publish"])
-    page, note = (tmp_path / "standard.md").read_text(), "\nMeasured again on 2026-11-30 00:00, at commit abc.\n"
+    page, note = (tmp_path / "standard.md").read_text(), "\nMeasured on 2026-11-30 00:00, at commit abc: 2 cores.\n"
     assert note in page and page.replace(note, "") == results.write([*kept, training(4.0)], "A note.", short=True)
     assert (tmp_path / "standard.json").read_text() == results.data([*kept, training(4.0)])
     with pytest.raises(SystemExit):
