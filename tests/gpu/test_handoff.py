@@ -115,7 +115,8 @@ def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, transpo
     from hpcdl.comm.progress import in_flight
 
     for _ in range(2):  # the first call also sets up the communicator
-        Jobs().submit(device_of(library.ones(1)).use).result()  # back to GPU 0, where a new thread starts
+        with library.on(0):
+            Jobs().submit(device_of(library.ones(1)).use).result()  # where a new thread starts
         with library.on(1):
             emulator.forget_contexts()
             time.sleep(0.02 * comm.rank)
@@ -131,7 +132,8 @@ def test_a_job_keeps_the_gpu_that_it_chose(comm, cupy, fakecuda):
 
     with cupy.cuda.Device(1):
         other = device_of(cupy.ones(1))
-    mine = device_of(cupy.ones(1))
+    with cupy.cuda.Device(0):
+        mine = device_of(cupy.ones(1))
 
     def job():
         with mine.on(mine.communication_stream()):
