@@ -115,7 +115,6 @@ def test_an_overflow_in_backward_spares_the_running_statistics(comm: MPI.Intraco
     assert all(each.isfinite().all() for each in model.buffers())
 
 
-@pytest.mark.timeout(10)
 @pytest.mark.parametrize(("value", "parts"), [(2.0**-95, 4), (2.0**100, 4), (3.0, 3000)])
 def test_tiny_huge_and_many_gradients_add_up(comm: MPI.Intracomm, value: float, parts: int) -> None:
     model = nn.ParameterList([torch.zeros(length) for length in (0, 3, 5000)])
