@@ -53,6 +53,8 @@ TRAINING = re.compile(
     r"tests/(train|torch|compress|finetune)/|tests/mpi/(train|torch|compress|sgd|horovod)/(?!test_torch_backend)"
 )
 """The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
+CORE = re.compile(r"tests/(releases|collectives|compile|kernel|comm)/|tests/mpi/(api|comm|runtime)/")
+"""The files of which `--one-case` leaves nothing out."""
 FIRST_CASE = "first_case_in_ci"
 RECORD = None if is_rank() else os.environ.get("TEST_RECORD")
 LEFT_OUT = pytest.StashKey[int]()
@@ -62,6 +64,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
     parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
     parser.addoption("--ci", action="store_true", help="leave out the exhaustive cases, as CI does")
+    parser.addoption("--one-case", action="store_true", help="outside the core, run one case of each test function")
     parser.addoption("--prefer-ranks", type=int, metavar="N", help="run each test on N ranks instead, if it takes N")
 
 
@@ -75,10 +78,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if is_rank():
         return
     chosen = cases_of_ci(items) if config.option.ci else set(items)
+    quick = set()
     if not config.option.all:
         quick = {item for item in items if not is_thorough(item)}
         quick -= later_cases([item for item in items if item in quick], config.args)
         chosen = chosen - quick if config.option.rest else chosen & quick
+    if config.option.one_case:
+        covered = chosen | quick if config.option.rest else chosen  # make test has run the quick ones
+        outer = [item for item in items if item in covered and not CORE.match(item.nodeid)]
+        chosen -= all_but_first(sorted(outer, key=lambda item: (item not in quick, ranks_of(item) == 1)))
     if count := config.option.prefer_ranks:
         preferred = {without_ranks(item): item for item in items if ranks_of(item) == count}
         chosen = {preferred.get(without_ranks(item), item) for item in chosen}

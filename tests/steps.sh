@@ -3,6 +3,7 @@
 failed=()
 times=()
 ci=${ci:-}  # .ci/run sets it to --ci, which leaves out the exhaustive cases
+one_case=  # on a slow machine .ci/run sets it to --one-case, and adds that to $ci
 mkdir -p build
 export TEST_RECORD=$PWD/build/test-record  # each case that has run, with its outcome and seconds
 : >"$TEST_RECORD"
@@ -107,7 +108,7 @@ in_other_environments() {
     [ "$ci" ] || programs=(tests/programs)
     once make test-thorough MPI=openmpi TESTS="${programs[*]}" ARGS="$ci"
     once make survive-demo MPI=openmpi
-    once make test-newest ARGS="${ci:+--prefer-ranks=2}"
+    once make test-newest ARGS="${ci:+--prefer-ranks=2 $one_case}"
     once make test-finetune ARGS="$ci"  # after the steps that are to pass without its libraries
 }
 
@@ -120,12 +121,13 @@ all_but_make_test() {
     beside "with_releases_gpus_and_numpy; in_other_environments" with_hosts
     # The oldest MPICH never yields a core, so it runs alone, and is slow on more ranks than CI has cores.
     local faults=--deselect=tests/mpi/torch/test_torch_checkpoint.py::test_a_save_that_fails
-    once make test-oldest ARGS="${ci:+--prefer-ranks=2 $faults}"
+    once make test-oldest ARGS="${ci:+--prefer-ranks=2 $one_case $faults}"
     once .venv/bin/python tests/ran.py "$TEST_RECORD"
 }
 
 report() {
     printf '%s\n' "${times[@]}" "$SECONDS s in all"
+    [ -z "$one_case" ] || echo "This machine is slow, so steps with $one_case ran fewer cases. make test-all runs all."
     for what in "${failed[@]}"; do echo "FAILED: $what"; done
     [ "${#failed[@]}" -eq 0 ]
 }

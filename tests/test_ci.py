@@ -51,3 +51,11 @@ def test_ci_runs_every_function_and_notices_a_step_that_is_missing(tmp_path, cap
     assert [line.rpartition("::test_")[2] for line in record.read_text().splitlines()[2:]] == [
         *("only_exhaustive[0]", "partly_exhaustive[1]", "partly_exhaustive[2]", "first_case[0]")
     ]
+
+    (tmp_path / "tests/releases").mkdir()
+    (tmp_path / "tests/releases/test_core.py").write_text(TESTS)
+    record.unlink()
+    step()
+    assert step("--rest", "--ci", "--one-case")[0] == 0
+    later = [line.split()[2] for line in record.read_text().splitlines() if line.endswith("[2]")]
+    assert later == ["tests/releases/test_core.py::test_partly_exhaustive[2]"]
