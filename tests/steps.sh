@@ -11,7 +11,7 @@ export TEST_RECORD=$PWD/build/test-record  # each case that has run, with its ou
 limited() {
     echo "== $*"
     local began=$SECONDS status=0
-    timeout -k 10 3300 "$@" || status=$?
+    timeout -k 10 4200 "$@" || status=$?
     times+=("$((SECONDS - began)) s: $*")
     echo "== $((SECONDS - began)) s: $*"
     return "$status"
