@@ -19,6 +19,8 @@ def begin(comm: MPI.Intracomm, folder: Path) -> Iterator[Callable[..., Any]]:
 
     import hpcdl.torch  # noqa: F401  # makes the backend known
 
+    if dist.is_initialized():  # the trainer of an earlier test has left its group
+        dist.destroy_process_group()
     numbers = count()
 
     def begin(backend: str = "hpcdl", rank: int = comm.rank, size: int = comm.size) -> Any:
