@@ -37,13 +37,14 @@ comm, ACT, WORD = MPI.COMM_WORLD, sys.argv[1], "".join(sys.argv[2:])
 WRITES, PATIENCE_S = ACT == "write", 30
 if WRITES and comm.rank == 0:
     novelties = find_spec("hpcdl.train"), hasattr(ht, "ShardedOptimizer"), hasattr(ht, "start_checkpoint")
+    novelties += (Path(hpcdl.__file__).with_name("runtime").joinpath("reference.py").exists(),)
     Path("release").write_text(str(1 + sum(map(bool, novelties))))
 comm.Barrier()
 RELEASE = int(Path("release").read_text())
-"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6 and 4 is 73688df."""
+"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6, 4 is 73688df and 5 is 45e7756."""
 FIRST = RELEASE == 1
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
-FORGET = {3: ".saving.remove_before", 4: ".pending.prune"}.get(RELEASE, "._forget")
+FORGET = {1: "._forget", 2: "._forget", 3: ".saving.remove_before"}.get(RELEASE, ".pending.prune")
 """What removes old checkpoints in the release."""
 
 
@@ -350,6 +351,12 @@ LISTED = f"""{TASK}def optimizer(parameters):
     weight, bias = parameters
     return [torch.optim.AdamW([weight], lr=0.01), torch.optim.SGD([bias], lr=0.1, momentum=0.9)]
 """
+LAZY = f"""{LISTED}class Samples(torch.utils.data.Dataset):
+    def __len__(self): return 96
+    def __getitem__(self, i): return torch.randn(4, generator=torch.Generator().manual_seed(i)), i % 2
+def data(data=None):
+    return Samples(), Samples()
+"""
 LOADER = """import torch
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from mpi4py import MPI
@@ -456,12 +463,16 @@ if RELEASE >= 4:
     ):
         CASES[f"train {options}"] = partial(train, options=options)
 
+if RELEASE >= 5:
+    CASES["train on samples that are loaded on demand"] = partial(train, options="lazy.py")
+
 
 def write_datasets() -> None:
     Path("words.txt").write_text("the ranks add up what each has found\n" * 20)
     Path("windows.txt").write_bytes(b"\xef\xbb\xbf" + b"the ranks add up what each has found\r\n" * 20)
     Path("task.py").write_text(TASK)
     Path("listed.py").write_text(LISTED)
+    Path("lazy.py").write_text(LAZY)
     Path("loader.py").write_text(LOADER)
     Path("idx").mkdir()
     for part in ("train", "t10k"):

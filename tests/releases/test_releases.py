@@ -21,6 +21,7 @@ RELEASES = [
     "b8bc976",
     "b33d3a6",
     "73688df",
+    "45e7756",
 ]
 CONFLICTS = {
     "8368694": [
@@ -40,7 +41,7 @@ TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)
 
 
 @pytest.mark.parametrize(
-    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:-1]), RELEASES[-1]]
+    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:3]), *RELEASES[3:]]
 )
 def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
     command = [sys.executable, HERE / "surface.py", "check", HERE / f"{release}.json"]
