@@ -47,7 +47,7 @@ def test_ranks_with_and_without_the_kernel_share_a_job_and_get_the_same_bits():
     native()
     digests = []
     for switches in ("101", "010"):
-        done = run_ranks(3, "-c", PROGRAM, switches, str(ROOT / "tests"), timeout_s=120)
+        done = run_ranks(3, "-c", PROGRAM, switches, str(ROOT / "tests/support"), timeout_s=120)
         assert done.returncode == 0, done.stderr
         digests += done.stdout.split()
     assert digests == digests[:1] * 6
@@ -93,7 +93,7 @@ def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizer
     assert said.startswith(str(folder))
     variables |= {"PYTHONPATH": str(tmp_path / "src"), "UCX_MEM_EVENTS": "no"}  # UCX would hook malloc too
     settings = [f"{name}={value}" for name, value in variables.items()]
-    said = output(*mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests", "torch")
+    said = output(*mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests/support", "torch")
     assert len(said.split()) == 2 and len(set(said.split())) == 1
 
 

@@ -457,7 +457,7 @@ FAULTS = [Fault(*row) for row in [
 
     # ---- data and surroundings
     ("every epoch has the same order",
-     "data.py", "test_data mpi/train/test_train",
+     "data.py", "package/test_data mpi/train/test_train",
      "np.random.default_rng([seed, epoch])",
      "np.random.default_rng([seed])"),
     ("the last window of a text has nothing behind it",

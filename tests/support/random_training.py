@@ -1,4 +1,4 @@
-"""HPCDL_NODES=1+1 mpiexec -n 2 python tests/random_training.py --seeds 0:50
+"""HPCDL_NODES=1+1 mpiexec -n 2 python tests/support/random_training.py --seeds 0:50
 
 Seeded random models and training loops. Each program runs twice: as a plain torch loop whose gradients are averaged by
 MPI's own Allreduce, and through one of hpcdl's overlapping routes. Everything that it reads on the way (losses,

@@ -2,7 +2,7 @@
 # `make test-oldest`: the torch layer with the oldest versions that setup.py promises, in .venv-oldest.
 # With --prepare it only installs the dependencies, which can run beside another installation of the checkout.
 set -eu
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 venv=.venv-oldest
 
 if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; then
@@ -15,7 +15,7 @@ if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; the
     "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest pytest-timeout hypothesis tensorboardX safetensors tomli \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
     "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
-    bash tests/cuda_stubs.sh "$venv"
+    bash tests/ci/cuda_stubs.sh "$venv"
     touch "$venv/.prepared"
 fi
 [ "${1:-}" != --prepare ] || exit 0

@@ -1,4 +1,4 @@
-"""Check that every test function has run: `python tests/ran.py RECORD`, the last step of CI.
+"""Check that every test function has run: `python tests/ci/ran.py RECORD`, the last step of CI.
 
 RECORD has a line for each case that any step has run, written by conftest.py: its outcome, its seconds and its name.
 """

@@ -1,4 +1,4 @@
-"""mpiexec -n 3 python tests/random_programs.py
+"""mpiexec -n 3 python tests/support/random_programs.py
 
 Seeded random programs of all public collectives, checked against NumPy. Every program is legal in MPI: all ranks start
 their calls in one global order, and each rank waits for its non-blocking calls when and in the order it likes.
