@@ -4,6 +4,7 @@ NP     ?= $(shell n=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$(
 MPI    ?= mpich
 TESTS  ?= tests
 ARGS   ?=
+TIERS  := quick,thorough
 
 # With a cluster's own python (make test PYTHON=python3 MPIEXEC="srun --mpi=pmi2") nothing is installed.
 ifeq ($(origin PYTHON),undefined)
@@ -101,16 +102,17 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
 	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(TESTS) $(ARGS)
 
-# Run only the tests of test-thorough that make test leaves out
+test-rest: TIERS = thorough
+# Run the cases that are marked thorough
 test-rest: $(READY)
-	$(PYTHON) -m pytest --rest $(TESTS) $(ARGS)
+	$(PYTHON) -m pytest --tiers=$(TIERS) $(TESTS) $(ARGS)
 
-# Run every test under one MPI, on 1 to 8 ranks: twenty minutes
+# Run every test under one MPI, on 1 to 8 ranks, the exhaustive ones too
 test-thorough: $(READY)
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
-test-all: ## everything: test-thorough, Open MPI, the oldest versions, failed ranks, torch's own tests, SLURM (root): over an hour
-	bash tests/ci/all.sh
+test-all: ## everything: CI's steps, the exhaustive cases, Open MPI, the oldest versions, torch's own tests: over an hour
+	bash tests/ci/all.sh $(PARTS)
 
 test-numpy: TESTS = $(foreach name,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls,$(wildcard tests/mpi/*/test_$(name).py))
 # Test the collectives without the C kernel
@@ -121,10 +123,12 @@ test-numpy: $(READY)
 test-oldest:
 	bash tests/ci/oldest.sh $(ARGS)
 
-# Test the torch layer with the newest torch that hpcdl is tested with, in .venv-newest: a minute
-test-newest:
-	@$(MAKE) --no-print-directory venv MPI=mpich
-	bash tests/ci/newest.sh $(ARGS)
+test-newest: TESTS = $(addprefix tests/mpi/,api comm runtime train/test_train_command.py) tests/torch/test_private_*.py \
+  $(patsubst %,tests/mpi/torch/test_%.py,torch_backend* torch_checkpoint torch_ddp* torch_sharded unchanged_training)
+# Test the collectives and the torch layer with the newest Python, torch and Open MPI, in .venv-newest
+test-newest: .venv-newest/.ready
+	.venv-newest/bin/python -m pytest $(TESTS) $(ARGS)
+	.venv-newest/bin/python -m pytest --tiers=$(TIERS) tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py
 
 # Mutation testing: list the mutants that the tests miss: an hour
 planted: $(READY)
@@ -137,20 +141,20 @@ guard: $(READY)
 
 test-gpu: TESTS = tests/gpu
 test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on emulated ones
-	PYTHON=$(PYTHON) tests/gpu/run.sh $(PYTHON) -m pytest --all $(TESTS) $(ARGS)
+	PYTHON=$(PYTHON) tests/gpu/run.sh $(PYTHON) -m pytest --tiers=$(TIERS) $(TESTS) $(ARGS)
 
 test-finetune: TESTS = tests/finetune
 # Install Transformers and its relatives, download distilgpt2 and fine-tune it for a few steps
-test-finetune: $(READY)
-	$(if $(VENV),$(PYTHON) -m pip install --quiet --constraint constraints.txt transformers peft datasets torchdata torchmetrics trl mlflow-skinny wandb)
-	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
+test-finetune: $(READY) $(FINETUNE:%=%/.ready)
+	$(if $(FINETUNE),PYTHONPATH="$$(echo "$$PWD"/$(FINETUNE)/lib/python*/site-packages)") \
+	  $(PYTHON) -m pytest --tiers=$(TIERS) $(TESTS) $(ARGS)
 
 # Simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks
 scale: $(READY)
 	$(PYTHON) benchmarks/scale/run.py $(ARGS)
 
 cluster-test: $(READY) ## bring up four hosts and SLURM, and run every job of jobs/ on them; needs root, minutes
-	HPCDL_TEST_CLUSTER=1 $(PYTHON) -m pytest -rs tests/cluster $(ARGS)
+	HPCDL_TEST_CLUSTER=1 $(PYTHON) -m pytest -rs --tiers=$(TIERS) tests/cluster $(ARGS)
 
 check: $(READY) ## check style, format and types, and compile the kernel with warnings as errors
 	$(PYTHON) -m ruff check .

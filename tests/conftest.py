@@ -1,28 +1,31 @@
-"""What `make test` leaves to `make test-all`, and what tests on ranks have in common."""
+"""The selection of cases, the state that each test starts with, and the fixtures that all folders share."""
 
 from __future__ import annotations
 
 import atexit
 import gc
 import os
-import re
+import random
 import runpy
 import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import ExitStack, redirect_stderr, redirect_stdout
+from functools import cache
 from io import StringIO
 from logging import captureWarnings, getLogger
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import TYPE_CHECKING
 
+import numpy
 import pytest
+import tiers
+from limits import HANG_S
+from startup.fork_server import serving
 
-from hpcdl.testing.asked import counts
 from hpcdl_pytest import is_rank
-from hpcdl_pytest_marks import ranks_mark, ranks_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -45,85 +48,53 @@ if not is_rank():  # a second of each, to import what none of them uses
     from hypothesis import HealthCheck, settings
 
     # A law that took longer because the machine was busy is no law that failed.
-    settings.register_profile("hpcdl", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.register_profile("hpcdl", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
     settings.load_profile("hpcdl")
 
-QUICK_RANKS = (2, 3)
-TRAINING = re.compile(
-    r"tests/(train|torch|compress|finetune)/|tests/mpi/(train|torch|compress|sgd|horovod)/(?!test_torch_backend)"
-)
-"""The files that train. They take most of the time, so `make test` runs only the first case of each of their tests."""
-CORE = re.compile(r"tests/(releases|collectives|compile|kernel|comm)/|tests/mpi/(api|comm|runtime)/")
-"""The files of which `--one-case` leaves nothing out."""
-FIRST_CASE = "first_case_in_ci"
-RECORD = None if is_rank() else os.environ.get("TEST_RECORD")
+RECORD = None if is_rank() else os.environ.pop("TEST_RECORD", None)
 LEFT_OUT = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--all", action="store_true", help="also run the tests marked thorough, and on 1 to 8 ranks")
-    parser.addoption("--rest", action="store_true", help="run only the tests that --all adds")
-    parser.addoption("--ci", action="store_true", help="leave out the exhaustive cases, as CI does")
-    parser.addoption("--one-case", action="store_true", help="outside the core, run one case of each test function")
-    parser.addoption("--prefer-ranks", type=int, metavar="N", help="run each test on N ranks instead, if it takes N")
+    every = ",".join(tiers.TIERS)
+    parser.addoption("--tiers", default="quick", help=f"which cases run: some of {every} (default: quick)")
+    parser.addoption("--all", action="store_const", dest="tiers", const=every, help=f"short for --tiers={every}")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "thorough: left to make test-all, as are all tests on other than 2 or 3 ranks")
-    config.addinivalue_line("markers", "exhaustive: thorough, and in CI only if its function has no other case")
-    config.addinivalue_line("markers", "first_case_in_ci: CI leaves its other cases to make test-all")
+    config.addinivalue_line("markers", "thorough(only=ids, but=ids): runs in CI, but not in make test")
+    config.addinivalue_line("markers", "exhaustive(only=ids, but=ids): runs only in make test-all")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    # A little later than the limits inside the test, whose errors show the output of what hangs.
+    item.add_marker(pytest.mark.timeout(1.1 * HANG_S))
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_rank():
         return
-    chosen = cases_of_ci(items) if config.option.ci else set(items)
-    quick = set()
-    if not config.option.all:
-        quick = {item for item in items if not is_thorough(item)}
-        quick -= later_cases([item for item in items if item in quick], config.args)
-        chosen = chosen - quick if config.option.rest else chosen & quick
-    if config.option.one_case:
-        covered = chosen | quick if config.option.rest else chosen  # make test has run the quick ones
-        outer = [item for item in items if item in covered and not CORE.match(item.nodeid)]
-        chosen -= all_but_first(sorted(outer, key=lambda item: (item not in quick, ranks_of(item) == 1)))
-    if count := config.option.prefer_ranks:
-        preferred = {without_ranks(item): item for item in items if ranks_of(item) == count}
-        chosen = {preferred.get(without_ranks(item), item) for item in chosen}
-    if not config.option.rest:
-        config.stash[LEFT_OUT] = len(items) - len(chosen)
-    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
-    items[:] = [item for item in items if item in chosen]
-
-
-def cases_of_ci(items: list[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases that are not exhaustive, and at least one of each function, on several ranks if it has one."""
-    ordered = sorted(items, key=lambda item: (is_exhaustive(item), ranks_of(item) == 1))
-    return set(items) - {
-        item for item in all_but_first(ordered) if is_exhaustive(item) or item.get_closest_marker(FIRST_CASE)
-    }
+    wanted, tier = tiers.parse(config.option.tiers), {item: tiers.tier_of(item) for item in items}
+    record(*(f"{tier[item]} 0 {item.nodeid}" for item in items))
+    if not any("::" in each for each in config.args):
+        record(*(f"stale 0 {each}" for each in tiers.stale_ids(items)))
+    config.hook.pytest_deselected(items=[item for item in items if tier[item] not in wanted])
+    items[:] = [item for item in items if tier[item] in wanted]
+    if "quick" in wanted:
+        config.stash[LEFT_OUT] = len(tier) - len(items)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Record what has run, for the last step of CI."""
-    if RECORD and (report.when == "call" or report.skipped):
-        with open(RECORD, "a", encoding="utf-8") as record:
-            record.write(f"{report.outcome} {report.duration:.2f} {report.nodeid}\n")
+    if report.when == "call" or not report.passed:
+        record(f"{report.outcome} {report.duration:.2f} {report.nodeid}")
 
 
-def without_ranks(item: pytest.Item) -> str:
-    return re.sub(r"\bnp\d+\b", "", item.nodeid)
-
-
-def later_cases(items: list[pytest.Item], arguments: list[str]) -> set[pytest.Item]:
-    """All but the first case of each test that trains, unless its file was asked for by name."""
-    named = {Path(each.partition("::")[0]).name for each in arguments}
-    return all_but_first([item for item in items if TRAINING.match(item.nodeid) and item.path.name not in named])
-
-
-def all_but_first(items: list[pytest.Item]) -> set[pytest.Item]:
-    first = {}
-    return {item for item in items if first.setdefault(item.nodeid.partition("[")[0], item) is not item}
+def record(*lines: str) -> None:
+    """Note what was collected and what has run, for ci/ran.py."""
+    if RECORD:
+        with open(RECORD, "ab", buffering=0) as file:  # in one write: two steps run at once
+            file.write("".join(f"{line}\n" for line in lines).encode())
 
 
 def pytest_collection_finish() -> None:
@@ -133,24 +104,6 @@ def pytest_collection_finish() -> None:
     # A full collection would scan all that was imported, for about a second: in tests, and several times at exit.
     gc.collect()
     gc.freeze()
-
-
-def is_thorough(item: pytest.Item) -> bool:
-    # Only make cluster-test can run SLURM's jobs, so it takes the exhaustive ones too.
-    left = "HPCDL_TEST_CLUSTER" not in os.environ if "cluster" in item.path.parts else is_exhaustive(item)
-    if left or item.get_closest_marker("thorough") or ranks_of(item) not in (0, *QUICK_RANKS):
-        return True
-    return hasattr(getattr(item, "module", None), "torch") and runs_on_similar_ranks(item)
-
-
-def is_exhaustive(item: pytest.Item) -> bool:
-    return bool(item.get_closest_marker("exhaustive") or (TRAINING.match(item.nodeid) and runs_on_similar_ranks(item)))
-
-
-def runs_on_similar_ranks(item: pytest.Item) -> bool:
-    """Training is slow, and takes the same branches on these numbers of ranks. The collectives do not."""
-    similar = {2: 3, 7: 5, 8: 4}.get(ranks_of(item))
-    return similar is not None and similar in counts(item.config, ranks_mark(item))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -186,10 +139,39 @@ def command(comm: MPI.Intracomm) -> Iterator[Callable[..., CompletedProcess[str]
 
 
 @pytest.fixture(autouse=True)
-def no_spare_queues() -> None:
-    """Else a test's communicators would get the shared memory of another test's, and allocate none."""
+def fresh_state() -> Iterator[None]:
+    """Keep a test from depending on those that ran before it in this process."""
     if queues := sys.modules.get("hpcdl.comm.queues"):
-        queues.offer()
+        queues.offer()  # else its communicators would get another test's shared memory, and allocate none
+    # The seed differs between ranks, as it does in a program that sets none.
+    seed = 1000 + (sys.modules["mpi4py.MPI"].COMM_WORLD.rank if is_rank() and "mpi4py.MPI" in sys.modules else 0)
+    random.seed(seed)
+    numpy.random.seed(seed)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(seed)
+    variables = dict(os.environ)
+    yield
+    if (dist := sys.modules.get("torch.distributed")) and dist.is_initialized():  # the trainer leaves its group
+        dist.destroy_process_group()
+    for name in os.environ.keys() - variables.keys():
+        del os.environ[name]
+    os.environ.update(variables.items() - os.environ.items())
+
+
+@pytest.fixture(scope="session")
+def fork_servers() -> Iterator[Callable[[str], dict[str, str]]]:
+    """Start the fork server of a Python at its first use, and return its variables."""
+    with ExitStack() as stack:
+        yield cache(lambda python: stack.enter_context(serving(python)))
+
+
+@pytest.fixture
+def forked(request: pytest.FixtureRequest, fork_servers: Callable[[str], dict[str, str]], fresh_state: None) -> None:
+    """Start this test's ranks with torch already imported. startup/fork_server.py says which tests cannot."""
+    if "open_mpi" in request.fixturenames:
+        request.getfixturevalue("open_mpi")  # which changes sys.executable
+    if not is_rank() and "MPIEXEC" not in os.environ:  # another launcher may start ranks on other hosts
+        os.environ.update(fork_servers(sys.executable))
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ import json
 import sys
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.testing import run_ranks
@@ -56,7 +57,7 @@ def test_the_ranks_count_saved_bytes_and_compare_bits(tmp_path):
     port = "29573"  # below the range from which outgoing connections take theirs
     env = {"HPCDL_NODES": "1+1", "HPCDL_CODING": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     words = ["tiny", "step", "autocast", "random", "--rounds=2", f"--cache={tmp_path}", f"--output={tmp_path}/found"]
-    done = run_ranks(2, str(ROOT / "benchmarks/coding/ranks.py"), *words, env=env, timeout_s=200)
+    done = run_ranks(2, str(ROOT / "benchmarks/coding/ranks.py"), *words, env=env, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     found = json.loads((tmp_path / "found").read_text())
     assert run.has_same_bits({"cases": found})

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from limits import HANG_S
 
 from hpcdl.cli.bench.floor import add_and_copy, floor
 from hpcdl.cli.bench.measure import Timed
@@ -146,7 +147,7 @@ def test_the_floor_is_the_work_of_all_ranks_on_the_cores_there_are() -> None:
 def measured(*words: str) -> Any:
     """By two ranks, with next to no rounds."""
     line = [str(standard.BENCHMARKS / "all_reduce.py"), "--format", "json", "--time", "0.01s", *words]
-    done = run_ranks(2, *line)
+    done = run_ranks(2, *line, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

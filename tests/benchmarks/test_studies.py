@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from idx import write_images
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.testing import run_ranks
@@ -80,7 +81,7 @@ compression.work([*runs, compression.Run("images", "topk", 1e30)], Path(sys.argv
 def test_what_is_asked_for_is_trained(tmp_path: Path) -> None:
     images, results = write_images(tmp_path / "images", train=300), tmp_path / "results.jsonl"
     words = ["-c", WORK, str(ROOT), str(images), str(results)]
-    done = run_ranks(2, *words, timeout_s=100, env={"HPCDL_NODES": "1+1"})
+    done = run_ranks(2, *words, timeout_s=HANG_S, env={"HPCDL_NODES": "1+1"})
     assert done.returncode == 0, done.stderr
     first, *lines = map(json.loads, results.read_text().splitlines())
     assert 480 < first["matrix"]["float32"] < 510 and 650 < first["matrix"]["float16"] < 670  # of 2 ranks

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # `make test-oldest`: the torch layer with the oldest versions that setup.py promises, in .venv-oldest.
-# With --prepare it only installs the dependencies, which can run beside another installation of the checkout.
 set -eu
 cd "$(dirname "$0")/../.."
 venv=.venv-oldest
@@ -18,14 +17,9 @@ if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; the
     bash tests/ci/cuda_stubs.sh "$venv"
     touch "$venv/.prepared"
 fi
-[ "${1:-}" != --prepare ] || exit 0
 if [ ! -e "$venv/.ready" ]; then
     "$venv/bin/pip" install --quiet --no-deps --editable .
     touch "$venv/.ready"
 fi
-status=0
-"$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler}.py \
-    tests/torch/test_private_parts.py tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@" || status=$?
-# Since no file is named, this runs one case of each quick test of ShardedOptimizer.
-"$venv/bin/python" -m pytest tests/mpi/torch -k test_torch_sharded "$@" || status=$?
-exit "$status"
+"$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler,sharded*}.py \
+    tests/torch/test_private_parts.py tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@"

@@ -1,11 +1,12 @@
-"""Check that every test function has run: `python tests/ci/ran.py RECORD`, the last step of CI.
+"""Check that every case that is not exhaustive has run: `python tests/ci/ran.py RECORD`, the last step of CI.
 
-RECORD has a line for each case that any step has run, written by conftest.py: its outcome, its seconds and its name.
+conftest.py writes RECORD. A line has a case's tier when it is collected, or its outcome, then its seconds and its name.
 """
 
 import ast
 import sys
-from collections import Counter
+import zlib
+from collections import Counter, defaultdict
 from pathlib import Path
 
 SLOWEST = 20
@@ -26,24 +27,26 @@ def functions(root):
 
 
 def check(root, record):
-    """Print the slowest functions and those that have not run. Return 1 if no step has selected one of them."""
-    seconds, skipped = Counter(), set()
+    """Print the slowest functions, what has not run, and a checksum of the cases. Return 1 if any is missing."""
+    seconds, cases = Counter(), defaultdict(set)
     for line in record.read_text(encoding="utf-8").splitlines():
-        outcome, duration, case = line.split(" ", 2)
-        if outcome == "skipped":
-            skipped.add(case.partition("[")[0])
-        else:
-            seconds[case.partition("[")[0]] += float(duration)
+        word, duration, case = line.split(" ", 2)
+        cases[word].add(case)
+        seconds[case.partition("[")[0]] += float(duration)
     for name, duration in seconds.most_common(SLOWEST):
         print(f"{duration:5.0f} s {name}")
-    every = functions(root)
-    missing = every - seconds.keys()
-    for name in sorted(missing):
-        # A test skips where the machine lacks something, such as root or a GPU.
-        print(f"{'only skipped' if name in skipped else 'never selected'}: {name}")
-    print(f"{len(every) - len(missing):,} of {len(every):,} test functions have run")
-    return int(bool(missing - skipped))
+    ran = cases["passed"] | cases["failed"]
+    selected, every = ran | cases["skipped"], functions(root)
+    missing = (cases["quick"] | cases["thorough"]) - selected | every - {case.partition("[")[0] for case in selected}
+    # A test skips where the machine lacks something, such as root or a GPU.
+    skipped = {case for case in selected - ran if case.partition("[")[0] in every}
+    for what, names in ("only skipped", skipped), ("never selected", missing), ("no case has this id", cases["stale"]):
+        for name in sorted(names):
+            print(f"{what}: {name}")
+    checksum = zlib.crc32("\n".join(sorted(selected)).encode())
+    print(f"{len(selected):,} cases of {len(every):,} test functions, with the checksum {checksum:08x}")
+    return int(bool(missing or cases["stale"]))
 
 
 if __name__ == "__main__":
-    sys.exit(check(Path(__file__).parents[1], Path(sys.argv[1])))
+    sys.exit(check(Path(__file__).parents[2], Path(sys.argv[1])))

@@ -17,6 +17,7 @@ from xml.etree import ElementTree
 import numpy as np
 import pages
 import pytest
+from limits import HANG_S
 
 import hpcdl
 from hpcdl.cli.bench import ranges, sizes
@@ -269,7 +270,7 @@ def test_a_users_name_stays_text_in_csv_and_plot(bench: Bench, comm: MPI.Intraco
 @pytest.mark.thorough
 def test_between_nodes_the_default_algorithms_leave_out_shared() -> None:
     words = "-m", "hpcdl", "bench", "--max", "64", "--time", "0.01s", "--format", "json"
-    done = run_ranks(2, *words, env={"HPCDL_NODES": "1+1"}, timeout_s=60)
+    done = run_ranks(2, *words, env={"HPCDL_NODES": "1+1"}, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     timed_names = {row["algorithm"] for row in json.loads(done.stdout)["results"]}
     assert timed_names == {"ring", "binary_blocks", "auto", "native"}

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.cli.arguments import parse_rate, parse_seconds
 from hpcdl.cli.cluster import show_rate
@@ -145,7 +146,7 @@ print([name for name in ("mpi4py.MPI", "torch", "rich", "matplotlib") if name in
 @pytest.mark.parametrize("launch", [{"HPCDL_DETECT": "0"}, {"SLURM_STEP_ID": "0", "SLURM_NTASKS": "1"}])
 def test_help_draw_and_simulate_start_neither_mpi_nor_torch(launch: dict[str, str]) -> None:
     environ = os.environ | launch
-    done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=60, env=environ)
+    done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=HANG_S, env=environ)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("usage: hpcdl ") and "allreduce by ring on 3 ranks" in done.stdout
     assert done.stdout.endswith("\n[]\n")
@@ -154,8 +155,10 @@ def test_help_draw_and_simulate_start_neither_mpi_nor_torch(launch: dict[str, st
 def on_a_terminal(script: str) -> str:
     """What a shell script prints on a terminal that is 77 characters wide."""
     ours, theirs = pty.openpty()
-    subprocess.run(["stty", "rows", "24", "cols", "77"], stdin=theirs, check=True, timeout=10)
-    done = subprocess.run(["/bin/sh", "-c", script], stdout=theirs, stderr=theirs, stdin=subprocess.DEVNULL, timeout=60)
+    subprocess.run(["stty", "rows", "24", "cols", "77"], stdin=theirs, check=True, timeout=HANG_S)
+    done = subprocess.run(
+        ["/bin/sh", "-c", script], stdout=theirs, stderr=theirs, stdin=subprocess.DEVNULL, timeout=HANG_S
+    )
     os.write(theirs, b"end")  # so that there is something to read
     text = os.read(ours, 10000).decode()
     os.close(theirs)
@@ -202,7 +205,7 @@ log.info("alone")
 
 
 def test_log_lines_tell_rank_and_host_and_only_rank_0_says_how_it_goes() -> None:
-    done = run_ranks(2, "-c", LOGS)
+    done = run_ranks(2, "-c", LOGS, timeout_s=HANG_S)
     # Each rank's lines in order; whose come first is the launcher's affair.
     lines = [line for line in done.stderr.splitlines() if "warnings.warn(" not in line]
     for rank in range(2):

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 
 from hpcdl.cli import doctor
 from hpcdl.cli.doctor import bug_report, launch, node, routes, settings
@@ -191,7 +192,7 @@ def test_only_files_that_nobody_maps_are_left_over(tmp_path: Path, monkeypatch: 
 def test_the_command_removes_exactly_what_is_left_over(tmp_path: Path) -> None:
     left(tmp_path, "mpich_shm_a_0", "mpich_shm_b_0", "Intel_MPI_odd name")
     found = about_stale({"mpich_shm_a_0": 5000, "Intel_MPI_odd name": 5000})
-    subprocess.run(["sh", "-c", found.command.replace("cd /dev/shm", f"cd {tmp_path}")], check=True, timeout=10)
+    subprocess.run(["sh", "-c", found.command.replace("cd /dev/shm", f"cd {tmp_path}")], check=True, timeout=HANG_S)
     assert (found.level, [file.name for file in tmp_path.iterdir()]) == (WARNING, ["mpich_shm_b_0"])
 
 
@@ -248,10 +249,10 @@ print(end.status, end.phase, *end.told)
 def test_the_watcher_tells_how_its_child_ended() -> None:
     def ended(code: str) -> str:
         run = [sys.executable, "-c", WATCH, code]
-        return subprocess.run(run, capture_output=True, text=True, timeout=60).stdout
+        return subprocess.run(run, capture_output=True, text=True, timeout=HANG_S).stdout
 
     ends = {
-        "time.sleep(60)": "None first",
+        "time.sleep(1e6)": "None first",
         "os.abort()": "-6 first",
         "os._exit(3)": "3 first",
         "end.tell('second', n=1); time.sleep(0.9); end.tell('third'); time.sleep(0.9)": "0 third",
@@ -264,13 +265,13 @@ def test_the_watcher_tells_how_its_child_ended() -> None:
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="only Linux lets a child end with its parent")
 def test_the_child_ends_with_its_watcher() -> None:
     def wait_for(processes: int) -> None:
-        end = time.monotonic() + 20
+        end = time.monotonic() + HANG_S
         while len(marked(mark)) != processes:
             assert time.monotonic() < end
             time.sleep(0.05)
 
     mark = f"HPCDL_TEST_MARK={uuid.uuid4().hex}"
-    run = [sys.executable, "-c", WATCH, "time.sleep(60)", "MPI does not start"]
+    run = [sys.executable, "-c", WATCH, "time.sleep(1e6)", "MPI does not start"]
     with subprocess.Popen(run, env=os.environ | dict([mark.split("=")])) as watcher:
         wait_for(2)
         watcher.kill()
@@ -281,7 +282,7 @@ def examined(**variables: str) -> subprocess.CompletedProcess[str]:
     """Alone, in a process of its own."""
     known = {name: value for name, value in os.environ.items() if not name.startswith("HPCDL_")}
     command = [sys.executable, "-m", "hpcdl", "doctor", "--quick"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=100, env=known | variables)
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, env=known | variables)
 
 
 @pytest.mark.thorough
@@ -311,7 +312,7 @@ def test_several_processes_that_mpi_knows_nothing_of_are_an_error_that_the_first
 
 @pytest.mark.thorough
 def test_ranks_are_examined_together_and_reported_once() -> None:
-    done = run_ranks(3, "-m", "hpcdl", "doctor", "--json")
+    done = run_ranks(3, "-m", "hpcdl", "doctor", "--json", timeout_s=HANG_S)
     assert done.returncode == 0, done.stdout + done.stderr
     told = json.loads(done.stdout)
     assert (told["format"], told["status"], told["ranks"], len(told["hosts"])) == ("hpcdl doctor 2", 0, 3, 1)
@@ -334,7 +335,7 @@ sys.exit(main(["doctor", "--quick"]))
 
 @pytest.mark.thorough
 def test_a_wrong_setting_and_what_cannot_be_found_out_are_findings() -> None:
-    done = run_ranks(2, "-c", FAILS, env={"HPCDL_NODES": "3+4"})
+    done = run_ranks(2, "-c", FAILS, env={"HPCDL_NODES": "3+4"}, timeout_s=HANG_S)
     assert (done.returncode, done.stdout.count("expected sizes of nodes")) == (1, 1), done.stderr
     assert "this check failed: OSError: no clock" in done.stdout, done.stdout + done.stderr
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 from subprocess import CompletedProcess
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
+from limits import HANG_S
 
 import hpcdl
 from hpcdl import settings
@@ -139,7 +143,9 @@ def test_the_table_counts_by_algorithm_and_type_once_for_all_ranks(selftest: Com
 
 @pytest.mark.ranks(2)
 @pytest.mark.thorough
-def test_it_ends_when_the_time_is_up_and_its_json_adds_up(selftest: Command) -> None:
+def test_it_ends_when_the_time_is_up_and_its_json_adds_up(selftest: Command, monkeypatch) -> None:
+    clock = SimpleNamespace(monotonic=count(0, 0.002).__next__, sleep=time.sleep)
+    monkeypatch.setattr("hpcdl.cli.selftest.time", clock)
     for seconds in ("1", "0.001"):
         done = selftest("--only", "empty", "--time", f"{seconds}s", "--json")
         assert done.returncode == 0, done.stderr
@@ -237,7 +243,7 @@ sys.exit(main(["selftest", "--only", "tree,int16,sum,contiguous,9,plain", "--lim
     ],
 )
 def test_a_case_that_hangs_ends_the_job_and_is_named(what: str, says: str) -> None:
-    done = run_ranks(3, "-c", HANGS.replace("WHAT", what))
+    done = run_ranks(3, "-c", HANGS.replace("WHAT", what), timeout_s=HANG_S)
     assert done.returncode != 0
     case = "allreduce sum of 9 int16, contiguous, by tree"
     repeat = "To repeat it: hpcdl selftest --only allreduce,tree,int16,sum,contiguous,9,plain"

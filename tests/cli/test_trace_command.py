@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.cli.main import main
 from hpcdl.cli.trace import length
@@ -189,10 +190,12 @@ PROGRAM = """
 import time
 import numpy as np
 import hpcdl
+from mpi4py import MPI
 x = np.ones(1000, "float32")
 for step in range(20):
+    MPI.COMM_WORLD.Barrier()
     if hpcdl.rank() == 1 and step % 2:
-        time.sleep(0.02)
+        time.sleep(0.1)
     hpcdl.allreduce(x, algorithm="ring")
 with hpcdl.plan_allreduce(x) as plan:
     for _ in range(5):
@@ -203,7 +206,7 @@ hpcdl.iallreduce(x).wait()
 
 @pytest.mark.thorough
 def test_what_the_library_writes_is_what_is_read(tmp_path: Path, told: Told) -> None:
-    done = run_ranks(3, "-c", PROGRAM, env={"HPCDL_TRACE": str(tmp_path / "own.json")})
+    done = run_ranks(3, "-c", PROGRAM, env={"HPCDL_TRACE": str(tmp_path / "own.json")}, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     found = json.loads(told(text=(tmp_path / "own.json").read_text(), json_too=True))
     calls = {(row["collective"], row["algorithm"]): row["calls"] for row in found["collectives"]}

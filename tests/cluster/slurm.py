@@ -15,12 +15,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from limits import HANG_S
+
 from cluster import hosts
 from cluster.hosts import ADDRESSES, NAMES, Hosts
 
 DAEMONS = {"slurmctld": "slurm-wlm", "slurmd": "slurm-wlm", "sbatch": "slurm-wlm", "munged": "munge"}
 SBIN = "/usr/sbin:/sbin"  # where Debian has the daemons, which is not on everybody's path
-START_S, LIMIT_S = 60, 240
 TAIL = 4000  # characters of a log to show
 ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "OUT_OF_MEMORY", "BOOT_FAIL", "DEADLINE"}
 
@@ -133,7 +134,7 @@ class Slurm:
     def _wait_until_idle(self) -> None:
         self.resume_drained()
         idle = ["idle"] * self.hosts.count  # with a star behind it SLURM has not heard from the node
-        until(lambda: self.on(1, "sinfo", "-h", "-N", "-o", "%t").split() == idle, START_S, self.log, "all are idle")
+        until(lambda: self.on(1, "sinfo", "-h", "-N", "-o", "%t").split() == idle, self.log, "all are idle")
 
     def on(self, host: int, *argv: str, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
         """What a command prints on that host; RuntimeError with what it complains of if it fails."""
@@ -142,7 +143,7 @@ class Slurm:
         command = self.hosts.command(host, argv)
         with tempfile.TemporaryFile("w+") as said:  # not a pipe: a daemon that stays would keep its reader waiting
             streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": said, "stderr": said}
-            done = subprocess.run(command, cwd=cwd or self.folder, env=variables, timeout=30, **streams)
+            done = subprocess.run(command, cwd=cwd or self.folder, env=variables, timeout=HANG_S, **streams)
             said.seek(0)
             text = said.read()
         if done.returncode:
@@ -177,7 +178,7 @@ class Job:
         said = self.slurm.on(1, "scontrol", "--oneliner", "show", "job", str(self.number))
         return [word.removeprefix("JobState=") for word in said.split() if word.startswith("JobState=")]
 
-    def wait(self, state: str, limit_s: float = LIMIT_S) -> None:
+    def wait(self, state: str) -> None:
         """Wait until it is in that state, and no longer if it has ended in another."""
 
         def there() -> bool:
@@ -185,7 +186,7 @@ class Job:
             assert not states & ENDED - {state}, f"job {self.number} is {states}, not {state}\n{self.logs()}"
             return states == {state}
 
-        until(there, limit_s, self.logs, f"job {self.number} is {state}")
+        until(there, self.logs, f"job {self.number} is {state}")
 
     def wait_for(self, pattern: str) -> None:
         """Wait until a line of its log begins with what matches the pattern."""
@@ -197,13 +198,13 @@ class Job:
                 assert not states & ENDED, f"job {self.number} is {states} and has not said {pattern}\n{self.logs()}"
             return bool(found)
 
-        until(there, LIMIT_S, self.logs, f"job {self.number} says {pattern}")
+        until(there, self.logs, f"job {self.number} says {pattern}")
 
     def begin_now(self) -> None:
         """Let it begin again; by itself SLURM has a job wait two minutes."""
         # Those of its first run take away, at their end, sockets that the second one's have by the same name. And nodes
         # tell the two runs apart by the second in which they began and ended.
-        until(lambda: not self._steps(), LIMIT_S, self.logs, f"the steps of job {self.number} have ended")
+        until(lambda: not self._steps(), self.logs, f"the steps of job {self.number} have ended")
         self.slurm.resume_drained()
         self.slurm.on(1, "scontrol", "update", f"JobId={self.number}", "StartTime=now+2")
 
@@ -221,10 +222,10 @@ class Job:
         return f"{self.slurm.log()}\njob {self.number}'s log:\n{self.log()[-TAIL:]}"
 
 
-def until(true: Callable[[], object], limit_s: float, log: Callable[[], str], what: str) -> None:
+def until(true: Callable[[], object], log: Callable[[], str], what: str) -> None:
     """Wait for it; TimeoutError with the log if it does not come."""
-    end = time.monotonic() + limit_s
+    end = time.monotonic() + HANG_S
     while not true():
         if time.monotonic() > end:
-            raise TimeoutError(f"not within {limit_s} s: {what}\n{log()}")
+            raise TimeoutError(f"not within {HANG_S} s: {what}\n{log()}")
         time.sleep(0.1)

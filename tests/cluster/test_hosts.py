@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 from ulfm import PYTHON, needs_ulfm
 
@@ -15,7 +16,7 @@ from cluster.hosts import ADDRESSES, NAMES, NAMESPACES, Hosts, ip, missing
 from hpcdl.testing.launch import environment, is_open_mpi, marked
 
 MPIEXEC = Path(sys.executable).with_name("mpiexec")
-pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=missing()), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=missing())]
 
 SUMS = """
 import numpy as np, hpcdl
@@ -70,8 +71,8 @@ def left() -> list[str]:
     return [path.name for path in NAMESPACES.glob(f"{NAMES}*")]
 
 
-def said(line: list[str], limit_s: float = 20) -> str:
-    return subprocess.run(line, stdout=subprocess.PIPE, text=True, timeout=limit_s, check=True).stdout
+def said(line: list[str]) -> str:
+    return subprocess.run(line, stdout=subprocess.PIPE, text=True, timeout=HANG_S, check=True).stdout
 
 
 def seconds_to_reach(hosts: Hosts, host: int, other: int) -> float | None:
@@ -88,7 +89,7 @@ def test_ranks_of_two_hosts_know_where_they_are_get_the_right_sums_and_train_an_
     def run(*words: str) -> str:
         mpi = "openmpi" if is_open_mpi() else "mpich"
         line = hosts.mpiexec(mpi, MPIEXEC.parent, 2, [sys.executable, *words], {"OMP_NUM_THREADS": "1"})
-        done = subprocess.run(line, capture_output=True, text=True, timeout=100, env=environment())
+        done = subprocess.run(line, capture_output=True, text=True, timeout=HANG_S, env=environment())
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -153,7 +154,7 @@ def test_what_a_killed_run_has_left_behind_is_taken_down_and_a_second_run_waits_
 ) -> None:
     code = f"import sys; sys.path.insert(0, {str(ROOT / 'tests')!r})\n{KILLED}"
     mark = {"HPCDL_TEST_HOST": "left behind"}
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=30, env=environment(mark))
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=HANG_S, env=environment(mark))
     assert len(left()) == 4
     monkeypatch.setattr("cluster.hosts.WAIT_S", 0)
     with Hosts(1) as hosts:

@@ -9,7 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT, SPEED_UPS
+from ulfm import PYTHON, needs_ulfm
 
 from cluster.hosts import NAMES
 from cluster.slurm import Job, Slurm, missing, until
@@ -22,11 +24,9 @@ WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs these: a minute or two"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
-    pytest.mark.timeout(400),
 ]
 OPEN_MPI = WANTED and is_open_mpi()
 needs_mpich = pytest.mark.skipif(OPEN_MPI, reason="shown with MPICH alone")
-mpich_in_ci = pytest.mark.exhaustive if OPEN_MPI else lambda test: test
 
 # At 1 Gbit/s from host to host an epoch of sixteen steps takes a third of a second on any machine.
 EPOCHS = 12
@@ -108,7 +108,7 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
         assert f"hpcdl train: ranks {ranks}, " in job.log()
         assert [*losses_in(job.log())] == [epochs - 1, epochs]
         losses |= losses_in(job.log())
-    alone = run_ranks(1, "-m", "hpcdl", "train", *TRAINING, "--epochs", "6", timeout_s=120)
+    alone = run_ranks(1, "-m", "hpcdl", "train", *TRAINING, "--epochs", "6", timeout_s=HANG_S)
     assert losses == pytest.approx(losses_in(alone.stdout), rel=0.01)
 
 
@@ -120,7 +120,7 @@ def test_a_cancelled_training_leaves_no_process_and_is_not_queued_again(slurm: S
     assert len(marked(mark)) > 2
     slurm.on(1, "scancel", str(job.number))
     job.wait("CANCELLED")
-    until(lambda: not marked(mark), 30, job.logs, "no process is left")
+    until(lambda: not marked(mark), job.logs, "no process is left")
     assert job.states() == ["CANCELLED"]
     # Open MPI's daemons end at SLURM's SIGTERM, and the ranks with them.
     assert OPEN_MPI or "by SIGTERM" in job.log(), job.logs()
@@ -206,7 +206,6 @@ def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: 
     assert [(each["algorithm"], each["ranks"]) for each in found] == [("halving", 2), ("ring", 2)]
 
 
-@mpich_in_ci
 def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(slurm: Slurm, tmp_path: Path) -> None:
     env, words = variables(HPCDL_TRACE=str(tmp_path / "trace.json")), ("--epochs=1", "--model=cnn")
     job = slurm.submit("--nodes=2", "--ntasks-per-node=2", JOBS / "train.sbatch", *words, cwd=tmp_path, env=env)
@@ -242,10 +241,10 @@ def test_each_rank_takes_the_gpu_of_its_local_rank(slurm: Slurm, tmp_path: Path)
     assert "The sum of 4 tensors is right on every rank." in job.log()
 
 
-@pytest.mark.skipif(not OPEN_MPI, reason="needs Open MPI: make cluster-test MPI=openmpi")
+@needs_ulfm
 def test_the_others_finish_the_training_when_a_node_is_lost(slurm: Slurm, tmp_path: Path) -> None:
     # Ranks on few cores may be silent for long, above all while they start.
-    env = variables(SILENT="10", INTERFACE="eth0")
+    env = variables(SILENT="10", INTERFACE="eth0", PYTHON=str(PYTHON))
     job = slurm.submit("--nodes=3", JOBS / "fault_tolerant.sbatch", *TRAINING, cwd=tmp_path, env=env)
     job.wait_for(f" +2/{EPOCHS} ")
     slurm.lose_node(3)
@@ -274,7 +273,7 @@ def test_a_lost_rank_that_slurm_was_told_to_ignore_is_noticed_by_the_others(slur
     script = 'srun --mpi=pmi2 --kill-on-bad-exit=0 "$PYTHON" loses.py'
     options = ("--nodes=2", "--ntasks-per-node=2", "--output=log", f"--wrap={script}")
     job = slurm.submit(*options, cwd=tmp_path, env=variables(**OFI))
-    job.wait("FAILED", 60)
+    job.wait("FAILED")
     log = (tmp_path / "log").read_text()
     # MPICH may crash in the MPI_Wait of a rank that waits for the lost one's message: then that rank is gone as well.
     gone = {"3", *re.findall(r"task (\d): Segmentation fault", log)}

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from cluster.hosts import ADDRESSES, NAMES, Hosts, missing, pids
 from cluster.slurm import until
@@ -32,7 +33,7 @@ if hpcdl.rank() == 0:
     socket.create_server((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))).close()  # free for torch's store
 hpcdl.barrier()
 if sys.argv[2] == "sleep":
-    time.sleep(100)
+    time.sleep(1e6)
 sys.exit(int(sys.argv[2]) * (hpcdl.rank() == 2))
 """
 
@@ -55,8 +56,8 @@ def start(hosts, folder, host, line, last="0", **variables):
 
 
 def ended(*launchers):
-    said = [each.communicate(timeout=120)[0] for each in launchers]
-    until(lambda: not pids([f"{NAMES}1", f"{NAMES}2"]), 20, lambda: "".join(said), "nothing is left on the hosts")
+    said = [each.communicate(timeout=HANG_S)[0] for each in launchers]
+    until(lambda: not pids([f"{NAMES}1", f"{NAMES}2"]), lambda: "".join(said), "nothing is left on the hosts")
     return [each.returncode for each in launchers], said
 
 
@@ -92,7 +93,7 @@ def test_variables_name_the_nodes_and_all_launchers_end_with_the_status_of_the_l
 @pytest.mark.parametrize(("host", "number"), [(1, signal.SIGTERM), (1, signal.SIGKILL), (2, signal.SIGKILL)])
 def test_the_end_of_any_launcher_ends_the_job(hosts, tmp_path, host, number):
     launchers = [start(hosts, tmp_path, each, TORCHTITAN.replace("node 2", "node 1"), "sleep") for each in (1, 2)]
-    until(lambda: len([*tmp_path.glob("*/rank*")]) == 2, 100, lambda: "", "the ranks run")
+    until(lambda: len([*tmp_path.glob("*/rank*")]) == 2, lambda: "", "the ranks run")
     os.kill(int((tmp_path / str(host) / "pid").read_text()), number)
     statuses, said = ended(*launchers)
     assert all(statuses) and (number == signal.SIGTERM or "is gone" in said[2 - host]), said

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from cluster.hosts import ADDRESSES, NAMES, Hosts, missing
 from hpcdl.testing.launch import environment, is_open_mpi
@@ -37,7 +38,7 @@ def test_all_ranks_get_the_master_address_without_further_mpi_calls_and_listen_o
     with Hosts(2) as hosts:
         program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
         line = hosts.mpiexec("openmpi" if is_open_mpi() else "mpich", BIN, 1, program, variables)
-        done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=100)
+        done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=HANG_S)
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.splitlines()) == [f"{ADDRESSES}1 ['{ADDRESSES}{host}']" for host in (1, 2)]
 
@@ -69,5 +70,5 @@ def test_torchs_store_listens_only_where_the_ranks_look_for_it(per_host, runner,
     with Hosts(len(per_host)) as hosts:
         program = [sys.executable, *runner, "-c", STORE, *arguments]
         line = hosts.mpiexec("openmpi" if is_open_mpi() else "mpich", BIN, per_host, program)
-        done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=140)
+        done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=HANG_S)
     assert (done.returncode, done.stdout) == (0, f"['{address}']\n"), done.stderr

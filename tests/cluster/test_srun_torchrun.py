@@ -14,7 +14,6 @@ WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs these"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
-    pytest.mark.timeout(900),
 ]
 TORCHRUN, HPCDL_RUN = "torch.distributed.run", "hpcdl run"
 

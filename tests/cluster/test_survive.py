@@ -7,8 +7,9 @@ import sys
 from collections.abc import Iterator
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
-from ulfm import needs_ulfm
+from ulfm import needs_ulfm, open_mpi  # noqa: F401
 
 from cluster.hosts import Hosts, missing
 
@@ -21,7 +22,7 @@ pytestmark = [
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs these: a minute"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     needs_ulfm,
-    pytest.mark.timeout(120),
+    pytest.mark.usefixtures("open_mpi"),
 ]
 
 # What the last all-reduce gives to rank 0; that the others have the same, or raise, is among what was promised.
@@ -41,7 +42,7 @@ def hosts() -> Iterator[Hosts]:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_whatever_is_lost_those_with_a_quorum_go_on_and_the_others_raise(kind: str, hosts: Hosts) -> None:
-    found = survive_soak.on_hosts(hosts, dict(survive_soak.kinds_across())[kind], limit_s=90)
+    found = survive_soak.on_hosts(hosts, dict(survive_soak.kinds_across())[kind], limit_s=HANG_S)
     assert found.wrong() == []
     *_, last = [line for line in found.lines if "step" in line and line["rank"] == 0]
     assert KINDS[kind] in (None, last["result"])

@@ -18,7 +18,6 @@ pytestmark = [
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs this: a minute or two"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.skipif(is_open_mpi(), reason="the tutorial sets up MPICH"),
-    pytest.mark.timeout(400),
 ]
 
 
@@ -29,9 +28,7 @@ def test_a_first_sbatch_in_what_the_first_page_has_set_up(tmp_path: Path) -> Non
     with Slurm(4, tmp_path / "slurm") as slurm:
         bare = pages.bare_environment()
         login = bare | {"SLURM_CONF": str(slurm.conf), "PATH": f"{bare['PATH']}:{SBIN}"}
-        pages.copied(
-            TUTORIAL / "first-sbatch.md", folder, login, 300, on=lambda command: slurm.hosts.command(1, command)
-        )
+        pages.copied(TUTORIAL / "first-sbatch.md", folder, login, on=lambda command: slurm.hosts.command(1, command))
 
 
 MODULES = Path("/usr/share/modules/init/bash")
@@ -56,4 +53,4 @@ def test_a_cluster_with_a_module_of_its_own_mpi_and_no_internet(tmp_path: Path) 
         login = bare | {"SLURM_CONF": str(slurm.conf), "PATH": f"{tmp_path}/bin:{bare['PATH']}:{SBIN}"}
         profile = f". {MODULES}; module use {tmp_path}/modules\n"
         page, folder = TUTORIAL.parent / "how-to" / "your-cluster.md", pages.copy_of_the_repository(tmp_path / "clone")
-        pages.copied(page, folder, login, 360, on=lambda command: [*command[:-1], profile + command[-1]])
+        pages.copied(page, folder, login, on=lambda command: [*command[:-1], profile + command[-1]])

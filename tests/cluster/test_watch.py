@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 
 from cluster.hosts import NAMES, Hosts, missing
 from hpcdl.testing.launch import environment, is_open_mpi
@@ -21,7 +22,6 @@ pytestmark = [
     pytest.mark.thorough,
     pytest.mark.skipif(bool(missing()), reason=missing()),
     pytest.mark.skipif(not MPIEXEC.exists(), reason="no mpiexec of MPICH or Open MPI beside this python"),
-    pytest.mark.timeout(120),
 ]
 
 PROGRAM = """
@@ -93,7 +93,7 @@ def test_a_rank_of_another_host_is_missed_by_its_hosts_name_and_a_trace_of_two_h
         words = [sys.executable, "-c", PROGRAM.replace("FAULT", fault).replace("CALL", call)]
         mpi = "openmpi" if is_open_mpi() else "mpich"
         line = hosts.mpiexec(mpi, MPIEXEC.parent, 2, words, {"OMP_NUM_THREADS": "1", **env})
-        return subprocess.run(line, capture_output=True, text=True, timeout=60, env=environment())
+        return subprocess.run(line, capture_output=True, text=True, timeout=HANG_S, env=environment())
 
     with Hosts(2) as hosts:
         for fault, done in side_by_side(run, cases).items():

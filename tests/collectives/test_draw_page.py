@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.cli.draw import page
 from hpcdl.collectives import Schedule, counts, schedule
@@ -72,8 +73,8 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
         options.add_argument(option)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     driver = webdriver.Chrome(options=options, service=webdriver.ChromeService(DRIVER))
-    driver.set_page_load_timeout(60)
-    driver.set_script_timeout(20)
+    driver.set_page_load_timeout(HANG_S)
+    driver.set_script_timeout(HANG_S)
     yield driver
     driver.quit()
 

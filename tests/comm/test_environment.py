@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.comm import launch as environment
 from hpcdl.comm.launch import (
@@ -136,7 +137,7 @@ def test_the_first_communicator_warns_once_of_ranks_that_are_alone() -> None:
         env=variables | {"SLURM_NTASKS": "4"},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_S,
     )
     assert done.returncode == 0
     assert done.stderr.count("SLURM_NTASKS") == 1, done.stderr

@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing.launch import environment, is_open_mpi, mpiexec, run_ranks
 
@@ -49,7 +50,7 @@ if "/dev/shm/#" in open("/proc/self/maps").read():
 {ENDS.get(end, INSIDE)}
 """
     before = files()
-    run = run_ranks(2, "-c", script, timeout_s=60)
+    run = run_ranks(2, "-c", script, timeout_s=HANG_S)
     assert "mapped" in run.stdout, run.stderr
     assert (run.returncode == 0) == (end == "well")
     assert files() <= before
@@ -117,6 +118,6 @@ def test_where_dev_shm_is_too_small_all_goes_through_messages(too_small: str, mo
     launcher = shlex.join(["unshare", "--mount", "sh", "-c", f'{mount} && exec "$@"', "sh", *mpiexec()])
     variables = environment()
     monkeypatch.setenv("MPIEXEC", launcher)
-    run = run_ranks(2, "-c", SMALL.replace("CASE", CASES[too_small]), timeout_s=60, env=variables)
+    run = run_ranks(2, "-c", SMALL.replace("CASE", CASES[too_small]), timeout_s=HANG_S, env=variables)
     assert run.stdout.splitlines() == ["right"] * 2, run.stderr
     assert run.returncode == 0

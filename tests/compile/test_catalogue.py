@@ -8,6 +8,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 import hpcdl
@@ -80,7 +81,7 @@ def test_a_new_algorithm_is_drawn_proved_simulated_run_and_chosen(tmp_path):
 
     def output(*command):
         variables = environment({"PYTHONPATH": str(tmp_path), "HPCDL_NODES": "1+1+1"})
-        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120)
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=HANG_S)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

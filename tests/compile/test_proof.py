@@ -8,6 +8,7 @@ import sys
 from textwrap import dedent
 
 import pytest
+from limits import HANG_S
 
 from hpcdl import collectives
 from hpcdl.cli.main import main
@@ -107,7 +108,7 @@ def test_what_cannot_be_proved_is_refused(words, capsys):
 def test_compiling_and_proving_need_no_mpi():
     code = "import sys; sys.modules['mpi4py'] = None; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"
     words = ["verify", "by_node:stream", "4", "--nodes", "2+1+1", "--compiled"]
-    done = subprocess.run([sys.executable, "-c", code, *words], capture_output=True, text=True, timeout=300)
+    done = subprocess.run([sys.executable, "-c", code, *words], capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == 0 and "compiled right" in done.stdout, done.stderr
 
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import pytest
 from beside import side_by_side
 from idx import write_images
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.logs import host
@@ -45,7 +46,7 @@ NOT_COME = r"the job is ended \(HPCDL_STALL_ABORT=1\):\n  rank 1 \(\S+\) "
 FED_UP = "raise ValueError('rank 1 is fed up')"
 LAST = r"((?!.*(hpcdl|Traceback)).*\n)*\0?$"  # with a zero prterun ends what it says
 RAISED = rf"^rank 1 of 2 on {host()} raised, and ends the job:\nTraceback(.*\n)+ValueError: rank 1 is fed up\n{LAST}"
-THREAD = "threading.Thread(target=time.sleep, args=(60,), daemon={}).start(); " + FED_UP
+THREAD = "threading.Thread(target=time.sleep, args=(1e6,), daemon={}).start(); " + FED_UP
 
 
 class End(NamedTuple):
@@ -72,8 +73,8 @@ ENDS = {
     "raises before the first collective, and the others are in MPI's own": End(
         FED_UP, "MPI.COMM_WORLD.Barrier()", RAISED, begin="pass"
     ),
-    "is interrupted": End("os.kill(os.getpid(), signal.SIGINT); time.sleep(60)", CALL, r"\nKeyboardInterrupt\n"),
-    "sleeps for ever": End("time.sleep(1000)", PLAN, NOT_COME + "has not entered it; its last is operation", STOPS),
+    "is interrupted": End("os.kill(os.getpid(), signal.SIGINT); time.sleep(1e6)", CALL, r"\nKeyboardInterrupt\n"),
+    "sleeps for ever": End("time.sleep(1e6)", PLAN, NOT_COME + "has not entered it; its last is operation", STOPS),
 }
 MORE_ENDS = {
     "exits, and a work waits for it": End("sys.exit(3)", WORK, MISSED, MESSAGES),
@@ -93,7 +94,7 @@ MORE_ENDS = {
 
 def run(end: End) -> subprocess.CompletedProcess[str]:
     script = PROGRAM.replace("BEGIN", end.begin).replace("FAULT", end.fault).replace("WAIT", end.wait)
-    return run_ranks(2, *end.runner, "-c", script, timeout_s=60, env=end.env)
+    return run_ranks(2, *end.runner, "-c", script, timeout_s=HANG_S, env=end.env)
 
 
 @pytest.mark.parametrize("ends", [ENDS, MORE_ENDS], ids=["some", "more"])
@@ -126,7 +127,7 @@ TOLD = {
 
 @pytest.mark.thorough
 def test_what_ranks_raise_alike_is_told_once() -> None:
-    for fault, done in side_by_side(lambda fault: run_ranks(3, "-c", ALIKE + fault, timeout_s=60), TOLD).items():
+    for fault, done in side_by_side(lambda fault: run_ranks(3, "-c", ALIKE + fault, timeout_s=HANG_S), TOLD).items():
         assert done.returncode != 0, fault
         assert done.stderr.count("raised, and ends the job:") == TOLD[fault], f"{fault}:\n{done.stderr}"
 
@@ -163,7 +164,7 @@ builtins.kept = plan, other, in_place, *staged
 @pytest.mark.thorough
 def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_rank() -> None:
     """Plans left open and communicators not freed: the exit hook frees what it can, and MPI says no word."""
-    done = run_ranks(3, "-c", GOOD, timeout_s=60, env={"HPCDL_STALL_SECONDS": "3"})
+    done = run_ranks(3, "-c", GOOD, timeout_s=HANG_S, env={"HPCDL_STALL_SECONDS": "3"})
     assert done.returncode == 0, done.stderr
     assert (done.stdout + done.stderr).splitlines() == [" ".join(["closed"] * 5)] * 3
 
@@ -173,7 +174,7 @@ def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_ran
 def test_the_first_example_prints_the_right_sum_by_each_algorithm(nodes: str, unfit: tuple[str, ...]) -> None:
     import hpcdl
 
-    done = run_ranks(3, str(ROOT / "examples" / "allreduce.py"), env={"HPCDL_NODES": nodes}, timeout_s=60)
+    done = run_ranks(3, str(ROOT / "examples" / "allreduce.py"), env={"HPCDL_NODES": nodes}, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     found = sorted(line.split() for line in done.stdout.splitlines())
     assert found == [[name, "sum:", "6"] for name in sorted(hpcdl.algorithms()) if name not in unfit]
@@ -213,7 +214,7 @@ def test_trainings_end_as_other_programs_do(tmp_path: Path) -> None:
     }
 
     def start(words: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        return run_ranks(2, *words, timeout_s=120)
+        return run_ranks(2, *words, timeout_s=HANG_S)
 
     for words, done in side_by_side(start, programs).items():
         assert done.returncode != 0, words

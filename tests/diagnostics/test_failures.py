@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 import hpcdl
@@ -36,7 +37,7 @@ class Said:
 
     def keep_waiting(self, place: str) -> None:
         """Come only when the others have complained, and a little later, as they may do so twice."""
-        end = time.monotonic() + 30
+        end = time.monotonic() + HANG_S
         while not self.about(place) and time.monotonic() < end:
             time.sleep(0.01)
         time.sleep(0.2)

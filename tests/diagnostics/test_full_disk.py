@@ -7,6 +7,7 @@ import sys
 from collections import deque
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.diagnostics import record
 from hpcdl.diagnostics.trace import Tracer
@@ -37,7 +38,7 @@ def test_a_trace_that_cannot_be_written_is_one_warning(name, tmp_path, capsys):
 
 def test_a_trace_stays_valid_when_the_disk_fills_up_within_a_write(tmp_path):
     file = tmp_path / "trace.json"
-    done = subprocess.run([sys.executable, "-B", "-c", FILLS_UP, file], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-B", "-c", FILLS_UP, file], capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == 0 and done.stderr.count("it ends here") == 1, done.stderr
     assert json.loads(file.read_text()) == [f"event {number} of this rank" for number in range(4)]
 
@@ -51,6 +52,6 @@ for descriptor in (1, 2):
 hpcdl.allreduce(numpy.ones(3))
 if hpcdl.rank():
     raise KeyboardInterrupt
-time.sleep(100)
+time.sleep(1e6)
 """
-    assert run_ranks(2, "-c", program, env={"HPCDL_TRACE": "/dev/full"}).returncode == 130
+    assert run_ranks(2, "-c", program, env={"HPCDL_TRACE": "/dev/full"}, timeout_s=HANG_S).returncode == 130

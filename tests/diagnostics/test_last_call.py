@@ -2,6 +2,7 @@
 
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -27,7 +28,7 @@ def test_a_job_ends_after_a_call_of_very_many_messages():
 
     def run(end):
         ranks, code = ENDS[end]
-        return run_ranks(ranks, "-c", PROGRAM + code, timeout_s=60, env={"HPCDL_NODES": "+".join("1" * ranks)})
+        return run_ranks(ranks, "-c", PROGRAM + code, timeout_s=HANG_S, env={"HPCDL_NODES": "+".join("1" * ranks)})
 
     for end, done in side_by_side(run, ENDS).items():
         assert (done.returncode, done.stdout + done.stderr) == (0, ""), end

@@ -7,6 +7,7 @@ import time
 from contextlib import ExitStack
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.diagnostics import client, server, watch
 from hpcdl.diagnostics.addresses import spans_nodes
@@ -125,7 +126,7 @@ def test_no_thread_is_still_starting_when_the_watchdog_has_left(watches, monkeyp
     asker = threading.Thread(target=lambda: second.client.ask(peers[0], question, request={}, level=0))
     monkeypatch.setattr(threading.Thread, "start", start_slowly)
     start(asker)
-    assert reached.wait(30)
+    assert reached.wait(HANG_S)
     first._forget()
     assert len(started) == threads
     asker.join()

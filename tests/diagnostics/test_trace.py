@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 from mpi4py import MPI
 
 from hpcdl.diagnostics import record, trace
@@ -71,7 +72,7 @@ def test_all_ranks_operations_are_in_one_whole_file_also_after_a_crash(ends: tup
     def traced(end: str) -> Any:
         (folder := tmp_path / str(ends.index(end))).mkdir()
         env = {"HPCDL_TRACE": str(folder / "trace.json"), "HPCDL_STALL_SECONDS": "3"}  # which looks more often
-        return run_ranks(3, "-c", PROGRAM.replace("END", end), env=env)
+        return run_ranks(3, "-c", PROGRAM.replace("END", end), env=env, timeout_s=HANG_S)
 
     for number, (end, done) in enumerate(side_by_side(traced, ends).items()):
         assert done.returncode != 0 if end else (done.returncode, done.stderr) == (0, ""), done.stderr

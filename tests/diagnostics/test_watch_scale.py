@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 
 from hpcdl import settings
 from hpcdl.diagnostics import addresses, client, exits, record, server, survey, watch
@@ -173,7 +174,7 @@ def test_one_rank_reports_a_stall_whichever_hosts_are_down(job, black_hole, conn
         channel.begun = 1
     for rank in range(down, 29)[::-1]:
         job.watches[rank]._stalled(job.channels[rank], job.operation)
-    until = time.monotonic() + 20
+    until = time.monotonic() + HANG_S
     while not job.said and time.monotonic() < until:
         time.sleep(0.01)
     (report,) = job.said

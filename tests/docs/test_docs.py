@@ -16,6 +16,7 @@ from typing import Any
 
 import pages
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.cli.main import COMMANDS, parse
@@ -37,7 +38,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.skip("what makes the site is not installed: make docs")
     folder = tmp_path_factory.mktemp("site")
     words = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "-c", str(DOCS), str(ROOT), str(folder)]
-    done = subprocess.run(words, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240)
+    done = subprocess.run(words, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=HANG_S)
     assert done.returncode == 0 and not done.stdout, done.stdout
     return folder
 
@@ -68,7 +69,6 @@ def test_the_site_says_what_each_command_takes(site: Path) -> None:
         assert f'id="hpcdl-{name}"' in html and f"usage: hpcdl {name} " in re.sub(r"<[^>]+>", "", html), name
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(not shutil.which("chromedriver"), reason="apt-get install chromium chromium-driver")
 @pytest.mark.exhaustive
 def test_no_line_is_cut_off_from_a_phone_to_a_wide_screen(site: Path) -> None:
@@ -91,7 +91,7 @@ def test_no_line_is_cut_off_from_a_phone_to_a_wide_screen(site: Path) -> None:
 @pytest.mark.thorough
 def test_the_tables_of_the_reference_are_those_of_the_docstrings(tmp_path: Path) -> None:
     (tmp_path / "reference").mkdir()
-    subprocess.run([sys.executable, shutil.copy(DOCS / "reference.py", tmp_path)], check=True, timeout=60)
+    subprocess.run([sys.executable, shutil.copy(DOCS / "reference.py", tmp_path)], check=True, timeout=HANG_S)
     for page in (tmp_path / "reference").iterdir():
         assert (DOCS / "reference" / page.name).read_text() == page.read_text(), "make reference"
 

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT, blocks
 
 from hpcdl.testing import run_ranks
@@ -22,10 +23,10 @@ def test_the_stopped_loop_exits_with_75_and_resumes_with_its_optimiser(tmp_path:
     pytest.importorskip("torch", reason="torch is not installed")
     (program,) = (block.text for block in blocks(ROOT / "docs" / "how-to" / "train.md") if "preemption" in block.text)
     signalled = planted(program, "SIGUSR1", "(step, comm.rank) == (12, 1)", before="optimizer.step()")
-    stopped = run_ranks(2, "-c", signalled, cwd=tmp_path)
+    stopped = run_ranks(2, "-c", signalled, cwd=tmp_path, timeout_s=HANG_S)
     assert stopped.returncode == 75, stopped
 
     # Adam counts its steps, and reaches all 30 only if its state was saved and loaded.
     program += "if comm.rank == 0: print(12 < done < 30, {int(each['step']) for each in optimizer.state.values()})\n"
-    resumed = run_ranks(2, "-c", program, cwd=tmp_path)
+    resumed = run_ranks(2, "-c", program, cwd=tmp_path, timeout_s=HANG_S)
     assert (resumed.returncode, resumed.stdout) == (0, "True {30}\n"), resumed

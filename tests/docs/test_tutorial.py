@@ -11,7 +11,6 @@ from hpcdl.testing.launch import is_open_mpi
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(1400)
 @pytest.mark.skipif(not (pages.ROOT / ".git").exists(), reason="only git knows which files are the repository's")
 @pytest.mark.skipif(is_open_mpi(), reason="the tutorial sets up MPICH")
 @pytest.mark.parametrize("venv", ["reused", pytest.param("new", marks=pytest.mark.exhaustive)])
@@ -24,6 +23,6 @@ def test_a_first_allreduce_and_a_first_training_from_a_bare_machine(tmp_path: Pa
         (clone / ".venv").mkdir()
         (clone / ".venv" / "bin").symlink_to(Path(sys.prefix, "bin"))
         (clone / ".venv" / ".ready").touch()
-    for page, limit_s in (("first-training.md", 1200), ("first-allreduce.md", 100)):
-        pages.copied(pages.ROOT / "docs" / "tutorial" / page, clone, pages.bare_environment(), limit_s)
+    for page in ("first-training.md", "first-allreduce.md"):
+        pages.copied(pages.ROOT / "docs" / "tutorial" / page, clone, pages.bare_environment())
     shutil.rmtree(clone)  # it may have an environment of a gigabyte

@@ -10,6 +10,7 @@ import sys
 from dataclasses import replace
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 for package in ("torch", "transformers", "peft"):
@@ -22,7 +23,7 @@ from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Recipe, fit, read  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
 
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.thorough]
 
 EXAMPLE, MODEL = ROOT / "examples" / "tasks" / "finetune.py", "distilbert/distilgpt2"
 LINES = [
@@ -144,7 +145,7 @@ def test_the_output_generates_text_without_hpcdl(comm, folder, command):
         loaded = None
         if comm.rank == 0:
             words = [sys.executable, "-c", program, LINES[0], MODEL]
-            loaded = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=300)
+            loaded = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=HANG_S)
         loaded = comm.bcast(loaded)
         assert loaded.returncode == 0, loaded.stderr
         assert len(loaded.stdout.split()) > 1 and float(loaded.stdout.split()[-1]) < 0.98

@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 for package in ("torch", "transformers", "peft", "datasets"):
@@ -172,13 +173,12 @@ print(peak() - before)
 def test_loading_takes_little_more_memory_than_the_file(saved_model, tmp_path):
     small, large = (saved_model(tmp_path / str(each), TEMPLATE, torch.bfloat16, width=each) for each in (32, 2560))
     before = (tmp_path / "2560" / "model.safetensors").read_bytes()
-    peak = int(subprocess.check_output([sys.executable, "-c", PEAK, small, large], timeout=140))
+    peak = int(subprocess.check_output([sys.executable, "-c", PEAK, small, large], timeout=HANG_S))
     assert 0.8 < peak / len(before) < 1.2
     assert (tmp_path / "2560" / "model.safetensors").read_bytes() == before
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.timeout(400)
 def test_a_run_of_the_last_release_resumes_to_its_own_numbers(comm, prepare, command, folder):
     """That release held frozen weights in float32, ignored `system`, and took a call that the template drops."""
     if subprocess.run(["git", "cat-file", "-e", "73688df"], cwd=ROOT).returncode:
@@ -195,7 +195,7 @@ def test_a_run_of_the_last_release_resumes_to_its_own_numbers(comm, prepare, com
         paths = os.pathsep.join(filter(None, [str(folder / "src"), env.get("PYTHONPATH")]))
         env |= {"PYTHONPATH": paths, "HF_DATASETS_CACHE": str(folder / "cache")}
         program = [sys.executable, "-m", "hpcdl", *words, "--max-steps", "3", "--output", "released"]
-        done = subprocess.run(program, env=env, capture_output=True, text=True, timeout=300)
+        done = subprocess.run(program, env=env, capture_output=True, text=True, timeout=HANG_S)
         for each in sorted(folder.glob("saved/checkpoint-*"))[1:]:
             shutil.rmtree(each)
     succeeded(comm.bcast(done))

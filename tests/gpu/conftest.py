@@ -53,6 +53,14 @@ def _free_cupys_memory():
                 cupy.get_default_memory_pool().free_all_blocks()
 
 
+@pytest.fixture(autouse=True)
+def _restore_cupys_device():
+    """A test that has chosen a GPU does not choose it for the next."""
+    yield
+    if "FAKECUDA_BUILT" in os.environ and (cupy := sys.modules.get("cupy")):
+        cupy.cuda.Device(0).use()
+
+
 def on_all_ranks(request, found):
     """Return a library that has a GPU on every rank, or skip on all ranks."""
     reasons = [found if isinstance(found, str) else ""]

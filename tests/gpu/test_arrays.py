@@ -23,8 +23,6 @@ from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime import compiled
 
-pytestmark = [pytest.mark.timeout(240)]
-
 
 @pytest.mark.ranks(2, 3)
 def test_every_two_circumstances_meet_on_the_device(

@@ -4,6 +4,7 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -118,7 +119,9 @@ def test_shards_move_between_devices(comm, folder, gpu, stream):
         return {"model": model, "optimizer": optimizer}, partial(train, model, device, comm.rank, optimizer, steps=1)
 
     store = dist.FileStore(str(folder / "store"), comm.size)
-    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=30))
+    dist.init_process_group(
+        "hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=HANG_S)
+    )
     try:
         meshes = {device: dist.init_device_mesh(device.type, (comm.size,)) for device in (CPU, gpu)}
         for first, then in moves(gpu)[:2]:

@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -93,7 +94,9 @@ def test_dgc_with_lars_steps_as_on_the_cpu(comm, gpu, stream):
 
 def test_gradients_are_the_cpus_under_torchs_wrapper(comm, folder, gpu, stream):
     store = dist.FileStore(str(folder / "store"), comm.size)
-    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=30))
+    dist.init_process_group(
+        "hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=HANG_S)
+    )
     try:
         for name in METHODS:
             both = [compressed(comm, name, device, nn.parallel.DistributedDataParallel)[0] for device in (gpu, CPU)]

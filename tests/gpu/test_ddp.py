@@ -5,6 +5,7 @@ from collections import namedtuple
 from contextlib import nullcontext
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -197,7 +198,7 @@ def test_a_bucket_waits_for_every_stream_that_fills_it(comm, gpu, stream, scaled
     net, scaler = TwoBranches(gpu), GradScaler(comm, init_scale=1.0, enabled=scaled)
     model = DistributedDataParallel(net, comm, bucket_cap_mb=128 / 2**20, scaler=scaler)  # branch and main share one
     reduced, optimizer = signal_first_bucket(model), torch.optim.SGD(net.parameters(), 0)
-    net.stem.weight.register_hook(lambda _: None if step == 0 or reduced.wait(20) else pytest.fail("no overlap"))
+    net.stem.weight.register_hook(lambda _: None if step == 0 or reduced.wait(HANG_S) else pytest.fail("no overlap"))
     for step in range(3):
         model.zero_grad(), reduced.clear()
         scaler.scale(model(torch.full((1, 1), step + comm.rank + 1.0, device=gpu)).sum()).backward()
@@ -242,11 +243,11 @@ def test_a_bucket_is_on_the_wire_while_later_backward_kernels_are_pending(comm, 
 
     def last_kernels(gradient):
         gradient = gradient.clone().add_(2)
-        launched.set(), sent.wait(20)
+        launched.set(), sent.wait(HANG_S)
         return gradient
 
     def hook(bucket):
-        launched.wait(20)
+        launched.wait(HANG_S)
         before = hpcdl.sent_bytes()
         allreduce(bucket)
         seen.append((hpcdl.sent_bytes() - before, torchdevice.pending(stream)))

@@ -6,10 +6,11 @@ import platform
 import re
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing.launch import run_ranks
 
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.thorough]
 DEFAULT_ROUTE = {"HPCDL_NCCL": ""}
 
 LINK_FAILS = """
@@ -40,7 +41,7 @@ print("the optimiser has stepped", flush=True)
 
 @pytest.mark.parametrize("layer", ["ddp", pytest.param("backend", marks=pytest.mark.exhaustive)])
 def test_a_failed_link_ends_the_job_before_the_optimiser_steps(nccl, layer):
-    done = run_ranks(2, "-c", LINK_FAILS, layer, env=DEFAULT_ROUTE, timeout_s=300)
+    done = run_ranks(2, "-c", LINK_FAILS, layer, env=DEFAULT_ROUTE, timeout_s=HANG_S)
     assert done.returncode and "has stepped" not in done.stdout
     assert re.search(r"NCCL has failed on rank \d in \S*allreduce .*has not matched", done.stderr), done.stderr
 
@@ -50,7 +51,7 @@ def test_the_doctor_writes_a_report_that_can_be_pasted(gpu, tmp_path):
     program = f"{shorter}; import sys; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"
     private = {"NCCL_DEBUG_FILE": f"{tmp_path}/log", "NCCL_NET_NOTE": f"{getpass.getuser()}@{platform.node()}"}
     file = tmp_path / "report.md"
-    done = run_ranks(2, "-c", program, "doctor", "--report", str(file), env=DEFAULT_ROUTE | private, timeout_s=300)
+    done = run_ranks(2, "-c", program, "doctor", "--report", str(file), env=DEFAULT_ROUTE | private, timeout_s=HANG_S)
     assert done.returncode == 0, done.stdout + done.stderr
     text = file.read_text()
     assert re.search(r"hpcdl \d.*, torch \d.*, nccl 2\.", text) and "2 ranks on one node" in text

@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -37,7 +38,9 @@ def sharded(comm, model, _):
 @contextmanager
 def backend(comm, model, folder):
     store = dist.FileStore(str(folder / "store"), comm.size)
-    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=60))
+    dist.init_process_group(
+        "hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=HANG_S)
+    )
     yield torch.nn.parallel.DistributedDataParallel(model), torch.optim.SGD(model.parameters(), lr=1)
     dist.destroy_process_group()
 

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from cases import call
+from limits import HANG_S
 from pretended import on_nodes
 
 import hpcdl
@@ -304,7 +305,7 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
         results = [*hpcdl.waitall(works), call("allreduce", "plan", values.to(gpu), comm.Dup())]
         with pytest.raises(ValueError, match="the algorithm nccl cannot be used") as refused:
             hpcdl.allreduce(values.to(gpu), comm, algorithm="nccl")
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + HANG_S
         while any(left := [nccl.counts()[name] for name in ("pending_groups", "spinning")]):
             assert time.monotonic() < deadline, f"kernels and spinning threads of the set-up are left: {left}"
             time.sleep(0.01)

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -167,7 +168,9 @@ def test_a_pipeline_has_the_cpus_gradients(comm, folder, gpu, stream, stages, pa
             return losses, found, pipeline.look(x, x[:, :2])
 
     store = dist.FileStore(str(folder / "store"), comm.size)
-    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=30))
+    dist.init_process_group(
+        "hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=HANG_S)
+    )
     try:
         as_on_the_cpu(gradients, gpu)
     finally:

@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -17,7 +18,9 @@ from hpcdl.train.config import SyncConfig  # noqa: E402
 @pytest.fixture
 def world(comm, folder):
     store = dist.FileStore(str(folder / "store"), comm.size)
-    dist.init_process_group("hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=30))
+    dist.init_process_group(
+        "hpcdl", store=store, rank=comm.rank, world_size=comm.size, timeout=timedelta(seconds=HANG_S)
+    )
     yield
     dist.destroy_process_group()
 

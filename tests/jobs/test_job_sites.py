@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import pytest
 from jobs.test_jobs import HYDRA, OPEN_MPI, PMI2, START, Run, install, pretended, source
+from limits import HANG_S
 
 from hpcdl.cli.main import main
 from hpcdl.testing.launch import environment
@@ -222,5 +223,5 @@ def test_the_fault_tolerant_job_runs_for_as_long_as_sbatch_allows(left, limit, t
     install(tmp_path, squeue=f"echo {left}", timeout='echo "limit $3"; echo 0 > "$STATUS"')
     env = {"LAUNCH": "true", "PATH": f"{tmp_path}:/usr/bin:/bin"} | pretended(tmp_path, "Open MPI")
     with Run(tmp_path / "run", "fault_tolerant", **env) as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert f"limit {limit}" in run.log.splitlines()

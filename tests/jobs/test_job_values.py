@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.cli import job
 from hpcdl.cli.main import main
@@ -58,7 +59,9 @@ def test_values_stay_text(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     lines = re.findall(r"^(?:MODULES=|PYTHON=|\[ \$# -gt 0 \]).*", text, re.MULTILINE)
     script = "\n".join([*lines, 'printf "%s\\n" "$PYTHON" "$@" $MODULES'])
-    done = subprocess.run([shutil.which("bash"), "-c", script], env={}, cwd=tmp_path, capture_output=True, timeout=20)
+    done = subprocess.run(
+        [shutil.which("bash"), "-c", script], env={}, cwd=tmp_path, capture_output=True, timeout=HANG_S
+    )
     assert os.fsdecode(done.stdout).splitlines() == [python, str(program.resolve()), module, "gcc/13"], done.stderr
     assert os.listdir(tmp_path) == [name]
 

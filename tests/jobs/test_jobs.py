@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from beside import side_by_side
 from idx import write_images
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.cli.main import main
@@ -27,7 +28,7 @@ START = "PYTHON=${PYTHON:-python3}\n" + START
 FUNCTIONS = ROOT / "src" / "hpcdl" / "cli" / "sbatch.sh"
 PRINTS_FUNCTIONS = f"""[ "$2" != hpcdl.cli.sbatch ] || {{ echo "$(<'{FUNCTIONS}')"; exit; }}"""
 """The first line of a mock of python."""
-pytestmark = [pytest.mark.skipif(not shutil.which("bash"), reason="there is no bash"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.skipif(not shutil.which("bash"), reason="there is no bash")]
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 TRAIN = ("-m", "hpcdl", "train")
 SLURM = {
@@ -64,7 +65,9 @@ def source(folder: Path, mpi: str, env: dict[str, str], programs: dict[str, str]
     )
     script = start + 'echo "${launch[*]} / $OMP_NUM_THREADS"'
     variables = {"PATH": str(folder)} | SLURM | {name: value.format(folder) for name, value in env.items()}
-    return subprocess.run([folder / "bash", "-c", script], capture_output=True, text=True, timeout=20, env=variables)
+    return subprocess.run(
+        [folder / "bash", "-c", script], capture_output=True, text=True, timeout=HANG_S, env=variables
+    )
 
 
 # The MPI, the environment, the programs there are: and the launch line, or why there is none.
@@ -161,7 +164,7 @@ def test_a_job_warns_if_torch_does_not_find_its_gpus(tmp_path: Path, finds: bool
     (tmp_path / "torch.py").write_text(f"class cuda:\n    is_available = lambda: {finds}\n")
     env = GPUS | {"LAUNCH": "true", "HPCDL_JOBS": str(JOBS)}
     with Run(tmp_path / "run", "train", **env, PYTHONPATH=f"{tmp_path}:{ROOT}/src") as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert ("finds none and will compute on the CPU" in run.log) != finds
 
 
@@ -256,7 +259,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
 def test_allreduce_leaves_its_measurements(tmp_path: Path) -> None:
     words = ["--max", "64", "--factor", "4", "--time", "0.01s", "--algorithms", "ring"]
     with Run(tmp_path / "run", "run", "-m", "hpcdl", "bench", "--format=json", "--output=times", *words) as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     results = json.loads((run.folder / "times").read_text())["results"]
     assert {(each["algorithm"], each["size"], each["wrong"]) for each in results} == {("ring", 16, 0), ("ring", 64, 0)}
 
@@ -267,12 +270,12 @@ def test_array_trains_with_the_value_of_its_number(tmp_path: Path, data: str) ->
     sweep = {"VALUES": "ring halving"}
     words = [*TRAIN, "--epochs", "1", "--data", data, "--algorithm", "{}", "--log-dir", "by-{}"]
     with Run(tmp_path / "run", "run", *words, **sweep, SLURM_ARRAY_TASK_ID="1") as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     log = run.folder / "by-halving" / "log.jsonl"
     settings = json.loads(log.read_text().splitlines()[0])["settings"]
     assert (settings["algorithm"], settings["ranks"]) == ("halving", 2)
     with Run(tmp_path / "beyond", "run", "x", **sweep, SLURM_ARRAY_TASK_ID="2", **pretended(tmp_path, "MPICH")) as run:
-        assert run.process.wait(60) == 1
+        assert run.process.wait(HANG_S) == 1
     assert 'there is no value number 2 in "ring halving": --array=0-1' in run.log
 
 
@@ -280,7 +283,7 @@ def test_array_trains_with_the_value_of_its_number(tmp_path: Path, data: str) ->
 @pytest.mark.thorough
 def test_gpu_says_which_rank_takes_which(tmp_path: Path) -> None:
     with Run(tmp_path / "run", "run", f"{ROOT}/examples/gpu.py", CUDA_VISIBLE_DEVICES="") as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert re.search(r"^rank 1 on \S+: local rank 1, CUDA_VISIBLE_DEVICES .*, would take cuda:1$", run.log, re.M)
     assert "The sum of 2 tensors is right on every rank." in run.log
 
@@ -293,7 +296,7 @@ def test_train_stops_before_its_limit_with_a_checkpoint_and_is_queued_again(tmp_
             assert run.process.poll() is None, run.log
             time.sleep(0.05)
         run.process.send_signal(10)  # SIGUSR1, as #SBATCH --signal has it
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert "Stopped (status 75): job 7 is queued again." in run.log
     assert (run.folder / "scontrol.log").read_text() == "requeue 7\n"
     assert [*(run.folder / "saved").glob("checkpoint-*/manifest.json")]
@@ -305,7 +308,7 @@ def test_a_job_that_is_not_queued_again_does_not_say_so(tmp_path: Path, status: 
     install(tmp_path, launch=f"trap '' USR1; sleep 0.2; kill -USR1 $PPID; sleep 0.2; exit {status}")
     env = {"LAUNCH": f"{tmp_path}/launch", "REFUSES": refuses} | pretended(tmp_path, "MPICH")
     with Run(tmp_path / "my.sbatch files", "run", "my.py", **env) as run:
-        assert run.process.wait(60) == status
+        assert run.process.wait(HANG_S) == status
     assert "is queued" not in run.log and ("Submit it again" in run.log) == (status == 75)
 
 
@@ -331,7 +334,7 @@ def test_a_copy_of_a_job_finds_env_sh_and_starts_its_program(
     install(tmp_path, launch='shift; echo "started: $*"')
     env = {"LAUNCH": f"{tmp_path}/launch", "HPCDL_JOBS": str(JOBS)} | SWEEP | pretended(tmp_path, "MPICH")
     with Run(tmp_path / "run", script, *words.split(), **env) as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert f"started: {line}" in run.log.splitlines()
 
 
@@ -339,7 +342,7 @@ def test_a_value_of_a_sweep_stays_text(tmp_path: Path) -> None:
     install(tmp_path, launch='echo "${@: -1}"')
     env = {"LAUNCH": f"{tmp_path}/launch", "VALUES": "x a&b\\&"} | SWEEP | pretended(tmp_path, "MPICH")
     with Run(tmp_path / "run", "run", "my.py", "by-{}", **env) as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert run.log.splitlines()[-1] == "by-a&b\\&"
 
 
@@ -357,7 +360,7 @@ def test_a_printed_job_is_a_screenful_and_takes_edits(
     (tmp_path / "mine.sbatch").write_text(edited.replace("\nMODULES=", "\nset -u\nMODULES="))
     install(tmp_path, launch=f'shift; echo "$MINE $*"; exit {status}')
     with Run(tmp_path / "run", f"{tmp_path}/mine", LAUNCH=f"{tmp_path}/launch", SLURM_JOB_NAME="mine") as run:
-        assert run.process.wait(60) == (0 if then else 75), run.log
+        assert run.process.wait(HANG_S) == (0 if then else 75), run.log
     assert re.findall("^(?:yes|then).*", run.log, re.MULTILINE) == ["yes -m hpcdl.run my.py --lr 1", *then]
 
 
@@ -371,7 +374,7 @@ def test_a_released_file_works_beside_the_new_ones(tmp_path: Path, released: str
     install(tmp_path, launch='shift; echo "started: $*"')
     env = {"LAUNCH": f"{tmp_path}/launch", "HPCDL_JOBS": str(copy)} | pretended(tmp_path, "MPICH")
     with Run(tmp_path / "run", "train", **env) as run:
-        assert run.process.wait(60) == 0, run.log
+        assert run.process.wait(HANG_S) == 0, run.log
     assert f"started: -m hpcdl train --batch-size 64 {SAVING}" in run.log.splitlines()
 
 
@@ -429,7 +432,7 @@ def test_fault_tolerant_begins_again_until_the_ranks_have_begun_and_ends_with_th
         install(tools, launch=LAUNCH + STARTS[how])
         env = {"LAUNCH": f"{tools}/launch"} | pretended(tools, "Open MPI")
         with Run(tmp_path / how, "fault_tolerant", "--epochs", "9", **env) as run:
-            status = run.process.wait(60)
+            status = run.process.wait(HANG_S)
         assert not [*run.folder.glob(".*")]
         return status, run.log, (run.folder / "starts").read_text().splitlines()
 
@@ -441,5 +444,5 @@ def test_fault_tolerant_begins_again_until_the_ranks_have_begun_and_ends_with_th
         assert (status, len(starts)) == (1, 1) and "no rank has come to the end; mpiexec ended with" in log
 
     with Run(tmp_path / "run", "fault_tolerant", **pretended(tmp_path, "MPICH")) as run:
-        assert run.process.wait(60) == 1
+        assert run.process.wait(HANG_S) == 1
     assert "only Open MPI's ULFM lets ranks continue without a failed one" in run.log

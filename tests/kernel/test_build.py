@@ -8,6 +8,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from native_kernel import CAN_COMPILE, native
 from pages import ROOT
 
@@ -40,6 +41,27 @@ if sys.argv[3:]:
     assert len(hpcdl.diagnostics.record.snapshot()) == 1000
 os.write(1, f"{digest.hexdigest()}\\n".encode())
 """
+WITH_COUNTS = """
+import numpy as np, hpcdl, hpcdl.kernel
+assert hpcdl.kernel.NATIVE
+rank, size, random = hpcdl.rank(), hpcdl.size(), np.random.default_rng(0)
+for longest in [1, 3, 40, 3000, 100_000] * 4:
+    counts, root = random.integers(longest, size=(size, size)), int(random.integers(size))
+    pieces = [[random.random(n) for n in row] for row in counts]
+    rows, mine = [np.concatenate(row) for row in pieces], [row[rank] for row in pieces]
+    whole, column, out = np.concatenate(rows), np.concatenate(mine), [np.empty_like(each) for each in mine]
+    sent, received = counts[rank].tolist(), counts[:, rank].tolist()
+    places = {"displs": np.cumsum([0, *sent[:-1]]).tolist(), "out_displs": np.cumsum([0, *received[:-1]]).tolist()}
+    for options in {}, {"out": np.empty_like(column), "out_counts": received, **places}:
+        assert np.array_equal(hpcdl.alltoallv(rows[rank], sent, **options)[0], column)
+        assert np.array_equal(hpcdl.ialltoallv(rows[rank], sent, **options).result()[0], column)
+    for options in {}, {"out": np.empty_like(whole), "counts": counts.sum(1).tolist()}:
+        assert np.array_equal(hpcdl.allgatherv(rows[rank], **options), whole)
+        assert np.array_equal(hpcdl.gatherv(rows[rank], root=root, **options), whole if rank == root else None)
+    for options in {}, {"out": out[root]}:
+        assert np.array_equal(hpcdl.scatterv(rows[root], counts[root].tolist(), root=root, **options), mine[root])
+    assert np.array_equal(np.concatenate(hpcdl.alltoallw(pieces[rank], out)), column)
+"""
 
 
 @pytest.mark.thorough
@@ -47,7 +69,7 @@ def test_ranks_with_and_without_the_kernel_share_a_job_and_get_the_same_bits():
     native()
     digests = []
     for switches in ("101", "010"):
-        done = run_ranks(3, "-c", PROGRAM, switches, str(ROOT / "tests/support"), timeout_s=120)
+        done = run_ranks(3, "-c", PROGRAM, switches, str(ROOT / "tests/support"), timeout_s=HANG_S)
         assert done.returncode == 0, done.stderr
         digests += done.stdout.split()
     assert digests == digests[:1] * 6
@@ -62,7 +84,7 @@ def sources(folder):
 
 def output(*command, cwd=ROOT, **variables):
     variables = os.environ | {"HPCDL_KERNEL": "1"} | variables
-    done = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout.strip()
 
@@ -72,7 +94,9 @@ def test_without_a_compiler_the_package_builds_and_says_that_it_runs_on_numpy(tm
     pytest.importorskip("setuptools", reason="setuptools is not installed")
     sources(tmp_path)
     output(sys.executable, "setup.py", "build", "--build-lib", "built", cwd=tmp_path, CC="no-such-compiler")
-    done = run_ranks(2, "-m", "hpcdl", "doctor", "--quick", env={"PYTHONPATH": str(tmp_path / "built")})
+    done = run_ranks(
+        2, "-m", "hpcdl", "doctor", "--quick", env={"PYTHONPATH": str(tmp_path / "built")}, timeout_s=HANG_S
+    )
     assert "NumPy (the C kernel was not built)" in " ".join(done.stdout.split()), done.stdout + done.stderr
 
 
@@ -83,7 +107,7 @@ def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizer
     if not Path(runtime).exists():
         pytest.skip("the compiler has no libasan.so")
     folder = sources(tmp_path) / "hpcdl/kernel"
-    flags = ["-O1", "-std=gnu11", "-ffp-contract=off", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    flags = ["-O0", "-std=gnu11", "-ffp-contract=off", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     include = f"-I{sysconfig.get_path('include')}"
     output("cc", *flags, "-shared", "-fPIC", include, *folder.glob("*.c"), "-o", folder / "_native.so")
     variables = {"LD_PRELOAD": runtime, "ASAN_OPTIONS": "detect_leaks=0", "PYTHONMALLOC": "malloc"}
@@ -93,8 +117,12 @@ def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizer
     assert said.startswith(str(folder))
     variables |= {"PYTHONPATH": str(tmp_path / "src"), "UCX_MEM_EVENTS": "no"}  # UCX would hook malloc too
     settings = [f"{name}={value}" for name, value in variables.items()]
-    said = output(*mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests/support", "torch")
+    said = output(
+        *mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests/support", "torch"
+    )
     assert len(said.split()) == 2 and len(set(said.split())) == 1
+    for nodes in ("3", "2+1"):
+        output(*mpiexec(), "-n", "3", "env", f"HPCDL_NODES={nodes}", *settings, sys.executable, "-c", WITH_COUNTS)
 
 
 def test_without_the_gil_the_kernel_is_not_loaded(monkeypatch):

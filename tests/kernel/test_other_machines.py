@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from native_kernel import awkward
 from pages import ROOT
 
@@ -85,7 +86,7 @@ def check(tmp_path_factory):
     )
 
     def check(*words):
-        done = subprocess.run([program, *map(str, words)], capture_output=True, text=True, timeout=200)
+        done = subprocess.run([program, *map(str, words)], capture_output=True, text=True, timeout=HANG_S)
         found = re.search("DATA RACE|USER ASSERT FAILED|UNINIT", done.stdout)
         assert bool(found) == bool(done.returncode), done.stdout[:2000]
         return found and found[0]

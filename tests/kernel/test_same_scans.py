@@ -14,7 +14,9 @@ from hpcdl.testing import run_ranks
 
 @pytest.mark.thorough
 def test_the_bits_are_the_same_without_the_c_kernel():
-    jobs = [run_ranks(3, __file__, env={"HPCDL_KERNEL": kernel}, timeout_s=120) for kernel in "10"]
+    from limits import HANG_S  # which the ranks do not find
+
+    jobs = [run_ranks(3, __file__, env={"HPCDL_KERNEL": kernel}, timeout_s=HANG_S) for kernel in "10"]
     assert [job.returncode for job in jobs] == [0, 0], jobs
     assert jobs[0].stdout == jobs[1].stdout != ""
 

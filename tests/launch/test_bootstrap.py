@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.launch import bootstrap
 from hpcdl.launch.bootstrap import exchange, guard, mpich, pmi_server, process
@@ -55,19 +56,19 @@ def test_the_timeout_does_not_count_the_time_that_rank_0_takes_to_answer(monkeyp
         """Rank 1's timeout, which is 0, runs out once rank 0 has all reports."""
         if timeout_s:
             return real(is_done, ranks, timeout_s)
-        real(lambda: is_done() or deciding.is_set(), ranks, 60)
+        real(lambda: is_done() or deciding.is_set(), ranks, HANG_S)
         late.set()
         return False
 
     def decide(reports):
         deciding.set()
-        late.wait(60)
+        late.wait(HANG_S)
         return reports
 
     real = exchange.poll
     monkeypatch.setattr(exchange, "poll", poll)
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(consult, store, 0, 2, {}, decide, 60)
+        pool.submit(consult, store, 0, 2, {}, decide, HANG_S)
         assert consult(store, 1, 2, {"rank": 1}, decide, 0) == {"rank": 1}
 
 
@@ -119,7 +120,7 @@ class Served:
 
     def connect(self, text):
         (address,), port = self.invitation["addresses"], self.invitation["port"]
-        connection = self.stack.enter_context(socket.create_connection((address, port), 60))
+        connection = self.stack.enter_context(socket.create_connection((address, port), HANG_S))
         connection.sendall(text.encode())
         return connection
 
@@ -161,7 +162,7 @@ def test_only_ranks_with_the_token_are_served_and_then_the_port_is_closed(served
         each.sendall(b"cmd=get kvsname=job key=a\ncmd=finalize\n")
         assert (heard(each), heard(each)) == ("cmd=get_result rc=0 value=1\n", "cmd=finalize_ack rc=0\n")
         each.close()
-    assert served.process.wait(60) == 0
+    assert served.process.wait(HANG_S) == 0
 
 
 @pytest.mark.parametrize(
@@ -188,7 +189,7 @@ def test_a_rank_that_leaves_or_breaks_the_protocol_ends_the_barrier_and_the_serv
     assert heard(waiting) == heard(other) == "ready\n"
     waiting.sendall(b"cmd=barrier_in\n")
     other.sendall(last) if last else other.close()
-    assert (heard(waiting), served.process.wait(60)) == ("", 0)
+    assert (heard(waiting), served.process.wait(HANG_S)) == ("", 0)
 
 
 def test_the_server_ends_if_rank_0_dies_before_anybody_has_connected(served):
@@ -199,7 +200,7 @@ def test_the_server_ends_if_rank_0_dies_before_anybody_has_connected(served):
 def test_the_server_gives_up_on_ranks_that_do_not_connect(monkeypatch):
     monkeypatch.setattr(mpich, "JOIN_S", 0.2)
     with ExitStack() as stack:
-        assert Served(stack).process.wait(60) == 0
+        assert Served(stack).process.wait(HANG_S) == 0
 
 
 GUARDED = """
@@ -224,7 +225,7 @@ def test_the_guard_ends_a_rank_that_would_hang_and_always_removes_the_files(tmp_
     for name in ("file_0", "other"):
         (tmp_path / name).touch()
     command = [sys.executable, "-c", GUARDED, guard.__file__, str(limit_s), code]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=50)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == status and said in done.stderr and bool(said) == bool(done.stderr)
     assert [file.name for file in tmp_path.iterdir()] == ["other"]
 

@@ -1,6 +1,7 @@
 """What only a launch shows of a program that mpiexec starts without hpcdl run."""
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -36,7 +37,7 @@ for named in ({"backend": "gloo"}, {"backend": "hpcdl", "rank": 0, "world_size":
     else:
         raise AssertionError(named)
 for backend, method in (("hpcdl", f"file://{sys.argv[1]}"), ("hpcdl", None), ("cpu:hpcdl", "env://")):
-    init_process_group(backend, method, timeout=timedelta(seconds=60))
+    init_process_group(backend, method, timeout=timedelta(days=1))
     check_sum()
     dist.destroy_process_group()
 assert dist.get_node_local_rank() == world.rank
@@ -58,7 +59,7 @@ dist.destroy_process_group()
 def test_the_backend_needs_no_variables_listens_on_loopback_and_outlasts_silent_connections(tmp_path):
     pytest.importorskip("torch", reason="torch is not installed")
     (script := tmp_path / "script.py").write_text(BACKEND)
-    done = run_ranks(2, str(script), str(tmp_path / "store"), timeout_s=140)
+    done = run_ranks(2, str(script), str(tmp_path / "store"), timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
 
 
@@ -74,12 +75,12 @@ if __name__ == "__main__":
     multiprocessing.set_forkserver_preload(["__main__", "colorsys", "mpi4py.MPI"])
     import hpcdl
     with multiprocessing.get_context("forkserver").Pool(1) as pool:
-        print(pool.apply_async(state).get(timeout=50))
+        print(pool.apply_async(state).get())
 """
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_forkserver_preloads_the_programs_modules_without_starting_mpi(tmp_path, when):
     (script := tmp_path / "script.py").write_text(FORKSERVER + "    hpcdl.rank()\n")
-    done = run_ranks(1, str(script), when)
+    done = run_ranks(1, str(script), when, timeout_s=HANG_S)
     assert (done.returncode, done.stdout) == (0, "([True, True], False)\n"), done.stderr

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -21,7 +22,7 @@ def ours(group=None):
 def run(folder: Path, text: str, start: str = "-m hpcdl.run") -> str:
     """What a program that ends well writes to standard error."""
     (folder / "script.py").write_text(text)
-    done = run_ranks(2, *start.split(), "script.py", cwd=folder, timeout_s=200)
+    done = run_ranks(2, *start.split(), "script.py", cwd=folder, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     return done.stderr
 

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import Job, run_ranks
 
@@ -35,7 +36,15 @@ sys.stdout.write(json.dumps([[os.environ.get(name) for name in names], sys.argv,
 
 def test_the_program_finds_what_torch_looks_for(tmp_path: Path) -> None:
     script = write(tmp_path, SHOW)
-    run = run_ranks(3, *RUN, script, "--epochs", "3", env={"HPCDL_NODES": "2+1", "MASTER_ADDR": "", "MASTER_PORT": ""})
+    run = run_ranks(
+        3,
+        *RUN,
+        script,
+        "--epochs",
+        "3",
+        env={"HPCDL_NODES": "2+1", "MASTER_ADDR": "", "MASTER_PORT": ""},
+        timeout_s=HANG_S,
+    )
     assert run.returncode == 0, run.stderr
     told = sorted(json.loads(line) for line in run.stdout.splitlines())
     assert [each[0][:4] for each in told] == [["0", "3", "0", "2"], ["1", "3", "1", "2"], ["2", "3", "0", "1"]]
@@ -47,18 +56,18 @@ def test_the_program_finds_what_torch_looks_for(tmp_path: Path) -> None:
 def test_options_may_describe_the_real_node_while_others_are_simulated(tmp_path: Path) -> None:
     script, env = write(tmp_path, SHOW), {"HPCDL_NODES": "1+1"}
     command = [sys.executable, *RUN, "--standalone", "--nproc-per-node", "2", script]
-    run = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, timeout=120)
+    run = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, timeout=HANG_S)
     assert run.returncode == 0, run.stderr
     found = sorted(json.loads(line)[0][:4] for line in run.stdout.splitlines())
     assert found == [["0", "2", "0", "1"], ["1", "2", "0", "1"]]
-    refused = run_ranks(2, *RUN, "--nproc-per-node", "3", script, env=env)
+    refused = run_ranks(2, *RUN, "--nproc-per-node", "3", script, env=env, timeout_s=HANG_S)
     assert refused.returncode != 0 and "HPCDL_NODES=1+1" in refused.stderr
 
 
 def test_a_module_is_run_by_its_name_and_what_the_user_has_set_for_the_master_stays(tmp_path: Path) -> None:
     write(tmp_path, SHOW)
     env = {"PYTHONPATH": str(tmp_path), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29555"}
-    run = run_ranks(2, *RUN, "-m", "script", "--lr", "1", env={**env, "RANK": "7", "WORLD_SIZE": "9"})
+    run = run_ranks(2, *RUN, "-m", "script", "--lr", "1", env={**env, "RANK": "7", "WORLD_SIZE": "9"}, timeout_s=HANG_S)
     assert run.returncode == 0, run.stderr
     told = sorted(json.loads(line) for line in run.stdout.splitlines())
     assert [each[0] for each in told] == [[str(rank), "2", str(rank), "2", "127.0.0.1", "29555"] for rank in (0, 1)]
@@ -68,16 +77,16 @@ def test_a_module_is_run_by_its_name_and_what_the_user_has_set_for_the_master_st
 
 @pytest.mark.thorough
 def test_without_a_program_it_says_what_is_missing(tmp_path: Path) -> None:
-    run = run_ranks(2, *RUN)
+    run = run_ranks(2, *RUN, timeout_s=HANG_S)
     assert run.returncode == 2 and run.stderr.count("python -m hpcdl.run SCRIPT") == 1
-    run = run_ranks(2, *RUN, str(tmp_path / "nothere.py"))
+    run = run_ranks(2, *RUN, str(tmp_path / "nothere.py"), timeout_s=HANG_S)
     assert run.returncode != 0
     assert f"has no file {tmp_path / 'nothere.py'}\n" in run.stderr and "Traceback" not in run.stderr
 
 
 def losses(*arguments: str) -> list[str]:
     """What the example of PyTorch's own usage prints of each epoch, to four digits."""
-    run = run_ranks(2, *RUN, *arguments, timeout_s=120)
+    run = run_ranks(2, *RUN, *arguments, timeout_s=HANG_S)
     assert run.returncode == 0, run.stderr
     return re.findall(r"^epoch \d: loss (\S+) over 2 ranks$", run.stdout, re.MULTILINE)
 
@@ -133,7 +142,7 @@ import hpcdl.torch
 @pytest.mark.thorough
 def test_a_rank_that_raises_ends_the_job_and_shows_why(tmp_path: Path) -> None:
     rest = "if rank == 1:\n    raise ValueError('rank 1 has had enough')\ndist.all_reduce(torch.ones(1))\n"
-    run = run_ranks(3, *RUN, write(tmp_path, START + rest))
+    run = run_ranks(3, *RUN, write(tmp_path, START + rest), timeout_s=HANG_S)
     assert run.returncode != 0
     assert "ValueError: rank 1 has had enough" in run.stderr and "script.py" in run.stderr
     assert "rank 1 of 3" in run.stderr
@@ -142,9 +151,9 @@ def test_a_rank_that_raises_ends_the_job_and_shows_why(tmp_path: Path) -> None:
 @pytest.mark.thorough
 def test_a_rank_that_exits_with_a_status_ends_the_job_with_it(tmp_path: Path) -> None:
     script = "import sys\nfrom mpi4py import MPI\nMPI.COMM_WORLD.rank and sys.exit(CODE)\nMPI.COMM_WORLD.Barrier()\n"
-    run = run_ranks(2, *RUN, write(tmp_path, script.replace("CODE", "3")))
+    run = run_ranks(2, *RUN, write(tmp_path, script.replace("CODE", "3")), timeout_s=HANG_S)
     assert run.returncode == 3 and "rank 1 of 2 exited with status 3, and ends the job" in run.stderr
-    run = run_ranks(2, *RUN, write(tmp_path, script.replace("CODE", "'no data'")))
+    run = run_ranks(2, *RUN, write(tmp_path, script.replace("CODE", "'no data'")), timeout_s=HANG_S)
     assert run.returncode == 1 and "no data" in run.stderr
 
 
@@ -164,7 +173,7 @@ def test_a_rank_that_exits_with_a_status_ends_the_job_with_it(tmp_path: Path) ->
 )
 def test_a_rank_that_others_wait_for_in_vain_ends_the_job(tmp_path: Path, begin: str, rest: str, says: str) -> None:
     script = write(tmp_path, f"{begin}{START}{rest}\ndist.all_reduce(torch.ones(1))\n")
-    run = run_ranks(3, *([] if begin else RUN), script, env={"TIMEOUT": "2"}, timeout_s=50)
+    run = run_ranks(3, *([] if begin else RUN), script, env={"TIMEOUT": "2"}, timeout_s=HANG_S)
     assert run.returncode != 0 and re.search(says, run.stderr), run.stderr
 
 
@@ -172,22 +181,22 @@ def test_a_rank_that_others_wait_for_in_vain_ends_the_job(tmp_path: Path, begin:
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the ranks in /proc")
 def test_ctrl_c_ends_the_job(tmp_path: Path) -> None:
     there = tmp_path / "there"
-    rest = f"open({str(there)!r} + str(rank), 'w').write(str(os.getpid()))\nif rank == 0:\n    time.sleep(100)\n"
+    rest = f"open({str(there)!r} + str(rank), 'w').write(str(os.getpid()))\nif rank == 0:\n    time.sleep(1e6)\n"
     script = write(tmp_path, f"{START}{rest}dist.all_reduce(torch.ones(1))\n")
     with open(tmp_path / "output", "wb") as output, Job(2, *RUN, script, stdout=output, stderr=output) as job:
-        until = time.monotonic() + 60
+        until = time.monotonic() + HANG_S
         while not all(Path(f"{there}{rank}").exists() for rank in (0, 1)):
             assert time.monotonic() < until and job.process.poll() is None, (tmp_path / "output").read_text()
             time.sleep(0.05)
         time.sleep(0.5)
         # One that waits in a collective, where a call of MPI would not let it notice.
         os.kill(int(Path(f"{there}1").read_text()), signal.SIGINT)
-        assert job.process.wait(30) != 0
+        assert job.process.wait(HANG_S) != 0
     assert "KeyboardInterrupt" in (tmp_path / "output").read_text()
 
 
 def test_a_jobs_warning_that_comes_while_the_program_starts_is_not_lost(tmp_path: Path) -> None:
     early = "import signal, sys, hpcdl\nsignal.raise_signal(signal.SIGUSR1)\n"
     script = write(tmp_path, early + "with hpcdl.preemption() as stop:\n    sys.exit(75 * stop())\n")
-    run = run_ranks(2, *RUN, script, env={"HPCDL_STOPPED": f"{tmp_path}/stopped"})
+    run = run_ranks(2, *RUN, script, env={"HPCDL_STOPPED": f"{tmp_path}/stopped"}, timeout_s=HANG_S)
     assert run.returncode == 75 and (tmp_path / "stopped").exists(), run.stderr

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.launch import node
 from hpcdl.launch.options import UsageError, escape, parse
@@ -114,7 +115,7 @@ def test_a_filtered_rank_is_logged_in_each_attempt_and_its_failure_is_shown(tmp_
     (tmp_path / "torchtitan" / "train.py").write_text(PRINTS)
     line = f"--max-restarts 1 --log-dir logs --duplicate-stdout-filters out {TORCHTITAN.partition(' --module')[0]} -- 0"
     command = [sys.executable, "-m", "hpcdl.run", *line.split()]
-    done = subprocess.run(command, cwd=tmp_path, env=environment({}), capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=tmp_path, env=environment({}), capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == 0, done.stderr
     assert [each for each in done.stdout.splitlines() if "out " in each] == ["[rank0]:out 0"] * 2
     assert done.stderr.count("[rank0]:err 0\n") == 2 and "err 1" not in done.stderr
@@ -129,7 +130,7 @@ def test_a_filtered_rank_is_logged_in_each_attempt_and_its_failure_is_shown(tmp_
 def test_under_mpiexec_each_node_has_its_logs_by_local_rank(tmp_path):
     options = f"--log-dir {tmp_path} --rdzv-id job --redirects 0:1 --tee 0:2 --local-ranks-filter 0".split()
     env = {"HPCDL_NODES": "2+1", "MASTER_ADDR": "127.0.0.1", "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE": "${rank}> "}
-    done = run_ranks(3, "-m", "hpcdl.run", *options, "-c", PRINTS, "never", env=env)
+    done = run_ranks(3, "-m", "hpcdl.run", *options, "-c", PRINTS, "never", env=env, timeout_s=HANG_S)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert sorted(done.stderr.splitlines()) == ["0> err 0", "2> err 2"]
     found = sorted(sorted(logs_in(each / "attempt_0").items()) for each in tmp_path.glob("job_*"))

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 
@@ -19,8 +20,6 @@ def begin(comm: MPI.Intracomm, folder: Path) -> Iterator[Callable[..., Any]]:
 
     import hpcdl.torch  # noqa: F401  # makes the backend known
 
-    if dist.is_initialized():  # the trainer of an earlier test has left its group
-        dist.destroy_process_group()
     numbers = count()
 
     def begin(backend: str = "hpcdl", rank: int = comm.rank, size: int = comm.size) -> Any:
@@ -28,7 +27,7 @@ def begin(comm: MPI.Intracomm, folder: Path) -> Iterator[Callable[..., Any]]:
         file = str(folder / f"store-{next(numbers)}")
         if rank >= size:
             return None
-        store, limit = dist.FileStore(file, size), timedelta(seconds=30)
+        store, limit = dist.FileStore(file, size), timedelta(seconds=HANG_S)
         dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=limit)
         return dist.group.WORLD
 
@@ -50,7 +49,11 @@ def no_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcdl.train.callbacks.communication.advice", lambda observed: [])
 
 
-@pytest.fixture
-def equal_shares(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that count a rank's bytes over several calls: on a busy machine a late node would be spared."""
-    monkeypatch.setattr("hpcdl.settings.REBALANCE", False)
+@pytest.fixture(autouse=True)
+def fixed_routes(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep the machine's load from changing the bytes that a rank sends, except in the tests of the runtime itself."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.parent.name != "runtime":
+            patch.setattr("hpcdl.settings.REBALANCE", False)
+            patch.setattr("hpcdl.settings.CODING", False)
+        yield

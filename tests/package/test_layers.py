@@ -10,6 +10,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 SOURCE = ROOT / "src" / "hpcdl"
@@ -152,7 +153,7 @@ def heavy_modules() -> list[str]:
 def test_import_loads_neither_mpi_nor_torch() -> None:
     light = "hpcdl, hpcdl.collectives, hpcdl.compress, hpcdl.sgd, hpcdl.train, hpcdl.cli.train"
     code = f"import sys, {light}; print([name for name in {HEAVY} if name in sys.modules])"
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S)
     assert run.returncode == 0, run.stderr
     assert run.stdout.strip() == "[]"
 
@@ -162,11 +163,11 @@ def test_an_algorithm_is_verified_with_the_standard_library_alone() -> None:
 
     code = "from hpcdl import collectives as c; c.verify(c.schedule('binary_blocks', 6))"
     command = [sys.executable, "-S", "-E", "-c", code]  # no site-packages, no PYTHONPATH
-    run = subprocess.run(command, cwd=Path(hpcdl.__file__).parents[1], capture_output=True, text=True, timeout=60)
+    run = subprocess.run(command, cwd=Path(hpcdl.__file__).parents[1], capture_output=True, text=True, timeout=HANG_S)
     assert run.returncode == 0, run.stderr
 
 
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_a_data_loaders_worker_may_import_it(method: str) -> None:
     with multiprocessing.get_context(method).Pool(1) as pool:
-        assert pool.apply_async(heavy_modules).get(timeout=60) == []
+        assert pool.apply_async(heavy_modules).get(timeout=HANG_S) == []

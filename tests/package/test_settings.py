@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from limits import HANG_S
 
 from hpcdl import settings
 from hpcdl.comm.launch import UNKNOWN, classify
@@ -69,6 +70,6 @@ def test_a_time_is_seconds_or_has_units_or_is_written_as_for_slurm(read):
 def test_a_command_refuses_an_unknown_word_in_one_line():
     command = [sys.executable, "-m", "hpcdl", "explain", "1MiB"]
     done = subprocess.run(
-        command, env=os.environ | {"HPCDL_SHARED": "maybe"}, capture_output=True, text=True, timeout=60
+        command, env=os.environ | {"HPCDL_SHARED": "maybe"}, capture_output=True, text=True, timeout=HANG_S
     )
     assert done.returncode == 2 and done.stderr.count("\n") == 1 and "hpcdl: HPCDL_SHARED=maybe must be" in done.stderr

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from planted.faults import FAULTS, Fault
 from planted.waits import WAITS
 
-WAYS = {"make test": (), "make test-all": ("--all",)}
+WAYS = {"make test": (), "make test-all": ("--tiers=thorough,exhaustive",)}
 PYTEST = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line"]
 LIMIT_S = 1800  # of one file, whose tests have limits of their own
 
@@ -91,9 +91,8 @@ def caught(folder: Path, tests: str) -> tuple[str, str] | None:
 def first_failure(folder: Path, arguments: list[str], variables: dict[str, str]) -> str | None:
     """The first test that fails; nothing that was started outlives it."""
     mark = str(time.time_ns())
-    env = (
-        os.environ | variables | {"PYTHONPATH": str(folder / "src"), "PLANTED": mark}
-    )  # ahead of the installed package
+    # Many faults hang, so the limit is short. The copy comes ahead of the installed package.
+    env = {"TEST_HANG_SECONDS": "60"} | os.environ | variables | {"PYTHONPATH": str(folder / "src"), "PLANTED": mark}
     gpu = (
         ["env", "FAKECUDA_ORDER=late", f"PYTHON={sys.executable}", "tests/gpu/run.sh"]
         if arguments[0].startswith("tests/gpu/")

@@ -65,7 +65,7 @@ def fail(rank, url, how, who):
     if how == "backward":
         with suppress(RuntimeError):
             model(torch.ones(1)).backward()
-    time.sleep(60)
+    time.sleep(1e6)
 
 
 def helper(index, flags, rank):

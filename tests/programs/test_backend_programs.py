@@ -6,6 +6,7 @@ import os
 from importlib.util import find_spec
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -18,7 +19,7 @@ from datetime import timedelta
 import torch, torch.distributed as dist
 from mpi4py import MPI
 
-rank, size, limit = int(os.environ["RANK"]), 2, timedelta(seconds=30)
+rank, size, limit = int(os.environ["RANK"]), 2, timedelta(days=1)
 tcp = f"tcp://{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
 kept = []
 for method in (None, tcp, f"file://{os.getcwd()}/store", "env://"):
@@ -53,7 +54,7 @@ print("done")
 
 def run(folder, text):
     (folder / "program.py").write_text(text)
-    done = run_ranks(2, "-m", "hpcdl.run", "program.py", cwd=folder, timeout_s=120)
+    done = run_ranks(2, "-m", "hpcdl.run", "program.py", cwd=folder, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count("done") == 2, done.stdout + done.stderr
     assert "Traceback" not in done.stderr
 
@@ -126,5 +127,5 @@ print("done")
 @pytest.mark.skipif(os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 10 << 30, reason="needs 10 GiB")
 @pytest.mark.exhaustive
 def test_more_than_two_to_the_31_elements_are_summed(tmp_path):
-    done = run_ranks(2, "-c", LONG, cwd=tmp_path, timeout_s=200)
+    done = run_ranks(2, "-c", LONG, cwd=tmp_path, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count("done") == 2, done.stderr

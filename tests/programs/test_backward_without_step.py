@@ -1,6 +1,7 @@
 """A program whose last backward pass has no step ends quietly, although its gradients were to be sent ahead."""
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -29,5 +30,5 @@ main([0, 1])
 
 @pytest.mark.thorough
 def test_the_last_backward_pass_may_have_no_step():
-    done = run_ranks(2, "-c", PROGRAM, env={"HPCDL_NODES": "1+1"}, timeout_s=120)
+    done = run_ranks(2, "-c", PROGRAM, env={"HPCDL_NODES": "1+1"}, timeout_s=HANG_S)
     assert (done.returncode, done.stderr) == (0, "")

@@ -4,6 +4,7 @@ from importlib.util import find_spec
 
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -33,7 +34,7 @@ if sys.argv[1] == "finalize":
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 def test_it_ends_cleanly_with_the_same_model():
     def run(how):
-        done = run_ranks(2, "-c", PROGRAM, how, timeout_s=200)
+        done = run_ranks(2, "-c", PROGRAM, how, timeout_s=HANG_S)
         assert (done.returncode, done.stdout.count("1.0")) == (0, 2), done.stderr
         assert ("cannot overlap" in done.stderr) == (how == "funneled"), done.stderr
         # MPICH has stopped locking by then, and aborts if a thread was inside one of its calls.

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -19,7 +20,7 @@ def write(folder, **files):
 
 def run(folder, *words, start=("-m", "pytest"), **variables):
     command, env = [sys.executable, *start, "-rA", *words], os.environ | {"COLUMNS": "200"} | variables
-    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=120)
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=HANG_S)
 
 
 def verdicts(done):
@@ -113,7 +114,17 @@ def test_innocent(comm):
 def test_all_ranks_run_the_collected_parameters_and_no_failure_is_lost(tmp_path, own_launcher):
     write(tmp_path, test_cases=PARAMETERS)
     if own_launcher:
-        done = run_ranks(2, "-m", "pytest", "-rA", "--color=no", "--maxfail=4", cwd=tmp_path, env={"COLUMNS": "200"})
+        done = run_ranks(
+            2,
+            "-m",
+            "pytest",
+            "-rA",
+            "--color=no",
+            "--maxfail=4",
+            cwd=tmp_path,
+            env={"COLUMNS": "200"},
+            timeout_s=HANG_S,
+        )
     else:
         done = run(tmp_path, "--maxfail=4")
     told = verdicts(done)

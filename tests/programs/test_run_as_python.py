@@ -10,6 +10,7 @@ import time
 import zipfile
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import environment
@@ -43,7 +44,7 @@ FILES = {
 
 def start(*words, cwd, text=""):
     done = subprocess.run(
-        [sys.executable, *words], cwd=cwd, input=text, capture_output=True, text=True, timeout=60, env=environment()
+        [sys.executable, *words], cwd=cwd, input=text, capture_output=True, text=True, timeout=HANG_S, env=environment()
     )
     return done.returncode, done.stdout, done.stderr
 
@@ -89,7 +90,7 @@ def test_the_flags_start_ranks_that_find_the_variables_of_torchrun(tmp_path):
 
 
 def test_the_variables_count_nodes(tmp_path):
-    run = run_ranks(3, "-m", "hpcdl.run", "--nnodes=2", "-c", VARIABLES, env={"HPCDL_NODES": "2+1"})
+    run = run_ranks(3, "-m", "hpcdl.run", "--nnodes=2", "-c", VARIABLES, env={"HPCDL_NODES": "2+1"}, timeout_s=HANG_S)
     found = [variables for variables, _ in told(run.stdout)]
     names = ("GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE")
     assert ["".join(each[name] for name in names) for each in found] == ["0203", "0213", "1223"]
@@ -97,7 +98,7 @@ def test_the_variables_count_nodes(tmp_path):
 
 
 def test_flags_that_contradict_the_launcher_are_refused_once():
-    run = run_ranks(2, "-m", "hpcdl.run", "--nproc-per-node", "3", "-c", "print('ran')")
+    run = run_ranks(2, "-m", "hpcdl.run", "--nproc-per-node", "3", "-c", "print('ran')", timeout_s=HANG_S)
     assert (run.returncode, run.stdout, run.stderr.count("asks for 3 ranks")) == (2, "", 1)
 
 
@@ -115,8 +116,8 @@ def test_another_executable_gets_the_variables(tmp_path):
 
 
 def test_a_rank_with_its_own_excepthook_still_ends_the_job():
-    code = "import os, sys, time, hpcdl\nsys.excepthook = print\nif hpcdl.rank():\n    os.mkdir('.')\ntime.sleep(100)"
-    run = run_ranks(2, "-m", "hpcdl.run", "-c", code)
+    code = "import os, sys, time, hpcdl\nsys.excepthook = print\nif hpcdl.rank():\n    os.mkdir('.')\ntime.sleep(1e6)"
+    run = run_ranks(2, "-m", "hpcdl.run", "-c", code, timeout_s=HANG_S)
     assert run.returncode == 1 and "rank 1 of 2 raised FileExistsError" in run.stderr
     assert "pass exist_ok=True" in run.stderr
 
@@ -128,16 +129,16 @@ import os, signal, time
 from pathlib import Path
 signal.signal(signal.SIGUSR1, lambda *_: exit(5))
 Path(f"{os.getpid()}.pid").touch()
-time.sleep(60)
+time.sleep(1e6)
 """
     command = [sys.executable, "-m", "hpcdl.run", "-np", "2", "-c", code]
     with subprocess.Popen(command, cwd=tmp_path, env=environment(), stdin=subprocess.DEVNULL) as process:
-        until = time.monotonic() + 40
+        until = time.monotonic() + HANG_S
         while len(pids := [int(file.stem) for file in tmp_path.glob("*.pid")]) < 2 and time.monotonic() < until:
             time.sleep(0.05)
         process.send_signal(number)
-        status = process.wait(15)
+        status = process.wait(HANG_S)
     assert len(pids) == 2 and status in ((5,) if number == signal.SIGUSR1 else (1, 143))
     while any(os.path.exists(f"/proc/{pid}/cwd") for pid in pids):
-        assert time.monotonic() < until + 15
+        assert time.monotonic() < until
         time.sleep(0.05)

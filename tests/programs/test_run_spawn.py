@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -33,15 +34,14 @@ def helper(index, owner):
 def run(folder, main, ranks=2, status=0, **env):
     body = "".join(f"    {line}\n" for line in main.strip().splitlines())
     (folder / "script.py").write_text(f"{BEGIN}\nif __name__ == '__main__':\n{body}")
-    done = run_ranks(ranks, "-m", "hpcdl.run", "script.py", cwd=folder, env=env, timeout_s=80)
+    done = run_ranks(ranks, "-m", "hpcdl.run", "script.py", cwd=folder, env=env, timeout_s=HANG_S)
     assert done.returncode == status, done.stderr
     return sorted(done.stdout.split()), done.stderr
 
 
-@pytest.mark.timeout(200)
 def test_spawn_means_what_it_means_under_python(tmp_path):
     """spawning.txt is the output of `python spawning.py`, which takes a minute to start all its interpreters."""
-    done = run_ranks(2, "-m", "hpcdl.run", str(HERE / "spawning.py"), cwd=tmp_path, timeout_s=180)
+    done = run_ranks(2, "-m", "hpcdl.run", str(HERE / "spawning.py"), cwd=tmp_path, timeout_s=HANG_S)
     assert (done.returncode, done.stdout) == (0, (HERE / "spawning.txt").read_text()), done.stderr
     *names, refusal, last = (tmp_path / "notes").read_text().splitlines()
     assert [*names, last] == ["hpcdl"] * 4 + ["gloo", "hpcdl"]

@@ -1,6 +1,7 @@
 """A program may end while the exchanges of a ShardedOptimizer are under way."""
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
@@ -39,5 +40,5 @@ if "finalize" in ending:
     ],
 )
 def test_the_last_shards_are_sent_and_a_backward_pass_needs_no_step(ending):
-    done = run_ranks(2, "-c", PROGRAM, *ending.split(), env={"HPCDL_NODES": "1+1"}, timeout_s=120)
+    done = run_ranks(2, "-c", PROGRAM, *ending.split(), env={"HPCDL_NODES": "1+1"}, timeout_s=HANG_S)
     assert (done.returncode, done.stdout, done.stderr) == (0, "{-3.0}\n", "")

@@ -13,11 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import environment, marked
 
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.thorough]
 WORKERS = str(Path(__file__).with_name("without_mpiexec.py"))
 TRAINING = str(Path(__file__).with_name("plain_ddp.py"))
 TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2")
@@ -32,9 +33,9 @@ def run(folder, *words, **variables):
     try:
         # Not pipes, whose reader would wait for a process that is left.
         with open(folder / "out", "w") as out, open(folder / "err", "w") as err:
-            done = subprocess.run([sys.executable, *words], cwd=folder, env=env, stdout=out, stderr=err, timeout=300)
+            done = subprocess.run([sys.executable, *words], cwd=folder, env=env, stdout=out, stderr=err, timeout=HANG_S)
         done.stdout, done.stderr = ((folder / each).read_text() for each in ("out", "err"))
-        until = time.monotonic() + 60
+        until = time.monotonic() + HANG_S
         while marked(f"{name}={value}") and time.monotonic() < until:
             time.sleep(0.1)
         assert (done.returncode, marked(f"{name}={value}")) == (0, []), done.stderr
@@ -73,7 +74,7 @@ def test_under_mpiexec_the_variable_takes_mpis_ranks():
     code = (
         "import torch.distributed as d; d.init_process_group('gloo'); print(d.group.WORLD.name(), d.get_world_size())"
     )
-    done = run_ranks(2, "-c", code, env={"HPCDL_REPLACE_GLOO": "1"}, timeout_s=400)
+    done = run_ranks(2, "-c", code, env={"HPCDL_REPLACE_GLOO": "1"}, timeout_s=HANG_S)
     assert (done.returncode, done.stdout.count("hpcdl"), done.stdout.count("2")) == (0, 2, 2), done.stderr
 
 

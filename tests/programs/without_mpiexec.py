@@ -25,7 +25,7 @@ import hpcdl.torch
 import hpcdl.torch.backend.world
 
 FOLDER = Path(tempfile.mkdtemp(dir="."))
-TIMEOUT = timedelta(seconds=100)
+TIMEOUT = timedelta(days=1)  # the test's own limit ends a hang
 HELD = []
 
 
@@ -121,7 +121,7 @@ def other_mpi(rank, size, port):
 
 def killed(rank, size, port):
     """Nothing supervises these workers: the others' calls must end by themselves."""
-    init_process_group("hpcdl", f"tcp://127.0.0.1:{port}", timedelta(seconds=1000), size, rank)
+    init_process_group("hpcdl", f"tcp://127.0.0.1:{port}", timedelta(days=1), size, rank)
     summed()
     dist.barrier()
     if rank == 1:

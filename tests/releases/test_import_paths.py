@@ -73,7 +73,7 @@ def check_pickles() -> None:
 
 def test_every_released_path_gives_todays_module() -> None:
     pytest.importorskip("torch")
-    done = subprocess.run([sys.executable, __file__], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([sys.executable, __file__], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 

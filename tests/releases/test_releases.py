@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl import collectives
@@ -45,7 +46,7 @@ TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)
 )
 def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
     command = [sys.executable, HERE / "surface.py", "check", HERE / f"{release}.json"]
-    done = subprocess.run(command, env=os.environ | importing(ROOT), capture_output=True, text=True, timeout=240)
+    done = subprocess.run(command, env=os.environ | importing(ROOT), capture_output=True, text=True, timeout=HANG_S)
     known = CONFLICTS.get(release, [])
     assert done.stdout.splitlines() == [*known, f"{len(known)} missing"], done.stdout + done.stderr
 
@@ -60,12 +61,11 @@ def test_the_first_argument_has_the_names_of_both_releases(keyword: str) -> None
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(1900)
 @pytest.mark.parametrize("release", RELEASES)
 def test_data_stored_by_a_release_loads_and_leads_to_the_same_numbers(release: str, tmp_path: Path) -> None:
     def run(tree: Path, *arguments: str, **variables: str) -> None:
         env = importing(tree) | {"OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(tmp_path / "cache"), **variables}
-        done = run_ranks(2, *arguments, env=env, cwd=tmp_path, timeout_s=600)
+        done = run_ranks(2, *arguments, env=env, cwd=tmp_path, timeout_s=HANG_S)
         assert done.returncode == 0, done.stdout + done.stderr
 
     old = export(release, tmp_path / "old")

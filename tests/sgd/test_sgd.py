@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from limits import HANG_S
 
 from hpcdl.sgd import Asynchronous, Backup, Pace, asked, deal, dropped, matching
 from hpcdl.sgd.federated.clients import play
@@ -65,7 +66,7 @@ gossip = Gossip(torch.nn.Linear(2, 1), every=5)
 for step in range(9 + 3 * hpcdl.rank()):
     gossip.step()
 """
-    done = run_ranks(2, "-c", program, timeout_s=60)
+    done = run_ranks(2, "-c", program, timeout_s=HANG_S)
     assert "rank 0 has ended its program, and will not average with rank 1 after 10 steps" in done.stderr
 
 

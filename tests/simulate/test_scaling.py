@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.cli.main import main
@@ -182,5 +183,5 @@ def test_published_runs_are_printed_with_their_sources(capsys: pytest.CaptureFix
 
 def test_the_benchmark_script_predicts_for_its_own_cluster() -> None:
     words = [sys.executable, ROOT / "benchmarks" / "scaling.py", "--model", "resnet50", "--gpus", "256"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=HANG_S, check=True)
     assert done.stdout.splitlines()[-1].split()[:5] == ["256", "166", "ms", "98.6%", "49,215"]

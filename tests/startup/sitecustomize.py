@@ -25,6 +25,11 @@ class FreezeDuringImports:
 
 sys.meta_path.insert(0, FreezeDuringImports)
 
+if __name__ == "sitecustomize" and "TEST_FORK_SERVER" in os.environ:
+    import fork_server
+
+    fork_server.hand_over()
+
 # Python runs only the first sitecustomize on its path; the GPU emulators and some installations have one too.
 if __name__ == "sitecustomize":
     later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]

@@ -11,6 +11,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from limits import HANG_S
+
 ROOT = Path(__file__).resolve().parents[2]
 
 FENCE = re.compile(r"^(`{3,})([a-z-]*)[^\n]*\n(.*?)^\1 *$", re.MULTILINE | re.DOTALL)
@@ -68,9 +70,7 @@ def save(page: Path, folder: Path) -> None:
             (folder / block.start[1]).write_text(block.text)
 
 
-def copied(
-    page: Path, folder: Path, env: Mapping[str, str], timeout_s: float, on: Callable[[list[str]], list[str]] = list
-) -> None:
+def copied(page: Path, folder: Path, env: Mapping[str, str], on: Callable[[list[str]], list[str]] = list) -> None:
     """Do what the page says, in a shell, and see that its commands print what the page shows; `on` is another host."""
     found, typed = blocks(page), ""
     for block, shown in zip(found, [*found[1:], None], strict=True):
@@ -81,7 +81,7 @@ def copied(
             typed += f'echo "{MARK}{block.number}"\nset {"+" if fails else "-"}e\n{block.text}'
     done = subprocess.run(
         on(["bash", "-c", typed]),
-        cwd=folder, env=env, timeout=timeout_s, text=True,
+        cwd=folder, env=env, timeout=HANG_S, text=True,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
     )  # fmt: skip
     assert done.returncode == 0, f"{page.name} ended with status {done.returncode}:\n{done.stdout}"
@@ -111,5 +111,5 @@ def bare_environment() -> dict[str, str]:
 def copy_of_the_repository(folder: Path) -> Path:
     """The files that git would commit, as a clone has them."""
     copy = 'git ls-files -z --cached --others --exclude-standard | tar -c --null -T - | tar -x -C "$0"'
-    subprocess.run(["bash", "-c", copy, folder], cwd=ROOT, check=True, timeout=60)
+    subprocess.run(["bash", "-c", copy, folder], cwd=ROOT, check=True, timeout=HANG_S)
     return folder

@@ -28,6 +28,7 @@ import zlib
 from collections import Counter
 
 import numpy as np
+from limits import HANG_S
 from mpi4py import MPI
 
 import hpcdl
@@ -36,7 +37,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--seeds", default="0:20")
 parser.add_argument("--seconds", type=float, default=1e9, help="start no program after this time")
 parser.add_argument("--steps", type=int, default=50)
-parser.add_argument("--patience", type=float, default=90, help="seconds after which a program counts as hanging")
+parser.add_argument("--patience", type=float, default=HANG_S, help="seconds after which a program counts as hanging")
 parser.add_argument("--also", default="")
 parser.add_argument("--torch", action="store_true")
 parser.add_argument("--threads", action="store_true", help="three programs at once always, not for every fourth seed")

@@ -29,6 +29,7 @@ from collections import Counter
 
 import torch
 import torch.nn.functional as F
+from limits import HANG_S
 from mpi4py import MPI
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -42,7 +43,7 @@ from hpcdl.tuning import streaming
 parser = argparse.ArgumentParser()
 parser.add_argument("--seeds", default="0:20")
 parser.add_argument("--seconds", type=float, default=1e9, help="start no program after this time")
-parser.add_argument("--patience", type=float, default=120, help="seconds after which a program counts as hanging")
+parser.add_argument("--patience", type=float, default=HANG_S, help="seconds after which a program counts as hanging")
 parser.add_argument("--routes", default="sharded,sharded,sharded,two_sharded,ddp,ddp,ddp_sharded,optimizer")
 parser.add_argument("--unpatched", action="store_true")
 parser.add_argument("--verbose", action="store_true")

@@ -11,7 +11,8 @@ import pytest
 from pages import ROOT
 
 IS_OURS = Path(sys.executable).with_name("ompi_info").exists()
-PYTHON = Path(sys.executable) if IS_OURS else ROOT / ".venv-openmpi" / "bin" / "python"
+OTHER = ".venv-newest" if (ROOT / ".venv-newest/.ready").exists() else ".venv-openmpi"
+PYTHON = Path(sys.executable) if IS_OURS else ROOT / OTHER / "bin" / "python"
 
 needs_ulfm = pytest.mark.skipif(
     not PYTHON.exists(),
@@ -28,6 +29,6 @@ def open_mpi(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def loses_ranks(test: Callable[..., object]) -> Callable[..., object]:
-    """Mark a test that loses ranks, all by itself, under Open MPI: left to make test-all."""
+    """Mark a test that loses ranks, all by itself, under Open MPI. It is thorough."""
     marks = pytest.mark.thorough, needs_ulfm, pytest.mark.usefixtures("open_mpi")
     return reduce(lambda marked, mark: mark(marked), marks, test)

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from beside import side_by_side
+from limits import HANG_S
 from mpi4py import MPI
 from pages import ROOT, blocks
 from ulfm import loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
@@ -33,7 +34,7 @@ def kill(rank: int, message: int, when: str = "before") -> dict[str, Any]:
 
 def played(*scenarios: Scenario, detector_s: float = 0) -> list[Played]:
     """In turn by those who are left, which takes fewer ranks; side by side with a detector, as these mostly wait."""
-    found = perform(scenarios, detector_s=detector_s, limit_s=90) if detector_s else survive_soak.in_turn(scenarios)
+    found = perform(scenarios, detector_s=detector_s, limit_s=HANG_S) if detector_s else survive_soak.in_turn(scenarios)
     for each in found:
         assert not each.problem and not violations(each.scenario, each.lines), each
     return found
@@ -68,7 +69,7 @@ def test_the_loop_on_the_page_goes_on_without_a_rank_that_is_killed_while_it_com
         "import os\n        if (step, survivors.rank) == (5, 1): os.kill(os.getpid(), 9)\n        survivors.allreduce("
     )
     program = program.replace("survivors.allreduce(", kills) + "print(step, survivors.members, flush=True)"
-    done = run_ranks(4, "-c", program, options=("--with-ft", "ulfm"), timeout_s=60)
+    done = run_ranks(4, "-c", program, options=("--with-ft", "ulfm"), timeout_s=HANG_S)
     assert done.stdout.splitlines() == ["9 (0, 2, 3)"] * 3, done
 
 
@@ -216,7 +217,7 @@ leave(7 * (comm.size == 1))
 
 
 def run(what: str, options: Sequence[str] = ("--with-ft", "ulfm"), ranks: int = 3, **env: str) -> Any:
-    return run_ranks(ranks, "-c", PROGRAM.replace("WHAT", what), options=options, timeout_s=60, env=env)
+    return run_ranks(ranks, "-c", PROGRAM.replace("WHAT", what), options=options, timeout_s=HANG_S, env=env)
 
 
 @loses_ranks
@@ -252,9 +253,12 @@ def test_where_ranks_could_not_rely_on_the_detector_they_do_not_begin() -> None:
     begins = "from hpcdl.survive import Survivors\nwith Survivors() as survivors: print(survivors.size)"
     # The variable alone, behind MPI's start: the thread itself would crash some starts of this test.
     late = f"import os\nfrom mpi4py import MPI\nos.environ['OMPI_MCA_mpi_ft_detector_thread'] = 'true'\n{begins}"
-    assert "start mpiexec without mpi_ft_detector_thread" in run_ranks(3, "-c", late, options=ulfm(3)).stderr
+    assert (
+        "start mpiexec without mpi_ft_detector_thread"
+        in run_ranks(3, "-c", late, options=ulfm(3), timeout_s=HANG_S).stderr
+    )
     threaded = [*ulfm(3), "--mca", "mpi_ft_detector_thread", "true"]  # which is turned off in time
-    assert run_ranks(3, "-c", begins, options=threaded, timeout_s=60).stdout.split() == ["3"] * 3
+    assert run_ranks(3, "-c", begins, options=threaded, timeout_s=HANG_S).stdout.split() == ["3"] * 3
     assert (
         "leave mpi4py.rc.thread_level at its default" in run("pass", ulfm(detector_s=3), MPI4PY_RC_THREADS="0").stderr
     )

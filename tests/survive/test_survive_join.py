@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from beside import side_by_side
+from limits import HANG_S
 from ulfm import loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
 
 from hpcdl.testing import run_ranks
@@ -57,7 +58,7 @@ def played(
     """What the ranks have said, sorted."""
     text = PROGRAM.replace("POLICY", repr(policy)).replace("COMMAND", command).replace("TIME_LIMIT", str(join_s))
     (folder / "grows.py").write_text(text.replace("MEMBERS", members).replace("AFTER", after))
-    done = run_ranks(4, str(folder / "grows.py"), options=options, timeout_s=100)
+    done = run_ranks(4, str(folder / "grows.py"), options=options, timeout_s=HANG_S)
     return sorted(line for line in done.stdout.splitlines() if line.startswith("rank"))
 
 
@@ -104,5 +105,5 @@ def test_who_cannot_be_joined_stays_without(tmp_path: Path) -> None:
 @loses_ranks
 def test_nobody_joins_uninvited() -> None:
     script = "from hpcdl.survive import Survivors; Survivors.join()"
-    done = run_ranks(1, "-c", script, options=OPTIONS, timeout_s=60)
+    done = run_ranks(1, "-c", script, options=OPTIONS, timeout_s=HANG_S)
     assert "only one that Survivors.grow() has started can join" in done.stderr

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from beside import side_by_side
 from idx import write_images
+from limits import HANG_S
 from train_lines import printed as lines_of
 from train_lines import request
 from ulfm import IS_OURS, PYTHON, loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
@@ -32,7 +33,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def trained(n: int, words: str, start: Sequence[str] = ("-m", "hpcdl")) -> Any:
     words = f"train --batch-size {16 * n} {words}"
-    return run_ranks(n, *start, *words.split(), options=ULFM, timeout_s=120)
+    return run_ranks(n, *start, *words.split(), options=ULFM, timeout_s=HANG_S)
 
 
 def lines(folder: Path, kind: str) -> list[Any]:

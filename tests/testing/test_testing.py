@@ -8,16 +8,18 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 import xml.etree.ElementTree as ET
+from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 import pytest
+from limits import HANG_S
 from pages import ROOT, copied
 
 from hpcdl.testing import run_ranks
-from hpcdl.testing.launch import environment, left_over
+from hpcdl.testing.launch import Job, environment
 
 Outcomes = dict[str, tuple[str, str]]
 
@@ -31,7 +33,7 @@ def outcomes(project: Path, *words: str) -> Outcomes:
     """What a person's `pytest` says of each test: passed, failure, skipped; and its text."""
     report = project / "report.xml"
     command = [sys.executable, "-m", "pytest", f"--junitxml={report}", *words]
-    run = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=120)
+    run = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=HANG_S)
     assert run.returncode in (0, 1), run.stdout + run.stderr
     told = {}
     for case in ET.parse(report).iter("testcase"):
@@ -43,7 +45,7 @@ def outcomes(project: Path, *words: str) -> Outcomes:
 
 
 def under_mpiexec(project: Path, *words: str) -> "subprocess.CompletedProcess[str]":
-    return run_ranks(3, "-m", "pytest", "--color=no", *words, timeout_s=60, cwd=project)
+    return run_ranks(3, "-m", "pytest", "--color=no", *words, timeout_s=HANG_S, cwd=project)
 
 
 @pytest.mark.thorough
@@ -116,7 +118,7 @@ def test_ranks_jobs_is_how_many_numbers_of_ranks_run_at_once(project: Path) -> N
 )
 def test_ranks_jobs_that_cannot_be_honoured_is_refused(project: Path, jobs: str, ahead: str, error: str) -> None:
     command = [sys.executable, "-m", "pytest", "jobs.py", "-o", f"ranks_jobs={jobs}", "-o", f"ranks_ahead={ahead}"]
-    done = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=HANG_S)
     assert (done.returncode, done.stderr.strip()) == (4, f"ERROR: {error}")
 
 
@@ -147,7 +149,7 @@ def test_finished_tests_do_not_run_again_after_a_crash_on_more_ranks(project: Pa
 def test_a_launcher_that_is_not_there_is_named_in_one_line(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPIEXEC", "nothere --fast")
     command = [sys.executable, "-m", "pytest", "one_rank.py"]
-    done = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=HANG_S)
     said = "ERROR: MPIEXEC=nothere --fast names a launcher that is not here: nothere"
     assert (done.returncode, done.stderr.strip()) == (4, said)
 
@@ -169,9 +171,9 @@ def test_what_a_person_asks_of_pytest_reaches_the_ranks(project: Path) -> None:
 def test_coverage_measures_all_ranks(project: Path, ranks: int) -> None:
     words = ["-m", "pytest", "covered.py", "-k", "both", "--cov=covered", "--cov-report=term-missing"]
     if ranks:
-        run = run_ranks(ranks, *words, cwd=project)
+        run = run_ranks(ranks, *words, cwd=project, timeout_s=HANG_S)
     else:
-        run = subprocess.run([sys.executable, *words], cwd=project, capture_output=True, text=True, timeout=60)
+        run = subprocess.run([sys.executable, *words], cwd=project, capture_output=True, text=True, timeout=HANG_S)
     # The line of the other test's body is the only one that no rank has run.
     assert re.search(r"^covered\.py +10 +1 +90% +17$", run.stdout, re.MULTILINE), run.stdout + run.stderr
 
@@ -228,12 +230,12 @@ def test_where_no_test_asks_for_ranks_the_plugin_loads_nothing_and_changes_nothi
 def test_a_reader_of_the_page_comes_to_the_same(page: str, tmp_path: Path) -> None:
     here = {name: value for name, value in environment().items() if not name.startswith("HPCDL_")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    copied(ROOT / "docs" / "how-to" / page, tmp_path, here | {"PATH": path}, 120)
+    copied(ROOT / "docs" / "how-to" / page, tmp_path, here | {"PATH": path})
 
 
 def test_run_ranks_gives_status_and_output() -> None:
     # One write each: print may write the line and its end apart, and the launcher mixes what the ranks write.
-    run = run_ranks(2, "-c", r"import os; os.write(1, b'out\n'); os.write(2, b'err\n')")
+    run = run_ranks(2, "-c", r"import os; os.write(1, b'out\n'); os.write(2, b'err\n')", timeout_s=HANG_S)
     assert run.returncode == 0
     assert run.stdout.split() == ["out", "out"]
     assert run.stderr.split() == ["err", "err"]
@@ -241,11 +243,19 @@ def test_run_ranks_gives_status_and_output() -> None:
 
 @pytest.mark.thorough
 def test_run_ranks_leaves_nothing_behind_after_its_limit() -> None:
-    code = "from mpi4py import MPI; import os, time; print(f'pid={os.getpid()}', flush=True); time.sleep(60)"
-    began = time.time()
+    code = "from mpi4py import MPI; import os, time; print(f'pid={os.getpid()}', flush=True)"
+    code += "; print(*(line for line in open('/proc/self/maps') if '/dev/shm/' in line), flush=True); time.sleep(1e6)"
     with pytest.raises(TimeoutError, match="still running after 4 s") as caught:
         run_ranks(2, "-c", code, timeout_s=4)
     for pid in re.findall(r"pid=(\d+)", str(caught.value)):
         commands = Path(f"/proc/{pid}/cmdline")
         assert not commands.exists() or commands.read_text() == ""  # gone, or not yet collected by its parent
-    assert left_over(began) == []
+    assert not [*filter(os.path.exists, re.findall(r"/dev/shm/(?:mpich_shm_|sm_segment)\S+", str(caught.value)))]
+
+
+def test_a_job_leaves_a_file_that_another_process_holds_open() -> None:
+    with ExitStack() as stack:
+        with Job(1, "-c", "pass") as job:
+            job.process.wait(HANG_S)
+            held = stack.enter_context(NamedTemporaryFile(dir="/dev/shm", prefix="mpich_shm_"))
+        assert os.path.exists(held.name)

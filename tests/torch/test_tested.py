@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 torch = pytest.importorskip("torch")
@@ -39,5 +40,5 @@ def test_the_first_rank_warns_of_a_later_version(version, rank, warnings, monkey
 @pytest.mark.thorough
 def test_importing_the_torch_layer_warns_once() -> None:
     code = "import torch; torch.__version__ = '99.0.0'; import hpcdl.torch, hpcdl.horovod"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode == 0 and done.stderr.count("torch 99.0.0 is newer") == 1, done.stderr

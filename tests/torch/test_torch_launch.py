@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.comm.launch import RANKS
 from hpcdl.testing import run_ranks
@@ -27,7 +28,7 @@ def installed(tmp_path: Path) -> dict[str, str]:
 
 
 def output(code: str, environ: dict[str, str]) -> list[str]:
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, env=environ)
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, env=environ)
     assert run.returncode == 0, run.stderr
     return run.stdout.splitlines()
 
@@ -104,6 +105,6 @@ if __name__ == "__main__":
 def test_a_data_loaders_workers_may_import_all_anew(tmp_path: Path) -> None:
     """Forked ones are tested in mpi/torch/test_torch_ddp_options.py."""
     (tmp_path / "script.py").write_text(LOADS)
-    run = run_ranks(2, str(tmp_path / "script.py"), timeout_s=120)
+    run = run_ranks(2, str(tmp_path / "script.py"), timeout_s=HANG_S)
     assert run.returncode == 0, run.stderr
     assert run.stdout.splitlines() == ["done"] * 2

@@ -8,6 +8,7 @@ from inspect import signature
 from random import Random
 
 import pytest
+from limits import HANG_S
 from train_lines import request
 
 from hpcdl.cli.main import UsageError, main
@@ -181,7 +182,7 @@ def test_each_compression_method_has_the_options_and_defaults_of_its_class():
 def test_help_imports_neither_torch_nor_mpi():
     code = "import sys, atexit; from hpcdl.cli.main import main; "
     code += "atexit.register(lambda: print({'torch', 'mpi4py.MPI'} & {*sys.modules})); main(['train', '--help'])"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=True)
     assert "--max-steps N" in done.stdout and done.stdout.endswith("set()\n")
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from idx import write_images
+from limits import HANG_S
 from ulfm import IS_OURS, PYTHON, needs_ulfm, open_mpi  # noqa: F401  open_mpi is a fixture
 
 from hpcdl.testing import run_ranks
@@ -41,7 +42,7 @@ ULFM = ("--with-ft", "ulfm")
 def strike(folder: Path, ranks: int, who: int, kind: str, words: str, options: tuple[str, ...] = ULFM) -> Any:
     program = KILLS.replace("WHO", str(who)).replace("SIGNAL", kind)
     data = str(write_images(folder / "images"))
-    return run_ranks(ranks, "-c", program, "train", "--data", data, *words.split(), options=options, timeout_s=150)
+    return run_ranks(ranks, "-c", program, "train", "--data", data, *words.split(), options=options, timeout_s=HANG_S)
 
 
 @pytest.mark.thorough

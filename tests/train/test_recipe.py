@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -41,7 +42,7 @@ sys.exit("torch._dynamo" in sys.modules)
 
 @pytest.mark.thorough
 def test_the_compiler_is_not_imported() -> None:
-    subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=HANG_S)
 
 
 @pytest.mark.parametrize(

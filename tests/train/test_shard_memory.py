@@ -3,11 +3,12 @@
 import json
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
 pytest.importorskip("torch", reason="torch is not installed")
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.thorough]
 
 RANKS, CAP = 4, 12
 """The cap is in bytes a parameter. AdamW needs 16 unsharded."""
@@ -100,7 +101,7 @@ def measured(shard, folder):
     """Build, train, evaluate, write the output, save and resume. Return the launch and the peak bytes a parameter."""
     (folder / "program.py").write_text(PROGRAM)
     words = "-m", "mpi4py", "program.py", shard
-    done = run_ranks(RANKS, *words, cwd=folder, timeout_s=220, env={"OMP_NUM_THREADS": "1"})
+    done = run_ranks(RANKS, *words, cwd=folder, timeout_s=HANG_S, env={"OMP_NUM_THREADS": "1"})
     assert (folder / "found.json").exists(), done.stderr
     print(found := json.loads((folder / "found.json").read_text()))
     return done, found

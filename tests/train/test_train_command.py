@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from idx import write_images
+from limits import HANG_S
 
 from hpcdl.testing import Job, run_ranks
 
@@ -22,13 +23,13 @@ def test_a_signal_to_the_launcher_stops_all_with_status_75(tmp_path: Path, mode:
     data, folder = write_images(tmp_path / "data"), tmp_path / "checkpoints"
     run = f"-m hpcdl train --data {data} --mode {mode} --epochs 100000 --checkpoint {folder}"
     with Job(2, *run.split()) as job:
-        end = time.monotonic() + 60
+        end = time.monotonic() + HANG_S
         # Any of them: where disks are quick, the first is replaced by the newest before one looks.
         while not any(folder.glob("checkpoint-*/manifest.json")):
             assert time.monotonic() < end and job.process.poll() is None
             time.sleep(0.05)
         job.process.send_signal(signal.SIGUSR1)
-        assert job.process.wait(60) == 75
+        assert job.process.wait(HANG_S) == 75
 
 
 KILLED = """
@@ -54,8 +55,8 @@ def test_a_rank_that_is_killed_ends_the_job_which_resumes(tmp_path: Path) -> Non
     folder = tmp_path / "checkpoints"
     run = f"--data {write_images(tmp_path / 'data')} --batch-size 64 --epochs 3 --resume"
     run += f" --checkpoint {folder} --checkpoint-every 2"
-    assert run_ranks(2, "-c", KILLED, *run.split()).returncode != 0
-    done = run_ranks(2, "-m", "hpcdl", "train", *run.split())
+    assert run_ranks(2, "-c", KILLED, *run.split(), timeout_s=HANG_S).returncode != 0
+    done = run_ranks(2, "-m", "hpcdl", "train", *run.split(), timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     assert f"resuming from {folder}/checkpoint-000007, step 12" in done.stderr
 
@@ -71,6 +72,6 @@ def loss(model, batch): return model(batch).mean() * (1 / (1 - hpcdl.rank()))
 @pytest.mark.exhaustive
 def test_a_first_mistake_of_one_rank_ends_the_job_with_one_message(tmp_path: Path) -> None:
     (tmp_path / "task.py").write_text(ONE_RANK_FAILS)
-    done = run_ranks(2, "-m", "hpcdl", "train", str(tmp_path / "task.py"))
+    done = run_ranks(2, "-m", "hpcdl", "train", str(tmp_path / "task.py"), timeout_s=HANG_S)
     assert done.returncode != 0 and "Traceback" not in done.stderr, done.stderr
     assert done.stderr.count("task.py:4: ZeroDivisionError in loss()") == 1 and "[rank 1 on " in done.stderr

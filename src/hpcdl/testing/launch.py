@@ -116,7 +116,7 @@ def marked(mark: str) -> list[int]:
 
 
 def left_over(since: float) -> list[Path]:
-    """MPI's shared memory files that are younger than a job and that no process maps: killed ranks leave them."""
+    """MPI's shared memory files that are younger than a job and that no process maps or has open."""
     files = []
     for pattern in ("mpich_shm_*", "sm_segment.*"):
         for file in Path("/dev/shm").glob(pattern):
@@ -125,6 +125,12 @@ def left_over(since: float) -> list[Path]:
                     files.append(file)
     if not files:
         return []
+    # Descriptors first: a process that is starting maps its file before it closes it.
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            for descriptor in (folder / "fd").iterdir():
+                with suppress(OSError, ValueError):
+                    files.remove(descriptor.readlink())
     mapped = ""
     for maps in Path("/proc").glob("[0-9]*/maps"):
         with suppress(OSError):

@@ -6,6 +6,7 @@ from itertools import accumulate
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 from pretended import on_nodes
 
@@ -320,5 +321,5 @@ for step in range(2):
 @pytest.mark.skipif((sys.platform, platform.machine()) != ("linux", "x86_64"), reason="has its system calls' numbers")
 @pytest.mark.parametrize("name", ["gatherv", "allgatherv"])
 def test_long_pieces_arrive_where_a_rank_may_not_copy_between_processes(name):
-    ended = run_ranks(2, "-c", WITHOUT_DIRECT_COPIES, name, timeout_s=60)
+    ended = run_ranks(2, "-c", WITHOUT_DIRECT_COPIES, name, timeout_s=HANG_S)
     assert ended.returncode == 0, ended.stdout + ended.stderr

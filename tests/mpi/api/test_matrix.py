@@ -17,7 +17,6 @@ from hpcdl import collectives
 from hpcdl.cli.selftest.cases import Case, Shelf, cases
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.first_case_in_ci
 def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
     found = every_two(comm)
@@ -26,7 +25,6 @@ def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.timeout(240)
 @pytest.mark.exhaustive
 def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.Intracomm) -> None:
     shelf = Shelf(comm, comm.size)
@@ -36,7 +34,6 @@ def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.
 
 
 @pytest.mark.ranks(*SHAPES)
-@pytest.mark.timeout(120)
 def test_every_two_circumstances_meet_on_nodes(comm: MPI.Intracomm) -> None:
     for nodes in SHAPES[comm.size]:
         with on_nodes(comm, nodes) as duplicate:

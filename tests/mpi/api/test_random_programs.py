@@ -1,6 +1,7 @@
 """Seeded random programs of all collectives, with everything that MPI allows them; random_programs.py runs longer."""
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.testing import run_ranks
@@ -21,5 +22,5 @@ thorough = pytest.mark.thorough
 )
 def test_every_program_ends_with_numpys_results(ranks, seeds, variables):
     words = str(ROOT / "tests/support/random_programs.py"), "--seeds", seeds, "--also", "cold,block,free,swap"
-    done = run_ranks(ranks, *words, env=variables, timeout_s=240)
+    done = run_ranks(ranks, *words, env=variables, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.startswith("0 wrong"), done.stdout + done.stderr

@@ -10,6 +10,7 @@ from typing import Any
 
 import pages
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 from ulfm import loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
 
@@ -65,7 +66,7 @@ def test_a_program_for_three_ranks_runs(block: pages.Block, folder: Path, monkey
 def test_a_program_with_a_group_of_torchs_runs(block: pages.Block, tmp_path: Path) -> None:
     ranks, name = block.start
     (tmp_path / name).write_text(block.text)
-    done = run_ranks(ranks, "-m", "hpcdl.run", name, cwd=tmp_path)
+    done = run_ranks(ranks, "-m", "hpcdl.run", name, cwd=tmp_path, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
 
 
@@ -86,7 +87,7 @@ def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: 
     ranks, name = block.start
     (tmp_path / name).write_text(block.text)
     options = block.text.partition(" -n ")[0].split()[2:]
-    done = run_ranks(ranks, name, options=options, cwd=tmp_path)
+    done = run_ranks(ranks, name, options=options, cwd=tmp_path, timeout_s=HANG_S)
     assert done.returncode == 0 and "Error" not in done.stderr, done.stderr  # a rank that raises is lost, and no more
 
 
@@ -96,7 +97,7 @@ def test_the_first_one_runs_for_a_reader_who_has_set_nothing(tmp_path: Path) -> 
     tests = ("HPCDL_", "OMP_", "OMPI_MCA_", "PRTE_")
     readers = {name: value for name, value in environment().items() if not name.startswith(tests)}
     line = [*mpiexec(), "-n", "2", sys.executable, "sum.py"]
-    done = subprocess.run(line, cwd=tmp_path, env=readers, timeout=100, capture_output=True, text=True)
+    done = subprocess.run(line, cwd=tmp_path, env=readers, timeout=HANG_S, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "") and first.start == (2, "sum.py")
 
 
@@ -117,7 +118,7 @@ def test_an_example_learns(
 
 @pytest.mark.exhaustive
 def test_the_example_of_a_pipeline_lowers_the_loss() -> None:
-    done = run_ranks(4, "-m", "hpcdl.run", str(pages.ROOT / "examples" / "pipeline.py"), timeout_s=120)
+    done = run_ranks(4, "-m", "hpcdl.run", str(pages.ROOT / "examples" / "pipeline.py"), timeout_s=HANG_S)
     losses = [float(loss) for loss in re.findall(r"^epoch \d: loss (\S+) over 4 ranks$", done.stdout, re.MULTILINE)]
     assert len(losses) == len(done.stdout.splitlines()) == 5, done.stderr  # from one rank alone
     assert losses[-1] < losses[0] / 2

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 from pretended import on_nodes
 
@@ -121,7 +122,7 @@ def test_a_call_completes_while_its_rank_is_in_a_call_of_mpis(comm, new, algorit
 
 @on_ranks
 def test_a_call_completes_while_its_rank_does_not_call_anything(comm, new):
-    x, end = np.ones(1 << 19), time.monotonic() + 60
+    x, end = np.ones(1 << 19), time.monotonic() + HANG_S
     work = hpcdl.iallreduce(x, new)
     while progress.in_flight and time.monotonic() < end:
         time.sleep(0.001)
@@ -264,7 +265,7 @@ def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypat
         if call:
             getattr(progress, call)()
         progress.engine.wake()
-        assert enough.wait(30)
+        assert enough.wait(HANG_S)
     assert (progress.STAND_IN_NAP_S in naps) == bool(call and computes and link_ns > 1)
     if call and computes and link_ns < 1:
         assert pytest.approx((4 << 20) / 10e9) in naps  # as long as a window lasts
@@ -331,7 +332,7 @@ MPI.Finalize()
 
 @pytest.mark.parametrize("program", [WITHOUT_THREADS, FINALIZING], ids=["without threads", "finalizing"])
 def test_programs_end_without_a_word(program):
-    done = run_ranks(2, "-c", program, timeout_s=60, env={"HPCDL_NODES": "1+1"})
+    done = run_ranks(2, "-c", program, timeout_s=HANG_S, env={"HPCDL_NODES": "1+1"})
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
@@ -354,5 +355,5 @@ for late, is_same, algorithm in (0, True, "auto"), (1, False, "auto"), (2, False
 @pytest.mark.skipif(not kernel.NATIVE, reason="it takes the C kernel")
 def test_a_first_call_does_not_hold_up_the_first_reduction_of_objects():
     """In that reduction mpi4py duplicates the communicator, and holds the GIL."""
-    done = run_ranks(3, "-c", HOLDING_THE_GIL, timeout_s=40)
+    done = run_ranks(3, "-c", HOLDING_THE_GIL, timeout_s=HANG_S)
     assert (done.returncode, done.stdout + done.stderr) == (0, "")

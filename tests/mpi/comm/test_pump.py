@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 from hpcdl.comm import pump
@@ -41,7 +42,7 @@ def test_it_alone_delivers_a_long_message_and_leaves_unreceived_ones(comm):
     comm.Barrier()
     time.sleep(0.1)  # the peer has left the barrier, which would move the message too
     requests.append(comm.Isend(sent, peer, 0))
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + HANG_S
     while not received.all() and time.monotonic() < deadline:
         pump.pump()
     arrived = received.all()

@@ -3,6 +3,7 @@
 import time
 
 import pytest
+from limits import HANG_S
 
 import hpcdl
 from hpcdl.comm.channel import channel
@@ -74,7 +75,7 @@ def test_a_stall_is_reported_and_the_call_completes(comm, folder, monkeypatch, p
     monkeypatch.setattr("hpcdl.settings.STALL_S", 0.1)
     monkeypatch.setattr("hpcdl.diagnostics.watch.TICK_S", 0.1)
     monkeypatch.setattr("hpcdl.diagnostics.watch.Watch._say", staticmethod(report.write_text))
-    end = time.monotonic() + 20
+    end = time.monotonic() + HANG_S
     while comm.rank == 1 and not report.exists() and time.monotonic() < end:
         time.sleep(0.02)
     monkeypatch.undo() if comm.rank == 1 else None
@@ -100,7 +101,7 @@ def test_a_worker_reports_the_server_that_keeps_it_waiting(comm, folder, monkeyp
                 report.write_text(text)
 
         def on_step(self, run, result):
-            end = time.monotonic() + 15
+            end = time.monotonic() + HANG_S
             while run.progress.step == 1 and not report.exists() and time.monotonic() < end:
                 time.sleep(0.02)
 

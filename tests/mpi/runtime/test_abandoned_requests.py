@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 from hpcdl.cli import selftest
@@ -113,7 +114,7 @@ class Request:
     def __del__(self, exit=os._exit): exit(1)
 keep_alive(Request())
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=HANG_S)
 
 
 @pytest.mark.ranks(2)

@@ -7,6 +7,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from pretended import on_nodes
 
 import hpcdl
@@ -173,7 +174,7 @@ def test_owners_exchange_terms_before_the_late_rank_has_come(comm, monkeypatch):
     x = np.full(N, 1000.25 + comm.rank, "float32")
     with apart(comm) as on:
         hpcdl.allreduce(np.zeros(N, "float32"), on)
-        scratch, end = np.frombuffer(channel(on).spare[-1], "float32", N), time.monotonic() + 30
+        scratch, end = np.frombuffer(channel(on).spare[-1], "float32", N), time.monotonic() + HANG_S
         if comm.rank == 2:
             comm.recv(source=0)
         work = hpcdl.iallreduce(x, on)

@@ -5,6 +5,7 @@ import threading
 import time
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 import hpcdl
@@ -157,7 +158,7 @@ def test_an_exchange_proceeds_while_the_caller_makes_no_call_and_holds_up_nobody
     merged = [diloco.step() for _ in range(5)]
     for other in range(1, comm.size) if comm.rank == 0 else ():
         comm.send(None, other)
-    end = time.monotonic() + 30
+    end = time.monotonic() + HANG_S
     while not diloco._exchanges[0].future.done() and time.monotonic() < end:
         time.sleep(0.001)
     assert diloco._exchanges[0].future.done() and not any(merged)

@@ -2,9 +2,11 @@
 
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -253,14 +255,28 @@ def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm: MPI.Int
         assert report.updates == 4
 
 
-def test_the_server_sleeps_while_workers_compute(comm: MPI.Intracomm) -> None:
-    model = network()
-    given = {"samples": 20 * BATCH, "pace": Pace(step_s=0.05)}
-    report = parameter_server(model, lesson(model, comm.rank), RULES["sgd"], comm, **given)
+def test_the_server_sleeps_while_workers_compute(comm: MPI.Intracomm, monkeypatch) -> None:
+    """The workers compute until the server has slept for 0.4 s. If it spun, they would never finish."""
+    model, naps, rested = network(), [], []
+
+    def sleep(seconds):
+        naps.append(seconds)
+        if not rested and sum(naps) > 0.4:
+            rested.extend(comm.isend(None, rank) for rank in (1, 2))
+        time.sleep(seconds)
+
+    def loss(step):
+        if step == 0:
+            comm.recv(source=0)
+        return lesson(model, comm.rank)(step)
+
     if comm.rank == 0:
-        assert report.seconds > 0.4
-        # Some 20 updates of 0.2 ms, and 1000 looks a second of 20 us.
-        assert report.cpu_s < 0.2 * report.seconds
+        monkeypatch.setattr("hpcdl.sgd.pace.time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
+    report = parameter_server(model, loss, RULES["sgd"], comm, samples=20 * BATCH)
+    MPI.Request.waitall(rested)
+    if comm.rank == 0:
+        assert naps.count(1e-3) > 300  # 1000 polls a second
+        assert report.cpu_s < report.seconds
 
 
 def test_an_epoch_is_told_with_its_sums_and_its_parameters(comm: MPI.Intracomm) -> None:
@@ -433,16 +449,17 @@ def test_running_statistics_are_the_mean_of_the_workers(comm: MPI.Intracomm) -> 
 
 
 @pytest.mark.ranks(2)
-def test_a_worker_is_not_dropped_for_the_time_that_rank_0_is_busy(comm: MPI.Intracomm) -> None:
-    model = line()
+def test_a_worker_is_not_dropped_for_the_time_that_rank_0_is_busy(comm: MPI.Intracomm, monkeypatch) -> None:
+    model, clock = line(), [0.0]
+    monkeypatch.setattr("hpcdl.sgd.server.first.time", SimpleNamespace(monotonic=lambda: clock[0]))
 
     def on_pass(passed: Any) -> None:
         passed.serve()  # the worker has its parameters, and owes a gradient
-        time.sleep(0.6 * (passed.number == 1))
+        clock[0] += 1.2 * HANG_S * (passed.number == 1)
 
     def loss(step: int) -> tuple[Tensor, int]:
-        time.sleep(0.7 * (step == 1))
+        time.sleep(0.2 * (step == 1))
         return model.weight.sum(), 1
 
-    report = parameter_server(model, loss, whole, comm, samples=3, every=1, on_pass=on_pass, timeout_s=0.5)
+    report = parameter_server(model, loss, whole, comm, samples=3, every=1, on_pass=on_pass, timeout_s=HANG_S)
     assert report.lost == () and model.weight.item() == -3

@@ -13,6 +13,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -365,7 +366,7 @@ def test_a_work_ends_though_nobody_waits_for_it(world: Any, comm: MPI.Intracomm)
     if comm.rank == comm.size - 1:
         time.sleep(0.1)  # longer than the caller drives it himself
     future = dist.all_reduce(mine, async_op=True).get_future()
-    until = time.monotonic() + 20
+    until = time.monotonic() + HANG_S
     while not future.done() and time.monotonic() < until:
         time.sleep(0.001)
     assert future.done() and future.value()[0] is mine and same(mine, total(comm.size, 1000))
@@ -494,11 +495,11 @@ def test_the_short_forms_of_the_groups_own_methods(world: Any, comm: MPI.Intraco
     mine = values(comm.rank, 5)
     world.allreduce(mine).wait()
     world.allreduce([mine], dist.ReduceOp.MAX).wait()
-    world.allreduce(mine, op=dist.ReduceOp.MIN, timeout=timedelta(seconds=20)).wait()
+    world.allreduce(mine, op=dist.ReduceOp.MIN, timeout=timedelta(seconds=HANG_S)).wait()
     assert same(mine, total(comm.size, 5))
     world.broadcast(mine, root=0).wait()
     world.reduce(mine, 0, dist.ReduceOp.MAX).wait()
-    world.barrier(timeout=timedelta(seconds=20)).wait()
+    world.barrier(timeout=timedelta(seconds=HANG_S)).wait()
     assert world.rank() == comm.rank and world.size() == comm.size and world.name() == "hpcdl"
 
 
@@ -614,7 +615,7 @@ def test_a_call_from_another_thread_waits_for_one_on_the_fast_path(world, comm, 
 def test_a_short_work_reaches_the_others_at_its_call(world, comm, monkeypatch):
     if world.channel.board is None:
         pytest.skip("the ranks do not share memory")
-    world.set_timeout(timedelta(seconds=20))
+    world.set_timeout(timedelta(seconds=HANG_S))
     monkeypatch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
     mine = torch.ones(2)
     work = dist.all_reduce(mine, async_op=comm.rank == 0)

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -188,7 +189,7 @@ def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracom
         if comm.rank == 2:
             together(comm)
             with pytest.raises(dist.DistBackendError, match=missed):
-                monitored_barrier(timeout=timedelta(seconds=5))
+                monitored_barrier(timeout=timedelta(seconds=HANG_S))
         else:
             with pytest.raises(dist.DistBackendError, match=f"{missed} within 1 s"):
                 monitored_barrier(timeout=timedelta(seconds=1), wait_all_ranks=everybody)

@@ -6,6 +6,7 @@ import time
 from datetime import timedelta
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -23,7 +24,7 @@ def outlast(group, comm):
     """Let more than the group's timeout pass, with every pending message looked at."""
     comm.Barrier()
     time.sleep(0.15)
-    group.set_timeout(timedelta(seconds=30))
+    group.set_timeout(timedelta(seconds=HANG_S))
     dist.all_reduce(torch.ones(1), group=group)
 
 
@@ -49,11 +50,11 @@ def test_messages_stand_for_longer_than_the_timeout(world, comm, monkeypatch):
     standing = [each for each in record.in_flight() if each[record.ABOUT].comm == world.channel.key]
     assert len(standing) == 4 and not any(each[record.WAITS] for each in standing)  # or the watch reports a stall
     outlast(world, comm)
-    until = time.monotonic() + 20
+    until = time.monotonic() + HANG_S
     while notes[2] != 9 and time.monotonic() < until:  # they arrive although nobody asks
         time.sleep(0.001)
     assert notes.flatten().tolist() == [7, 8, 9]
-    assert all(work.wait(timedelta(seconds=20)) for work in works) and works[1]._source_rank() == 0
+    assert all(work.wait(timedelta(seconds=HANG_S)) for work in works) and works[1]._source_rank() == 0
 
 
 def test_a_wait_may_be_longer_than_the_timeout_of_the_group(world, comm):
@@ -66,14 +67,14 @@ def test_a_wait_may_be_longer_than_the_timeout_of_the_group(world, comm):
     world.set_timeout(timedelta(seconds=0.05))
     work = dist.irecv(note, 0)
     comm.Barrier()
-    assert work.wait(timedelta(seconds=20)) and note == 7
+    assert work.wait(timedelta(seconds=HANG_S)) and note == 7
 
 
 def test_a_collective_is_timed_from_its_turn(world, comm):
     if comm.rank:
         time.sleep(0.7)
     first = dist.all_reduce(torch.ones(1), async_op=True)
-    second = world.barrier(timeout=timedelta(seconds=20 if comm.rank else 0.5))
+    second = world.barrier(timeout=timedelta(seconds=HANG_S if comm.rank else 0.5))
     assert first.wait() and second.wait()
 
 

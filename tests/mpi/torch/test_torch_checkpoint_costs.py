@@ -8,6 +8,7 @@ import threading
 import time
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -138,7 +139,7 @@ def test_training_goes_on_while_the_state_of_the_start_is_written(comm, folder, 
     step(*parts.values())
     expected = make(0)
     load_checkpoint(save_checkpoint(folder / "plain", comm=comm, **parts), comm=comm, **expected)
-    monkeypatch.setattr(files, "write", lambda *given: may_write.wait(20) and write(*given))
+    monkeypatch.setattr(files, "write", lambda *given: may_write.wait(HANG_S) and write(*given))
     pending = start_checkpoint(folder, step=2, extra=losses, comm=comm, keep=1, **parts)
     step(*parts.values())
     losses.append(2.0)

@@ -85,7 +85,6 @@ def test_types_never_share_a_bucket_and_a_length_may_be_0(comm: MPI.Intracomm, o
         assert {slot.parameter.dtype for slot in bucket.slots} == {bucket.flat.dtype}
 
 
-@pytest.mark.timeout(120)
 def test_parameters_stay_equal_and_runs_repeat_whatever_the_timing(comm: MPI.Intracomm) -> None:
     ends = []
     for seed in (1, 2):

@@ -3,13 +3,16 @@
 import random
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from pretended import on_nodes
 
 import hpcdl
+from hpcdl.diagnostics import record
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -43,7 +46,7 @@ def nodes(comm, monkeypatch):
 
 
 def until(condition):
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + HANG_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.001)
@@ -244,7 +247,7 @@ def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, s
     assert torch.equal(*ends)
 
 
-def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes, equal_shares):
+def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes):
     model, alone, sent = wide(), wide(), []
     optimizer, plain = DistributedOptimizer(SGD(model.parameters()), comm=nodes), SGD(alone.parameters())
     for layer in model:  # so that all ranks are seen to be in backward
@@ -269,13 +272,13 @@ def test_blocked_jobs_hold_up_neither_each_other_nor_calls(comm):
         hpcdl.barrier(each)
     order = [comm.rank, 1 - comm.rank]
     futures = [queues[each].submit(partial(hpcdl.allreduce, x[each], comms[each])) for each in order]
-    assert all((each.result(20) == 2).all() for each in futures)
+    assert all((each.result(HANG_S) == 2).all() for each in futures)
     released = threading.Event()
-    blocked = queues[0].submit(partial(released.wait, 20))
+    blocked = queues[0].submit(partial(released.wait, HANG_S))
     work = hpcdl.iallreduce(np.ones(100_000), comm)
     until(lambda: work.has_ended)
     released.set()
-    assert blocked.result() and isinstance(queues[0].submit(lambda: 1 / 0).exception(20), ZeroDivisionError)
+    assert blocked.result() and isinstance(queues[0].submit(lambda: 1 / 0).exception(HANG_S), ZeroDivisionError)
     for each in comms:
         each.Free()
 
@@ -283,26 +286,42 @@ def test_blocked_jobs_hold_up_neither_each_other_nor_calls(comm):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("how", ["blocking", "started", "job"])
 def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
-    x, jobs, meter = np.ones(10_000), Jobs(), Meter()
+    x, jobs = np.ones(10_000), Jobs()
     hpcdl.allreduce(x, nodes)
-    began = time.perf_counter()
-    if nodes.rank:  # it comes only after rank 0 has computed, and 0.1 s more
+    began, meter = record.now(), Meter()
+    if nodes.rank:  # it comes only once rank 0 waits
         nodes.recv(source=0)
-        time.sleep(0.1)
         hpcdl.iallreduce(x, nodes).wait() if how == "started" else hpcdl.allreduce(x, nodes)
         return
     wait = partial(hpcdl.allreduce, x, nodes)
     if how == "started":
         wait = hpcdl.iallreduce(x, nodes).wait
     elif how == "job":
-        running = threading.Event()
-        wait = partial(jobs.wait, jobs.submit(lambda call=wait: (running.set(), call())))
-        running.wait()
-    time.sleep(0.1)
-    nodes.send(None, 1)
-    wait()
-    exposed, hidden = meter.read(seconds := time.perf_counter() - began)
-    assert 0.05 < exposed <= seconds - 0.1 and (hidden == 0 if how == "blocking" else hidden > 0.05)
+        wait = partial(jobs.wait, jobs.submit(wait))
+
+    def calls():
+        return [each for each in record.in_flight() if each[record.BEGAN] >= began]
+
+    def spend():
+        """Return the seconds of a stretch that lies wholly within the caller's present state."""
+        start = record.now()
+        time.sleep(0.05)
+        return (record.now() - start) / 1e9
+
+    def release():
+        until(lambda: jobs._awaited_at or any(how == "blocking" or any(each[record.NEEDED :]) for each in calls()))
+        waited = spend()
+        nodes.send(None, 1)
+        return waited
+
+    until(lambda: how == "blocking" or calls())
+    computed = spend()
+    with ThreadPoolExecutor(1) as pool:
+        waited = pool.submit(release)
+        wait()
+    exposed, hidden = meter.read(HANG_S)
+    assert waited.result() <= exposed <= (record.now() - began) / 1e9 - computed
+    assert hidden == 0 if how == "blocking" else hidden >= computed
 
 
 @pytest.mark.thorough

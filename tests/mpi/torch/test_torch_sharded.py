@@ -123,7 +123,6 @@ def test_muon_beside_adamw(comm):
 
 @two
 @pytest.mark.thorough
-@pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore")
 def test_a_model_may_be_compiled_on_one_rank_between_backward_passes(comm):
     twins = Twins(comm)

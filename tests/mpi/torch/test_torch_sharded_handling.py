@@ -217,7 +217,6 @@ def test_a_random_program_has_the_unsharded_result(comm, kind, seed):
 
 @pytest.mark.exhaustive
 @pytest.mark.ranks(3)
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", KINDS)
 def test_many_random_programs_have_the_unsharded_result(comm, kind):
     for seed in range(2, 6):

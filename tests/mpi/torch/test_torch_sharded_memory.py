@@ -4,6 +4,7 @@ import platform
 import sys
 
 import pytest
+from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.testing import run_ranks
@@ -41,7 +42,9 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is about glibc's malloc")
 @pytest.mark.exhaustive
 def test_activations_are_not_mapped_anew_in_each_step_unless_the_user_says_so():
-    ours, users = (run_ranks(1, "-c", PAGE_FAULTS, env=env) for env in ({}, {"MALLOC_TRIM_THRESHOLD_": "0"}))
+    ours, users = (
+        run_ranks(1, "-c", PAGE_FAULTS, env=env, timeout_s=HANG_S) for env in ({}, {"MALLOC_TRIM_THRESHOLD_": "0"})
+    )
     assert int(ours.stdout) < int(users.stdout) / 10, ours.stderr + users.stderr
 
 

@@ -16,7 +16,7 @@ from hpcdl.torch import ShardedOptimizer  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
 from hpcdl.torch.sharded.drop_in.incoming import Arrival, Incoming, wait_for_all  # noqa: E402
 
-pytestmark = [pytest.mark.ranks(2), pytest.mark.timeout(100), pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore")]
 X = torch.ones(2, 8)
 
 

@@ -6,6 +6,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
+from limits import HANG_S
 from pretended import on_nodes
 
 import hpcdl
@@ -71,7 +72,7 @@ def nodes(comm):
 
 
 def wait_for_the_table(before):
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + HANG_S
     while hpcdl.sent_bytes() - before < TABLE_BYTES:
         assert time.monotonic() < deadline, "the table does not travel during backward"
         time.sleep(0.001)
@@ -251,7 +252,7 @@ def test_what_programs_did_with_their_gradients_still_works(nodes):
     assert kept[0].equal(table.grad)
 
 
-def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes, equal_shares):
+def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):
     ddp, sent = DistributedDataParallel(Model(), nodes), []
     for step in range(5):
         before = hpcdl.sent_bytes()

@@ -286,7 +286,6 @@ def test_it_may_stand_beside_groups_of_gloo(begin: Callable[[str], Any]) -> None
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("how", ["around ddp", "inside ddp", "fully_shard", "fullgraph"])
 def test_compiled(over_both: Both, how: str) -> None:
     def train() -> State:

@@ -92,7 +92,6 @@ def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mod
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(120)
 @pytest.mark.ranks(3)
 @every_mode
 @pytest.mark.first_case_in_ci

@@ -179,7 +179,6 @@ def check_seed(seed, comm):
 
 
 @pytest.mark.usefixtures("world")
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "seeds",
     [

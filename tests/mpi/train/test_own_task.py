@@ -74,7 +74,6 @@ def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, 
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", ["cnn", "gpt"])
 @pytest.mark.parametrize("limit", [["--max-steps", 4], pytest.param([], marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.first_case_in_ci

@@ -35,7 +35,6 @@ def loaded(model, folder):
     return model
 
 
-@pytest.mark.timeout(240)  # on 4 ranks and 2 cores a seed takes 2 s
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.thorough

@@ -4,6 +4,7 @@ import threading
 from dataclasses import replace
 
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -119,7 +120,7 @@ def test_backward_continues_while_a_block_is_reduced(comm, monkeypatch):
     reached, seen, reduce = threading.Event(), [], sharded_model.plain_reduce_scatter
 
     def held(*arguments):
-        seen.append(bool(seen) or reached.wait(5))
+        seen.append(bool(seen) or reached.wait(HANG_S))
         reduce(*arguments)
 
     def loss(model, batch):

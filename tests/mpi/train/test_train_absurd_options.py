@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset  # noqa: E
 from hpcdl.train import Recipe, Task, TrainConfig  # noqa: E402
 from hpcdl.train.loop import Run  # noqa: E402
 
-pytestmark = [pytest.mark.ranks(2), pytest.mark.timeout(60)]
+pytestmark = [pytest.mark.ranks(2)]
 TASK = """
 import torch
 def model(): return torch.nn.Linear(4, 2)
