@@ -43,7 +43,7 @@ def check(root, record):
     for what, names in ("only skipped", skipped), ("never selected", missing), ("no case has this id", cases["stale"]):
         for name in sorted(names):
             print(f"{what}: {name}")
-    checksum = zlib.crc32("\n".join(sorted(selected)).encode())
+    checksum = zlib.crc32("\n".join(sorted(case.replace(str(root), "") for case in selected)).encode())
     print(f"{len(selected):,} cases of {len(every):,} test functions, with the checksum {checksum:08x}")
     return int(bool(missing or cases["stale"]))
 

@@ -24,6 +24,7 @@ WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs these: a minute or two"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
+    pytest.mark.thorough,
 ]
 OPEN_MPI = WANTED and is_open_mpi()
 needs_mpich = pytest.mark.skipif(OPEN_MPI, reason="shown with MPICH alone")
@@ -94,7 +95,6 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
 
 
 @needs_mpich
-@pytest.mark.exhaustive
 def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path: Path) -> None:
     def losses_in(text: str) -> dict[int, float]:
         return {int(epoch): float(loss) for epoch, loss in re.findall(r"^ +(\d+)/\d+ +\S+ +\S+ +(\S+)", text, re.M)}
@@ -175,7 +175,6 @@ def test_hpcdl_job_writes_a_job_that_sbatch_takes_and_tells_of_one_that_it_does_
     assert "Invalid feature specification" in slurm.on(1, *command, "--constraint=a|b")
 
 
-@pytest.mark.exhaustive
 def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, tmp_path: Path) -> None:
     job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=variables())
     job.wait_for("epoch 1: ")

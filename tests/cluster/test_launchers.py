@@ -89,8 +89,8 @@ def test_variables_name_the_nodes_and_all_launchers_end_with_the_status_of_the_l
     assert seen(tmp_path) == expected([(1, 0, 0), (2, 0, 1), (2, 1, 1)], restarts=1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("host", "number"), [(1, signal.SIGTERM), (1, signal.SIGKILL), (2, signal.SIGKILL)])
+@pytest.mark.exhaustive(but="1-15")
 def test_the_end_of_any_launcher_ends_the_job(hosts, tmp_path, host, number):
     launchers = [start(hosts, tmp_path, each, TORCHTITAN.replace("node 2", "node 1"), "sleep") for each in (1, 2)]
     until(lambda: len([*tmp_path.glob("*/rank*")]) == 2, lambda: "", "the ranks run")

@@ -41,6 +41,7 @@ def hosts() -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.thorough
 def test_whatever_is_lost_those_with_a_quorum_go_on_and_the_others_raise(kind: str, hosts: Hosts) -> None:
     found = survive_soak.on_hosts(hosts, dict(survive_soak.kinds_across())[kind], limit_s=HANG_S)
     assert found.wrong() == []

@@ -18,6 +18,7 @@ pytestmark = [
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs this: a minute or two"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.skipif(is_open_mpi(), reason="the tutorial sets up MPICH"),
+    pytest.mark.thorough,
 ]
 
 

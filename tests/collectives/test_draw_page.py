@@ -110,7 +110,7 @@ def test_the_page_with_all_schedules_is_below_256_kib(file: Path) -> None:
         ("by_master:ring, 8 ranks a node", 64, [8] * 8),
     ],
 )
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="ring-64-None")
 def test_the_pages_numbers_are_the_schedules(reader: Reader, name: str, ranks: int, nodes: list[int] | None) -> None:
     asked = evenly(name.split(",")[0], ranks, nodes=nodes)
     rounds = drawn(asked).rounds

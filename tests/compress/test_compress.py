@@ -43,6 +43,7 @@ def test_the_number_is_rounded_up_and_at_least_one_of_some() -> None:
 
 @pytest.mark.parametrize("density", [1e-4, 0.007, 0.01, 0.25, 1.0])
 @pytest.mark.parametrize("n", [1, 100, FEW - 1, FEW, (1 << 16) + 17])
+@pytest.mark.thorough(but="1-0.0001")
 def test_what_is_chosen_is_the_largest_and_about_as_much_as_asked(n: int, density: float) -> None:
     for power in (1, 5):
         x, k = torch.randn(n, generator=torch.Generator().manual_seed(n)).pow(power), count(density, n)
@@ -52,6 +53,7 @@ def test_what_is_chosen_is_the_largest_and_about_as_much_as_asked(n: int, densit
 
 
 @pytest.mark.parametrize("n", [100, 200_000])
+@pytest.mark.thorough(but="100")
 def test_ties_and_zeros_neither_fill_the_wire_nor_stop_it(n: int) -> None:
     k = n // 100
     assert len(select(torch.zeros(n), k)) <= k
@@ -65,6 +67,7 @@ def test_ties_and_zeros_neither_fill_the_wire_nor_stop_it(n: int) -> None:
 
 
 @pytest.mark.parametrize("width", [100, 101, 128])
+@pytest.mark.thorough(but="100")
 def test_a_matrix_with_few_large_columns_is_sampled_fairly(width: int) -> None:
     x = torch.randn(3000, width, generator=torch.Generator().manual_seed(0))
     x[:, 0] *= 1000
@@ -74,6 +77,7 @@ def test_a_matrix_with_few_large_columns_is_sampled_fairly(width: int) -> None:
 
 
 @pytest.mark.parametrize("n", [1, ROW - 1, ROW, 5 * ROW + 3])
+@pytest.mark.thorough(but="1")
 def test_to_look_through_rows_hides_nothing(n: int) -> None:
     x = torch.randn(2 * n, generator=torch.Generator().manual_seed(n))[::2]  # apart in memory
     x[::3] = 0
@@ -84,6 +88,7 @@ def test_to_look_through_rows_hides_nothing(n: int) -> None:
 
 
 @pytest.mark.parametrize(("n", "k"), [(0, 0), (1, 1), (7, 3), (100, 1), (100, 99), (1000, 37)])
+@pytest.mark.thorough(but="0-0")
 def test_drawn_indices_are_distinct_and_each_as_likely(n: int, k: int) -> None:
     random, often, draws = torch.Generator().manual_seed(0), torch.zeros(n), 2000
     for _ in range(draws):
@@ -124,6 +129,7 @@ def test_what_one_rank_alone_remembers_is_merged_too() -> None:
 @pytest.mark.parametrize(
     ("bits", "kind"), [(2, "normal"), (4, "normal"), (8, "normal"), (2, "one"), (2, "equal"), (4, "tiny"), (8, "huge")]
 )
+@pytest.mark.thorough(but="2-normal")
 def test_a_level_is_unbiased_and_within_the_variance_bound(bits: int, kind: str) -> None:
     draws, n = 2000, 256
     vector = {
@@ -176,6 +182,7 @@ def test_a_level_is_unbiased_and_within_the_variance_bound(bits: int, kind: str)
         ("fp16", {"density": 0.1}, "fp16 has no option density: it has none"),
     ],
 )
+@pytest.mark.thorough(but="topk-options0")
 def test_what_makes_no_sense_is_refused(name: str, options: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make(name, **options)

@@ -30,6 +30,7 @@ def decoded(sender, message, dtype=torch.float32):
 
 @every_method
 @pytest.mark.parametrize(("dtype", "scale"), [(torch.float32, 1e-20), (torch.float32, 1e20), (torch.float64, 1.0)])
+@pytest.mark.thorough(but="dtype0-1e-20-dgc")
 def test_what_was_sent_and_what_is_kept_add_up_to_the_updates(name, dtype, scale):
     for wire_dtype in (None,) if name in ("fp16", "bf16") else (None, torch.float16):
         sender = compression(name, wire_dtype=wire_dtype)
@@ -42,6 +43,7 @@ def test_what_was_sent_and_what_is_kept_add_up_to_the_updates(name, dtype, scale
 
 
 @every_method
+@pytest.mark.thorough(but="dgc")
 def test_every_message_delivers_a_part_of_the_residual(name):
     """A method that sent zeros, or whose error were larger than the update, would also lose nothing."""
     sender = compression(name)
@@ -59,6 +61,7 @@ def test_every_message_delivers_a_part_of_the_residual(name):
     ("name", "ratio"),
     [("topk", 75), ("randomk", 99), ("onebit", 28), ("qsgd", 15), ("terngrad", 15.9), ("signsgd", 30), ("fp16", 1.99)],
 )
+@pytest.mark.thorough(but="topk-75")
 def test_a_message_is_as_small_as_the_method_promises(name, ratio):
     sender, matrix = compression(name), {"w": torch.randn(512, 512)}
     assert len(sender.encode(matrix)) == sender.nbytes(matrix) <= matrix["w"].nbytes / ratio
@@ -66,6 +69,7 @@ def test_a_message_is_as_small_as_the_method_promises(name, ratio):
 
 @pytest.mark.parametrize("density", [1e-9, 0.003, 0.1, 0.3, 0.6])
 @pytest.mark.parametrize("n", [64, 1000, 4097])
+@pytest.mark.thorough(but="64-1e-09")
 def test_topk_sends_the_largest_elements_at_their_places(density, n):
     x = torch.randperm(n, generator=torch.Generator().manual_seed(n)).float().add(1)[None]
     sender, total = UpdateCompression(make("topk", density=density)), torch.zeros(1, n)
@@ -74,12 +78,14 @@ def test_topk_sends_the_largest_elements_at_their_places(density, n):
 
 
 @every_method
+@pytest.mark.thorough(but="dgc")
 def test_zeros_stay_zeros(name):
     sender = compression(name)
     assert not any(each.any() for each in decoded(sender, sender.encode(updates(0, scale=0.0))).values())
 
 
 @pytest.mark.parametrize("name", ["topk", "randomk", "dgc"])
+@pytest.mark.thorough(but="topk")
 def test_density_1_sends_the_update_itself(name):
     sender = UpdateCompression(make(name, density=1, **OPTIONS.get(name, {})))
     found = decoded(sender, sender.encode(updates(0)))
@@ -87,6 +93,7 @@ def test_density_1_sends_the_update_itself(name):
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
+@pytest.mark.thorough(but="False")
 def test_dgc_at_density_1_sends_the_steps_of_sgd_with_momentum(nesterov):
     weight = torch.zeros(4, 4, requires_grad=True)
     optimizer, total = torch.optim.SGD([weight], lr=1, momentum=0.5, nesterov=nesterov), torch.zeros(4, 4)
@@ -99,6 +106,7 @@ def test_dgc_at_density_1_sends_the_steps_of_sgd_with_momentum(nesterov):
 
 
 @pytest.mark.parametrize("masking", [False, True])
+@pytest.mark.thorough(but="False")
 def test_dgc_masks_the_momentum_of_what_it_has_sent(masking):
     sender = UpdateCompression(DGC(density=1 / 64, momentum=0.5, warmup_epochs=0, masking=masking))
     x, total = torch.zeros(8, 8), torch.zeros(8, 8)
@@ -125,6 +133,7 @@ def test_the_residual_decays():
 
 
 @every_method
+@pytest.mark.thorough(but="dgc")
 def test_a_resumed_sender_sends_the_same_bytes_also_after_an_update_that_is_not_finite(name, tmp_path):
     sender, resumed = UpdateCompression(name), UpdateCompression(name)
     sender.encode(updates(0))
@@ -148,6 +157,7 @@ def test_a_resumed_sender_sends_the_same_bytes_also_after_an_update_that_is_not_
         (lambda: UpdateCompression("topk").load_state_dict(UpdateCompression("dgc").state_dict()), "dgc, not of topk"),
     ],
 )
+@pytest.mark.thorough(but="<lambda>-must be a compression method")
 def test_a_bad_argument_is_refused_by_name(make_it, words):
     with pytest.raises(ValueError, match=words):
         make_it()

@@ -70,7 +70,7 @@ def test_the_site_says_what_each_command_takes(site: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("chromedriver"), reason="apt-get install chromium chromium-driver")
-@pytest.mark.exhaustive
+@pytest.mark.thorough
 def test_no_line_is_cut_off_from_a_phone_to_a_wide_screen(site: Path) -> None:
     webdriver = pytest.importorskip("selenium.webdriver")
     options = webdriver.ChromeOptions()

@@ -112,8 +112,8 @@ def test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path):
     assert len(errors) == 2 and max(errors) < 1e-4
 
 
-@pytest.mark.exhaustive
 @pytest.mark.ranks(1, 3)
+@pytest.mark.exhaustive(only="np1")
 def test_it_is_so_on_other_numbers_of_ranks(comm, tmp_path):
     test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path)
 

@@ -18,7 +18,7 @@ import hpcdl.torch  # noqa: E402  # makes the backend known
 from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.comm.cuda import mpi_reads_devices  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")
+pytestmark = [pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning"), pytest.mark.thorough]
 
 
 @pytest.fixture

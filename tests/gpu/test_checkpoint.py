@@ -13,7 +13,7 @@ from gpu_training import assert_same, network, train  # noqa: E402
 
 from hpcdl.torch import LARS, DistributedDataParallel, GradScaler, load_checkpoint, save_checkpoint  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")
+pytestmark = [pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning"), pytest.mark.thorough]
 
 CPU = torch.device("cpu")
 ROUNDING = 1e-5

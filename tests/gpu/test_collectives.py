@@ -9,6 +9,8 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.cli.selftest.cases import read
 
+pytestmark = pytest.mark.thorough(only="np2")
+
 WITH_FORMS = ("allreduce", "reduce_scatter", "allgather", "reduce", "broadcast", "gather", "scatter", "alltoall")
 
 

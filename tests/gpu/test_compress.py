@@ -15,6 +15,8 @@ from torch import nn  # noqa: E402
 from hpcdl.compress import METHODS, Compression, make  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel, GradScaler, load_checkpoint, save_checkpoint  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 CPU = torch.device("cpu")
 RANDOM = ("qsgd", "terngrad")
 """Their rounding draws numbers on the device."""

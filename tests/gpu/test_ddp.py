@@ -24,6 +24,8 @@ from hpcdl.torch import (  # noqa: E402
 )
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 SMALL = {"bucket_cap_mb": 0}  # a bucket for each parameter
 
 

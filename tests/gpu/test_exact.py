@@ -11,6 +11,8 @@ from torch import nn  # noqa: E402
 import hpcdl  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, ExactGradients  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 CPU = torch.device("cpu")
 
 

@@ -11,6 +11,8 @@ from hpcdl.arrays.device import HOST, choose_device, device_of
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.cli.selftest.cases import read
 
+pytestmark = pytest.mark.thorough(only="np2")
+
 
 def in_a_thread(*call):
     with ThreadPoolExecutor(1) as pool:

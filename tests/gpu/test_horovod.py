@@ -10,6 +10,8 @@ import hpcdl  # noqa: E402
 import hpcdl.horovod as hvd  # noqa: E402
 from hpcdl.torch.ddp.optimizer import reducing  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def rank(comm, gpu):

@@ -60,6 +60,7 @@ LAYERS = {
 
 
 @pytest.mark.parametrize("layer", LAYERS)
+@pytest.mark.thorough
 def test_a_step_moves_its_gradients_by_nccl(comm, folder, gpu, torchdevice, nccl, monkeypatch, layer):
     monkeypatch.setattr(hpcdl.settings, "NCCL", None)
     model, x = torch.nn.Linear(WIDTH, WIDTH, device=gpu), torch.full((1, WIDTH), 1.0 + comm.rank, device=gpu)

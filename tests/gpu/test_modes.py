@@ -11,6 +11,8 @@ from gpu_training import assert_same, network, numbers  # noqa: E402
 from hpcdl.compress import METHODS, UpdateCompression, make  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig, config, fit  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 ROUNDING = 1e-4
 MODES = [
     config.LocalConfig(every=1),

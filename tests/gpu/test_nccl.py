@@ -105,6 +105,7 @@ def calls_of(run, monkeypatch):
 
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("nodes", ["4", "2+2"])
+@pytest.mark.thorough
 def test_a_planned_sum_stays_on_the_gpus_and_takes_few_calls(comm, library, emulator, nccl, nodes, monkeypatch):
     """The stripes are scaled: 256 KiB stand for 256 MiB, and 4 MiB for any greater length."""
     monkeypatch.setattr(rounds, "STRIPE_BYTES", 256 << 10)

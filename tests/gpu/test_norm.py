@@ -8,6 +8,8 @@ from torch import nn  # noqa: E402
 
 from hpcdl.torch import DistributedDataParallel, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("momentum", [0.1, None])
 @pytest.mark.parametrize("split", [0, 3])

@@ -13,6 +13,8 @@ from hpcdl import sgd  # noqa: E402
 from hpcdl.errors import UnsupportedArrayError  # noqa: E402
 from hpcdl.torch import load_checkpoint, save_checkpoint  # noqa: E402
 
+pytestmark = pytest.mark.thorough(only="np2")
+
 CPU = torch.device("cpu")
 ROUNDING = 1e-5
 every_kind = pytest.mark.parametrize("kind", [sgd.LocalSGD, sgd.ElasticAveraging, sgd.Gossip, sgd.DiLoCo])

@@ -12,6 +12,8 @@ from torch.nn.utils import clip_grad_norm_  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, load_checkpoint, save_checkpoint  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 ROUNDING = 1e-4
 kinds = pytest.mark.parametrize("make", [FUSED, WHOLE], ids=["cut", "dealt"])
 

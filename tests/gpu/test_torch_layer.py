@@ -16,6 +16,8 @@ import hpcdl.torch as ht  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
 from hpcdl.torch.learner import Learner  # noqa: E402
 
+pytestmark = pytest.mark.thorough(only="np2")
+
 
 def summed(comm, device):
     net = network(device)

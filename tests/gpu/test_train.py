@@ -23,6 +23,8 @@ from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
 from hpcdl.train.ranks.placement import moved  # noqa: E402
 from hpcdl.train.task.definition import Samples  # noqa: E402
 
+pytestmark = pytest.mark.thorough(only="np2")
+
 CPU = torch.device("cpu")
 ROUNDING = 1e-5
 WAYS = {

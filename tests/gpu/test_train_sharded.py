@@ -14,6 +14,8 @@ from shard_tasks import Stop, loaded, train  # noqa: E402
 
 from hpcdl.train.config import SyncConfig  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def world(comm, folder):

@@ -15,6 +15,8 @@ import hpcdl.torch  # noqa: E402, F401  # makes the backend known
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.config import PipelineConfig, SameResultConfig, SameResultPipelineConfig, TopKConfig, TrainConfig  # noqa: E402
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def world(comm, folder):

@@ -9,6 +9,8 @@ from gpu.test_collectives import same, twins
 
 import hpcdl
 
+pytestmark = pytest.mark.thorough
+
 FORMS = ("plain", "i", "plan")
 
 

@@ -12,13 +12,14 @@ from jobs.test_jobs import FUNCTIONS, JOBS, SWEEP, Run, install
 from limits import HANG_S
 
 pytestmark = [pytest.mark.skipif(not shutil.which("bash"), reason="there is no bash")]
-HANGS, CRASHES = f"trap '' TERM; exec {shutil.which('sleep')} 1000000", "kill -SEGV $$"
+HANGS, CRASHES = f"trap '' TERM; exec {shutil.which('sleep')} 100", "kill -SEGV $$"
 
 
 def open_mpi(folder: Path, then: str, first: str = ":") -> dict[str, str]:
     """A mock of mpiexec that runs one rank and then does that. Unless it crashes, the job's seconds last 20 ms."""
     python = f"""[ "$1" = -c ] && exec printf 'Open MPI\\n/usr\\n'; exec {sys.executable} "$@" """
     mpiexec = f"""ulimit -c 0; trap '' USR1; {first}; unset ${{!SLURM_*}}; "$@"; {then}"""
+    mpiexec = mpiexec.replace("sleep 100", f"sleep {2 * HANG_S}")
     install(folder, python=python, mpiexec=mpiexec)
     if then != CRASHES:
         install(folder, sleep=f"exec {shutil.which('sleep')} 0.02")

@@ -10,7 +10,7 @@ from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("forked")]
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 
 TRIALS = """
@@ -125,7 +125,6 @@ print("done")
 
 
 @pytest.mark.skipif(os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 10 << 30, reason="needs 10 GiB")
-@pytest.mark.exhaustive
 def test_more_than_two_to_the_31_elements_are_summed(tmp_path):
     done = run_ranks(2, "-c", LONG, cwd=tmp_path, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count("done") == 2, done.stderr

@@ -78,15 +78,15 @@ def test_under_mpiexec_the_variable_takes_mpis_ranks():
     assert (done.returncode, done.stdout.count("hpcdl"), done.stdout.count("2")) == (0, 2, 2), done.stderr
 
 
-@pytest.mark.first_case_in_ci
 @pytest.mark.parametrize("backend", ["gloo", "hpcdl"])
+@pytest.mark.exhaustive(only="hpcdl")
 def test_hpcdl_run_gives_these_weights_and_its_option_overrules_the_variable(tmp_path, weights, backend):
     launcher = ("-m", "hpcdl", "run", "--nproc-per-node", "2", "--backend", backend)
     assert trained(tmp_path, launcher, "gloo", HPCDL_REPLACE_GLOO="1")[0][:3] == [backend, "0", weights]
 
 
-@pytest.mark.first_case_in_ci
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.exhaustive(but="0")
 def test_after_kills_at_random_moments_torchrun_ends_with_the_same_weights_and_leaves_nothing(tmp_path, weights, seed):
     """One kill comes so many seconds after init_process_group is called, and one at a step."""
     rng = random.Random(seed)
@@ -97,8 +97,8 @@ def test_after_kills_at_random_moments_torchrun_ends_with_the_same_weights_and_l
     assert mapped and not [file for file in mapped if os.path.exists(file)]
 
 
-@pytest.mark.first_case_in_ci
 @pytest.mark.parametrize("size", [3, 64])
+@pytest.mark.exhaustive(only="64")
 def test_forked_workers_become_mpis_world_and_may_make_the_group_again(tmp_path, size):
     found, said = workers(tmp_path, f"by_tcp:{size}")
     assert found == [["hpcdl", "hpcdl", True, size]] * size, said

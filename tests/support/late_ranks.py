@@ -1,4 +1,6 @@
-"""Seeded long all-reduces with late ranks. By hand: HPCDL_NODES=1+1+1 mpiexec -n 3 python tests/support/late_ranks.py ROUNDS
+"""Seeded long all-reduces with late ranks.
+
+By hand: HPCDL_NODES=1+1+1 mpiexec -n 3 python tests/support/late_ranks.py ROUNDS
 
 The calls run on three communicators, from one thread and from three. One rank after the other is late for a stretch of
 calls, so that the shares of `stream` move. Blocking, non-blocking, planned and short calls are mixed. Each result must

@@ -19,7 +19,7 @@ def applies(item, only=None, but=()):
 def has_id(item, ids):
     """Return whether one of them is the case's id, or a part of it between dashes, as "np3" is of "adam-np3"."""
     whole = item.callspec.id if hasattr(item, "callspec") else ""
-    return any(f"-{each}-" in f"-{whole}-" for each in listed(ids))
+    return any(f"-{each}-" in f"-{whole}-" if each else not whole for each in listed(ids))
 
 
 def listed(ids):

@@ -15,7 +15,7 @@ from benchmarks.elections.run import simulate
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("size", [128, pytest.param(1024, marks=pytest.mark.thorough)])
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(only="1024")
 def test_an_election_settles_within_three_terms_and_few_messages_a_rank(size, seed):
     outcome = simulate(size, seed)
     assert outcome.settled and 1 <= outcome.elections <= 3

@@ -74,7 +74,6 @@ def test_the_loop_on_the_page_goes_on_without_a_rank_that_is_killed_while_it_com
 
 
 @loses_ranks
-@pytest.mark.exhaustive
 def test_eight_ranks_go_on_until_two_are_left() -> None:
     faults = [kill(rank, 35 * (number + 1)) for number, rank in enumerate([7, 3, 5, 1, 6, 2])]
     (group,) = played({"policy": "exact", "ranks": 8, "faults": faults, "steps": 20})

@@ -21,6 +21,8 @@ from ulfm import IS_OURS, PYTHON, loses_ranks, open_mpi  # noqa: F401  open_mpi 
 from hpcdl.survive import Fault
 from hpcdl.testing import run_ranks
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 has_torch = find_spec("torch") if IS_OURS else [*PYTHON.parents[1].glob("lib/python*/site-packages/torch")]
 needs_torch = pytest.mark.skipif(not has_torch, reason="torch is not installed beside Open MPI")
 ULFM = ("--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1")
@@ -107,7 +109,6 @@ def test_lost_and_joining_ranks_and_stops_do_not_change_the_model(data: str, tmp
 
 @loses_ranks
 @needs_torch
-@pytest.mark.exhaustive
 def test_whoever_is_killed_at_whatever_message_and_replaced_or_not_the_model_is_one(data: str) -> None:
     words, chance = f"--data {data} --batch-size 48 --epochs 3", Random(0)
     sha = trained(1, f"{words} --same-result").stdout.splitlines()[-1]

@@ -26,6 +26,7 @@ def summed(groups):
 
 
 @pytest.mark.parametrize("exponents", [(-3, 3), (-45, -35), (-130, 100), (-1070, -700), (900, 1010)])
+@pytest.mark.thorough(but="exponents0")
 def test_order_and_grouping_change_no_bit(exponents):
     random = np.random.default_rng(0)
     terms = [torch.from_numpy(random.normal(size=50) * 2.0**each) for each in random.uniform(*exponents, 12)]

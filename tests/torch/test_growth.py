@@ -22,6 +22,7 @@ def test_the_batch_grows_where_the_rate_would_fall_and_behind_the_limit_that_fal
 
 @pytest.mark.parametrize("factor", [2, 1.3, math.sqrt(10)])
 @pytest.mark.parametrize(("batch", "limit"), [(7, 7), (7, 100), (128, 8192), (100, 10**9)])
+@pytest.mark.thorough(but="7-7-2")
 def test_rate_over_batch_is_the_step_decays(factor: float, batch: int, limit: int) -> None:
     growth = BatchGrowth(batch, [2, 3, 5, 8], factor=factor, limit=limit)
     for epoch in range(10):
@@ -41,6 +42,7 @@ def test_the_updates_fall_by_the_predicted_factor() -> None:
 
 
 @pytest.mark.parametrize("factor", [10, 10.0])
+@pytest.mark.thorough(but="10")
 def test_many_milestones_reach_the_limit_and_no_infinity(factor: float) -> None:
     growth = BatchGrowth(1, range(1, 500), factor=factor, limit=4096)
     assert growth.batch(499) == 4096 and growth.rate(499) == growth.decay(499) == 0

@@ -65,6 +65,7 @@ def gradient(mine: NDArray[np.int64], divide: Callable[[Tensor], Tensor]) -> Ten
 
 
 @pytest.mark.parametrize(("size", "passes"), [(2, 3), (3, 1), (7, 3)])
+@pytest.mark.thorough(but="2-3")
 def test_r3_sums_over_the_global_batch_are_the_gradient_of_one_process(size: int, passes: int) -> None:
     """A mean of means weighs the samples of short shares too much."""
     for epoch in range(3):
@@ -80,6 +81,7 @@ def test_r3_sums_over_the_global_batch_are_the_gradient_of_one_process(size: int
 
 
 @pytest.mark.parametrize("size", [2, 3, 8])
+@pytest.mark.thorough(but="2")
 def test_r4_one_shuffle_is_cut_among_the_ranks(size: int) -> None:
     def batches(epoch: int, size: int) -> list[list[int]]:
         """The global batches of an epoch, as the ranks' parts put together."""

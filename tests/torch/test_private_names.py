@@ -86,6 +86,7 @@ def test_unstable_private_names_of_torch_stand_in_one_place() -> None:
         ("torch._foreach_add_(model._buffers, 1)", False),
     ],
 )
+@pytest.mark.thorough(but="c10d._world.pg_map-True")
 def test_the_search_finds_what_it_is_for(line: str, is_found: bool) -> None:
     others = {"torch/private.py": "import torch; tensor._version", "other.py": "self._mine = self._version = 0"}
     assert ("new.py" in misplaced(others | {"new.py": f"import torch; {line}"})) == is_found

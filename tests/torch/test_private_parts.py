@@ -29,6 +29,7 @@ def test_this_torch_has_the_fast_check_and_new_values_pass_it():
 
 
 @pytest.mark.parametrize("has_guards", [True, False])
+@pytest.mark.thorough(but="True")
 def test_each_conversion_is_found(has_guards, monkeypatch):
     if not has_guards:
         monkeypatch.delattr(torch._C._dynamo.guards, "TensorGuards")

@@ -12,6 +12,7 @@ from hpcdl.torch.sharded.overlap import SHORTEST_BYTES, default_buckets  # noqa:
 
 
 @pytest.mark.parametrize("arrange", [cut, dealt])
+@pytest.mark.thorough(but="cut")
 def test_tensors_are_aligned_disjoint_and_fairly_divided(arrange):
     dice = random.Random(0)
     for _ in range(300):
@@ -41,6 +42,7 @@ def test_flattening_follows_the_memory():
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("owners", [0, 3])
+@pytest.mark.thorough(but="0-0")
 def test_default_buckets_have_each_parameter_once_in_reverse_and_none_is_tiny(seed, owners):
     dice = random.Random(seed)
     lengths = [dice.choice([256, 1024, 1 << 16, 1 << 18, 1 << 20]) for _ in range(100)]

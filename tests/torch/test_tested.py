@@ -30,6 +30,7 @@ def test_the_pinned_torch_counts_as_tested() -> None:
         (f"{MAJOR + 1}.0.0", 1, 0),
     ],
 )
+@pytest.mark.thorough(but="2.9.0-0-0")
 def test_the_first_rank_warns_of_a_later_version(version, rank, warnings, monkeypatch, recwarn) -> None:
     monkeypatch.setattr(torch, "__version__", version)
     monkeypatch.setenv("PMI_RANK", str(rank))

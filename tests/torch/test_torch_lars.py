@@ -66,6 +66,7 @@ def by_hand(w: list[float], steps: list[tuple[float, list[float]]], m: float, de
     ("momentum", "weight_decay", "eps", "long"),
     [(0.9, 0.5, 0.5, 1), (0.9, 0.0, 0.0, 10**6), (0.0, 0.5, 0.0, 1), (0.0, 0.0, 0.5, 10**6)],
 )
+@pytest.mark.thorough(but="0.9-0.5-0.5-1")
 def test_many_layers_at_once_move_as_each_would_by_hand(
     monkeypatch: pytest.MonkeyPatch, momentum: float, weight_decay: float, eps: float, long: int
 ) -> None:
@@ -97,6 +98,7 @@ def test_many_layers_at_once_move_as_each_would_by_hand(
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.thorough(but="0.0")
 def test_16_bit_weights_move_as_in_float32_also_where_types_are_mixed(momentum: float) -> None:
     """Their norm, 300 * sqrt(300,000) = 164,000, is beyond float16, as is its square beyond anything close to it."""
     torch.manual_seed(0)
@@ -194,6 +196,7 @@ def test_parameters_can_be_added_later_whole_or_not_at_all() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+@pytest.mark.thorough(but="dtype0")
 def test_what_is_saved_or_copied_goes_on_to_the_same_bits(dtype: torch.dtype, tmp_path: Path) -> None:
     net = network(dtype)
     optimiser = LARS(net.parameters(), lr=30.0, weight_decay=0.01)

@@ -82,6 +82,7 @@ def test_the_rate_is_in_proportion_to_the_batch() -> None:
 @pytest.mark.parametrize(
     ("steps", "start", "every"), [(STEPS, None, 1), (STEPS, 1 / 32, 4), (STEPS, 0, 1), (1, None, 1), (0, None, 4)]
 )
+@pytest.mark.thorough(but="8-None-1-lambda")
 def test_each_rate_is_the_schedulers_times_a_factor_and_behind_the_warm_up_its_own(
     make: Callable[[Any], Any], steps: int, start: float | None, every: int
 ) -> None:
@@ -158,6 +159,7 @@ def through_a_file(state: Any) -> Any:
 
 @every_scheduler
 @pytest.mark.parametrize("order", [("optimizer", "scheduler"), ("scheduler", "optimizer"), ("scheduler",)])
+@pytest.mark.thorough(but="order0-lambda")
 def test_a_resumed_training_has_the_same_rates(make: Callable[[Any], Any], order: tuple[str, ...]) -> None:
     expected = list(course(GradualWarmup(make(optimizer()), STEPS, every=2)))
     for stopped in (0, 3, STEPS - 1, STEPS, STEPS + 3):

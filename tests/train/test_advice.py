@@ -60,6 +60,7 @@ def test_compression_does_not_help_against_latency_or_on_one_node():
     ],
     ids=str,
 )
+@pytest.mark.thorough(but="{'mode': 'parameter")
 def test_every_named_option_is_new_and_accepted(options):
     typed = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in options.items())
     gains = expected_gains(replace(run(**options), nodes=Shape((2, 2), True)))
@@ -84,6 +85,7 @@ def test_dgc_is_only_named_where_it_keeps_the_optimiser():
 
 
 @pytest.mark.parametrize("options", [{"mode": "my.py:Mine"}, {"mode": dict}, {"compress": "mine"}])
+@pytest.mark.thorough(but="options0")
 def test_what_the_model_does_not_know_gets_only_the_share(options):
     (line,) = advice(run(**options))
     assert line.startswith("communication took 80%")
@@ -104,6 +106,7 @@ def test_waiting_for_a_slow_rank_is_not_the_network():
 
 
 @pytest.mark.parametrize("exchange_s", [0.1, 20.0])
+@pytest.mark.thorough(but="0.1")
 def test_nor_is_waiting_for_another_rank_in_each_step(exchange_s):
     slow = random.Random(0).choices(range(4), k=400)
     times = times_of(steps([[9.0 if each == rank else 1.0 for each in slow] for rank in range(4)], exchange_s))

@@ -249,6 +249,7 @@ X, Y = torch.arange(12.0).view(6, 2), torch.arange(6)
         (td.DataLoader(td.TensorDataset(X, Y), 2, collate_fn=lambda rows: torch.stack([x for x, _ in rows])), X),
     ],
 )
+@pytest.mark.thorough(but="given0-expected0")
 def test_every_form_of_data_in_memory_is_six_samples(given, expected):
     samples = Samples(given)
     assert len(samples) == 6 and samples.fingerprint
@@ -270,6 +271,7 @@ def test_every_form_of_data_in_memory_is_six_samples(given, expected):
         (lambda: Stream(0), "no sample"),
     ],
 )
+@pytest.mark.thorough(but="<lambda>-batch_size=None0")
 def test_what_cannot_be_honoured_is_refused_by_name(make, why):
     with pytest.raises((TypeError, ValueError), match=why):
         batches_of(make())

@@ -45,6 +45,7 @@ EXAMPLES = {
 @pytest.mark.parametrize(
     ("one", "other", "why"), [(one, other, why) for one, others in REFUSED.items() for other, why in others.items()]
 )
+@pytest.mark.thorough(but="mode parameter-server-same")
 def test_each_pair_is_refused_with_its_reason(one, other, why):
     first, second = (f"--{option}{EXAMPLES.get(option, '')}" for option in (one, other))
     with pytest.raises(ConfigError) as caught:
@@ -82,6 +83,7 @@ def test_each_pair_is_refused_with_its_reason(one, other, why):
         ("--gamma 0.5", lambda: Recipe(gamma=0.5)),
     ],
 )
+@pytest.mark.thorough(but="--mode gossip --compress dgc --compress")
 def test_python_gets_the_refusal_of_the_command(words, make):
     with pytest.raises(ConfigError) as of_command:
         request(words)
@@ -106,11 +108,13 @@ def test_python_gets_the_refusal_of_the_command(words, make):
         "--compress dgc --compress-nesterov --optimizer lars",
     ],
 )
+@pytest.mark.thorough(but="--mode pipeline --precision fp32")
 def test_harmless_combinations_are_accepted(words):
     request(words)
 
 
 @pytest.mark.parametrize("variant", ["--same-result --audit 0.5", "--survive --replace"])
+@pytest.mark.thorough(but="--same")
 def test_federated_rounds_may_be_reproducible_and_compressed_but_not_sharded_or_compared(variant):
     words = f"--mode federated --clients 7 {variant} --compress topk --wire-dtype float16"
     config = request(words).config

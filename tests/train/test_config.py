@@ -52,6 +52,7 @@ MEANINGS = {
 
 
 @pytest.mark.parametrize("words", MEANINGS)
+@pytest.mark.thorough(but="")
 def test_flags_make_the_configuration_and_its_options_make_it_again(words):
     assert request(words).config == MEANINGS[words] == from_options(MEANINGS[words].options())
 
@@ -85,6 +86,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("words", REFUSALS)
+@pytest.mark.thorough(but="--batch-size 0")
 def test_a_wrong_line_is_refused_by_name(words):
     with pytest.raises((ConfigError, UsageError), match=f"^{re.escape(REFUSALS[words])}"):
         request(words)
@@ -129,6 +131,7 @@ def test_any_line_is_understood_or_refused_in_one_line(seed):
         lambda: Recipe(lr=-1),
     ],
 )
+@pytest.mark.thorough(but="<lambda>0")
 def test_a_wrong_type_or_value_is_refused_in_python(make):
     with pytest.raises(ConfigError, match="must be"):
         make()
@@ -143,6 +146,7 @@ def test_a_wrong_type_or_value_is_refused_in_python(make):
         (PipelineConfig(), 3, "the number of ranks must be a multiple of --stages times --split (2), got 3"),
     ],
 )
+@pytest.mark.thorough(but="mode0")
 def test_a_mode_needs_enough_ranks(mode, ranks, message):
     with pytest.raises(ConfigError, match=re.escape(message)):
         TrainConfig(mode=mode).check_ranks(ranks)
@@ -162,6 +166,7 @@ def test_a_mode_needs_enough_ranks(mode, ranks, message):
         ("max:fid", ("fid", True)),
     ],
 )
+@pytest.mark.thorough(but="loss-monitor0")
 def test_the_direction_of_a_metric(metric, monitor):
     assert TrainConfig(keep_best=metric, output="model").monitor == monitor
 
@@ -224,6 +229,7 @@ def configured(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+@pytest.mark.thorough(but="utf-8-\\n")
 def test_a_file_means_what_its_flags_mean(configured, encoding, end):
     words = "task.py --max-steps 20 --lr 1 --mode parameter-server --worker-timeout 2min --checkpoint saved --resume"
     assert configured(FILE.replace("\n", end), encoding=encoding) == request(f"{words} --sizes 1,2", data=data)
@@ -257,6 +263,7 @@ def test_the_table_task_is_the_tasks_alone(configured):
         ("task = 3", "task must be a file name or a table"),
     ],
 )
+@pytest.mark.thorough(but="epoch = 3")
 def test_a_wrong_file_is_refused_by_name(configured, text, message):
     with pytest.raises(ConfigError, match=message):
         configured(text)

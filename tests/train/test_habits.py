@@ -56,6 +56,7 @@ def test_choices_may_be_spelt_otherwise_unless_the_task_has_such_an_argument():
 
 
 @pytest.mark.parametrize(("schedule", "middle"), [("linear", 0.6), ("cosine", 0.6), ("polynomial", 0.4)])
+@pytest.mark.thorough(but="linear-0.6")
 def test_a_decay_ends_at_the_lowest_learning_rate(schedule, middle):
     recipe = Recipe(optimizer="sgd", lr=1.0, min_lr=0.2, schedule=schedule, max_steps=2)
     optimizer, rates = recipe.optimizer_of(torch.nn.Linear(1, 1), 1), []

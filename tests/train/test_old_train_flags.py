@@ -50,6 +50,7 @@ SAME = {
 
 
 @pytest.mark.parametrize("old", SAME)
+@pytest.mark.thorough(but="--compress topk --density 0.1")
 def test_an_old_line_means_the_same_as_todays(old: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "words").touch()
     monkeypatch.chdir(tmp_path)
@@ -63,6 +64,7 @@ def test_a_folder_named_by_a_number_stays_a_name(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize("task", ["task.py", "text", "digits"])
+@pytest.mark.thorough(but="task.py")
 def test_the_word_after_survive_may_be_the_task(task: str) -> None:
     assert meaning(f"--survive {task} --hidden 3") == (task, {"hidden": 3}, TrainConfig(mode=SurviveConfig()))
 
@@ -71,6 +73,7 @@ def test_the_word_after_survive_may_be_the_task(task: str) -> None:
 @pytest.mark.parametrize(
     ("line", "value"), [("task.py {} high", "high"), ("{}=-2 task.py", -2), ("{} 4 task.py", 4), ("{} task.py", True)]
 )
+@pytest.mark.thorough(but="task.py {} high-high-accumulate")
 def test_a_task_file_keeps_its_own_options(flag: str, line: str, value: object) -> None:
     words, function = line.format(f"--{flag}".replace("_", "-")), eval(f"lambda {flag}=None: None")
     assert meaning(words, function=function) == ("task.py", {flag: value}, TrainConfig())
@@ -91,12 +94,14 @@ def test_a_task_file_keeps_its_own_options(flag: str, line: str, value: object) 
         ("--worker-timeout -1", "--worker-timeout"),
     ],
 )
+@pytest.mark.thorough(but="--density 0.1")
 def test_an_old_flag_that_cannot_be_honoured_is_refused_by_its_name(line: str, complaint: str) -> None:
     with pytest.raises((UsageError, ConfigError), match=complaint):
         meaning(line)
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.thorough(but="0")
 def test_no_pass_is_larger_than_max_batch_size_or_than_a_ranks_share(seed: int) -> None:
     batch, ranks, most = (Random(seed + 100 * at).randint(1, top) for at, top in enumerate((300, 9, 50)))
     size = meaning(f"{GROW} --batch-size {batch} --max-batch-size {most}", ranks)[2].micro_batch
@@ -105,6 +110,7 @@ def test_no_pass_is_larger_than_max_batch_size_or_than_a_ranks_share(seed: int) 
 
 
 @pytest.mark.parametrize("option", ["--help", "--help-all"])
+@pytest.mark.thorough(only="--help-all")
 def test_help_shows_no_old_spelling(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["train", option])

@@ -64,6 +64,7 @@ def test_the_compiler_is_not_imported() -> None:
         ({"schedule": "steps"}, "--schedule must be constant, step, linear"),
     ],
 )
+@pytest.mark.thorough(but="options0")
 def test_what_contradicts_itself_is_refused(options: dict[str, Any], line: str) -> None:
     def follow() -> None:
         recipe = Recipe(**options)
@@ -79,6 +80,7 @@ def test_the_rate_falls_behind_a_third_two_thirds_and_eight_ninths() -> None:
 
 
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "RMSprop", "Adagrad", "LARS"])
+@pytest.mark.thorough(but="SGD")
 def test_they_are_torchs_to_the_bit(name: str) -> None:
     from hpcdl.torch import LARS
     from hpcdl.torch.optim.light import light
@@ -134,6 +136,7 @@ def rates(recipe, steps, own=None, updates=four_steps, losses=(), resume_at=None
 
 @pytest.mark.parametrize("updates", [four_steps, None])
 @pytest.mark.parametrize("resume_at", [None, 1, 4])
+@pytest.mark.thorough(but="None-four_steps")
 def test_linear_decay_after_a_warm_up_in_steps(updates, resume_at):
     recipe = Recipe(schedule="linear", max_steps=6, warmup_steps=2)
     assert rates(recipe, 7, updates=updates, resume_at=resume_at) == [0, 0.5, 1, 0.75, 0.5, 0.25, 0]
@@ -143,6 +146,7 @@ def test_linear_decay_after_a_warm_up_in_steps(updates, resume_at):
     ("options", "total"),
     [({}, 20), ({"max_steps": 100}, 100), ({"max_steps": 100, "epochs": 5}, 20), ({"max_steps": 3, "epochs": 2}, 3)],
 )
+@pytest.mark.thorough(but="options0-20")
 def test_a_schedule_ends_with_the_run(options, total):
     recipe = Recipe(schedule="cosine", **options)
     *_, last, after = rates(recipe, total + 1)
@@ -178,6 +182,7 @@ def test_a_named_schedule_replaces_the_tasks_scheduler():
         (lambda it: {"scheduler": plateau(it, "max"), "monitor": "f1"}, 0, [1, 1, 1, 0.5, 0.5, 0.25]),
     ],
 )
+@pytest.mark.thorough(but="halving-0-expected0-None")
 def test_the_scheduler_of_a_task_is_followed(own, warmup, expected, resume_at):
     assert rates(Recipe(warmup_steps=warmup), len(expected), own, losses=[1] * 9, resume_at=resume_at) == expected
 
@@ -194,6 +199,7 @@ def test_the_scheduler_of_a_task_is_followed(own, warmup, expected, resume_at):
         ({"warmup_steps": 21}, {}, r"--warmup-steps must not be longer than the run \(20 steps\)"),
     ],
 )
+@pytest.mark.thorough(but="options0")
 def test_a_schedule_that_cannot_be_followed_is_refused(options, more, message):
     with pytest.raises(ValueError, match=message):
         rates(Recipe(**options), 1, **more)

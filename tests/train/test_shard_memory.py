@@ -107,14 +107,12 @@ def measured(shard, folder):
     return done, found
 
 
-@pytest.mark.exhaustive
 def test_a_sharded_model_trains_under_a_cap_at_which_a_plain_one_fails(tmp_path):
     done, each_rank = measured("model", tmp_path)
     assert done.returncode and "allocate memory" in done.stderr, done.stderr
     assert max(each_rank) < 8
 
 
-@pytest.mark.exhaustive
 def test_a_sharded_optimiser_keeps_no_second_copy(tmp_path):
     done, (node, *_) = measured("optimizer", tmp_path)
     assert done.returncode == 0, done.stderr

@@ -42,6 +42,7 @@ def evaluated(task, batch_size=4):
 
 
 @pytest.mark.parametrize("returned", ["(X, Y), None", "[(X, Y)]", "DataLoader(X, 2)", "{'x': X}", "{'train': X}"])
+@pytest.mark.thorough(but="(X, Y), None")
 def test_the_test_set_may_be_left_out(task, returned):
     made = task(f"def data(): return {returned}")
     assert (len(made.train), made.test, evaluated(made)) == (10, None, {})
@@ -103,6 +104,7 @@ def measure(model, batch): return {"three": metrics(1, 2)}
         ("metrics", "def metrics(a, b): pass\ndef measure(model, batch): return model.metrics", True),
     ],
 )
+@pytest.mark.thorough(but="scheduler-def scheduler(epoch): return 0.9**epoch")
 def test_optional_functions_are_told_from_helpers(task, name, source, is_used):
     assert (getattr(task(source), name) is not None) == is_used
 
@@ -122,6 +124,7 @@ def test_evaluation_restores_the_mode_and_the_random_state(task):
         ("DataLoader(X, 7)", {}, 7),
     ],
 )
+@pytest.mark.thorough(but="X-options0-64")
 def test_evaluation_takes_no_larger_batches_than_training_unless_told(task, test, options, expected):
     made, config = task(f"def data(): return X, {test}"), TrainConfig(**options)
     assert eval_batch_size(made, config, make_batches(made, config, 0, 2)) == expected

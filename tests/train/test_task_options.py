@@ -88,12 +88,14 @@ VALUES = {
 
 
 @pytest.mark.parametrize("words", VALUES)
+@pytest.mark.thorough(but="--augment false")
 def test_a_value_arrives_in_its_type(words):
     found = request(f"task.py {words}", data=data, model=model)
     assert [*map(repr, found.task_options.values())] == [repr(VALUES[words])]
 
 
 @pytest.mark.parametrize("words", ["--augment task.py", "--sizes 1 2 task.py", "--version a.py task.py --width 1"])
+@pytest.mark.thorough(but="--augment task.py")
 def test_the_task_may_follow_its_options(words):
     assert request(words, data=data, model=model).task == "task.py"
 
@@ -114,6 +116,7 @@ def test_the_task_may_follow_its_options(words):
         ("--widht 1", "unrecognised option --widht: .* did you mean --width"),
     ],
 )
+@pytest.mark.thorough(but="--augment maybe")
 def test_a_wrong_value_is_refused_by_name(words, message):
     with pytest.raises(ConfigError, match=message):
         request(f"task.py {words}", data=data, model=model)
@@ -154,6 +157,7 @@ def test_a_class_has_the_options_that_it_passes_on():
 
 @pytest.mark.parametrize("name", YIELDING)
 @pytest.mark.parametrize(("typed", "value"), [("3", 3), ("many", "many"), ("a.toml", "a.toml"), ("", True)])
+@pytest.mark.thorough(but="3-3-config")
 def test_a_task_keeps_an_argument_that_is_named_like_a_newer_flag(name, typed, value):
     found = request(f"task.py --{name} {typed}", data=eval(f"lambda {name}=None: None"))
     assert (found.task_options, found.config) == ({name: value}, TrainConfig())
@@ -183,6 +187,7 @@ def clashing(seed=0, split=0.5, gamma=2.0, checkpoint="gpt2", max_steps=1, devic
         ("--device cpu", {}, {"device": "cpu"}, None),
     ],
 )
+@pytest.mark.thorough(but="--seed 7")
 def test_a_shared_name_is_forwarded_or_reported(words, theirs, ours, note):
     found = request(f"task.py {words}", data=clashing)
     assert (found.task_options, found.config.options()) == (theirs, ours)

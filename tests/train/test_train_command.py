@@ -13,6 +13,8 @@ from limits import HANG_S
 
 from hpcdl.testing import Job, run_ranks
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 
 
@@ -69,7 +71,7 @@ def loss(model, batch): return model(batch).mean() * (1 / (1 - hpcdl.rank()))
 
 
 @needs_torch
-@pytest.mark.exhaustive
+@pytest.mark.thorough
 def test_a_first_mistake_of_one_rank_ends_the_job_with_one_message(tmp_path: Path) -> None:
     (tmp_path / "task.py").write_text(ONE_RANK_FAILS)
     done = run_ranks(2, "-m", "hpcdl", "train", str(tmp_path / "task.py"), timeout_s=HANG_S)

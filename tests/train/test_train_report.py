@@ -32,6 +32,7 @@ from hpcdl.train.sums.compressed import Compressed  # noqa: E402
         ([], ""),
     ],
 )
+@pytest.mark.thorough(but="epochs0-said0")
 def test_it_is_told_whether_compression_pays(epochs: list[tuple[float, float]], said: str) -> None:
     assert Compressed.verdict([Figures(reduction_s=took, plain_s=plain) for took, plain in epochs]) == said
 
@@ -50,6 +51,7 @@ def watched(monkeypatch: pytest.MonkeyPatch, width: int | None) -> tuple[console
 
 
 @pytest.mark.parametrize("width", [None, 100], ids=["log", "terminal"])
+@pytest.mark.thorough(but="log")
 def test_each_epoch_is_told_once_under_the_names_of_the_columns(
     width: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -78,6 +80,7 @@ def test_each_epoch_is_told_once_under_the_names_of_the_columns(
         (36, r"step 1  loss 0.7500  0:00:0\d left", "loss f1"),
     ],
 )
+@pytest.mark.thorough(but="120")
 def test_the_bar_and_the_rows_fit_the_terminal(
     width: int, bar: str, names: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

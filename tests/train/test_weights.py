@@ -28,6 +28,7 @@ def said(caplog, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(60))
+@pytest.mark.thorough(but="0")
 def test_the_ranks_weighted_gradients_are_those_of_the_plain_loop(seed, said):
     case, ranks = generate(seed), 1 + seed % 4
     expected, model, config = plain_loop(case), case.model(), TrainConfig(**case.options())
@@ -79,6 +80,7 @@ def checked(loss, model=None, data=None, same_result=False, **options):
         (lambda m, b: (m(b[0]).square().sum(1) * (b[0][:, 0].abs())).sum() / b[0][:, 0].abs().sum(), "(sum, count)"),
     ],
 )
+@pytest.mark.thorough(but="<lambda>-taken for a count")
 def test_a_loss_that_is_no_mean_over_samples_or_labels_is_reported(loss, advice, said):
     checked(loss)
     (record,) = said.records
@@ -97,6 +99,7 @@ def test_a_loss_with_noise_or_dropout_is_not_reported(said):
 
 
 @pytest.mark.parametrize("reduction", ["sum", "mean"])
+@pytest.mark.thorough(but="sum")
 def test_a_count_may_come_with_a_sum_or_a_mean(reduction):
     loss, batches = checked(lambda m, b: (cross_entropy(m(b[0]), b[1], reduction=reduction), len(b[1])))
     model, (x, y) = nn.Linear(4, 3), batches.filler().data

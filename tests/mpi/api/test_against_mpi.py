@@ -12,7 +12,7 @@ import hpcdl
 from hpcdl import collectives
 from hpcdl.comm.channel import channel
 
-pytestmark = pytest.mark.ranks(1, 2, 3, 4, 5)
+pytestmark = [pytest.mark.ranks(1, 2, 3, 4, 5), pytest.mark.thorough(only=["np1", "np4", "np5"])]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ import hpcdl
 from hpcdl import collectives
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough(only=["np1", "np4", "np7"])]
 
 
 # ---- layouts -------------------------------------------------------------------------------------------------------
@@ -91,6 +91,7 @@ def test_an_alias_is_in_place_and_an_overlap_is_refused(comm: MPI.Intracomm) -> 
 
 
 @pytest.mark.ranks(1, 2, 3)
+@pytest.mark.thorough(but="np3")
 def test_0_dim_and_empty_arrays_keep_their_shape(comm: MPI.Intracomm) -> None:
     for collective in ("allreduce", "reduce", "broadcast", "reduce_scatter", "allgather"):
         for make in (np.ones, torch.ones):
@@ -228,6 +229,7 @@ def test_the_bits_of_zeros_of_both_signs_are_the_same_on_all_ranks(comm: MPI.Int
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough(but="np3")
 def test_messages_longer_than_the_limit_are_cut(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcdl.runtime.compile.messages.MESSAGE_BYTES", 1024)
     for name in collectives.names(comm.size):

@@ -17,7 +17,7 @@ import hpcdl
 from hpcdl import collectives
 from hpcdl.collectives import Send, schedule
 
-pytestmark = pytest.mark.ranks(2, 3)
+pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.thorough(only=["np1", "np5", "np8"])]
 
 
 def total(comm: MPI.Intracomm, more: int = 0) -> int:

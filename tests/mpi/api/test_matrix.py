@@ -17,7 +17,7 @@ from hpcdl import collectives
 from hpcdl.cli.selftest.cases import Case, Shelf, cases
 
 
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but=["np2", "np3"])
 def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
     found = every_two(comm)
     assert len(found) > 150
@@ -25,7 +25,7 @@ def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.exhaustive
+@pytest.mark.thorough
 def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.Intracomm) -> None:
     shelf = Shelf(comm, comm.size)
     for algorithm in hpcdl.algorithms():
@@ -34,6 +34,7 @@ def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.
 
 
 @pytest.mark.ranks(*SHAPES)
+@pytest.mark.thorough(but="np3")
 def test_every_two_circumstances_meet_on_nodes(comm: MPI.Intracomm) -> None:
     for nodes in SHAPES[comm.size]:
         with on_nodes(comm, nodes) as duplicate:
@@ -78,7 +79,7 @@ def check_reused(comm: MPI.Intracomm, algorithms: Sequence[str]) -> None:
 
 
 @pytest.mark.ranks(1, 2, 3, 4)
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(only=["np1", "np4"])
 def test_a_plan_is_right_again_and_again(comm: MPI.Intracomm) -> None:
     check_reused(comm, [*collectives.names(comm.size), "native", "shared"])
     for nodes in SHAPES.get(comm.size, ())[-3:]:
@@ -115,7 +116,7 @@ def sums(comm: MPI.Intracomm, algorithms: Sequence[str]) -> dict[str, bytes]:
 
 
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(only="np4")
 def test_the_bits_do_not_depend_on_the_pieces(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """On the wire, through the staging area and in place: pieces so short that there are many, or none at all."""
     able = {"": [*collectives.names(comm.size), "shared"]}

@@ -15,7 +15,7 @@ from mpi4py import MPI
 import hpcdl
 from hpcdl.collectives import Reduce, Send, Span, cut
 
-pytestmark = pytest.mark.ranks(2, 3)
+pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.thorough(only=["np1", "np5"])]
 
 NOTHING = Span(0, 0)
 

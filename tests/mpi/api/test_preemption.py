@@ -21,7 +21,7 @@ from hpcdl.errors import MismatchError
 from hpcdl.logs import host
 from hpcdl.preemption import Preemption, preemption
 
-pytestmark = pytest.mark.ranks(1, 3)
+pytestmark = [pytest.mark.ranks(1, 3), pytest.mark.thorough(only="np1")]
 
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 

@@ -29,6 +29,7 @@ CASES: dict[str, tuple[Callable[[Any, Any], Any], list[str]]] = {
 
 
 @pytest.mark.ranks(2, 3, 5)
+@pytest.mark.thorough(only="np5")
 def test_all_ranks_get_the_same_table(comm: MPI.Intracomm) -> None:
     """If the last rank makes another call; and behind that the communicator works."""
     for case, (odd, words) in CASES.items():

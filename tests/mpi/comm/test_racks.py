@@ -29,6 +29,7 @@ def place(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, setting: str) ->
 
 
 @pytest.mark.ranks(3, 4, 5)
+@pytest.mark.thorough(but="np3")
 def test_scattered_ranks_get_mpis_results(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     mine = np.random.default_rng(comm.rank).integers(-99, 99, 1003).astype("float32")
     total, last, share = comm.allreduce(mine), comm.bcast(mine, comm.size - 1), hpcdl.share(mine.size, comm)

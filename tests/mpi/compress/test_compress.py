@@ -85,11 +85,14 @@ def waiting(method: Method, comm: MPI.Intracomm, key: str) -> Tensor:
     return hpcdl.allreduce(mine, comm)  # type: ignore[no-any-return]
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_there_is_a_row_for_each_method() -> None:
     assert {method_of(kind).name for kind in KINDS} == METHODS.keys()
 
 
 @every_kind
+@pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(only="np2")
 def test_all_ranks_get_the_same_bits_and_vectors_come_whole(comm: MPI.Intracomm, kind: str) -> None:
     method, wire = method_of(kind), Wire(comm)
     for step in range(3):
@@ -105,6 +108,8 @@ def test_all_ranks_get_the_same_bits_and_vectors_come_whole(comm: MPI.Intracomm,
 
 
 @every_kind
+@pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(only="np2")
 def test_where_the_numbers_lie_does_not_matter(comm: MPI.Intracomm, kind: str) -> None:
     values = numbers("g", comm.rank)
     turned = values.clone().contiguous(memory_format=torch.channels_last)
@@ -117,6 +122,8 @@ def test_where_the_numbers_lie_does_not_matter(comm: MPI.Intracomm, kind: str) -
 
 
 @every_kind
+@pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(only="np2")
 def test_nothing_gives_nothing_and_is_no_trap(comm: MPI.Intracomm, kind: str) -> None:
     method, wire = method_of(kind), Wire(comm)
     method.reduce([], wire)
@@ -130,6 +137,8 @@ def test_nothing_gives_nothing_and_is_no_trap(comm: MPI.Intracomm, kind: str) ->
 
 
 @every_kind
+@pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(only="np2")
 def test_a_state_goes_on_to_the_bit(comm: MPI.Intracomm, kind: str) -> None:
     """Also one from before the first step."""
     straight, resumed, wire, other = method_of(kind), method_of(kind), Wire(comm), Wire(comm)
@@ -142,6 +151,8 @@ def test_a_state_goes_on_to_the_bit(comm: MPI.Intracomm, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["fp16", "bf16"])
+@pytest.mark.thorough(but="fp16")
+@pytest.mark.exhaustive(only="np2")
 def test_each_number_is_rounded_once_on_its_rank_and_once_as_the_sum(comm: MPI.Intracomm, kind: str) -> None:
     dtype = torch.float16 if kind == "fp16" else torch.bfloat16
     every = torch.randn(comm.size, 40, 30, generator=torch.Generator().manual_seed(0))
@@ -162,6 +173,8 @@ def test_each_number_is_rounded_once_on_its_rank_and_once_as_the_sum(comm: MPI.I
 
 
 @every_fed
+@pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(only="np2")
 def test_what_was_sent_and_what_waits_is_what_was_given(comm: MPI.Intracomm, kind: str) -> None:
     """In whatever buckets it travels."""
     method, wire = method_of(kind), Wire(comm)
@@ -182,6 +195,7 @@ def test_what_was_sent_and_what_waits_is_what_was_given(comm: MPI.Intracomm, kin
 
 @pytest.mark.ranks(2)
 @every_fed
+@pytest.mark.thorough(but="dgc")
 def test_a_gradient_that_stays_gets_through(comm: MPI.Intracomm, kind: str) -> None:
     # What is kept of it is bounded, so the mean of what is sent comes to the gradient in the end.
     method, wire = method_of(kind), Wire(comm)
@@ -215,6 +229,7 @@ CLAIMED: dict[str, tuple[dict[str, Any], int]] = {
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("kind", CLAIMED)
+@pytest.mark.thorough(but="dgc")
 def test_as_many_bytes_are_sent_as_are_claimed(comm: MPI.Intracomm, kind: str) -> None:
     options, claimed = CLAIMED[kind]
     method = method_of(kind, options)
@@ -232,6 +247,7 @@ def test_as_many_bytes_are_sent_as_are_claimed(comm: MPI.Intracomm, kind: str) -
 
 @pytest.mark.ranks(2)
 @every_kind
+@pytest.mark.thorough(but="dgc")
 def test_a_network_learns_by_it(comm: MPI.Intracomm, kind: str) -> None:
     model, x, losses = network().float(), data(0, comm.rank).float(), []
     ddp = DistributedDataParallel(model, comm, overlap=False, **SMALL)

@@ -47,6 +47,7 @@ def train(model: Any, steps: range, rank: int) -> None:
     ("name", "exchange"),
     [("dgc", "flat"), ("topk", "flat"), ("topk", "by_node"), ("powersgd", "flat"), ("onebit", "flat")],
 )
+@pytest.mark.thorough(but="dgc-flat")
 def test_either_wrapper_learns_the_same(
     comm: MPI.Intracomm, begin: Callable[[], Any], monkeypatch: pytest.MonkeyPatch, name: str, exchange: str
 ) -> None:
@@ -85,6 +86,7 @@ class Branches(nn.Module):
     ],
     ids=["ours", "torch's", "its views"],
 )
+@pytest.mark.thorough(but="ours")
 def test_nothing_is_lost_of_what_no_rank_uses_in_some_steps(comm: MPI.Intracomm, world: Any, wrap: Any) -> None:
     model, method = Branches(), TopK(0.05)
     ddp = wrap(model)

@@ -57,6 +57,7 @@ def waiting(method: Method, comm: MPI.Intracomm, key: str) -> Tensor:
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("exchange", ["flat", "by_node"])
 @pytest.mark.parametrize("average", [True, False])
+@pytest.mark.thorough(but="True-flat-np2")
 def test_gradients_come_in_the_end_whatever_the_nodes(comm: MPI.Intracomm, exchange: str, average: bool) -> None:
     for nodes in {2: ["1+1", "2"], 4: ["2+2", "1+1+1+1", "4"]}[comm.size]:
         with on_nodes(comm, nodes) as among:
@@ -98,6 +99,7 @@ def test_what_another_thread_sends_meanwhile_is_not_counted(comm: MPI.Intracomm)
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("given_to", ["compression", "wrapper", "both"])
+@pytest.mark.thorough(but="compression")
 def test_memory_is_in_true_size_whatever_the_scale(comm: MPI.Intracomm, given_to: str) -> None:
     memories = []
     for scale in (None, 1024.0):
@@ -139,6 +141,7 @@ def test_who_has_too_long_a_gradient_shortens_it_ahead_of_the_sum(comm: MPI.Intr
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("scaled", [True, False])
+@pytest.mark.thorough(but="True")
 def test_an_inf_is_seen_by_all_at_once_and_never_remembered(comm: MPI.Intracomm, scaled: bool) -> None:
     model, method = Layers(), dgc(momentum=0.5)
     scaler = GradScaler(comm, init_scale=8.0) if scaled else None
@@ -167,6 +170,7 @@ def test_shares_are_refused_where_nodes_differ(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(4)
+@pytest.mark.thorough
 def test_what_shares_of_other_nodes_have_kept_is_not_lost_in_silence(comm: MPI.Intracomm) -> None:
     def made(nodes: str) -> Compression:
         with on_nodes(comm, nodes) as among:

@@ -39,6 +39,7 @@ def one(method: Method, comm: MPI.Intracomm | Wire, values: Tensor, key: str = "
 
 
 @every_fed
+@pytest.mark.thorough(but="onebit")
 def test_what_travels_together_does_not_matter(comm: MPI.Intracomm, kind: str) -> None:
     shapes = {"a": (33, 31), "b": (0, 3), "c": (7, 5), "d": (2, 1)}
     pieces = [Piece(key, numbers(comm.rank, shape=shape), True) for key, shape in shapes.items()]
@@ -49,6 +50,7 @@ def test_what_travels_together_does_not_matter(comm: MPI.Intracomm, kind: str) -
 
 
 @every_fed
+@pytest.mark.thorough(but="onebit")
 def test_what_a_lost_rank_has_kept_is_sent_by_the_others(comm: MPI.Intracomm, kind: str) -> None:
     """The parts of which ranks make the sums are others then."""
     method, wire = KINDS[kind](), Wire(comm)
@@ -78,6 +80,7 @@ def test_what_a_lost_rank_has_kept_is_sent_by_the_others(comm: MPI.Intracomm, ki
 
 
 @every_fed
+@pytest.mark.thorough(but="onebit")
 def test_numbers_too_large_to_add_do_not_stay(comm: MPI.Intracomm, kind: str) -> None:
     method = KINDS[kind]()
     one(method, comm, torch.full((6, 6), 3e38))
@@ -89,6 +92,7 @@ def test_numbers_too_large_to_add_do_not_stay(comm: MPI.Intracomm, kind: str) ->
 
 
 @pytest.mark.parametrize("rows", [1, 5, 64])
+@pytest.mark.thorough(but="1")
 def test_columns_of_two_values_travel_exactly(comm: MPI.Intracomm, rows: int) -> None:
     # Whatever part of a block is filled: a gap has no part in the means.
     signs, method = torch.arange(rows * 13) % 3 == 1, OneBit(column=16)
@@ -105,6 +109,7 @@ def test_numbers_of_one_magnitude_travel_exactly_as_scaled_signs(comm: MPI.Intra
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_signs_are_voted_for(comm: MPI.Intracomm) -> None:
     every = [(torch.arange(77) * (2 * rank + 3) % 5 - 2.0).view(7, 11) for rank in range(comm.size)]
     votes = sum(torch.where(each >= 0, 1, -1) for each in every)
@@ -148,6 +153,7 @@ def test_the_clip_makes_the_scale_smaller_and_cuts_no_single_number(comm: MPI.In
     [lambda: QSGD(bucket=35), lambda: QSGD(bits=2, bucket=7), lambda: TernGrad(clip=None)],
     ids=["8 bits", "2 bits", "ternary"],
 )
+@pytest.mark.thorough(but="8 bits")
 def test_the_mean_of_many_is_the_exact_sum(comm: MPI.Intracomm, make: Callable[[], Method]) -> None:
     # 2,000 equal rows of whole buckets: as many draws.
     rows = [numbers(rank, shape=(1, 35)).repeat(2000, 1) for rank in range(comm.size)]
@@ -158,6 +164,7 @@ def test_the_mean_of_many_is_the_exact_sum(comm: MPI.Intracomm, make: Callable[[
 
 
 @pytest.mark.parametrize("make", [QSGD, TernGrad])
+@pytest.mark.thorough(but="QSGD")
 def test_ranks_do_not_round_alike(comm: MPI.Intracomm, make: Callable[[], Method]) -> None:
     # With the same noise on all of them the errors of equal numbers would add up, and not partly cancel.
     method = make()

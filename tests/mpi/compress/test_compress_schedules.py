@@ -23,6 +23,8 @@ from hpcdl.compress import METHODS, Compression, Piece, PowerSGD, Wire, make  # 
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.ddp.agreement import FLAGS  # noqa: E402
 
+pytestmark = pytest.mark.thorough(only=["np1", "np4", "np5"])
+
 PEERS = defaultdict(set)
 """By communicator."""
 
@@ -96,6 +98,8 @@ def reduced(name, wire):
 
 
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(only=["np2", "np7", "np8"])
 def test_a_method_sends_only_along_the_schedule_and_gets_the_same_sums(comm, name):
     expected, _ = reduced(name, Wire(comm))
     for algorithm in schedules(comm.size):
@@ -109,6 +113,8 @@ def test_a_method_sends_only_along_the_schedule_and_gets_the_same_sums(comm, nam
 
 
 @pytest.mark.parametrize("length", [0, 1, 37])
+@pytest.mark.thorough(but="0")
+@pytest.mark.exhaustive(only=["np2", "np7", "np8"])
 def test_payloads_arrive_where_they_belong(comm, length):
     every = torch.stack([integers(rank, comm.size, length) for rank in range(comm.size)])
     with on_nodes(comm, "+".join(map(str, filter(None, (comm.size - comm.size // 2, comm.size // 2))))) as among:
@@ -127,6 +133,8 @@ def test_payloads_arrive_where_they_belong(comm, length):
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize(("name", "part"), [("topk", 0.75), ("randomk", 0.6), ("powersgd", 0.6), ("onebit", 0.95)])
+@pytest.mark.thorough(but="topk-0.75-dtype0")
+@pytest.mark.exhaustive(only="np2")
 def test_a_methods_floats_travel_in_the_wires_dtype(comm, name, part, dtype):
     (expected, wide), (got, narrow) = (reduced(name, Wire(comm, "ring", each)) for each in (None, dtype))
     assert narrow < part * wide and same(comm, got)
@@ -135,6 +143,7 @@ def test_a_methods_floats_travel_in_the_wires_dtype(comm, name, part, dtype):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("size", [1e-12, 1e12])
+@pytest.mark.thorough(but="1e-12")
 def test_a_float16_wire_has_the_range_of_float32(comm, size):
     got = Wire(comm, dtype=torch.float16).sum(size * integers(comm.rank, 50))
     assert (got / size - integers(0, 50) - integers(1, 50)).abs().max() < 0.02
@@ -154,6 +163,7 @@ def gradient(among, method=None, exchange="flat", **options):
 
 
 @pytest.mark.ranks(2, 3, 5)
+@pytest.mark.exhaustive(only="np2")
 def test_the_wrappers_schedule_carries_its_compression_and_its_16_bits(comm):
     with on_nodes(comm, "+".join("1" * comm.size)) as among:
         before = hpcdl.sent_bytes()

@@ -27,6 +27,7 @@ def kept(method: Any) -> Tensor:
     return waiting.clone()
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_some_of_anything_is_sent_and_no_more_than_the_density_says() -> None:
     assert [sparse.count(density, n) for density, n in ((1e-8, 9), (0.07, 100), (0.071, 100), (1, 5), (0.1, 0))] == [
         *(1, 7, 8, 5, 0)
@@ -34,6 +35,8 @@ def test_some_of_anything_is_sent_and_no_more_than_the_density_says() -> None:
 
 
 @TYPES
+@pytest.mark.thorough(but="float32")
+@pytest.mark.exhaustive(only="np2")
 def test_the_largest_travel(comm: MPI.Intracomm, value_dtype: Any) -> None:
     method, wire = TopK(0.1, value_dtype), Wire(comm)
     for step in range(3):
@@ -48,6 +51,8 @@ def test_the_largest_travel(comm: MPI.Intracomm, value_dtype: Any) -> None:
 
 
 @TYPES
+@pytest.mark.thorough(but="float32")
+@pytest.mark.exhaustive(only="np2")
 def test_what_rounding_loses_is_kept_at_any_size(comm: MPI.Intracomm, value_dtype: Any) -> None:
     # Of a double float32's value is sent, and the remainder has no more than the other bits: nothing rounds.
     for size, dtype in product((1e-30, 1e-9, 1.0, 1e9, 3e38), (torch.float32, torch.float64)):
@@ -59,6 +64,7 @@ def test_what_rounding_loses_is_kept_at_any_size(comm: MPI.Intracomm, value_dtyp
         assert torch.allclose(piece.values[-1], x[-1], rtol=torch.finfo(value_dtype).eps / 2, atol=0)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_rank_with_nothing_to_send_is_no_hindrance(comm: MPI.Intracomm) -> None:
     x = torch.zeros(200, 200)
     if comm.rank:
@@ -68,6 +74,7 @@ def test_a_rank_with_nothing_to_send_is_no_hindrance(comm: MPI.Intracomm) -> Non
     assert piece.values[3, 4] == 5 * (comm.size - 1) and piece.values.count_nonzero() == 1
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_where_a_ring_is_cheaper_all_is_sent_which_is_said_once(comm: MPI.Intracomm, monkeypatch: Any) -> None:
     told: list[str] = []
     monkeypatch.setattr(sparse.logger, "info", told.append)
@@ -83,6 +90,7 @@ def test_where_a_ring_is_cheaper_all_is_sent_which_is_said_once(comm: MPI.Intrac
     assert not method.unsent.kept
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_module_may_be_converted_in_between(comm: MPI.Intracomm) -> None:
     for method in TopK(0.1), RandomK(0.1):
         came, whole, wire = torch.zeros(10, 10), torch.zeros(10, 10), Wire(comm)
@@ -96,6 +104,8 @@ def test_a_module_may_be_converted_in_between(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize("differs", ["seed", "state"])
+@pytest.mark.thorough(but="seed")
+@pytest.mark.exhaustive(only="np2")
 def test_ranks_that_would_draw_differently_are_told_so(comm: MPI.Intracomm, differs: str) -> None:
     odd = comm.rank == comm.size - 1
     method = RandomK(0.1, seed=4 + (differs == "seed" and odd))
@@ -125,6 +135,7 @@ def dgc(density: float = 0.1, **options: Any) -> DGC:
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("masking", "nesterov"), [(True, False), (True, True), (False, False), (False, True)])
+@pytest.mark.thorough(but="True-False")
 def test_velocity_is_what_is_sent_and_masked_where_it_was(comm: MPI.Intracomm, masking: bool, nesterov: bool) -> None:
     """Algorithm 7 on paper, element by element; without masking, what was sent and V are the sum of all U."""
     method, wire = dgc(masking=masking, nesterov=nesterov, value_dtype=torch.float32), Wire(comm)

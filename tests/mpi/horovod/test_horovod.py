@@ -96,6 +96,7 @@ def wrapped(kind=torch.optim.SGD, *, lr=1, **options):
 
 
 @pytest.mark.parametrize(("op", "total"), [(hvd.Average, 2), (hvd.Sum, 6)])
+@pytest.mark.thorough(but="mean-2")
 def test_every_way_to_step_takes_the_reduced_gradient(rank: int, op: str, total: int) -> None:
     weight, optimizer = wrapped(op=op, backward_passes_per_step=2)
 
@@ -145,6 +146,7 @@ def test_lbfgs_finds_the_minimum_of_all_ranks_losses(rank: int) -> None:
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks:UserWarning")
 @pytest.mark.parametrize("as_dense", [False, True])
 @pytest.mark.parametrize("kind", [torch.optim.SparseAdam, torch.optim.Adam, torch.optim.SGD])
+@pytest.mark.thorough(but="SparseAdam-False")
 def test_sparse_gradients_reach_any_optimiser(rank: int, kind: type, as_dense: bool) -> None:
     ours = torch.nn.Embedding.from_pretrained(torch.ones(4, 2), freeze=False, sparse=True)
     alone = torch.nn.Embedding.from_pretrained(torch.ones(4, 2), freeze=False, sparse=kind is torch.optim.SparseAdam)

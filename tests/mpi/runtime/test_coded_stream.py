@@ -22,7 +22,7 @@ from hpcdl.diagnostics.trace import Tracer
 from hpcdl.kernel import coding_twin
 from hpcdl.tuning import coding as switch
 
-pytestmark = pytest.mark.ranks(2, 4)
+pytestmark = [pytest.mark.ranks(2, 4), pytest.mark.thorough(only="np4")]
 
 N = 200_003
 

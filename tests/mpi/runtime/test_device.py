@@ -16,6 +16,8 @@ from hpcdl.comm.agreement import on_any_rank, together
 from hpcdl.comm.channel import PLAIN, channel
 from hpcdl.runtime.plan import finish
 
+pytestmark = pytest.mark.thorough(only=["np1", "np4", "np5", "np7", "np8"])
+
 
 def test_where_cupy_is_missing_an_array_in_cuda_memory_is_refused_with_its_name(
     comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch

@@ -12,7 +12,7 @@ from hpcdl import collectives
 from hpcdl.collectives import Reduce, Send
 
 NODES = {2: ["1+1"], 3: ["2+1", "1+2", "0,1,0", "1+1+1"], 4: ["2+2", "3+1"], 5: ["2+3", "0,1,2,1,0"]}
-pytestmark = pytest.mark.ranks(*NODES)
+pytestmark = [pytest.mark.ranks(*NODES), pytest.mark.thorough(only=["np4", "np5"])]
 
 
 def backwards(group, me, span):

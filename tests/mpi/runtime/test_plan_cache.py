@@ -90,6 +90,7 @@ def test_one_rank_may_have_lost_a_plan_that_the_others_have(comm):
 
 
 @pytest.mark.ranks(2, 3, 4)
+@pytest.mark.thorough(but="np3")
 def test_the_scratch_of_16_bit_sums_does_not_grow_with_the_array(comm):
     x = torch.empty(32 << 20, dtype=torch.bfloat16)
     for algorithm in ("auto", "ring", "folded", "binary_blocks", "direct"):
@@ -141,6 +142,7 @@ def test_a_plan_that_has_left_the_cache_is_freed(comm):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough(but="np3")
 def test_cached_calls_that_differ_are_one_error_and_change_no_array(comm):
     names = ("allreduce", "broadcast", "allgather", "reduce")
     for n, form, algorithm in product((3, 200_000), ("plain", "i"), ("auto", "ring")):

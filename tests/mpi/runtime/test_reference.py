@@ -12,7 +12,7 @@ from hpcdl.collectives import COLLECTIVES
 from hpcdl.collectives.catalogue import FLAT, SCANS
 from hpcdl.runtime.reference import execute
 
-pytestmark = pytest.mark.ranks(2, 3, 4, 7)
+pytestmark = [pytest.mark.ranks(2, 3, 4, 7), pytest.mark.thorough(only=["np4", "np7"])]
 
 
 @pytest.mark.parametrize("name", [*FLAT, "radix", "by_node", "by_master", "by_node:stream", "by_master:stream"])

@@ -27,7 +27,7 @@ from hpcdl.comm import queues
 from hpcdl.kernel import port_twin, twin
 from hpcdl.kernel.instructions import ROOM
 
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough(only=["np1", "np4", "np5"])]
 
 
 def mapped() -> int:

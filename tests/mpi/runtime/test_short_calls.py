@@ -19,7 +19,7 @@ from hpcdl.kernel.instructions import CHECK_TAG
 
 NODES = {2: ["1+1"], 3: ["2+1", "0,1,0", "1+1+1"], 4: ["2+2", "1+1+1+1"], 5: ["0,1,2,1,0", "1+1+1+1+1"]}
 COLLECTIVES = ("allreduce", "reduce", "reduce_scatter", "allgather", "broadcast", "gather", "scatter", "alltoall")
-pytestmark = pytest.mark.ranks(*NODES)
+pytestmark = [pytest.mark.ranks(*NODES), pytest.mark.thorough(only=["np4", "np5"])]
 
 
 def layouts(comm):

@@ -22,7 +22,7 @@ from hpcdl.runtime.plan import finish
 from hpcdl.survive.exchange import Exchange, Ground
 from hpcdl.tuning.sparing import Tally
 
-pytestmark = pytest.mark.ranks(3, 4)
+pytestmark = [pytest.mark.ranks(3, 4), pytest.mark.thorough(only=["np4", "np5", "np7"])]
 
 N = 170_001
 

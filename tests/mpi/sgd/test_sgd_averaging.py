@@ -45,6 +45,8 @@ def centre_of(elastic: ElasticAveraging) -> Tensor:
 
 
 @pytest.mark.ranks(2, 3, 5)
+@pytest.mark.thorough(but="np3")
+@pytest.mark.exhaustive(only="np2")
 def test_gossip_preserves_the_mean_and_partners_agree_to_the_last_bit(comm: MPI.Intracomm) -> None:
     model = network()
     gossip = Gossip(model, comm, seed=7)
@@ -77,6 +79,7 @@ def test_gossip_knows_other_types_and_statistics(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_ranks_and_centre_come_together_by_the_factor_that_alpha_says(comm: MPI.Intracomm) -> None:
     p = comm.size
     model = network()
@@ -158,6 +161,7 @@ KINDS = pytest.mark.parametrize("kind", [LocalSGD, Gossip, ElasticAveraging])
 
 
 @KINDS
+@pytest.mark.thorough(but="LocalSGD")
 def test_a_model_may_change_on_the_way_on_all_ranks(comm: MPI.Intracomm, kind: Any) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     model[0].requires_grad_(False)
@@ -189,6 +193,7 @@ def test_a_model_may_change_on_the_way_on_all_ranks(comm: MPI.Intracomm, kind: A
 
 
 @KINDS
+@pytest.mark.thorough(but="LocalSGD")
 def test_unequal_numbers_of_steps_are_told_to_all(comm: MPI.Intracomm, kind: Any) -> None:
     averaging = kind(network(), comm, every=5)
     with pytest.raises(MismatchError, match=r"after 9 steps") as told:
@@ -197,6 +202,7 @@ def test_unequal_numbers_of_steps_are_told_to_all(comm: MPI.Intracomm, kind: Any
 
 
 @KINDS
+@pytest.mark.thorough(but="LocalSGD")
 def test_who_resumes_averages_behind_the_same_steps_and_with_the_same_partners(
     comm: MPI.Intracomm, kind: Any, folder: Path
 ) -> None:
@@ -213,6 +219,7 @@ def test_who_resumes_averages_behind_the_same_steps_and_with_the_same_partners(
 
 
 @KINDS
+@pytest.mark.thorough(but="LocalSGD")
 def test_bad_or_different_arguments_are_refused_by_all(comm: MPI.Intracomm, kind: Any) -> None:
     with pytest.raises(ValueError, match="every must be a positive number of steps, got 0"):
         kind(network(), comm, every=0 if comm.rank == comm.size - 1 else 4)
@@ -223,6 +230,7 @@ def test_bad_or_different_arguments_are_refused_by_all(comm: MPI.Intracomm, kind
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_local_training_with_a_mean_in_every_step_follows_the_synchronous_one(comm: MPI.Intracomm) -> None:
     """Also where the last batch is not dealt out evenly, or leaves ranks without a sample."""
     task = noise(6 * comm.size + 1)
@@ -237,6 +245,7 @@ def test_local_training_with_a_mean_in_every_step_follows_the_synchronous_one(co
 
 
 @pytest.mark.parametrize("kind", [Pairs, Elastic])
+@pytest.mark.thorough(but="Pairs")
 def test_at_the_end_all_ranks_have_what_was_evaluated(comm: MPI.Intracomm, kind: Any) -> None:
     """The slow one has held them up."""
     task = noise(48)
@@ -251,6 +260,7 @@ def test_at_the_end_all_ranks_have_what_was_evaluated(comm: MPI.Intracomm, kind:
 
 
 @pytest.mark.parametrize("kind", [Pairs, Elastic, Local])
+@pytest.mark.thorough(but="Pairs")
 def test_a_saved_training_goes_on_to_the_bit_and_others_from_its_consensus(
     comm: MPI.Intracomm, folder: Path, kind: Any
 ) -> None:

@@ -97,6 +97,8 @@ def simulated(size, steps, every, fragments, delay, outer_lr, outer_momentum, mi
     ("every", "fragments", "delay", "mixing"),
     [(4, 1, 0, None), (6, 3, 1, 0.5), (7, 3, 2, None), (3, 3, 3, None), (4, 1, 4, 0.0), (6, 3, 5, 0.25)],
 )
+@pytest.mark.thorough(but="4-1-0-None")
+@pytest.mark.exhaustive(only="np2")
 def test_it_follows_the_papers_equations(comm, every, fragments, delay, mixing):
     options = {"every": every, "fragments": fragments, "delay": delay, "mixing": mixing}
     options |= {"outer_lr": 0.7, "outer_momentum": 0.9}
@@ -108,6 +110,8 @@ def test_it_follows_the_papers_equations(comm, every, fragments, delay, mixing):
 
 
 @pytest.mark.parametrize(("delay", "mixing"), [(0, 0.0), (1, 0.5), (2, None)])
+@pytest.mark.thorough(but="0-0.0")
+@pytest.mark.exhaustive(only="np2")
 def test_compressed_it_follows_sparselocos(comm, delay, mixing):
     options = {"every": 3, "fragments": 3, "delay": delay, "mixing": mixing, "outer_lr": 0.8, "outer_momentum": 0.0}
     diloco = train(DiLoCo(network(), comm, compress=UpdateCompression(TopK(0.25), decay=0.9), **options), 14)
@@ -115,6 +119,7 @@ def test_compressed_it_follows_sparselocos(comm, delay, mixing):
     torch.testing.assert_close(diloco.outer_parameters, dict(common.state_dict()), rtol=0, atol=1e-7)  # float32 is sent
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_with_outer_rate_1_no_momentum_and_no_delay_it_is_local_sgd(comm):
     local = LocalSGD(network(norm=True), comm, every=3)
     diloco = DiLoCo(network(norm=True), comm, every=3, fragments=1, delay=0, outer_lr=1, outer_momentum=0)
@@ -129,6 +134,8 @@ def test_with_outer_rate_1_no_momentum_and_no_delay_it_is_local_sgd(comm):
 
 @pytest.mark.parametrize("compress", [None, "chunked", "topk", "onebit", "powersgd", "bf16"])
 @pytest.mark.parametrize("merging", [{"delay": 3}, {"delay": 0, "mixing": 0.0}], ids=["in the model", "in a residual"])
+@pytest.mark.thorough(but="in the model-None")
+@pytest.mark.exhaustive(only="np2")
 def test_nothing_unsent_is_lost(comm, compress, merging):
     """With outer rate 1 and no momentum, the consensus has moved by the mean of all steps, whenever it is taken."""
     model = network()
@@ -149,6 +156,7 @@ def test_nothing_unsent_is_lost(comm, compress, merging):
     assert not compress or 0 < diloco.compression.sent_bytes < diloco.compression.dense_bytes
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_an_exchange_proceeds_while_the_caller_makes_no_call_and_holds_up_nobody(comm):
     model = nn.Linear(1000, 300, False)  # too long for MPI to send at once
     diloco = DiLoCo(model, comm, every=4, fragments=1, delay=2, outer_lr=1, outer_momentum=0, algorithm="ring")
@@ -167,6 +175,7 @@ def test_an_exchange_proceeds_while_the_caller_makes_no_call_and_holds_up_nobody
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("compress", [None, "chunked"])
+@pytest.mark.thorough(but="None")
 def test_the_named_schedule_carries_it_on_another_thread(comm, compress):
     threads = set()
 
@@ -181,6 +190,8 @@ def test_the_named_schedule_carries_it_on_another_thread(comm, compress):
 
 
 @pytest.mark.parametrize(("compress", "mixing"), [(None, None), ("chunked", None), ("qsgd", 0.5)])
+@pytest.mark.thorough(but="None-None")
+@pytest.mark.exhaustive(only="np2")
 def test_a_resume_in_mid_exchange_gives_the_same_bits_and_so_does_an_evaluation(comm, folder, compress, mixing):
     def made():
         return DiLoCo(network(norm=True), comm, every=6, delay=3, compress=compress, mixing=mixing)
@@ -201,6 +212,7 @@ def test_a_resume_in_mid_exchange_gives_the_same_bits_and_so_does_an_evaluation(
     assert_equal(train(looked_at, 8).model.state_dict(), whole.model.state_dict())
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_state_from_inside_the_consensus_resumes_on_any_ranks_without_loss(comm):
     options = {"every": 3, "delay": 2, "outer_lr": 1, "outer_momentum": 0}
     diloco = train(DiLoCo(network(), comm, compress=ChunkedTopK(0.1), **options), 7)
@@ -217,6 +229,7 @@ def test_a_state_from_inside_the_consensus_resumes_on_any_ranks_without_loss(com
     torch.testing.assert_close(alone.outer_parameters, dict(expected), rtol=0, atol=1e-12)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_consensus_is_sent_once_a_step_unless_a_rank_changes_its_model(comm):
     model = nn.Linear(100, 100, False)
     diloco = DiLoCo(model, comm, algorithm="ring")
@@ -231,12 +244,14 @@ def test_a_consensus_is_sent_once_a_step_unless_a_rank_changes_its_model(comm):
 # ---- awkward models --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_all_ranks_start_from_rank_0s_model(comm):
     model = nn.Linear(2, 2, False)
     model.weight.data.fill_(comm.rank + 1)
     assert (DiLoCo(model, comm).outer_parameters["weight"] == 1).all() and (model.weight == 1).all()
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_buffers_get_their_mean_and_constant_ones_are_not_sent(comm):
     model = nn.Linear(2, 2)
     for name, each in {"mask": torch.full((200, 200), -torch.inf), "count": 0.0, "variance": 0.0, "own": 0}.items():
@@ -253,6 +268,8 @@ def test_buffers_get_their_mean_and_constant_ones_are_not_sent(comm):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.complex64])
+@pytest.mark.thorough(but="dtype0")
+@pytest.mark.exhaustive(only="np2")
 def test_other_types_keep_small_updates_and_do_not_drift(comm, dtype):
     model = nn.ParameterList([torch.ones(2, 2, dtype=dtype), torch.ones(0, dtype=dtype)])
     diloco = DiLoCo(model, comm, every=1, delay=0, outer_lr=0.125, outer_momentum=0)
@@ -263,6 +280,8 @@ def test_other_types_keep_small_updates_and_do_not_drift(comm, dtype):
 
 
 @pytest.mark.parametrize("compress", [None, "chunked"])
+@pytest.mark.thorough(but="None")
+@pytest.mark.exhaustive(only="np2")
 def test_layers_may_be_tied_frozen_unfrozen_replaced_and_converted_in_mid_exchange(comm, compress):
     model = network()
     model.register_parameter("tied", model[2].weight)
@@ -285,6 +304,7 @@ def test_layers_may_be_tied_frozen_unfrozen_replaced_and_converted_in_mid_exchan
     assert_alike_on_all_ranks(comm, model.state_dict())
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_two_models_share_a_communicator_and_inference_mode_does_no_harm(comm):
     alone, both = train(DiLoCo(network(), comm, every=3), 7), [DiLoCo(network(), comm, every=n) for n in (3, 2)]
     for step in range(7):
@@ -295,6 +315,7 @@ def test_two_models_share_a_communicator_and_inference_mode_does_no_harm(comm):
     assert_equal(both[0].model.state_dict(), alone.model.state_dict())
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_freeing_the_communicator_waits_for_an_exchange(comm):
     own = comm.Dup()
     diloco = train(DiLoCo(network(), own, every=1), 1)

@@ -85,6 +85,7 @@ def test_clients_count_by_their_samples(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_it_does_not_depend_on_the_number_of_ranks(comm: MPI.Intracomm) -> None:
     options = {"fraction": 0.6, "local_epochs": 2, "batch_size": 4, "drop_out": 0.3, "seed": 1}
     options |= {"optimizer": lambda module: Sgd(module.parameters(), lr=0.05, momentum=0.9)}

@@ -20,7 +20,7 @@ from hpcdl.sgd.server.messages import Header, Kind, Line  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.optim.light import light  # noqa: E402
 
-pytestmark = pytest.mark.ranks(3)
+pytestmark = [pytest.mark.ranks(3), pytest.mark.thorough(only=["np4", "np5"])]
 
 BATCH = 6
 SGD, ADAGRAD, ADAM = light(torch.optim.SGD), light(torch.optim.Adagrad), light(torch.optim.AdamW)
@@ -66,6 +66,8 @@ def line(place: float = 0.0, width: int = 1) -> nn.Module:
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(("rule", "dtype"), [(rule, torch.float64) for rule in RULES] + [("adam", torch.float32)])
+@pytest.mark.thorough(but="sgd-dtype0")
+@pytest.mark.exhaustive(only="np2")
 def test_one_worker_is_plain_sgd_bit_for_bit(comm: MPI.Intracomm, rule: str, dtype: Any) -> None:
     """However many servers have a part of the parameters each; remedies find nothing stale."""
     model, steps = network().to(dtype), 7
@@ -117,6 +119,7 @@ def test_what_the_first_server_hears_first_is_in_the_others_parts_too(comm: MPI.
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(("n_fetch", "n_push"), [(1, 3), (3, 1), (2, 3), (4, 2)])
+@pytest.mark.thorough(but="1-3")
 def test_downpour_fetches_and_pushes_when_it_was_told_to(comm: MPI.Intracomm, n_fetch: int, n_push: int) -> None:
     """By hand, from the pseudo-code: pushes are sums, and a worker changes its own parameters meanwhile."""
     model, steps, lr, seen = line(8.0), 12, 2.0**-3, list[float]()
@@ -161,6 +164,7 @@ def test_the_fast_go_on_beside_a_slow_worker(comm: MPI.Intracomm) -> None:
 
 @pytest.mark.ranks(3, 5)
 @pytest.mark.parametrize("bound", [0, 2])
+@pytest.mark.thorough(but="0")
 def test_the_staleness_bound_is_never_exceeded_on_any_server(comm: MPI.Intracomm, bound: int) -> None:
     """On another server than the first one a gradient of each may still be on its way when the first has taken it."""
     model, servers = network(), comm.size // 2
@@ -177,6 +181,7 @@ def test_the_staleness_bound_is_never_exceeded_on_any_server(comm: MPI.Intracomm
 @pytest.mark.parametrize(
     ("brought", "place"), [({1: [(4, 1)], 2: [(8, 3)]}, -28 / 4), ({1: [(4, 1), (8, 1), (1, 1), (3, 1)]}, -6 - 2)]
 )
+@pytest.mark.thorough(but="brought0--7.0")
 def test_softsync_takes_the_mean_of_two_and_weighs_the_samples(comm: MPI.Intracomm, brought: Any, place: float) -> None:
     """Also if one worker brings both gradients, one behind the other into the same memory."""
     model, mine = line(), brought.get(comm.rank, [])
@@ -191,6 +196,7 @@ def test_softsync_takes_the_mean_of_two_and_weighs_the_samples(comm: MPI.Intraco
 
 
 @pytest.mark.parametrize("remedy", ["rate", "compensate"])
+@pytest.mark.thorough(but="rate")
 def test_a_stale_gradient_counts_as_its_remedy_says(comm: MPI.Intracomm, remedy: str) -> None:
     """Both fetch 0; the first pushes 2, so the server is at -2; the second 4."""
     model, workers = line(), comm.Split(comm.rank > 0)
@@ -405,6 +411,8 @@ class Awkward(nn.Module):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("most_bytes", [messages.MOST_BYTES, 100])
+@pytest.mark.thorough(but="1073741824")
+@pytest.mark.exhaustive(only="np2")
 def test_all_ranks_end_with_the_plain_loops_awkward_model(
     comm: MPI.Intracomm, monkeypatch: Any, most_bytes: int
 ) -> None:

@@ -28,6 +28,7 @@ def test_the_scratch_of_a_pending_check_is_no_other_calls(comm: MPI.Intracomm) -
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("late", range(3))
+@pytest.mark.thorough(but="0")
 def test_ranks_agree_when_one_is_late_and_the_others_allocate_meanwhile(comm: MPI.Intracomm, late: int) -> None:
     with on_nodes(comm, "2+1") as spread:
         hpcdl.barrier(spread)

@@ -134,6 +134,7 @@ class Sliced:
 
 
 @pytest.mark.parametrize("saved_by", [0, 2, 3], ids=["unsharded", "2 shards", "3 shards"])
+@pytest.mark.thorough(but="unsharded")
 def test_an_optimizer_resumes_on_any_ranks_with_or_without_sharding(comm, folder, small_chunks, saved_by):
     model, optimizer = trained(0, torch.channels_last)
     some = comm.Split(comm.rank < (saved_by or 1))

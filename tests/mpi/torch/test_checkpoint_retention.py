@@ -59,6 +59,7 @@ def flip(file):
 
 
 @pytest.mark.parametrize("way", ["load, then save to the folder", "save to the checkpoint", "by a link"])
+@pytest.mark.thorough(but="load, then save to the folder")
 def test_going_back_to_a_checkpoint_keeps_it_and_the_later_ones(comm, folder, way):
     folder /= "saved"
     _, named, _ = (save(folder, comm, step, keep=3) for step in (1, 2, 3))
@@ -135,6 +136,7 @@ def test_a_run_resumes_from_a_named_checkpoint_and_logs_as_the_unbroken_one(comm
 
 
 @pytest.mark.parametrize("file", ["rank-1.pt", "model.pt", "manifest.json"])
+@pytest.mark.thorough(but="rank-1.pt")
 def test_a_corrupt_checkpoint_does_not_push_out_an_intact_one(comm, folder, file):
     """Whether or not a load has noticed it, and also if it was intact when it was last read."""
     save(folder, comm, 1)
@@ -195,6 +197,7 @@ class InShards(nn.Module):
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no /dev/full")
 @pytest.mark.parametrize("mode", ["wb", "r+b"], ids=["when it is closed", "when the shards are filled in"])
+@pytest.mark.thorough(but="when it is closed")
 def test_a_full_disk_is_reported_with_the_file(comm, folder, monkeypatch, mode):
     def opened(path, how, **options):
         return open("/dev/full" if how == mode and "model.pt" in str(path) else path, how, **options)

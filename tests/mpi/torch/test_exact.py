@@ -33,7 +33,7 @@ from hpcdl.torch.exact.audit import wrong  # noqa: E402
 from hpcdl.torch.exact.sums import HostSums  # noqa: E402
 from hpcdl.train import Recipe  # noqa: E402
 
-pytestmark = pytest.mark.ranks(2, 3)
+pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.thorough(only="np1")]
 
 
 @pytest.fixture(autouse=True)
@@ -60,6 +60,8 @@ def state(trainer: SameResult) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["sgd", "adam", "lars"])
+@pytest.mark.thorough(but="sgd")
+@pytest.mark.exhaustive(only="np2")
 def test_any_number_of_ranks_comes_to_the_bits_of_one(comm: MPI.Intracomm, kind: str) -> None:
     """With batch norm and dropout, a last batch that is short, and a slow rank."""
     alone = trained(MPI.COMM_SELF, kind, clip_norm=1.0)
@@ -71,6 +73,7 @@ def test_any_number_of_ranks_comes_to_the_bits_of_one(comm: MPI.Intracomm, kind:
     assert several.epochs[-1].loss == pytest.approx(alone.epochs[-1].loss)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_more_or_fewer_ranks_go_on_to_the_same_bits(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, alone = trained(comm), trained(comm), trained(MPI.COMM_SELF)
     list(whole.train())
@@ -81,6 +84,7 @@ def test_more_or_fewer_ranks_go_on_to_the_same_bits(comm: MPI.Intracomm, folder:
     assert state(alone) == state(whole)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_gradients_are_those_of_the_whole_batch_and_grow_and_shrink_at_will(comm: MPI.Intracomm) -> None:
     """The grid of the step before does not suit, so the parts come once more."""
     model, x = build(), noise(24, torch.float32).train(torch.arange(24).numpy())[0]
@@ -99,6 +103,7 @@ def test_gradients_are_those_of_the_whole_batch_and_grow_and_shrink_at_will(comm
     assert [comm.allreduce(each) for each in tries] == [12, 12, 12, 6]
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_what_is_no_number_is_none_on_all_ranks(comm: MPI.Intracomm) -> None:
     model = build()
     exact = ExactGradients(model, comm)
@@ -107,6 +112,7 @@ def test_what_is_no_number_is_none_on_all_ranks(comm: MPI.Intracomm) -> None:
     assert all(each.grad.isnan().all() for each in model.parameters())
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_an_overflow_in_backward_spares_the_running_statistics(comm: MPI.Intracomm) -> None:
     """Loss scaling leaves such a step out, and goes on."""
     model = network()
@@ -116,6 +122,8 @@ def test_an_overflow_in_backward_spares_the_running_statistics(comm: MPI.Intraco
 
 
 @pytest.mark.parametrize(("value", "parts"), [(2.0**-95, 4), (2.0**100, 4), (3.0, 3000)])
+@pytest.mark.thorough(but="2.524354896707238e")
+@pytest.mark.exhaustive(only="np2")
 def test_tiny_huge_and_many_gradients_add_up(comm: MPI.Intracomm, value: float, parts: int) -> None:
     model = nn.ParameterList([torch.zeros(length) for length in (0, 3, 5000)])
     for part in ExactGradients(model, comm).parts([value] * parts):
@@ -124,6 +132,8 @@ def test_tiny_huge_and_many_gradients_add_up(comm: MPI.Intracomm, value: float, 
 
 
 @pytest.mark.parametrize("constant", [[1e6, 1e-6], [0.0, -float("inf")], [True, False], [2**60 + 1, 0]])
+@pytest.mark.thorough(but="constant0")
+@pytest.mark.exhaustive(only="np2")
 def test_a_buffer_that_nobody_changes_stays_as_it_is(comm: MPI.Intracomm, constant: list[Any]) -> None:
     model = nn.Linear(2, 1)
     model.register_buffer("constant", torch.tensor(constant))
@@ -133,6 +143,8 @@ def test_a_buffer_that_nobody_changes_stays_as_it_is(comm: MPI.Intracomm, consta
 
 
 @pytest.mark.parametrize("kind", ["float64", "bfloat16", "sparse", "channels_last"])
+@pytest.mark.thorough(but="float64")
+@pytest.mark.exhaustive(only="np2")
 def test_a_gradient_has_the_type_and_the_layout_of_its_parameter(comm: MPI.Intracomm, kind: str) -> None:
     if kind == "sparse":
         model, x = nn.Embedding(4, 2, sparse=True), torch.arange(4)
@@ -146,6 +158,8 @@ def test_a_gradient_has_the_type_and_the_layout_of_its_parameter(comm: MPI.Intra
 
 
 @pytest.mark.parametrize("library", ["torch", "numpy", "random"])
+@pytest.mark.thorough(but="torch")
+@pytest.mark.exhaustive(only="np2")
 def test_random_numbers_follow_from_seed_and_part_and_go_on_outside(comm: MPI.Intracomm, library: str) -> None:
     start, draw = {
         "torch": (torch.manual_seed, lambda: float(torch.rand(()))),
@@ -164,17 +178,21 @@ def test_random_numbers_follow_from_seed_and_part_and_go_on_outside(comm: MPI.In
     assert first == alone and len(first | other) == 12 and draw() == outside
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_an_audit_takes_the_share_that_was_asked_for(comm: MPI.Intracomm) -> None:
     exact = ExactGradients(nn.Linear(1, 1), comm, audit=0.25)
     assert comm.allreduce(sum(exact.again for _ in exact.parts(range(20)))) == 5
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_ranks_that_cut_a_batch_differently_are_told(comm: MPI.Intracomm) -> None:
     with pytest.raises(hpcdl.MismatchError, match="into 4 to 5 parts"):
         list(ExactGradients(nn.Linear(1, 1), comm).parts(range(4 + bool(comm.rank))))
 
 
 @pytest.mark.parametrize("parts", [2, 5])
+@pytest.mark.thorough(but="2")
+@pytest.mark.exhaustive(only="np2")
 def test_under_ddp_each_backward_is_a_micro_batch(comm: MPI.Intracomm, parts: int) -> None:
     """With batch norm and dropout; ranks have different numbers of them, or none."""
 
@@ -202,6 +220,7 @@ def test_under_ddp_each_backward_is_a_micro_batch(comm: MPI.Intracomm, parts: in
     torch.testing.assert_close(flat(several), flat(floats), rtol=0, atol=1e-5)  # 20 bits of gradients near 1
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_what_would_change_the_bits_under_ddp_is_refused(comm: MPI.Intracomm) -> None:
     with pytest.raises(ValueError, match="leave out wire_dtype"):
         DistributedDataParallel(network(), comm, same_result=True, wire_dtype=torch.bfloat16)
@@ -210,6 +229,7 @@ def test_what_would_change_the_bits_under_ddp_is_refused(comm: MPI.Intracomm) ->
 
 
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="np2")
 def test_16_bits_and_a_growing_batch_come_to_the_bits_of_one(comm: MPI.Intracomm) -> None:
     def train(among: MPI.Intracomm) -> bytes:
         recipe = Recipe(optimizer="sgd", epochs=3, schedule="step", milestones=(1,), gamma=0.5, grow_batch=40)
@@ -221,6 +241,7 @@ def test_16_bits_and_a_growing_batch_come_to_the_bits_of_one(comm: MPI.Intracomm
     assert train(comm) == train(MPI.COMM_SELF)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_who_computes_wrong_numbers_is_named(comm: MPI.Intracomm) -> None:
     """A bit flips in a gradient, always on that rank; of two ranks nobody can know which one errs."""
     model = build()
@@ -248,6 +269,7 @@ def test_who_computes_wrong_numbers_is_named(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="np2")
 def test_who_was_slow_once_is_given_parts_again(comm: MPI.Intracomm) -> None:
     model, mine = build(), 0
     exact = ExactGradients(model, comm)
@@ -271,6 +293,7 @@ def test_an_audit_does_not_mind_what_is_not_always_used(comm: MPI.Intracomm) -> 
     assert exact.steps == 12
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_an_audit_changes_no_bit_and_finds_nothing_where_nothing_is(comm: MPI.Intracomm) -> None:
     alone, audited = trained(MPI.COMM_SELF), trained(comm, audit=0.1)
     for trainer in (alone, audited):
@@ -303,6 +326,7 @@ class Played:
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("lost_in", [1, 4, 5, 12, 13])
+@pytest.mark.thorough(but="1")
 def test_where_a_rank_is_lost_the_others_come_to_the_bits_of_one(comm: MPI.Intracomm, lost_in: int) -> None:
     """In the search for a grid, over the sums of a step, and behind an epoch of three."""
     alone, changes = trained(MPI.COMM_SELF), list[Any]()
@@ -347,6 +371,7 @@ def test_parts_are_dealt_such_that_nobody_could_be_done_sooner(parts: int, secon
         assert all(ends[last] <= end + each * 1.000001 for end, each in zip(ends, seconds, strict=True))
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_adams_update_of_a_tied_embedding_is_the_true_one_while_rare_tokens_come_and_go(comm: MPI.Intracomm) -> None:
     """Most rows' gradients are a million times below the largest, and a row jumps when its token appears."""
     torch.manual_seed(0)
@@ -396,6 +421,7 @@ def test_an_audit_sends_two_rows_for_a_micro_batch_on_any_number_of_ranks(comm: 
     assert tables == [(2, 3)] * 40
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_weights_are_summed_once_whatever_is_repeated(comm: MPI.Intracomm) -> None:
     model = build()
     exact = ExactGradients(model, comm, audit=0.5)

@@ -105,6 +105,8 @@ REFUSED = {
 
 @WAYS
 @pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.thorough(but="calls-parts")
+@pytest.mark.exhaustive(only="np2")
 def test_state_that_depends_on_the_order_of_micro_batches_is_refused_by_name(comm, way, name):
     for ranks, parts in ((MPI.COMM_SELF, 6), (comm, 6), (comm, comm.size), (comm, 2)):
         with pytest.raises(
@@ -144,15 +146,20 @@ ACCEPTED = {
 
 @WAYS
 @pytest.mark.parametrize("kind", ACCEPTED)
+@pytest.mark.thorough(but="moving average-parts")
+@pytest.mark.exhaustive(only="np2")
 def test_other_state_gets_the_bits_of_one_rank(comm, way, kind):
     assert_equal(train(ACCEPTED[kind](), comm, way), train(ACCEPTED[kind](), MPI.COMM_SELF, way))
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3])
+@pytest.mark.thorough(but="1")
+@pytest.mark.exhaustive(only="np2")
 def test_a_masked_weight_reaches_ranks_with_one_micro_batch_or_none(comm, parts):
     assert_equal(*(train(ACCEPTED["masked"](), ranks, "parts", parts) for ranks in (comm, MPI.COMM_SELF)))
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_moving_average_moves_as_for_the_whole_batch(comm):
     model, batch = ACCEPTED["moving average"](), torch.arange(48.0).view(12, 4)
     for x in ExactGradients(model, comm).parts(batch.chunk(4)):
@@ -162,6 +169,8 @@ def test_a_moving_average_moves_as_for_the_whole_batch(comm):
 
 @WAYS
 @pytest.mark.parametrize("name", ["running_mean", "queue", "running_total"])
+@pytest.mark.thorough(but="running_mean-parts")
+@pytest.mark.exhaustive(only="np2")
 def test_an_average_and_a_counter_of_any_name_move_as_those_of_batch_norm(comm, way, name):
     def change(m, x):
         m.norm(x)
@@ -176,6 +185,8 @@ def test_an_average_and_a_counter_of_any_name_move_as_those_of_batch_norm(comm, 
 
 
 @WAYS
+@pytest.mark.thorough(but="parts")
+@pytest.mark.exhaustive(only="np2")
 def test_with_one_micro_batch_a_queue_is_that_of_a_plain_loop(comm, way):
     given = []
 
@@ -191,6 +202,8 @@ def test_with_one_micro_batch_a_queue_is_that_of_a_plain_loop(comm, way):
 
 
 @WAYS
+@pytest.mark.thorough(but="parts")
+@pytest.mark.exhaustive(only="np2")
 def test_a_buffer_is_examined_once_and_leaves_no_trace(comm, way):
     calls = []
 
@@ -211,6 +224,8 @@ def test_a_buffer_is_examined_once_and_leaves_no_trace(comm, way):
 
 
 @WAYS
+@pytest.mark.thorough(but="parts")
+@pytest.mark.exhaustive(only="np2")
 def test_a_buffer_that_is_resized_between_steps_may_stay_but_not_change(comm, way):
     def grow(step):
         model.table = torch.ones(4 + step)
@@ -222,15 +237,19 @@ def test_a_buffer_that_is_resized_between_steps_may_stay_but_not_change(comm, wa
 
 @WAYS
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.thorough(but="parts")
+@pytest.mark.exhaustive(only="np2")
 def test_scripted_batch_norm_is_averaged_like_the_plain_one(comm, way):
     assert_equal(train(torch.jit.script(nn.BatchNorm1d(4)), comm, way), train(nn.BatchNorm1d(4), comm, way))
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_lazy_module_is_refused_by_name(comm):
     with pytest.raises(ValueError, match=r"^0\.weight is not initialised"):
         ExactGradients(nn.Sequential(nn.LazyLinear(4)), comm)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_the_state_has_a_version_and_that_of_the_releases_loads(comm):
     exact, old = ExactGradients(nn.Linear(1, 1), comm), {"steps": 7, "grids": [3, 4], "seconds": {0: 0.5}}
     exact.load_state_dict(old)
@@ -242,6 +261,8 @@ def test_the_state_has_a_version_and_that_of_the_releases_loads(comm):
 
 
 @WAYS
+@pytest.mark.thorough(but="parts")
+@pytest.mark.exhaustive(only="np2")
 def test_a_local_cache_may_grow_on_each_rank(comm, way):
     def model():
         return declaring(Net(lambda m, x: setattr(m, "own", torch.arange(x[0, 0] + 9)), own=ZEROS), own="local")
@@ -250,11 +271,14 @@ def test_a_local_cache_may_grow_on_each_rank(comm, way):
 
 
 @pytest.mark.parametrize(("rules", "said"), [({"own": "sum"}, "must map names"), ({"bias": "mean"}, "got 'bias'")])
+@pytest.mark.thorough(but="rules0")
+@pytest.mark.exhaustive(only="np2")
 def test_a_wrong_declaration_is_refused(comm, rules, said):
     with pytest.raises(ValueError, match=said):
         ExactGradients(declaring(Net(None, own=ZEROS), **rules), comm)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_constants_of_any_kind_stay(comm):
     constants = {"nan": torch.tensor([torch.nan]), "phases": torch.ones(2) * 1j, "edges": torch.eye(2).to_sparse()}
     model = Net(lambda m, x: None, **constants)
@@ -263,6 +287,7 @@ def test_constants_of_any_kind_stay(comm):
     assert model.nan.isnan() and torch.equal(model.phases, constants["phases"])
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_all_ranks_start_with_the_model_of_rank_0(comm):
     model = Net(lambda m, x: None, order=torch.arange(4).roll(comm.rank))
     model.bias.data += comm.rank
@@ -274,6 +299,7 @@ def test_all_ranks_start_with_the_model_of_rank_0(comm):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("when", [0, 2])
 @pytest.mark.parametrize("name", ["bias", "table"])
+@pytest.mark.thorough(but="bias-0-parts")
 def test_ranks_that_drift_apart_are_told(comm, way, when, name):
     model = Net(lambda m, x: None, table=torch.zeros(300_000))
 
@@ -286,6 +312,8 @@ def test_ranks_that_drift_apart_are_told(comm, way, when, name):
 
 
 @WAYS
+@pytest.mark.thorough(but="parts")
+@pytest.mark.exhaustive(only="np2")
 def test_the_comparison_can_be_turned_off(comm, way):
     model = Net(lambda m, x: None)
     train(model, comm, way, between=lambda step: model.bias.data.add_(comm.rank), compare_parameters=False)
@@ -299,6 +327,7 @@ def test_an_audit_names_the_rank_whose_model_is_outvoted(comm):
         train(model, comm, "parts", between=lambda step: model.bias.data.add_(step * (comm.rank == 1)), audit=0.01)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_parameter_that_is_unfrozen_later_is_named(comm):
     model = Net(lambda m, x: None)
     model.bias.requires_grad_(False)
@@ -308,6 +337,7 @@ def test_a_parameter_that_is_unfrozen_later_is_named(comm):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("dtype", ["uint8", "bfloat16", "float32", "int64"])
+@pytest.mark.thorough(but="uint8")
 def test_a_checksum_changes_with_any_element_and_with_their_order(comm, dtype):
     random = torch.Generator().manual_seed(comm.rank)
     values = (torch.arange(300_000) % 100).to(getattr(torch, dtype))

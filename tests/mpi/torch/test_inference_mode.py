@@ -55,6 +55,7 @@ def on_the_thread(work):
 
 
 @pytest.mark.parametrize("wait", [lambda work: work.wait() and None, on_the_thread], ids=["waited", "thread"])
+@pytest.mark.thorough(but="waited")
 def test_the_backend(world, comm, wait):
     root, other, later = comm.rank == 0, 1 - comm.rank, {"async_op": True}
     calls = {
@@ -111,6 +112,7 @@ def test_horovod(comm):
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
+@pytest.mark.thorough(but="auto")
 def test_hpcdls_own_calls(comm, algorithm):
     by = {"algorithm": algorithm}
     calls = {
@@ -131,6 +133,7 @@ def test_hpcdls_own_calls(comm, algorithm):
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
+@pytest.mark.thorough(but="auto")
 def test_a_call_may_begin_in_one_mode_and_end_in_the_other(comm, algorithm):
     for kind, (made_inside, begun_inside) in product(KINDS, product((True, False), repeat=2)):
         a, b, total, _ = tensors(comm, kind, made_inside)

@@ -15,7 +15,12 @@ from training import build, noise, prattle  # noqa: E402
 from hpcdl.sgd import Pace, Pipeline, cut, layers, mesh_of, split  # noqa: E402
 from hpcdl.train import Pipelined, Recipe, Synchronous  # noqa: E402
 
-pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("world")]
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.usefixtures("world"),
+    pytest.mark.thorough(only="np4"),
+]
 
 
 RECIPE = Recipe(optimizer="sgd", lr=0.02)
@@ -49,6 +54,7 @@ SHAPES = {
 
 
 @pytest.mark.ranks(2, 3, 4)
+@pytest.mark.exhaustive(only="np2")
 def test_gradients_are_those_of_one_process(comm: MPI.Intracomm) -> None:
     """In float64: of 16 digits a few are lost, as the numbers are added in another order."""
     for replicas, stages, parts in SHAPES[comm.size]:
@@ -89,6 +95,7 @@ ROWS = {
 
 
 @pytest.mark.ranks(2, 3, 4)
+@pytest.mark.exhaustive(only="np2")
 def test_a_training_in_stages_follows_that_of_one_rank(comm: MPI.Intracomm) -> None:
     """Also with a last batch that is short, and with a stage that holds up the others."""
     for model, stages, parts, schedule in ROWS[comm.size]:
@@ -143,6 +150,7 @@ def test_what_cannot_be_is_refused_by_all(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize(("stages", "parts"), [(2, 1), (1, 2)])
+@pytest.mark.thorough(but="2-1")
 def test_a_saved_training_goes_on_to_the_bit_and_in_other_stages(
     comm: MPI.Intracomm, folder: Path, stages: int, parts: int
 ) -> None:

@@ -21,6 +21,7 @@ def packed(length, rank):
 
 
 @pytest.mark.parametrize("both_send", [False, True])
+@pytest.mark.thorough(but="False")
 def test_a_header_of_any_length_arrives(comm, both_send):
     link, peer = Link(torch.distributed.group.WORLD, torch.device("cpu")), 1 - comm.rank
     for lengths in [(first, second) for first in LENGTHS for second in LENGTHS]:

@@ -30,6 +30,7 @@ from hpcdl.torch import backend  # noqa: E402
 pytestmark = [
     pytest.mark.ranks(1, 3),
     pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Sparse invariant checks:UserWarning"),
+    pytest.mark.thorough(only="np1"),
 ]
 
 INTEGERS = ["int8", "int16", "int32", "int64", "uint8", "bool"]
@@ -535,6 +536,7 @@ def test_the_profiler_shows_collectives_with_their_shapes(world: Any, comm: MPI.
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough(but="np3")
 def test_an_all_to_all_may_work_in_place_and_a_wrong_length_is_every_ranks_error(world, comm):
     for n in (1, 100_000):
         x = torch.full((comm.size, n), comm.rank)

@@ -128,6 +128,7 @@ def test_the_pages_loop_goes_on_to_the_same_bits_and_says_by_its_status_that_it_
 
 
 @pytest.mark.parametrize("stages", [False, True], ids=["averaged now and then", "each a stage of its own"])
+@pytest.mark.thorough(but="averaged now and then")
 def test_ranks_that_differ_go_on_each_from_its_own(comm: MPI.Intracomm, folder: Path, stages: bool) -> None:
     """To the bits of a training that was not interrupted; others cannot go on from there."""
 
@@ -425,6 +426,7 @@ class Failing:
 
 
 @pytest.mark.parametrize("call", ["replace", "fsync", "listdir"])
+@pytest.mark.thorough(but="replace")
 def test_a_save_that_fails_on_one_rank_fails_on_all_and_leaves_the_one_before(
     comm: MPI.Intracomm, folder: Path, call: str
 ) -> None:
@@ -622,6 +624,7 @@ def test_a_model_that_does_not_fit_is_refused_by_all_ranks_and_nothing_changes(
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("wrapper", ["module.", "_orig_mod.", "_orig_mod.module.", "0._orig_mod."])
+@pytest.mark.thorough(but="module.")
 def test_wrappers_do_not_make_another_model(comm: MPI.Intracomm, folder: Path, wrapper: str) -> None:
     """Of torch's DDP and torch.compile, on either side."""
 
@@ -656,6 +659,7 @@ OTHERS: dict[str, tuple[Any, Any, str]] = {
 
 
 @pytest.mark.parametrize(("old", "new", "words"), OTHERS.values(), ids=OTHERS)
+@pytest.mark.thorough(but="another kind")
 def test_the_state_of_another_optimizer_is_refused_and_nothing_changes(
     comm: MPI.Intracomm, folder: Path, old: Any, new: Any, words: str
 ) -> None:

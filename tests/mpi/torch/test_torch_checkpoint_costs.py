@@ -44,6 +44,7 @@ def on_first(comm, action):
 
 
 @pytest.mark.parametrize("held_in", [list, lambda each: dict(zip("gd", each, strict=True))], ids=["list", "dict"])
+@pytest.mark.thorough(but="list")
 def test_several_optimisers_and_schedulers_continue_as_if_never_saved(comm, folder, held_in):
     def make(seed):
         torch.manual_seed(seed)
@@ -128,6 +129,7 @@ def test_a_file_system_without_hard_links_gets_copies_and_a_warning(comm, folder
 
 @pytest.mark.filterwarnings("ignore:.*never completed")
 @pytest.mark.parametrize("is_sharded", [True, False])
+@pytest.mark.thorough(but="True")
 def test_training_goes_on_while_the_state_of_the_start_is_written(comm, folder, monkeypatch, is_sharded):
     def make(seed):
         optimizer = optim.Adam((model := adapted(seed))[2].parameters())

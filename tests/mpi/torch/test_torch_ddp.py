@@ -43,6 +43,8 @@ def overlap(request: pytest.FixtureRequest) -> bool:
 
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize(("set_to_none", "optimiser"), [(True, SGD), (False, ADAMW)], ids=["SGD", "AdamW"])
+@pytest.mark.thorough(but="at the end-SGD-np3")
+@pytest.mark.exhaustive(only="np2")
 def test_ranks_follow_one_process_with_all_their_data(
     comm: MPI.Intracomm, overlap: bool, set_to_none: bool, optimiser: Any
 ) -> None:
@@ -71,6 +73,7 @@ def test_gradients_lie_in_one_set_of_buckets_in_memory_of_the_node(comm: MPI.Int
             assert slot.view.untyped_storage().data_ptr() == bucket.flat.untyped_storage().data_ptr()
 
 
+@pytest.mark.thorough(but="at the end")
 def test_types_never_share_a_bucket_and_a_length_may_be_0(comm: MPI.Intracomm, overlap: bool) -> None:
     kinds = "float32", "float16", "bfloat16", "float64", "complex64", "float32", "float16", "float32"
     parts = nn.ParameterList([torch.ones(length, dtype=getattr(torch, kind)) for length, kind in enumerate(kinds)])
@@ -134,11 +137,13 @@ LOOPS = {
 
 
 @pytest.mark.parametrize("loss", LOOPS.values(), ids=LOOPS)
+@pytest.mark.thorough(but="at the end-several forward passes")
 def test_a_loop_of_any_form_follows_one_process(comm: MPI.Intracomm, overlap: bool, loss: Any) -> None:
     follow(comm, DistributedDataParallel(network(), comm, overlap=overlap, **SMALL), network(), loss=loss)
 
 
 @pytest.mark.parametrize("change", ["detach_", "throw away", "exchange", "in place", "clip"])
+@pytest.mark.thorough(but="at the end-detach_")
 def test_users_may_do_what_they_like_with_a_gradient(comm: MPI.Intracomm, overlap: bool, change: str) -> None:
     def between(model: nn.Module) -> None:
         if change == "clip":
@@ -157,6 +162,7 @@ def test_users_may_do_what_they_like_with_a_gradient(comm: MPI.Intracomm, overla
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.thorough(but="at the end-False")
 def test_shared_weights_and_checkpoints_are_reduced_once(comm: MPI.Intracomm, overlap: bool, reentrant: bool) -> None:
     def tied() -> nn.Module:
         torch.manual_seed(0)
@@ -168,6 +174,7 @@ def test_shared_weights_and_checkpoints_are_reduced_once(comm: MPI.Intracomm, ov
     follow(comm, ddp, tied(), loss=lambda model, x: loss_of(model, x) / (comm.size if model is ddp else 1))
 
 
+@pytest.mark.thorough(but="at the end")
 def test_a_sum_is_the_sum_and_an_inner_no_sync_does_not_end_the_outer_one(comm: MPI.Intracomm, overlap: bool) -> None:
     layer = nn.Linear(3, 2)
     ddp = DistributedDataParallel(layer, comm, average=False, overlap=overlap)
@@ -184,6 +191,7 @@ def test_a_sum_is_the_sum_and_an_inner_no_sync_does_not_end_the_outer_one(comm: 
             assert (layer.weight.grad == 2 * 3).all()
 
 
+@pytest.mark.thorough(but="at the end")
 def test_two_networks_with_two_optimisers(comm: MPI.Intracomm, overlap: bool) -> None:
     def trained(wrap: Any, batches: Any) -> nn.Module:
         """One's loss goes through the other, which throws its gradients away."""
@@ -250,6 +258,7 @@ def give_up(model: Any) -> None:
 @pytest.mark.parametrize(
     ("act", "told"), [(drift, "not have the same parameters any more, as 4.bias"), (give_up, "raised on some ranks")]
 )
+@pytest.mark.thorough(but="at the end-drift")
 def test_what_one_rank_does_alone_all_are_told_of(comm: MPI.Intracomm, overlap: bool, act: Any, told: str) -> None:
     ddp = DistributedDataParallel(network(), comm, overlap=overlap, **SMALL)
     loss_of(ddp, data(0, comm.rank)).backward()
@@ -265,6 +274,7 @@ def test_what_one_rank_does_alone_all_are_told_of(comm: MPI.Intracomm, overlap: 
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.thorough(but="at the end-True")
 def test_unequal_numbers_of_backward_passes_are_named_as_the_cause(comm, overlap, set_to_none):
     ddp = DistributedDataParallel(network(), comm, overlap=overlap, **SMALL)
     optimiser = torch.optim.SGD(ddp.parameters(), 0.1)
@@ -298,6 +308,7 @@ def test_ranks_whose_parameters_may_differ_train_on(comm: MPI.Intracomm) -> None
 
 
 @pytest.mark.parametrize(("optimiser", "set_to_none"), [(SGD, False), (ADAMW, True)], ids=["momentum", "AdamW"])
+@pytest.mark.thorough(but="at the end-momentum")
 def test_what_no_rank_uses_stays(comm: MPI.Intracomm, overlap: bool, optimiser: Any, set_to_none: bool) -> None:
     ddp = DistributedDataParallel(Branches(), comm, overlap=overlap, **SMALL)
     follow(comm, ddp, Branches(), optimiser=optimiser, set_to_none=set_to_none)
@@ -305,6 +316,7 @@ def test_what_no_rank_uses_stays(comm: MPI.Intracomm, overlap: bool, optimiser: 
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough(but="at the end")
 def test_what_one_rank_uses_has_a_gradient_on_all(comm: MPI.Intracomm, overlap: bool) -> None:
     model, x = Branches(), data(0, 0)
     ddp = DistributedDataParallel(model, comm, overlap=overlap)
@@ -319,12 +331,14 @@ def test_what_one_rank_uses_has_a_gradient_on_all(comm: MPI.Intracomm, overlap: 
 
 
 @pytest.mark.parametrize("frozen", [nn.ReLU(), network().requires_grad_(False)], ids=["none", "frozen ones"])
+@pytest.mark.thorough(but="none")
 def test_a_module_without_trainable_parameters_works(comm: MPI.Intracomm, frozen: nn.Module) -> None:
     x = data(0, comm.rank).requires_grad_()
     DistributedDataParallel(frozen, comm)(x).sum().backward()
     assert x.grad is not None and all(each.grad is None for each in frozen.parameters())
 
 
+@pytest.mark.thorough(but="at the end")
 def test_sparse_gradients_follow_dense_ones(comm: MPI.Intracomm, overlap: bool) -> None:
     def words(sparse: bool) -> nn.Module:
         torch.manual_seed(0)
@@ -368,6 +382,7 @@ def test_buffers_are_rank_0s_after_each_step_and_evaluation_talks_to_nobody(comm
 # ---- how a bucket is added up --------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough(but="at the end")
 def test_another_function_may_add_up_the_buckets_in_their_order(comm: MPI.Intracomm, overlap: bool) -> None:
     ddp, seen = DistributedDataParallel(network(), comm, overlap=overlap, **SMALL), []
     plain = ddp.reducer.hook
@@ -384,6 +399,8 @@ def test_another_function_may_add_up_the_buckets_in_their_order(comm: MPI.Intrac
 
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize(("average", "overlap"), [(True, False), (True, True), (False, False)])
+@pytest.mark.thorough(but="True-False-np3")
+@pytest.mark.exhaustive(only="np2")
 def test_only_between_nodes_gradients_travel_as_16_bits(comm: MPI.Intracomm, average: bool, overlap: bool) -> None:
     apart = {2: "1+1", 3: "2+1", 4: "2+2"}[comm.size]
     for nodes, dtype in ((apart, torch.bfloat16), (apart, torch.float16), (str(comm.size), torch.bfloat16)):
@@ -432,6 +449,7 @@ def test_keys_are_plain_and_torchs_own_can_be_loaded(comm: MPI.Intracomm) -> Non
         assert torch.equal(flat(ddp), flat(network(seed)))
 
 
+@pytest.mark.thorough(but="at the end")
 def test_a_module_can_be_wrapped_anew_and_a_dropped_wrapper_keeps_nothing(comm: MPI.Intracomm, overlap: bool) -> None:
     wrap = partial(DistributedDataParallel, comm=comm, average=False, overlap=overlap)
     ddp = wrap(network().float())
@@ -448,6 +466,7 @@ def test_a_module_can_be_wrapped_anew_and_a_dropped_wrapper_keeps_nothing(comm: 
 
 
 @pytest.mark.parametrize("level", [MPI.THREAD_FUNNELED, MPI.THREAD_SERIALIZED])
+@pytest.mark.thorough(but="1")
 def test_no_thread_calls_an_mpi_that_was_not_asked_for_it(
     comm: MPI.Intracomm, level: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -465,6 +484,7 @@ def test_second_derivatives_are_refused_with_the_parameters_name(comm: MPI.Intra
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_modules_that_differ_are_refused_with_the_parameters_name_and_the_rank(comm: MPI.Intracomm) -> None:
     last = comm.size - 1
     order = "ba" if comm.rank == last else "ab"
@@ -486,6 +506,7 @@ def test_the_core_averages_gradients_without_any_extension(comm: MPI.Intracomm) 
 # ---- short gradients are copied together ---------------------------------------------------------------------------
 
 
+@pytest.mark.thorough(but="at the end")
 def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm, overlap):
     model, seen = nn.Sequential(nn.Linear(WIDTH, 200), nn.Linear(200, 200)).double(), {}
     ddp = DistributedDataParallel(model, comm, overlap=overlap)
@@ -500,6 +521,7 @@ def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm,
         assert all(slot.holds_gradient() for slot in slots)
 
 
+@pytest.mark.thorough(but="at the end")
 def test_gradients_that_autograd_gives_the_same_memory_add_up_separately(comm, overlap):
     parts = nn.ParameterList([torch.ones(2, 2), torch.ones(2, 2)])
     ddp = DistributedDataParallel(parts, comm, overlap=overlap)
@@ -517,6 +539,7 @@ def test_gradients_that_autograd_gives_the_same_memory_add_up_separately(comm, o
         assert all((each.grad == 2 * (2 * 3 + 3)).all() for each in parts)
 
 
+@pytest.mark.thorough(but="at the end")
 def test_a_gradient_that_a_later_hook_replaces_is_reduced(comm, overlap):
     model, alone = network(), network()
     ddp = DistributedDataParallel(model, comm, overlap=overlap, **SMALL)

@@ -46,6 +46,7 @@ def change(model: Any, choices: random.Random, seed: int) -> list[Any]:
 
 @pytest.mark.parametrize("way", ["wrapper", "overlap", "sum", "optimizer"])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.thorough(but="0-wrapper")
 def test_any_sequence_of_changes_follows_one_process(comm: MPI.Intracomm, way: str, seed: int) -> None:
     ends = []
     for alone in (False, True):
@@ -69,6 +70,7 @@ def test_any_sequence_of_changes_follows_one_process(comm: MPI.Intracomm, way: s
 
 
 @pytest.mark.parametrize("way", ["wrapper", "inner module", "eval", "optimizer"])
+@pytest.mark.thorough(but="at the end-wrapper")
 def test_a_converted_or_unfrozen_layer_is_averaged(comm: MPI.Intracomm, overlap: bool, way: str) -> None:
     net = network().float()
     net[0].requires_grad_(False)
@@ -106,6 +108,7 @@ def test_a_frozen_layer_may_be_converted_with_its_old_gradient(comm: MPI.Intraco
     assert same(comm, ddp.module.always.weight.grad) and ddp.module.sometimes.weight.grad.dtype == torch.float16
 
 
+@pytest.mark.thorough(but="at the end")
 def test_a_change_on_one_rank_is_refused_by_all(comm: MPI.Intracomm, overlap: bool) -> None:
     net = network()
     net[0].requires_grad_(False)
@@ -183,6 +186,7 @@ class Cached(nn.Linear):
 
 
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.thorough(but="False")
 def test_buffers_may_be_replaced_and_grow(comm: MPI.Intracomm, persistent: bool) -> None:
     ddp = DistributedDataParallel(Cached(persistent), comm)
     ddp(5).backward()
@@ -202,6 +206,7 @@ def test_buffers_may_be_replaced_and_grow(comm: MPI.Intracomm, persistent: bool)
         assert ddp.module.bias.grad == 8.5
 
 
+@pytest.mark.thorough(but="at the end")
 def test_the_inner_module_may_use_only_layers_that_were_unfrozen(comm: MPI.Intracomm, overlap: bool) -> None:
     ours, alone = network().requires_grad_(False), network()
     ddp = DistributedDataParallel(ours, comm, overlap=overlap, **SMALL)
@@ -212,6 +217,7 @@ def test_the_inner_module_may_use_only_layers_that_were_unfrozen(comm: MPI.Intra
 
 
 @pytest.mark.parametrize("other", ["hook", "wrapper", "optimizer"])
+@pytest.mark.thorough(but="hook")
 def test_no_bucket_starts_while_others_still_use_its_gradients(comm: MPI.Intracomm, other: str) -> None:
     net, started, early = network(), threading.Event(), []
     if other == "optimizer":  # its hooks come first, but it moves gradients between buckets

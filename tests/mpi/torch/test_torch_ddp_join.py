@@ -22,6 +22,8 @@ def overlap(request: pytest.FixtureRequest) -> bool:
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("among_all", [True, False])
+@pytest.mark.thorough(but="at the end-True")
+@pytest.mark.exhaustive(only="np2")
 def test_epochs_of_uneven_inputs_follow_one_process(comm: MPI.Intracomm, overlap: bool, among_all: bool) -> None:
     model, alone = network(), network()
     ddp = DistributedDataParallel(model, comm, overlap=overlap, **SMALL)
@@ -58,6 +60,7 @@ def test_buffers_and_sparse_gradients_come_from_the_ranks_with_data(comm: MPI.In
     torch.testing.assert_close(ddp.state_dict(), alone.state_dict())
 
 
+@pytest.mark.thorough(but="at the end")
 def test_all_ranks_raise_on_early_termination_and_can_go_on(comm: MPI.Intracomm, overlap: bool) -> None:
     ddp, done = DistributedDataParallel(network(), comm, overlap=overlap, **SMALL), []
 

@@ -51,6 +51,7 @@ def test_what_is_ignored_stays_each_ranks_own(comm: MPI.Intracomm) -> None:
     assert (model.always.weight.grad == (comm.size - 1) / 2).all()
 
 
+@pytest.mark.thorough(but="at the end")
 def test_outputs_of_any_form(comm: MPI.Intracomm, overlap: bool) -> None:
     @dataclasses.dataclass
     class Output:
@@ -115,6 +116,7 @@ def test_copies_and_pickles_train_on(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize("same_result", [False, True])
+@pytest.mark.thorough(but="False")
 def test_unused_parameters_are_those_that_no_rank_used_in_this_step(comm: MPI.Intracomm, same_result: bool) -> None:
     ddp = DistributedDataParallel(Branches(), comm, same_result=same_result, static_graph=True)
     for used in (True, False, True):
@@ -185,6 +187,7 @@ NESTINGS = {
 
 
 @pytest.mark.parametrize("build", NESTINGS.values(), ids=NESTINGS)
+@pytest.mark.thorough(but="alone")
 def test_a_state_dict_has_plain_keys_and_loads_with_or_without_prefix(comm: MPI.Intracomm, build: Any) -> None:
     def wrap(module: nn.Module) -> nn.Module:
         return DistributedDataParallel(module, comm)

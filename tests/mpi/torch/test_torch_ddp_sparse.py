@@ -39,6 +39,7 @@ def loss(model: Any, step: int, rank: int, part: int) -> Tensor:
 
 @pytest.mark.parametrize("way", ["wrapper", "overlap", "closure", "optimizer", "sparse_as_dense"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.thorough(but="SparseAdam-wrapper")
 def test_ranks_follow_one_process(comm: MPI.Intracomm, name: str, way: str) -> None:
     make, sparse = OPTIMIZERS[name]
     model, alone = table(), table(sparse)
@@ -65,6 +66,7 @@ def test_ranks_follow_one_process(comm: MPI.Intracomm, name: str, way: str) -> N
 
 
 @pytest.mark.parametrize("same_result", [False, True])
+@pytest.mark.thorough(but="False")
 def test_gradients_can_be_clipped_before_sparse_adam_gets_them(comm: MPI.Intracomm, same_result: bool) -> None:
     ddp = DistributedDataParallel(table(), comm, same_result=same_result)
     ddp(torch.tensor([comm.rank])).sum().backward()

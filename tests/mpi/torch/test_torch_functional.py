@@ -17,6 +17,7 @@ pytestmark = pytest.mark.ranks(2)
 
 
 @pytest.mark.parametrize(("op", "f"), [("sum", 1), ("mean", 1 / 2)])
+@pytest.mark.thorough(but="sum-1")
 def test_the_gradient_is_the_all_reduce_of_the_gradients_and_has_one_itself(
     comm: MPI.Intracomm, op: str, f: float
 ) -> None:
@@ -90,6 +91,8 @@ def cases(size):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", cases(2))
+@pytest.mark.thorough(but="all_gather")
+@pytest.mark.exhaustive(only="np2")
 def test_results_and_two_derivatives_are_those_of_one_process(comm, name):
     rows, ours, plain = cases(comm.size)[name]
     dice = torch.Generator().manual_seed(0)

@@ -32,6 +32,8 @@ def mixture(rank: int) -> list[Any]:
 
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("algorithm", ["auto", "native"])
+@pytest.mark.thorough(but="auto-np3")
+@pytest.mark.exhaustive(only="np2")
 def test_every_tensor_gets_its_own_sum_in_its_own_layout(comm: MPI.Intracomm, algorithm: str) -> None:
     each_rank = [mixture(rank) for rank in range(comm.size)]
     if algorithm == "native":  # MPI cannot add bfloat16
@@ -89,6 +91,7 @@ def test_what_one_rank_cannot_serve_is_refused_by_all(comm: MPI.Intracomm) -> No
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_what_is_in_flight_together_does_not_meet(comm: MPI.Intracomm) -> None:
     groups = [[torch.full((n,), comm.rank + n), torch.full((n, 2), comm.rank + 0.5)] for n in range(1, 5)]
     works = [grouped_iallreduce(group, comm) for group in groups]
@@ -106,6 +109,7 @@ def test_what_is_in_flight_together_does_not_meet(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "native"])
+@pytest.mark.thorough(but="auto")
 def test_a_started_group_gives_what_the_blocking_call_does(comm: MPI.Intracomm, algorithm: str) -> None:
     tensors = mixture(comm.rank)[:-1]
     work = grouped_iallreduce(tensors, comm, algorithm=algorithm)

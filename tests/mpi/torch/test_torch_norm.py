@@ -45,6 +45,8 @@ def pair(plain: Any, comm: MPI.Intracomm) -> tuple[Any, Any]:
 
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize(("dimensions", "momentum"), [(2, None), (3, 0.1), (4, 0.1), (5, None)])
+@pytest.mark.thorough(but="2-None-np3")
+@pytest.mark.exhaustive(only="np2")
 def test_it_is_the_batch_norm_of_the_whole_batch(comm: MPI.Intracomm, dimensions: int, momentum: float | None) -> None:
     plain, ours = pair(PLAIN[dimensions](3, momentum=momentum).double(), comm)
     for step in range(3):
@@ -66,6 +68,7 @@ def test_it_is_the_batch_norm_of_the_whole_batch(comm: MPI.Intracomm, dimensions
 
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.parametrize("tracks", [True, False])
+@pytest.mark.thorough(but="True-True")
 def test_without_weights_statistics_or_a_gradient_of_its_own(comm: MPI.Intracomm, affine: bool, tracks: bool) -> None:
     plain, ours = pair(nn.BatchNorm2d(3, affine=affine, track_running_stats=tracks).double(), comm)
     whole, x = images(comm)
@@ -89,6 +92,7 @@ def test_a_large_mean_does_not_cancel(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize("kind", [torch.bfloat16, torch.float16])
+@pytest.mark.thorough(but="kind0")
 def test_16_bits_get_statistics_in_float32(comm: MPI.Intracomm, kind: Any) -> None:
     plain, ours = pair(nn.BatchNorm2d(3), comm)
     whole, _ = images(comm)

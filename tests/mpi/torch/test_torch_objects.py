@@ -25,7 +25,7 @@ from hpcdl.torch.objects import (  # noqa: E402
 )
 from hpcdl.torch.sampler import ExactSampler  # noqa: E402
 
-pytestmark = pytest.mark.ranks(3)
+pytestmark = [pytest.mark.ranks(3), pytest.mark.thorough(only="np1")]
 
 
 def refusal(comm: MPI.Intracomm, kind: type[Exception], act: Any, *arguments: Any, **named: Any) -> str:
@@ -184,6 +184,7 @@ def described(value: Any) -> Any:
     ],
     ids=["sgd", "momentum of nobody", "momentum of the others", "adam", "rate in a tensor", "fused", "lbfgs"],
 )
+@pytest.mark.thorough(but="sgd")
 def test_all_ranks_get_the_roots_state_with_all_types(comm: MPI.Intracomm, make: Any, have_state: set[int]) -> None:
     model = network()
     optimizer = make(model.parameters())

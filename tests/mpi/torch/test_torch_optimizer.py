@@ -51,6 +51,8 @@ class Pair:
 @pytest.mark.parametrize(
     ("make", "options"), [(SGD, {}), (FUSED, {"bucket_cap_mb": 1e-4})], ids=["SGD", "many buckets"]
 )
+@pytest.mark.thorough(but="SGD-np3")
+@pytest.mark.exhaustive(only="np2")
 def test_steps_are_those_of_one_process_on_the_whole_batch(comm: MPI.Intracomm, make: Any, options: Any) -> None:
     pair = Pair(comm, make, **options)
     assert type(pair.optimiser) is type(pair.alone)
@@ -64,6 +66,7 @@ def test_steps_are_those_of_one_process_on_the_whole_batch(comm: MPI.Intracomm, 
 
 
 @pytest.mark.parametrize("without", [0, 1])
+@pytest.mark.thorough(but="0")
 def test_a_rank_without_samples_counts_with_zeros(comm: MPI.Intracomm, without: int) -> None:
     pair = Pair(comm)
     for step in range(3):

@@ -84,6 +84,7 @@ def test_the_last_window_of_accumulated_passes_may_be_short(comm: MPI.Intracomm)
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.thorough(but="True")
 def test_one_pass_too_many_is_refused(comm: MPI.Intracomm, set_to_none: bool) -> None:
     ours, distributed, _, _ = pair(comm, backward_passes_per_step=2)
     distributed.step()
@@ -112,6 +113,7 @@ def test_one_pass_too_many_is_refused(comm: MPI.Intracomm, set_to_none: bool) ->
 
 
 @pytest.mark.parametrize("op", ["mean", "sum"])  # a sum may not be reduced twice
+@pytest.mark.thorough(but="mean")
 def test_clipping_behind_synchronize_is_clipping_the_whole_batchs_gradient(comm: MPI.Intracomm, op: str) -> None:
     ours, distributed, one, alone = pair(comm, op=op)
     scale = comm.size if op == "sum" else 1
@@ -156,6 +158,7 @@ def test_an_added_group_is_reduced_from_the_next_step_on(comm: MPI.Intracomm) ->
 
 @pytest.mark.parametrize("op", ["mean", "sum"])
 @pytest.mark.parametrize("make", [sgd, lambda model: torch.optim.LBFGS(model.parameters(), max_iter=6)])
+@pytest.mark.thorough(but="sgd-mean")
 def test_a_closure_sees_the_whole_batch(comm: MPI.Intracomm, make: Any, op: str) -> None:
     ours, distributed, one, alone = pair(comm, make, op=op)
     scale = comm.size if op == "sum" else 1
@@ -176,6 +179,7 @@ def test_a_closure_sees_the_whole_batch(comm: MPI.Intracomm, make: Any, op: str)
 
 
 @pytest.mark.parametrize("op", ["mean", "sum"])
+@pytest.mark.thorough(but="mean")
 def test_two_optimisers_on_two_models_do_not_meet(comm: MPI.Intracomm, op: str) -> None:
     """As a generator and a discriminator: the loss of one goes through the other, which throws its gradients away."""
     scale = comm.size if op == "sum" else 1

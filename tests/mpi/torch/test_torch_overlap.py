@@ -58,6 +58,7 @@ def wide():
 
 
 @pytest.mark.parametrize("way", ["ddp", "16 bits", "optimizer", "unused head"])
+@pytest.mark.thorough(but="ddp")
 def test_buckets_complete_during_one_long_kernel(nodes, way):
     model, sent = wide().float(), []
     if way == "unused head":
@@ -95,6 +96,7 @@ def test_hooks_alone_advance_the_buckets(nodes, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.ranks(2)
+@pytest.mark.thorough(but="0")
 def test_default_buckets_shrink_towards_the_last(comm, seed):
     rng = random.Random(seed)
     sizes = [rng.choice([16, 1024, 40_000, 3_000_000][: 3 + seed % 2]) for _ in range(200)] + [16] * 3
@@ -157,6 +159,7 @@ class Repeated(nn.Module):
 
 
 @pytest.mark.parametrize("average", [True, False])
+@pytest.mark.thorough(but="True")
 def test_a_block_may_run_more_often_than_ever_before(nodes, average):
     ddp, alone = DistributedDataParallel(Repeated(), nodes, average=average, **SMALL), Repeated()
     for step, times in enumerate([(1, 1, 1), (1, 3, 2), (4, 1, 1), (2, 2, 2)]):
@@ -169,6 +172,7 @@ def test_a_block_may_run_more_often_than_ever_before(nodes, average):
 
 
 @pytest.mark.parametrize("inner", [False, True], ids=["wrapper", "module"])
+@pytest.mark.thorough(but="wrapper")
 def test_sums_of_a_pass_that_raised_do_not_reach_the_next(nodes, inner):
     ddp, alone = DistributedDataParallel(network(), nodes, **SMALL), network()
     follow(nodes, ddp, alone, steps=1)
@@ -181,6 +185,7 @@ def test_sums_of_a_pass_that_raised_do_not_reach_the_next(nodes, inner):
 
 
 @pytest.mark.parametrize("set_to_none", [False, True])
+@pytest.mark.thorough(but="False")
 def test_after_a_pass_that_raised_the_next_may_begin_in_a_bucket_that_had_not_started(nodes, set_to_none):
     ddp, alone = DistributedDataParallel(model := wide(), nodes, **SMALL), wide()
     loss_of(ddp, data(0, nodes.rank)).backward()
@@ -230,6 +235,7 @@ def again(model):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.thorough(but="0")
 def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, seed):
     ends = []
     for overlap in True, False:
@@ -285,6 +291,7 @@ def test_blocked_jobs_hold_up_neither_each_other_nor_calls(comm):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("how", ["blocking", "started", "job"])
+@pytest.mark.thorough(but="blocking")
 def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
     x, jobs = np.ones(10_000), Jobs()
     hpcdl.allreduce(x, nodes)
@@ -367,6 +374,7 @@ def test_a_pass_that_raised_leaves_zeros_also_in_a_bucket_that_was_not_full(node
     ],
     ids=["transposed", "other memory", "decayed"],
 )
+@pytest.mark.thorough(but="transposed")
 def test_what_a_program_does_to_one_steps_gradient_does_not_reach_the_next(nodes, change):
     ddp = DistributedDataParallel(nn.Linear(2, 2, bias=False), nodes)
     for _ in range(4):

@@ -81,6 +81,7 @@ def training(
 
 
 @pytest.mark.parametrize("way", [layer, overlapping, hooked, optimiser])
+@pytest.mark.thorough(but="layer")
 def test_an_inf_on_one_rank_has_all_skip_and_scale_alike_and_is_named(comm: MPI.Intracomm, way: Any) -> None:
     bad = comm.size - 1
     scaler = GradScaler(comm, init_scale=1024.0)
@@ -92,6 +93,7 @@ def test_an_inf_on_one_rank_has_all_skip_and_scale_alike_and_is_named(comm: MPI.
 
 
 @pytest.mark.parametrize("given", [False, True])
+@pytest.mark.thorough(but="False")
 def test_a_gradient_that_is_not_reduced_counts_too(comm: MPI.Intracomm, given: bool) -> None:
     scaler, model = GradScaler(comm), network()
     ddp = DistributedDataParallel(model, comm, ignore=["0.bias"], scaler=scaler if given else None)
@@ -136,6 +138,7 @@ def levels(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
 
 
 @pytest.mark.parametrize("way", [layer, optimiser])
+@pytest.mark.thorough(but="layer")
 def test_sixty_steps_of_inf_end_at_the_floor_with_one_message(
     comm: MPI.Intracomm, way: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -182,6 +185,7 @@ def test_sixty_steps_of_inf_end_at_the_floor_with_one_message(
 
 
 @pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.thorough(but="False")
 def test_the_first_parameter_of_the_first_rank_is_named(comm: MPI.Intracomm, overlap: bool) -> None:
     scaler, model = GradScaler(comm), network()
     ddp = DistributedDataParallel(model, comm, overlap=overlap, scaler=scaler, **SMALL)
@@ -209,6 +213,7 @@ def test_reductions_added_up_blame_the_rank_of_the_first(comm: MPI.Intracomm) ->
 
 
 @pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.thorough(but="False")
 def test_an_overflow_of_the_sum_is_blamed_on_no_rank(
     comm: MPI.Intracomm, overlap: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -265,6 +270,7 @@ def feedback(comm: Any, model: Any, scaler: Any) -> tuple[Any, Any]:
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.thorough(but="True")
 def test_nothing_that_is_not_finite_gets_into_a_hooks_state(comm: MPI.Intracomm, set_to_none: bool) -> None:
     results = []
     for scaler, steps in ((GradScaler(comm, init_scale=8.0, backoff_factor=0.999), range(5)), (None, [0, 1, 3, 4])):
@@ -295,6 +301,7 @@ def test_nothing_that_is_not_finite_gets_into_a_hooks_state(comm: MPI.Intracomm,
 
 @pytest.mark.parametrize("hook", [False, True])
 @pytest.mark.parametrize("value", [1.0, INF])
+@pytest.mark.thorough(but="1.0-False")
 def test_sparse_gradients_are_looked_at_too(comm: MPI.Intracomm, hook: bool, value: float) -> None:
     scaler = GradScaler(comm)
     model = nn.Sequential(nn.Embedding(9, 3, sparse=True), nn.Linear(3, 1))
@@ -320,6 +327,7 @@ def test_sparse_gradients_are_looked_at_too(comm: MPI.Intracomm, hook: bool, val
 
 @pytest.mark.parametrize("way", [layer, optimiser])
 @pytest.mark.parametrize("explicit", [False, True])
+@pytest.mark.thorough(but="False-layer")
 def test_clipping_acts_on_what_is_averaged_and_unscaled_with_one_reduction(
     comm: MPI.Intracomm, way: Any, explicit: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,6 +58,7 @@ class Normalised(optim.SGD):
 @everywhere
 @pytest.mark.ranks(1, 3, 4)
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
+@pytest.mark.thorough(but="sgd-shared-np3")
 def test_any_loop_follows_the_plain_one(comm, placement, make, request):
     with placed(comm, placement) as (own, options):
         for seed in range(2 if request.config.getoption("--all") else 1):
@@ -73,6 +74,7 @@ def test_any_loop_follows_the_plain_one(comm, placement, make, request):
 
 @pytest.mark.parametrize("make", [SGD, FUSED], ids=["sgd", "adamw"])
 @pytest.mark.ranks(2, 5)
+@pytest.mark.thorough(but="sgd-np2")
 def test_a_loop_that_never_reads_gradients_follows_the_plain_one(comm, make):
     """There a rank does not copy the gradients that only it reads."""
     twins, dice = Twins(comm, make), random.Random(comm.size)
@@ -84,6 +86,7 @@ def test_a_loop_that_never_reads_gradients_follows_the_plain_one(comm, make):
 
 @two
 @pytest.mark.parametrize("kind", [*wrapped.ELEMENTWISE, optim.Adafactor, Normalised, light(optim.Adam)])
+@pytest.mark.thorough(but="SGD")
 def test_every_optimiser_follows_the_plain_one_and_has_its_state(comm, kind):
     twins = Twins(comm, partial(kind, lr=0.01)).train()
     twins.check()
@@ -97,6 +100,7 @@ def test_every_optimiser_follows_the_plain_one_and_has_its_state(comm, kind):
 
 @two
 @pytest.mark.parametrize("kind", [optim.SparseAdam, optim.SGD, optim.Adagrad])
+@pytest.mark.thorough(but="SparseAdam")
 def test_sparse_gradients(comm, kind):
     def network(seed):
         model = Network(seed, sparse=True).requires_grad_(False)
@@ -144,6 +148,7 @@ def test_the_state_is_divided_and_a_node_has_one_copy(comm):
 
 
 @pytest.mark.parametrize("make", [SGD, WHOLE], ids=["cut", "dealt"])
+@pytest.mark.thorough(but="cut")
 def test_fewer_elements_than_ranks_and_mixed_types(comm, make):
     kinds = [(1, torch.float32), (0, torch.float32), (3, torch.float64), ((2, 2), torch.float32)]
     ours, plain = ([nn.Parameter(torch.ones(shape, dtype=kind)) for shape, kind in kinds] for _ in range(2))
@@ -161,6 +166,7 @@ def test_fewer_elements_than_ranks_and_mixed_types(comm, make):
 @everywhere
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("make", [SGD, partial(Normalised, lr=0.1)], ids=["cut", "dealt"])
+@pytest.mark.thorough(but="cut-shared-np3")
 def test_master_weights_keep_updates_that_bfloat16_would_lose(comm, placement, make):
     with placed(comm, placement) as (own, options):
         ours, plain = nn.Parameter(torch.ones(300, dtype=torch.bfloat16)), nn.Parameter(torch.ones(300))
@@ -178,6 +184,7 @@ def test_master_weights_keep_updates_that_bfloat16_would_lose(comm, placement, m
 
 
 @pytest.mark.parametrize("clips", [False, True])
+@pytest.mark.thorough(but="False")
 def test_aliases_of_gradients_that_only_one_rank_keeps(comm, clips):
     ours, plain = ([nn.Parameter(torch.linspace(0, 1, 200).double()) for _ in range(4)] for _ in range(2))
     sharded, reference = ShardedOptimizer(SGD(ours), comm=comm), SGD(plain)
@@ -220,6 +227,7 @@ def test_gradients_of_many_pages_are_kept_and_later_moved(comm, monkeypatch):
 
 @everywhere
 @pytest.mark.ranks(3, 4)
+@pytest.mark.thorough(but="shared-np3")
 def test_torchs_clipping_acts_on_the_mean(comm, placement):
     with placed(comm, placement) as (own, options):
         twins = Twins(own, **options)
@@ -257,6 +265,7 @@ def test_gradients_used_on_one_rank_alone_are_an_error_that_loses_nothing(comm):
 
 @two
 @pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.thorough(but="False")
 def test_gradients_that_the_program_writes_are_averaged(comm, in_place):
     twins = Twins(comm).train(1)
     for model, optimizer in twins.both:
@@ -273,6 +282,7 @@ def test_gradients_that_the_program_writes_are_averaged(comm, in_place):
 @two
 @pytest.mark.parametrize("placement", ["shared", "private"])
 @pytest.mark.parametrize("kind", ["torch", "hpcdl"])
+@pytest.mark.thorough(but="torch-shared")
 def test_an_overflow_on_one_rank_skips_the_step_on_all(comm, placement, kind):
     twins = Twins(comm, FUSED, partial(Network, dtype=torch.float32), share_parameters=placement == "shared")
     scaler = GradScaler(comm, init_scale=1024) if kind == "hpcdl" else torch.amp.GradScaler("cpu", 1024.0)
@@ -296,6 +306,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(comm, placement, kind):
 @two
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("when", ["before", "after", "after, of the inner one"])
+@pytest.mark.thorough(but="before")
 def test_schedulers_hooks_closures_and_new_groups(comm, when):
     ours, plain, calls = Network(), Network(), []
     inner, reference = (SGD(model.convolution.parameters()) for model in (ours, plain))
@@ -326,6 +337,7 @@ def test_schedulers_hooks_closures_and_new_groups(comm, when):
 
 
 @pytest.mark.parametrize("make", [ADAMW, WHOLE], ids=["cut", "dealt"])
+@pytest.mark.thorough(but="cut")
 def test_all_ranks_start_with_the_state_that_rank_0_has(comm, make):
     twins = Twins(comm, make)
     for _ in range(2):
@@ -355,6 +367,7 @@ def test_buffers_are_rank_0s_after_a_step(comm):
 @two
 @pytest.mark.parametrize("told", [True, False])
 @pytest.mark.parametrize("wrapper", ["hpcdl", "torch"])
+@pytest.mark.thorough(but="hpcdl-True")
 def test_a_model_under_ddp(comm, world, wrapper, told):
     ours, plain = Network(comm.rank), Network()
     ddp = DistributedDataParallel(ours, comm) if wrapper == "hpcdl" else nn.parallel.DistributedDataParallel(ours)
@@ -376,6 +389,7 @@ def test_a_model_under_ddp(comm, world, wrapper, told):
 
 @pytest.mark.parametrize("placement", ["shared", "private"])
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
+@pytest.mark.thorough(but="sgd-shared")
 def test_exact_sums_give_the_bits_of_the_unsharded_step(comm, placement, make):
     def trained(is_sharded):
         model = Network(dtype=torch.float32)
@@ -402,6 +416,7 @@ def test_exact_sums_give_the_bits_of_the_unsharded_step(comm, placement, make):
 @everywhere
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("how", ["in place", "through data", "assigned"])
+@pytest.mark.thorough(but="in place-shared-np3")
 def test_unequal_writes_are_an_error_until_they_are_mended(comm, placement, how):
     with placed(comm, placement) as (own, options):
         twins = Twins(own, **options).train(1)
@@ -474,6 +489,7 @@ def test_a_forked_process_cannot_disturb_the_training(comm):
 
 @two
 @pytest.mark.parametrize("has_room_for_parameters", [False, True])
+@pytest.mark.thorough(but="False")
 def test_a_short_dev_shm_leaves_private_copies(comm, monkeypatch, has_room_for_parameters):
     def full(file, offset, length):
         if offset >= length * 2 or not has_room_for_parameters:  # rank 1's gradients are the file's last third
@@ -494,6 +510,7 @@ def test_a_short_dev_shm_leaves_private_copies(comm, monkeypatch, has_room_for_p
     "algorithm", [name for name in hpcdl.algorithms() if name not in ("halving", "doubling", "native")]
 )
 @pytest.mark.parametrize("make", [SGD, WHOLE], ids=["cut", "dealt"])
+@pytest.mark.thorough(but="cut-ring")
 def test_any_algorithm(comm, algorithm, make):
     for shares in False, True:
         twins = Twins(comm, make, algorithm=algorithm, share_parameters=shares)
@@ -503,6 +520,7 @@ def test_any_algorithm(comm, algorithm, make):
 
 @everywhere
 @pytest.mark.ranks(3, 4)
+@pytest.mark.thorough(but="shared-np3")
 def test_an_algorithm_that_is_set_later_gives_the_same_bits(comm, placement):
     with placed(comm, placement) as (own, options):
         first, later = Twins(own, algorithm="ring", **options), Twins(own, **options)
@@ -527,6 +545,8 @@ def test_a_kept_gradient_is_freed_when_it_moves(comm):
 
 @pytest.mark.parametrize("make", [SGD, WHOLE], ids=["cut", "dealt"])
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough(but="cut")
+@pytest.mark.exhaustive(only="np2")
 def test_a_step_sends_what_an_allreduce_does(comm, make):
     parameters = [nn.Parameter(torch.ones(rows, 1024)) for rows in (50, 9, 7, 3)]
     optimizer = ShardedOptimizer(make(parameters), comm=comm, algorithm="ring", share_parameters=False)
@@ -622,6 +642,7 @@ def test_gradients_of_another_dtype_than_their_parameters_are_refused(comm):
     ],
     ids=["shared", "overlap", "assigns", "replicated"],
 )
+@pytest.mark.thorough(but="shared")
 def test_a_tensor_that_is_assigned_to_data_follows_the_steps_while_it_is_held(comm, make, options):
     twins, held = Twins(comm, make, **options).train(1), []
     for model, _ in twins.both:

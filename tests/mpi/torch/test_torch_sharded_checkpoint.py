@@ -23,6 +23,7 @@ def short_tiles(monkeypatch):
 @pytest.mark.parametrize("placement", ["shared", "private", "nodes"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.ranks(2, 4)
+@pytest.mark.thorough(but="torch.float32-shared-cut-np2")
 def test_a_resumed_training_has_the_same_bits(comm, folder, make, placement, dtype):
     with placed(comm, placement) as (own, options):
         first, second = (Twins(own, make, partial(Network, dtype=dtype), **options) for _ in range(2))
@@ -39,6 +40,7 @@ def test_a_resumed_training_has_the_same_bits(comm, folder, make, placement, dty
 @kinds
 @pytest.mark.parametrize("saved_by", ["sharded", "plain"])
 @pytest.mark.ranks(3, 5)
+@pytest.mark.thorough(but="sharded-cut-np3")
 def test_any_number_of_ranks_resume_with_or_without_sharding(comm, folder, make, saved_by):
     first = Twins(comm, make).train(2)
     model, optimizer = first.both[saved_by == "plain"]

@@ -43,6 +43,7 @@ def with_random_options(seed, parameters):
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.thorough(but="0")
 def test_the_kernel_gives_the_bits_of_the_optimisers_step(comm, seed, own_steps, monkeypatch):
     def trained():
         network = partial(Network, dtype=torch.float32 if seed % 2 else torch.float64)
@@ -64,6 +65,7 @@ def test_the_kernel_gives_the_bits_of_the_optimisers_step(comm, seed, own_steps,
 
 
 @pytest.mark.parametrize("name", ["grad_scale", "found_inf"])
+@pytest.mark.thorough(but="grad_scale")
 def test_what_a_scaler_leaves_on_the_optimiser_reaches_the_kernel(comm, name):
     twins = Twins(comm, FUSED, partial(Network, dtype=torch.float32)).train(2)
     for optimizer in twins.inner, twins.reference:

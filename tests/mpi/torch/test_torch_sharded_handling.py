@@ -211,13 +211,15 @@ def run_random_program(comm, kind, seed, length):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.thorough)])
+@pytest.mark.thorough(but="fused")
 def test_a_random_program_has_the_unsharded_result(comm, kind, seed):
     run_random_program(comm, kind, seed, 25 + 25 * seed)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="fused")
 def test_many_random_programs_have_the_unsharded_result(comm, kind):
     for seed in range(2, 6):
         run_random_program(comm, kind, seed, 80)
@@ -227,6 +229,7 @@ def test_many_random_programs_have_the_unsharded_result(comm, kind):
 
 
 @pytest.mark.parametrize("make", [FUSED, WHOLE], ids=["cut", "dealt"])
+@pytest.mark.thorough(but="cut")
 def test_removing_a_parameters_state_restarts_it(comm, make):
     twins = Twins(comm, make).train(2)
     for model, optimizer in twins.both:
@@ -236,6 +239,7 @@ def test_removing_a_parameters_state_restarts_it(comm, make):
 
 
 @pytest.mark.parametrize("make", [ADAMW, WHOLE], ids=["cut", "dealt"])
+@pytest.mark.thorough(but="cut")
 def test_values_are_this_ranks_pieces_and_changing_them_gives_the_unsharded_result(comm, make):
     def tensors(optimizer):
         items = [item for state in optimizer.state.values() for item in state.items()]
@@ -362,6 +366,7 @@ def test_names_stay_with_their_tensors(comm):
 
 
 @pytest.mark.parametrize("make", [partial(GloballyClipped, lr=0.0), ByPosition, OwnBuffers, Lookahead])
+@pytest.mark.thorough(but="make0")
 def test_an_optimiser_that_needs_all_tensors_gets_them_with_a_warning(comm, make):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -414,6 +419,7 @@ def two_large_layers(seed):
     ids=["late", "count once", "large and periodic", "independent"],
 )
 @pytest.mark.filterwarnings("error")
+@pytest.mark.thorough(but="late")
 def test_a_dependence_that_shows_late_or_in_large_tensors_is_refused_before_its_step(comm, counts, statistic, first):
     twins = Twins(comm, partial(Sometimes, counts=counts, statistic=statistic), two_large_layers)
     twins.train(first - 1 if first else 10).check()
@@ -432,6 +438,7 @@ def test_a_dependence_that_shows_late_or_in_large_tensors_is_refused_before_its_
     ],
     ids=["large", "overflow"],
 )
+@pytest.mark.thorough(but="large")
 def test_a_dependence_of_large_tensors_or_on_an_overflow_is_found_at_the_start(comm, counts, statistic):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -466,6 +473,7 @@ DRAWS = {
 
 
 @pytest.mark.parametrize("source", DRAWS)
+@pytest.mark.thorough(but="torch")
 def test_an_optimiser_that_draws_random_numbers_runs_whole_however_little_they_change(comm, source):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -511,6 +519,7 @@ def test_a_step_may_call_its_closure_twice_and_take_arguments(comm):
 
 @pytest.mark.filterwarnings("ignore:.*is not sharded")
 @pytest.mark.parametrize("by", ["attribute", "identity"])
+@pytest.mark.thorough(but="attribute")
 def test_marks_on_16_bit_parameters_reach_the_optimiser(comm, by):
     parameters = [nn.Parameter(torch.ones(70, dtype=torch.bfloat16)) for _ in range(4)]
     parameters[1].is_fixed = True

@@ -40,7 +40,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is about glibc's malloc")
-@pytest.mark.exhaustive
+@pytest.mark.thorough
 def test_activations_are_not_mapped_anew_in_each_step_unless_the_user_says_so():
     ours, users = (
         run_ranks(1, "-c", PAGE_FAULTS, env=env, timeout_s=HANG_S) for env in ({}, {"MALLOC_TRIM_THRESHOLD_": "0"})

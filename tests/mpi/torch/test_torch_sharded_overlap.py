@@ -32,7 +32,7 @@ from hpcdl.torch.calls import CallQueue, Ticket  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
 from hpcdl.torch.sharded.drop_in.incoming import Incoming, wait_for_all  # noqa: E402
 
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough(only="np4")]
 OVERLAP = {"overlap": True, "bucket_cap_mb": 400 / 2**20}
 """The test network then has five buckets."""
 
@@ -106,6 +106,7 @@ def deferred(model):
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.thorough(but="sgd")
 def test_any_loop_follows_the_plain_one(nodes, make, seeds):
     for seed in seeds:
         twins, dice = Twins(nodes, make, **OVERLAP), random.Random(f"{seed} {nodes.size} {make.func.__name__}")
@@ -124,6 +125,7 @@ def test_any_loop_follows_the_plain_one(nodes, make, seeds):
 @pytest.mark.parametrize(
     ("make", "dtype"), [(FUSED, None), (SGD, torch.float16), (WHOLE, torch.bfloat16)], ids=["adamw", "fp16", "lars"]
 )
+@pytest.mark.thorough(but="adamw")
 def test_the_bits_do_not_depend_on_when_a_block_is_reduced(nodes, make, dtype):
     def trained(late):
         twins = Twins(nodes, make, partial(Network, dtype=torch.float32), wire_dtype=dtype, **OVERLAP)
@@ -164,6 +166,7 @@ def test_bad_arguments_are_refused_on_all_ranks(comm):
 
 
 @pytest.mark.parametrize("passes", [1, 3])
+@pytest.mark.thorough(but="1")
 def test_each_block_is_reduced_once_and_in_the_last_backward_pass(nodes, reductions, passes):
     twins = Twins(nodes, **OVERLAP)
     for step in range(3):

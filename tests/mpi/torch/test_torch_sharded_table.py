@@ -23,7 +23,7 @@ from hpcdl.train import Recipe, Task, TrainConfig, fit  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 from hpcdl.tuning.streaming import streamed_choice  # noqa: E402
 
-pytestmark = pytest.mark.ranks(3, 4)
+pytestmark = [pytest.mark.ranks(3, 4), pytest.mark.thorough(only="np4")]
 ROWS, SPREAD = 331, 33
 """The words then lie in all shards, and row 165 in two of them."""
 
@@ -107,6 +107,7 @@ def stepped(twins):
 
 @pytest.mark.parametrize(("make", "tied"), [(SGD, True), (FUSED, False)], ids=["tied", "untied"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.thorough(but="tied")
 def test_any_loop_follows_the_plain_one(nodes, make, tied, seeds):
     for seed in seeds:
         twins, dice = twins_on(nodes, make, tied=tied), random.Random(f"{seed} {nodes.size} {tied}")
@@ -135,6 +136,7 @@ def test_a_tied_table_starts_with_the_output_layers_part_and_only_rows_follow(no
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.thorough(but="torch.float32")
 def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, dtype):
     def trained(is_late):
         model = Wide(dtype=dtype)
@@ -178,6 +180,7 @@ def test_a_table_of_which_most_rows_change_is_soon_sent_only_once(nodes, events)
 
 
 @pytest.mark.parametrize("then", ["step", "backward", "autograd.grad"])
+@pytest.mark.thorough(but="step")
 def test_a_part_is_no_gradient_if_the_rest_does_not_come(nodes, then):
     twins = twins_on(nodes).train(1).train(1, idle=[1])
     for _, optimizer in twins.both:
@@ -197,6 +200,7 @@ def test_a_part_is_no_gradient_if_the_rest_does_not_come(nodes, then):
 
 
 @pytest.mark.parametrize("tied", [True, False])
+@pytest.mark.thorough(but="True")
 def test_a_lookup_gets_the_new_rows_ahead_of_the_table(nodes, slow_table, tied):
     twins = twins_on(nodes, tied=tied).train(1)
     for tokens in (
@@ -227,6 +231,7 @@ def test_a_lookup_that_fails_or_writes_to_the_table_is_torchs(nodes, slow_table)
 
 
 @pytest.mark.parametrize("count", [3, ROWS])
+@pytest.mark.thorough(but="3")
 def test_a_lookup_may_be_recomputed_by_a_checkpoint(nodes, slow_table, count):
     twins, gradients = stepped(twins_on(nodes)), []
     for model, _ in twins.both:

@@ -119,6 +119,7 @@ def signal_amid(run, moment):
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.thorough(but="forward")
 def test_a_signal_handler_may_read_the_model_while_its_thread_advances_the_all_gather(run, handle, moment):
     seen = []
     handle(lambda *_: seen.append((copy.deepcopy(run.model.state_dict()), run.model(X))))
@@ -130,6 +131,7 @@ def test_a_signal_handler_may_read_the_model_while_its_thread_advances_the_all_g
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.thorough(but="forward")
 def test_ctrl_c_during_the_all_gather_leaves_the_weights_whole_on_all_ranks(run, handle, moment):
     handle(signal.default_int_handler)
     run.step()

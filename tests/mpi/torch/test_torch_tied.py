@@ -128,6 +128,7 @@ def play(ddp, comm, seed):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.thorough(but="0")
 def test_random_steps_have_the_bits_of_no_overlap(nodes, seed):
     dtype = [torch.float32, torch.float64, torch.bfloat16, torch.float32][seed]
     torch.set_default_dtype(dtype)
@@ -141,6 +142,7 @@ def test_random_steps_have_the_bits_of_no_overlap(nodes, seed):
 
 @pytest.mark.ranks(5)
 @pytest.mark.parametrize("layout", ["3+2", "3+1+1"])
+@pytest.mark.thorough
 def test_nodes_of_several_ranks_have_them_too(comm, layout):
     with on_nodes(comm, layout) as nodes:
         early, plain = pair(nodes, algorithm="by_node:stream", bucket_cap_mb=0.1)
@@ -149,6 +151,7 @@ def test_nodes_of_several_ranks_have_them_too(comm, layout):
 
 
 @pytest.mark.parametrize("options", [{"algorithm": "ring"}, {"wire_dtype": torch.bfloat16}], ids=["ring", "16 bits"])
+@pytest.mark.thorough(but="ring")
 def test_sums_whose_order_depends_on_the_place_keep_their_bits(nodes, options):
     early, plain = pair(nodes, **options)
     assert [*play(early, nodes, 1)] == [*play(plain, nodes, 1)]
@@ -157,6 +160,7 @@ def test_sums_whose_order_depends_on_the_place_keep_their_bits(nodes, options):
 @pytest.mark.parametrize(
     "way", ["sparse", "checkpoint", "late checkpoint", "autograd.grad", "raises", "unfreeze", "autocast"]
 )
+@pytest.mark.thorough(but="sparse")
 def test_unusual_passes(nodes, way):
     def fail(_):
         raise ZeroDivisionError
@@ -212,6 +216,7 @@ def test_ranks_that_have_joined_take_part(nodes):
 
 
 @pytest.mark.parametrize("way", ["overlap", "hook"])
+@pytest.mark.thorough(but="overlap")
 def test_one_rank_may_be_unable_to_start_early(nodes, way):
     ddp = DistributedDataParallel(Model(), nodes, overlap=bool(nodes.rank) or way != "overlap")
     if way == "hook" and nodes.rank == 0:
@@ -276,8 +281,9 @@ def test_a_hook_replaced_on_one_rank_during_training_is_an_error_on_all(nodes):
     assert bits(ddp) == bits(plain)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("compiled", ["module", "wrapper"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only="wrapper")
 def test_a_compiled_model_has_the_bits_of_no_overlap(nodes, compiled):
     class Traceable(Model):
         def forward(self, tokens):

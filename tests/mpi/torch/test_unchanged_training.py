@@ -91,6 +91,7 @@ def steps(model: nn.Module, optimizer: Any, n: int = 4) -> State:
     ],
     ids=lambda options: next(iter(options), "plain"),
 )
+@pytest.mark.thorough(but="plain")
 def test_ddp_learns_the_same(over_both: Both, options: dict[str, Any]) -> None:
     def train() -> State:
         model = DistributedDataParallel(network(), **options)
@@ -148,6 +149,7 @@ def learn_by(hook: Any, state: Any, cap_mb: float = 25) -> State:
     ],
     ids=["allreduce", "fp16", "bf16", "PowerSGD", "PowerSGD in fp16"],
 )
+@pytest.mark.thorough(but="allreduce")
 def test_ddps_communication_hooks(over_both: Both, state: Callable[[], Any], hook: Any, tolerance: float) -> None:
     over_both(lambda: learn_by(hook, state()), tolerance)
 
@@ -199,6 +201,7 @@ def test_the_zero_redundancy_optimizer(over_both: Both) -> None:
 
 
 @pytest.mark.parametrize(("reshard", "reduced"), [(True, None), (False, None), (True, torch.bfloat16)])
+@pytest.mark.thorough(but="True-None")
 def test_fully_sharded_parameters(over_both: Both, reshard: bool, reduced: Any) -> None:
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 

@@ -44,6 +44,7 @@ class Killed(Exception):
     ("name", "exchange"),
     [("dgc", "flat"), ("dgc", "by_node"), pytest.param("qsgd", "flat", marks=pytest.mark.thorough)],
 )
+@pytest.mark.thorough(but="dgc-flat-np2")
 def test_a_resumed_training_goes_on_to_the_bit(comm: MPI.Intracomm, folder: Path, name: str, exchange: str) -> None:
     """Killed behind one step, and gone on with from another, within the warm-up of dgc."""
     options: dict[str, Any] = {"exchange": exchange}
@@ -100,6 +101,7 @@ def test_a_checkpoint_of_another_compression_is_refused_by_all(comm: MPI.Intraco
 @pytest.mark.parametrize(
     ("name", "ratio", "errors"), [("topk", 10, (0.5, 1)), ("powersgd", 1.5, (0.1, 1)), ("fp16", 1.8, (1e-5, 1e-3))]
 )
+@pytest.mark.thorough(but="topk-10-errors0")
 def test_what_is_told_is_what_happened(
     comm: MPI.Intracomm, name: str, ratio: float, errors: tuple[float, float]
 ) -> None:

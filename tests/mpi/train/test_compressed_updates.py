@@ -14,7 +14,11 @@ from hpcdl.sgd import ElasticAveraging, FederatedAveraging, Gossip, LocalSGD, ba
 OPTIONS = {"dgc": {"momentum": 0.0}, "signsgd": {"feedback": True}, "powersgd": {"rank": 1}}
 SHAPES = {"matrix": (37, 101), "bias": (5,), "tiny": (1, 2), "scalar": (), "empty": (0, 3)}
 
-pytestmark = pytest.mark.ranks(2, 3, 4)  # the bounds on bytes and on convergence are for so few
+pytestmark = [
+    pytest.mark.ranks(2, 3, 4),
+    pytest.mark.thorough(only="np4"),
+    pytest.mark.exhaustive(only="np2"),
+]  # the bounds on bytes and on convergence are for so few
 
 
 def compression(name):
@@ -83,6 +87,7 @@ def total(comm, tensor):
 
 
 @pytest.mark.parametrize("name", ["topk", "onebit"])
+@pytest.mark.thorough(but="topk")
 def test_local_sgd_loses_nothing_and_all_ranks_continue_from_one_model(comm, name):
     model = network()
     wanted, averaging = model[0].weight.detach().clone(), LocalSGD(model, comm, every=1, compress=name)
@@ -99,6 +104,7 @@ def test_local_sgd_loses_nothing_and_all_ranks_continue_from_one_model(comm, nam
 
 @pytest.mark.parametrize("name", ["topk", "qsgd", "powersgd", "signsgd", "dgc", "bf16"])
 @pytest.mark.parametrize("kind", [ElasticAveraging, Gossip])
+@pytest.mark.thorough(but="ElasticAveraging-topk")
 def test_easgd_and_gossip_keep_their_sum_and_bring_the_ranks_together(comm, kind, name):
     model = network()
     averaging = kind(model, comm, every=1, compress=make(name, **{"density": 0.2} if name in ("topk", "dgc") else {}))
@@ -117,6 +123,7 @@ def test_easgd_and_gossip_keep_their_sum_and_bring_the_ranks_together(comm, kind
 
 
 @pytest.mark.parametrize("kind", [LocalSGD, ElasticAveraging, Gossip])
+@pytest.mark.thorough(but="LocalSGD")
 def test_layers_may_be_unfrozen_replaced_and_converted_under_compression(comm, kind):
     found = []
     for compress in (None, make("topk", density=1)):
@@ -138,6 +145,7 @@ def test_layers_may_be_unfrozen_replaced_and_converted_under_compression(comm, k
 
 
 @pytest.mark.parametrize("kind", [LocalSGD, ElasticAveraging, Gossip])
+@pytest.mark.thorough(but="LocalSGD")
 def test_a_state_dict_resumes_to_the_same_bits_and_needs_its_compression(comm, folder, kind):
     models = [network(), network()]
     first, resumed = (kind(each, comm, every=2, compress="terngrad") for each in models)
@@ -185,6 +193,7 @@ def sgd(module):
 @pytest.mark.parametrize(
     "options", [{"compress": "topk"}, {"compress": make("topk", density=0.9)}], ids=["few", "most"]
 )
+@pytest.mark.thorough(but="few")
 def test_each_sampled_client_keeps_what_it_has_not_sent_and_a_failed_round_changes_nothing(comm, options):
     """Short messages are gathered, and long ones summed on their ranks."""
     model, clients, trouble = zeros(), [np.array([client]) for client in range(20)], []

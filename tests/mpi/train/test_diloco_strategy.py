@@ -37,6 +37,8 @@ def assert_equal(ours, theirs):
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.thorough(but="0")
+@pytest.mark.exhaustive(only="np2")
 def test_in_its_limits_it_is_local_sgd_and_the_plain_loop(comm, seed):
     case = generate(seed + 15 * comm.size, clip_norm=None)
 
@@ -49,6 +51,7 @@ def test_in_its_limits_it_is_local_sgd_and_the_plain_loop(comm, seed):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", [COMPRESSED, DiLoCoConfig(every=4, delay=4, mixing=0.5, wire_dtype="float16")])
+@pytest.mark.exhaustive(only="np2")
 def test_resumes_evaluations_and_outputs_in_mid_exchange_change_no_bit(comm, folder, mode):
     from safetensors.torch import load_file
 
@@ -63,6 +66,7 @@ def test_resumes_evaluations_and_outputs_in_mid_exchange_change_no_bit(comm, fol
     assert_equal(result.model.state_dict(), whole.model.state_dict())
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_another_number_of_ranks_resumes_from_all_that_was_learnt_and_the_outer_state(comm, folder):
     first = Run(task(), config(COMPRESSED, 5, checkpoint=folder), comm)
     saved = first.fit().model.state_dict()
@@ -90,6 +94,7 @@ def test_a_run_that_diverges_fails(comm):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("name", ["fragments", "delay"])
+@pytest.mark.thorough(but="fragments")
 def test_options_beyond_the_interval_are_refused(comm, name):
     with pytest.raises(ConfigError, match=rf"--{name} must be at most --every \(4\), got 5"):
         DiLoCoConfig(every=4, **{name: 5})

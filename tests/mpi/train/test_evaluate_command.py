@@ -62,6 +62,7 @@ def plain_loop():
 @pytest.mark.parametrize(
     "layout", ["", *(pytest.param(each, marks=pytest.mark.exhaustive) for each in ("--shard model", "--mode pipeline"))]
 )
+@pytest.mark.exhaustive(only="np2")
 def test_it_equals_a_plain_loop(hpcdl, comm, folder, monkeypatch, layout):
     with monkeypatch.context() as patch:  # on other ranks than those that evaluate
         patch.setattr(MPI, "COMM_WORLD", comm if layout else MPI.COMM_SELF)

@@ -183,6 +183,7 @@ def test_the_audit_names_a_rank_that_computes_wrong_numbers(comm):
 
 
 @pytest.mark.parametrize("name", ["4.bias", "seen"])
+@pytest.mark.thorough(but="4.bias")
 def test_state_that_a_client_leaves_to_the_next_is_refused(comm, name):
     def loss(model, indices):
         model[4].bias.add_(1) if name == "4.bias" else model.register_buffer("seen", torch.tensor(len(indices)))

@@ -124,6 +124,7 @@ def records(comm, folder):
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("micro_batch", "clip"), [(None, None), (1, 0.1), (8, None)])
+@pytest.mark.thorough(but="None-None-sync")
 def test_padded_labels_give_the_plain_loop(comm, mode, micro_batch, clip):
     result = fit(task(), config(mode=MODES[mode], micro_batch=micro_batch, clip_norm=clip), comm)
     weights, loss = plain_loop(clip=clip)
@@ -139,6 +140,7 @@ def test_exact_sums_of_padded_labels_have_the_same_bits_on_any_ranks(comm):
 
 
 @pytest.mark.parametrize("mode", ["sync", "overlap"])
+@pytest.mark.thorough(but="sync")
 def test_a_loss_may_use_attributes_submodules_and_reentrant_checkpoints(comm, mode):
     def loss(model, batch):
         assert isinstance(model, nn.Sequential)
@@ -214,6 +216,7 @@ def test_a_tasks_optimiser_is_left_alone(comm):
 
 @pytest.mark.parametrize("mode", ["sync", "exact"])
 @pytest.mark.parametrize("step", [1, 2, 4])  # the signal is known a step later, so 2 stops at an epoch's last step
+@pytest.mark.thorough(but="1-sync")
 def test_an_interrupted_run_resumes_to_the_same_bits(comm, folder, mode, step):
     options = config({"max_steps": 8, "schedule": "linear", "warmup_steps": 2}, mode=MODES[mode], eval_every=2)
     whole, events = fit(task(0.3), options, comm), Events()
@@ -284,6 +287,7 @@ def test_a_diverged_run_fails_and_writes_no_model(comm, folder):
 
 
 @pytest.mark.parametrize("mode", ["sync", "exact"])
+@pytest.mark.thorough(but="sync")
 def test_a_run_that_diverges_inside_an_epoch_ends_there_and_keeps_its_good_checkpoint(comm, folder, mode):
     class Spoil(Callback):
         def on_step(self, run, result):
@@ -440,6 +444,7 @@ def test_the_end_of_a_run_and_a_resume_allocate_far_less_than_the_model(comm, fo
 
 
 @pytest.mark.parametrize("keep", [1, 3])
+@pytest.mark.thorough(but="1")
 def test_only_the_newest_checkpoints_are_kept(comm, folder, keep):
     fit(task(), config({"max_steps": 5}, checkpoint=folder, checkpoint_every=1, keep_checkpoints=keep), comm)
     comm.Barrier()

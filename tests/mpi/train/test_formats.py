@@ -60,6 +60,7 @@ def train(comm: MPI.Intracomm, command: Callable[..., Any], folder: Path, monkey
 
 
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.thorough(but="tensors")
 def test_a_task_may_be_edited_but_its_data_and_options_may_not_change(train: Any, form: str) -> None:
     source = TASK.format(FORMS[form])
     assert train(source, "--epochs 1").returncode == 0
@@ -116,6 +117,7 @@ def test_a_mode_with_settings_of_its_own_resumes_from_version_1(comm: MPI.Intrac
         (lambda text: text.replace("x.sum(1)", "x.sum(dim=1)"), False),
     ],
 )
+@pytest.mark.thorough(but="<lambda>-True0")
 def test_release_b8bc976s_checksum_is_recognised_after_an_edit(edit: Any, known: bool, tmp_path: Path) -> None:
     def resumed(text: str, **options: int) -> Any:
         (tmp_path / "task.py").write_bytes(text.encode())
@@ -210,6 +212,7 @@ class Nested(torch.optim.Optimizer):
 
 @pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("kind", [Nested, torch.optim.NAdam])
+@pytest.mark.thorough(but="Nested")
 def test_optimizer_state_keeps_its_dtype_and_bits(
     comm: MPI.Intracomm, folder: Path, kind: Any, sharded: bool, request: pytest.FixtureRequest
 ) -> None:

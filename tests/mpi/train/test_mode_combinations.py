@@ -82,6 +82,7 @@ def deterministic(mode, comm):
 @pytest.mark.thorough
 @pytest.mark.ranks(2, 3)
 @every_mode
+@pytest.mark.exhaustive(only="np2")
 def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mode):
     mode = deterministic(mode, comm)
     plain, short = run(mode, comm), run(replace(mode, wire_dtype="float16"), comm)
@@ -94,7 +95,7 @@ def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mod
 @pytest.mark.thorough
 @pytest.mark.ranks(3)
 @every_mode
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="local")
 def test_every_method_learns_on_fewer_bytes(comm, mode):
     mode = deterministic(mode, comm)
     for name, kind in COMPRESSIONS.items():
@@ -105,6 +106,7 @@ def test_every_method_learns_on_fewer_bytes(comm, mode):
 
 
 @pytest.mark.parametrize("name", ["local", "backup-workers", "pipeline"])
+@pytest.mark.thorough(but="local")
 def test_dgc_at_density_1_is_synchronous_sgd_with_momentum(comm, name):
     mode = replace(MODES[name], compress=DGCConfig(density=1.0), **{"every": 1} if name == "local" else {})
     assert_same(run(mode, comm), run(SyncConfig(), comm), atol=1e-5)
@@ -131,6 +133,7 @@ def test_a_run_that_is_cut_twice_resumes_to_the_same_bits(comm, folder, mode, co
 
 
 @pytest.mark.parametrize("steps", [1, 3, 4, 7])
+@pytest.mark.thorough(but="1")
 def test_a_federated_run_that_is_cut_at_any_step_resumes_to_the_same_bits(comm, folder, steps):
     mode, recipe = FederatedConfig(clients=3, fraction=0.7, skew="sizes:5"), {"epochs": 2, "warmup_steps": 1}
     whole = run(mode, comm, recipe=recipe)
@@ -152,6 +155,7 @@ def test_clients_take_their_residuals_to_another_number_of_ranks(comm, folder):
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", ["local", "backup-workers"])
+@pytest.mark.thorough(but="local")
 def test_another_number_of_ranks_delivers_all_that_was_not_sent(comm, folder, name):
     """With a loss of zero the resumed run only sends residuals: it ends where one uncompressed step does."""
     plain = replace(MODES[name], **{"every": 1} if name == "local" else {})
@@ -215,7 +219,7 @@ def test_options_of_dgcs_momentum_are_refused_where_the_optimiser_keeps_it(comm)
 @pytest.mark.thorough
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize(("stages", "split"), [(2, 1), (1, 2)])
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(only="1-2")
 def test_replicas_of_stages_and_of_split_layers_compress_their_sum(comm, stages, split):
     mode = PipelineConfig(stages=stages, split=split)
     plain, dense = run(mode, comm), run(replace(mode, compress=TopKConfig(density=1.0)), comm)
@@ -242,6 +246,7 @@ def test_a_resumed_pipeline_keeps_its_algorithm(comm, folder, begin):
 
 
 @pytest.mark.parametrize("mode", [*MODES.values(), DiLoCoConfig(every=3)], ids=[*MODES, "diloco"])
+@pytest.mark.thorough(but="local")
 def test_fp16_learns_from_gradients_that_would_vanish_without_loss_scaling(comm, mode):
     given, recipe = task(loss_factor=1e-7), {"lr": 0.05 / 1e-7, "epochs": 1}
     assert_same(
@@ -252,7 +257,7 @@ def test_fp16_learns_from_gradients_that_would_vanish_without_loss_scaling(comm,
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("name", ["local", "gossip", "parameter-server", "backup-workers", "pipeline"])
 @pytest.mark.thorough
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="local-False")
 def test_a_growing_batch_is_that_of_the_synchronous_mode_also_after_a_resume(comm, folder, name, drop_last):
     mode = replace(MODES[name], **{"every": 1} if name in ("local", "gossip") else {})
     recipe = {"epochs": 4, "schedule": "step", "milestones": (1, 2), "gamma": 0.5, "grow_batch": 18}

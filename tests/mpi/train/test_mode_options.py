@@ -204,6 +204,7 @@ def test_each_option_of_that_table_changes_the_result_in_sync_unless_it_only_cut
 
 
 @pytest.mark.parametrize("make", [lambda each: Halving(each, 1.0), Relative], ids=["adapts it", "has none"])
+@pytest.mark.thorough(but="adapts it")
 def test_an_optimiser_owns_its_learning_rate(comm, make):
     trained = task(optimizer=make)
     torch.manual_seed(0)
@@ -240,6 +241,7 @@ def test_a_factor_of_one_step_leaves_what_the_optimiser_did_to_its_rate(comm):
         (modes.ParameterServerConfig(stale_rate=True), {}, "--stale-rate requires a learning rate"),
     ],
 )
+@pytest.mark.thorough(but="mode0")
 def test_what_needs_a_learning_rate_is_refused_without_one(comm, mode, recipe, words):
     with pytest.raises(ValueError, match=words):
         fit(task(optimizer=Relative), config(mode, recipe), comm)
@@ -269,6 +271,7 @@ def test_a_sharded_stage_keeps_the_names_of_its_parameters(comm, folder):
         (SignSGDConfig(feedback=True), lambda: SignSGD(feedback=True), SyncConfig, {"optimizer": "sgd"}),
     ],
 )
+@pytest.mark.thorough(but="options0")
 def test_a_methods_object_gets_the_options_of_the_run(comm, options, method, mode, recipe):
     def trained(compress, clip_norm=0.01):
         settings = config(mode(compress=compress), recipe | {"max_steps": 8}, clip_norm=clip_norm)

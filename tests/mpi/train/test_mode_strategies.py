@@ -83,6 +83,8 @@ def assert_one_model(comm, result):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["local", "gossip", "parameter-server", "backup-workers"])
+@pytest.mark.thorough(but="local")
+@pytest.mark.exhaustive(only="np2")
 def test_in_its_limit_a_mode_is_the_plain_loop(comm, name):
     if name == "gossip" and comm.size > 2:
         pytest.skip("only one pair is all ranks")
@@ -109,6 +111,7 @@ def test_so_it_is_after_a_resume_inside_an_epoch(comm, folder, name, container):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="np2")
 def test_federated_rounds_of_full_batches_are_the_plain_loops_steps(comm, folder):
     """The clients are of unequal sizes, and have unequal numbers of valid targets."""
     mode = FederatedConfig(clients=4, fraction=1.0, skew="sizes")
@@ -140,6 +143,7 @@ def test_easgd_is_the_papers(comm):
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("mode", [LocalConfig(every=3), MODES["backup-workers"]], ids=["local", "backup-workers"])
+@pytest.mark.thorough(but="local")
 def test_micro_batches_do_not_change_a_ranks_share(comm, mode):
     whole, cut = (trained(plain(micro_batch=size), mode, comm) for size in (None, 5))
     assert_same_model(cut.model, whole.model)
@@ -180,6 +184,8 @@ class Recorder(Callback):
 
 @pytest.mark.ranks(2, 3)
 @every_mode
+@pytest.mark.thorough(but="local")
+@pytest.mark.exhaustive(only="np2")
 def test_all_ranks_end_with_the_model_that_was_evaluated_last(comm, mode):
     result = run_noisy(mode, comm, callbacks=[recorder := Recorder()])
     assert_one_model(comm, result)
@@ -209,6 +215,7 @@ def test_a_run_that_a_signal_interrupts_resumes_to_the_same_bits(comm, folder, m
 
 
 @every_mode
+@pytest.mark.thorough(but="local")
 def test_limits_and_intervals_in_steps_hold(comm, folder, mode):
     options = {"eval_every": 2, "log_every": 4, "log_dir": folder, "eval_batch_size": 3, "batch_size": 3}
     recorder = Recorder()
@@ -222,6 +229,7 @@ def test_limits_and_intervals_in_steps_hold(comm, folder, mode):
 
 
 @every_mode
+@pytest.mark.thorough(but="local")
 def test_early_stopping_keeps_the_best_model(comm, folder, mode):
     from safetensors.torch import load_file
 
@@ -242,6 +250,7 @@ def test_early_stopping_keeps_the_best_model(comm, folder, mode):
 
 @pytest.mark.ranks(3)
 @every_mode
+@pytest.mark.thorough(but="local")
 def test_ranks_draw_different_random_numbers(comm, mode):
     drawn = []
 
@@ -298,6 +307,7 @@ def test_a_plateau_lowers_the_learning_rate_also_after_a_resume(comm, folder, mo
 
 @pytest.mark.parametrize("mode", list(MODES.values())[:-2], ids=list(MODES)[:-2])
 @pytest.mark.parametrize("schedule", [{"schedule": "step", "milestones": (1, 2)}, {"schedule": "onecycle"}], ids=str)
+@pytest.mark.thorough(but="{'schedule': 'step', 'milestones': (1, 2)}-local")
 def test_other_ranks_resume_at_the_schedules_learning_rate(comm, folder, mode, schedule):
     config = TrainConfig(mode=mode, batch_size=11, recipe=Recipe(epochs=4, optimizer="sgd", lr=0.1, **schedule))
     first, alone = Run(noisy(), config, comm), Run(noisy(), config, MPI.COMM_SELF)
@@ -328,6 +338,8 @@ def test_a_stream_is_trained_on_or_refused_by_name(comm, mode, container):
 @pytest.mark.ranks(2, 3)
 @with_servers
 @pytest.mark.parametrize("schedule", ["onecycle", "cosine"])
+@pytest.mark.thorough(but="onecycle-parameter")
+@pytest.mark.exhaustive(only="np2")
 def test_a_schedule_spans_the_updates_of_short_batches_too(comm, mode, schedule):
     pace = Pace(0.001, slow_rank=1, slow_factor=10)
     recipe, recorder = Recipe(epochs=6, schedule=schedule, lr=0.1), Recorder()
@@ -354,12 +366,14 @@ def test_a_mode_adjusts_a_built_in_tasks_momentum_and_leaves_the_users_alone(com
 
 
 @with_servers
+@pytest.mark.thorough(but="parameter-server")
 def test_the_workers_raise_too_if_a_callback_on_rank_0_does(comm, mode):
     with pytest.raises(HpcdlError if comm.rank else ZeroDivisionError, match="division by zero"):
         run_noisy(mode, comm, callbacks=[Recorder(lambda run: 1 / (run.progress.step - 2))])
 
 
 @with_servers
+@pytest.mark.thorough(but="parameter-server")
 def test_servers_refuse_a_stream_that_shards_itself(comm, mode):
     case = plain(container="stream")
     task = replace(case.task(), train=Stream(case.train().rows[comm.rank :: comm.size]))
@@ -381,6 +395,7 @@ def test_asynchronous_workers_count_the_epochs_of_a_stream(comm):
 
 
 @pytest.mark.parametrize("kind", [ParameterServer, BackupWorkers])
+@pytest.mark.thorough(but="ParameterServer")
 def test_servers_classes_train_and_fit(comm, folder, kind):
     case = plain()
     options = case.options() | {"recipe": Recipe(epochs=2)} | ({"backups": 0} if kind is BackupWorkers else {})

@@ -82,6 +82,7 @@ MODES = {
 
 
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="np2")
 def test_each_mode_learns_and_says_what_it_did(comm: MPI.Intracomm, train: Train, folder: Path) -> None:
     for number, (mode, words, remark) in enumerate(MODES[comm.size]):
         log, batch = folder / str(number), 8 if mode.startswith("federated") else 8 * comm.size
@@ -115,7 +116,7 @@ OTHERS = (
 @pytest.mark.thorough
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("mode", EVERY_MODE)
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="sync")
 def test_each_mode_honours_all_that_it_does_not_refuse(train: Train, folder: Path, mode: str) -> None:
     common = f"--epochs 2 --mode {mode} --log-dir {folder}/log" + " --backups 0" * (mode == "backup-workers")
     common += " --every 2" * (mode == "elastic")  # else its centre, which is evaluated, would not move in so few steps
@@ -162,6 +163,7 @@ def test_a_parameter_server_trains_and_tells_how_stale_gradients_were(train: Tra
 
 
 @pytest.mark.ranks(3, 4)
+@pytest.mark.thorough(but="np3")
 def test_servers_and_every_remedy_go_together(comm: MPI.Intracomm, train: Train) -> None:
     servers = comm.size - 2
     done = train(
@@ -224,6 +226,7 @@ REFUSED = {
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_what_cannot_begin_is_said_once_with_status_2(
     comm: MPI.Intracomm, train: Train, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,6 +247,7 @@ def test_what_cannot_begin_is_said_once_with_status_2(
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("zero", ["0", "0s"])
+@pytest.mark.thorough(but="0")
 def test_a_worker_timeout_of_0_never_gives_up_a_worker(train: Train, zero: str) -> None:
     """Taken as a time, 0 would drop the worker during its first step."""
     done = train(f"--mode parameter-server --epochs 1 --step-time 5ms --worker-timeout {zero}")

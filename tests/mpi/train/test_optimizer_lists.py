@@ -72,6 +72,7 @@ class Keeping(optim.SGD):
 
 
 @pytest.mark.parametrize("kind", [Outer, Nested, Counting, Global, Keeping])
+@pytest.mark.thorough(but="Outer")
 def test_members_step_and_resume_as_they_do_alone(kind):
     def run(join):
         parameters, saved = [nn.Parameter(torch.ones(3) * each) for each in (1, 2)], None
@@ -104,6 +105,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.parametrize("kind", [Outer, Counting])
+@pytest.mark.thorough(but="Outer-replicated")
 def test_a_resumed_list_trains_the_model_of_one_optimiser(comm, folder, tmp_path, kind, name):
     def trained(optimizer, comm=comm, **options):
         x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))

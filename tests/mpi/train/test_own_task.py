@@ -76,7 +76,7 @@ def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, 
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", ["cnn", "gpt"])
 @pytest.mark.parametrize("limit", [["--max-steps", 4], pytest.param([], marks=pytest.mark.exhaustive)], ids=str)
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(only="gpt")
 def test_the_examples_are_trained_in_every_mode(train: Train, name: str, limit: list[object]) -> None:
     for mode in MODES:
         backups = ["--backups", 0] * (mode == "backup-workers")
@@ -97,6 +97,7 @@ def test_the_examples_are_trained_in_every_mode(train: Train, name: str, limit: 
         ("def model(): ...\ndef loss(): ...\ndef data(): return [], []", "ValueError: no sample"),
     ],
 )
+@pytest.mark.thorough(but="model = data = 1 / 0")
 def test_what_is_no_task_is_refused_on_all_ranks_with_the_line(
     train: Train, comm: MPI.Intracomm, folder: Path, text: str, why: str
 ) -> None:

@@ -49,14 +49,16 @@ def check_layout(comm, folder, layout, seed):
 
 
 @every_layout
+@pytest.mark.thorough(but="replicated")
 def test_it_is_the_plain_loop_also_after_a_resume(comm, folder, layout):
     check_layout(comm, folder, layout, 4 * [*LAYOUTS].index(layout))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("seed", range(11, 31, 4))
 @every_layout
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="replicated-11-np2")
 def test_it_is_the_plain_loop_for_all_kinds_of_tasks(comm, folder, layout, seed):
     check_layout(comm, folder, layout, seed)
 
@@ -70,6 +72,7 @@ class Logs(Callback):
 
 
 @every_layout
+@pytest.mark.thorough(but="replicated")
 def test_clipping_by_value_and_the_logged_norm_are_those_of_the_plain_loop(comm, folder, layout):
     for seed, sums in enumerate(("floats", "exact")):
         if (layout, sums) not in REFUSED:
@@ -81,7 +84,7 @@ def test_clipping_by_value_and_the_logged_norm_are_those_of_the_plain_loop(comm,
 
 
 @every_layout
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="replicated")
 def test_logging_the_norm_changes_no_bit(comm, folder, layout):
     case, logs = case_for(1, layout, clip_norm=None, batch_size=12, dtype=torch.float32), Logs()
     logged = trained(case, comm, folder, LAYOUTS[layout] | {"log_every": 2}, [logs])
@@ -115,6 +118,7 @@ def test_the_other_entries_of_a_loss_dict_are_logged_as_means_over_the_global_ba
     [{"shard": "optimizer"}, SUMS["compressed"], SUMS["exact"], {"shard": "optimizer", **SUMS["compressed"]}],
     ids=str,
 )
+@pytest.mark.thorough(but="{'shard': 'optimizer'}")
 def test_the_moving_average_of_the_manual_takes_the_options_of_synchronous_training(comm, folder, options):
     block = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/train-from-python.md").read_text(), re.DOTALL)
     if comm.rank == 0:

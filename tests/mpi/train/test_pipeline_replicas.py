@@ -53,7 +53,7 @@ def small():
         (4, PipelineConfig(stages=1, split=2, shard="optimizer")),
     ],
 )
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="0-mode0")
 def test_they_train_as_a_plain_loop(comm, folder, seed, mode):
     """The last batch leaves a replica idle."""
     case = generate(seed, batches="pair", samples=17, batch_size=8, micro_batch=2, drop_last=False, tied=seed != 1)
@@ -65,6 +65,7 @@ def test_they_train_as_a_plain_loop(comm, folder, seed, mode):
     ("cap_mb", "overlap", "during", "after"),
     [(25.0, True, [], [864]), (1200 / 2**20, True, [288, 288], [288]), (1200 / 2**20, False, [], [288] * 3)],
 )
+@pytest.mark.thorough(but="25.0")
 def test_buckets_have_their_size_and_start_during_the_last_backward_pass(monkeypatch, cap_mb, overlap, during, after):
     model, events, all_reduce = nn.Sequential(*(nn.Linear(17, 16) for _ in range(3))), [], torch.distributed.all_reduce
     for layer in model:
@@ -96,6 +97,7 @@ class Awkward(nn.Module):
 
 
 @pytest.mark.parametrize("compress", [None, TopKConfig(density=1.0)])
+@pytest.mark.thorough(but="None")
 def test_overlap_sums_sparse_late_and_missing_gradients(comm, compress):
     torch.manual_seed(0)
     model, tokens = nn.Sequential(Awkward()).double(), torch.arange(8)
@@ -169,7 +171,7 @@ def uneven(optimizer, dtype=torch.float64):
 
 
 @pytest.mark.ranks(4)
-@pytest.mark.exhaustive
+@pytest.mark.thorough
 def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop(comm, folder):
     task = uneven(lambda parameters: torch.optim.AdamW(parameters, lr=0.01))
     layouts = [(1, 2, True), (1, 2, True), (2, 1, False), (2, 2, True), (1, 2, False), (1, 2, True), (2, 1, True)]
@@ -190,7 +192,7 @@ def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop
 @pytest.mark.thorough
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(only="dtype1")
 def test_sharding_split_layers_halves_the_state_and_a_resume_changes_no_bit(comm, folder, dtype):
     """16-bit parameters get master weights, so only the others have the bits of the unsharded run."""
 

@@ -106,7 +106,7 @@ def alone(task, comm, **options):
         (SameResultPipelineConfig(stages=2, shard="optimizer"), {"precision": "fp16", "micro_batch": None}),
     ],
 )
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="mode0-options0")
 def test_it_has_the_bits_of_one_process(comm, mode, options):
     assert digest(awkward(), comm, mode, **options) == alone(awkward(), comm, **options)
 

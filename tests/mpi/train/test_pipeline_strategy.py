@@ -16,7 +16,12 @@ from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import Callback  # noqa: E402
 from hpcdl.train.config import PipelineConfig, TrainConfig  # noqa: E402
 
-pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("world")]
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.usefixtures("world"),
+    pytest.mark.thorough(only="np4"),
+]
 
 SHAPES = {2: [(2, 1), (1, 2), (1, 1)], 3: [(3, 1), (1, 1)], 4: [(2, 1), (2, 2), (4, 1), (1, 2)]}
 """Stages and parts of layers, by number of ranks; the rest are replicas."""
@@ -38,7 +43,7 @@ def loaded(model, folder):
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.thorough
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="np3")
 def test_awkward_tasks_train_as_in_a_plain_loop(comm, folder, seeds):
     for seed in seeds:
         case = generate(3 * seed + seed // 5, batches=BATCHES[seed % len(BATCHES)])
@@ -73,6 +78,7 @@ def test_split_layers_train_again_after_the_process_group_was_destroyed(comm, fo
 
 
 @pytest.mark.ranks(2, 3, 4)
+@pytest.mark.exhaustive(only="np2")
 def test_a_run_resumes_on_other_stages_with_its_momentum(comm, folder):
     case = generate(1, batches="pair", container="collator", batch_size=8, micro_batch=1, tied=True, drop_last=False)
     options = case.options() | {"checkpoint": folder / "saved", "resume": True, "output": folder}
@@ -143,6 +149,7 @@ class Flipped(torch.utils.data.Dataset):
 
 
 @pytest.mark.parametrize(("stages", "split"), SHAPES[2][:2])
+@pytest.mark.thorough(but="2-1")
 def test_inputs_and_labels_come_from_one_draw(comm, stages, split):
     def loss(model, batch):
         x, y = batch.pop("x"), batch.pop("y")
@@ -168,6 +175,7 @@ class Join(nn.Linear):
 
 
 @pytest.mark.parametrize("frozen", [False, True])
+@pytest.mark.thorough(but="False")
 def test_stages_may_pass_any_structure_or_be_frozen(comm, folder, frozen):
     def make():
         torch.manual_seed(0)
@@ -185,6 +193,7 @@ def test_stages_may_pass_any_structure_or_be_frozen(comm, folder, frozen):
 
 @pytest.mark.parametrize(("stages", "split"), SHAPES[2][:2])
 @pytest.mark.parametrize("precision", [pytest.param("bf16", marks=pytest.mark.thorough), "fp16"])
+@pytest.mark.thorough(but="2-1")
 def test_half_precision_follows_full_precision(comm, precision, stages, split):
     def make():
         return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))

@@ -71,6 +71,8 @@ def lars_step(model, velocities, lr, decay, nesterov=False):
     ids=str,
 )
 @pytest.mark.parametrize("density", [1.0, ALMOST])
+@pytest.mark.thorough(but="1.0-{}")
+@pytest.mark.exhaustive(only="np2")
 def test_when_everything_is_sent_it_is_dense_lars(comm, density, options):
     class Narrow(type(CASE)):
         def model(self):
@@ -110,6 +112,7 @@ def loss(model, rank, step):
     return (model(x) - 1).square().mean()
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_sparse_step_and_what_waits_add_up_to_the_step_of_dense_lars(comm):
     """The sketch of 64 bins gives the norm to within 9 %, or 27 % at three standard deviations."""
     method = DGC(0.05, warmup_epochs=0)
@@ -127,6 +130,7 @@ def test_a_sparse_step_and_what_waits_add_up_to_the_step_of_dense_lars(comm):
     torch.testing.assert_close(ddp.module.bias, dense.bias)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_layer_sends_64_elements_and_steps_that_wait_keep_their_learning_rate(comm):
     method = DGC(0.001, momentum=0.0, warmup_epochs=0)
     ddp, optimizer = own_loop(comm, method, lambda each: light(LARS)(each, 10.0, momentum=0.0))
@@ -141,6 +145,7 @@ def test_a_layer_sends_64_elements_and_steps_that_wait_keep_their_learning_rate(
     torch.testing.assert_close(later, waiting, rtol=1e-5, atol=1e-9)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_loss_scaling_and_skipped_steps_leave_no_trace(comm):
     ends = []
     for scaler in (None, GradScaler(comm, init_scale=1024.0, growth_interval=2)):
@@ -161,6 +166,8 @@ def test_loss_scaling_and_skipped_steps_leave_no_trace(comm):
 
 
 @pytest.mark.parametrize(("precision", "nesterov"), [("bf16", False), ("fp16", False), ("fp32", True)])
+@pytest.mark.thorough(but="bf16-False")
+@pytest.mark.exhaustive(only="np2")
 def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, folder, precision, nesterov, monkeypatch):
     named, kept = dgc(0.05, nesterov=nesterov), dgc(0.05, None, nesterov)
     monkeypatch.setattr(oracle, "WIDTH", 32)  # smaller layers are sent whole
@@ -188,10 +195,13 @@ def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, fol
     ],
     ids=str,
 )
+@pytest.mark.thorough(but="{'optimizer': 'adam', 'weight_decay': 0.1, 'momentum': 0.8}")
+@pytest.mark.exhaustive(only="np2")
 def test_dgc_that_sends_everything_is_any_optimisers_dense_run(comm, recipe, options):
     assert_same_model(trained(comm, dgc(1.0, **options), recipe), trained(comm, SyncConfig(), recipe))
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_dgc_with_adam_is_top_k(comm):
     mode = SyncConfig(compress=DGCConfig(density=0.1, warmup_epochs=0))
     models = [
@@ -209,11 +219,14 @@ def test_dgc_with_adam_is_top_k(comm):
         (DGC(), lambda each: light(torch.optim.SGD)(each, 1.0, 0.9, 0.1), "without dampening"),
     ],
 )
+@pytest.mark.thorough(but="method0")
+@pytest.mark.exhaustive(only="np2")
 def test_options_that_contradict_the_optimiser_are_refused(comm, method, make, words):
     with pytest.raises(ValueError, match=words):
         own_loop(comm, method, make)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_signs_with_feedback_are_clipped(comm):
     mode, recipe = SyncConfig(compress=SignSGDConfig(feedback=True)), {"optimizer": "sgd", "lr": 1.0, "momentum": 0.0}
     model = trained(comm, mode, recipe | {"max_steps": 1}, SINGLE, clip_norm=0.01)
@@ -226,11 +239,13 @@ def test_signs_with_feedback_are_clipped(comm):
     ("method", "rate"),
     [(SignSGDConfig(feedback=True), 0.05), (SignSGD(feedback=True), 0.05), (SignSGDConfig(), 5e-5), (SignSGD(), 5e-5)],
 )
+@pytest.mark.thorough(but="method0-0.05")
 def test_only_a_majority_vote_lowers_the_default_learning_rate(comm, method, rate):
     settings = config(SyncConfig(compress=method), {"optimizer": "sgd"}, SINGLE)
     assert Run(SINGLE.task(), settings, comm).learner.lr == pytest.approx(rate)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_exact_sums_travel_by_the_named_schedule_to_the_same_bits(comm):
     models, sent = [], []
     for algorithm in (None, "tree"):

@@ -134,6 +134,7 @@ def state_of(model):
 
 @pytest.mark.parametrize("autocast", [False, True])
 @pytest.mark.parametrize("block", BLOCKS)
+@pytest.mark.thorough(but="view-False")
 def test_gradients_and_state_are_those_without_recomputation(block, autocast):
     def run(recomputes):
         torch.manual_seed(0), random.seed(0), np.random.seed(0)
@@ -162,6 +163,7 @@ def weights(model):
 
 
 @pytest.mark.parametrize("block", ["router", "view", "noisy", "spectral norm", "parameter data", "starts in place"])
+@pytest.mark.thorough(but="router")
 def test_the_trial_leaves_no_trace(comm, block):
     plain, again = (
         trained(comm, lambda: Model(BLOCKS[block]), activation_checkpointing=each) for each in (False, True)
@@ -171,6 +173,7 @@ def test_the_trial_leaves_no_trace(comm, block):
 
 @pytest.mark.parametrize("layout", ["replicated", "sharded model", "stages", "replicas of a stage"])
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.thorough(but="0-replicated")
 def test_a_block_that_cannot_be_restored_on_one_rank_is_refused_on_all(comm, layout, rank):
     counter = itertools.count(1, comm.rank == rank)
 
@@ -187,6 +190,7 @@ def test_a_block_that_cannot_be_restored_on_one_rank_is_refused_on_all(comm, lay
 
 
 @pytest.mark.parametrize("layout", ["sharded model", "stages"])
+@pytest.mark.thorough(but="sharded model")
 def test_a_trial_that_fails_on_one_rank_holds_no_rank_up(comm, layout):
     def fail(module, *_):
         assert comm.rank or torch.is_grad_enabled() or not module.training
@@ -203,6 +207,7 @@ def test_a_trial_that_fails_on_one_rank_holds_no_rank_up(comm, layout):
 
 
 @pytest.mark.parametrize("layout", ["sharded optimiser", "sharded model", "stages", "replicas of a stage"])
+@pytest.mark.thorough(but="sharded optimiser")
 def test_blocks_with_state_are_recomputed_in_other_layouts(comm, layout):
     def make():
         first, second = (BLOCKS["starts in place"]() for _ in range(2))
@@ -264,6 +269,7 @@ class Calling(Model):
 
 
 @pytest.mark.parametrize("how", IN_PLACE)
+@pytest.mark.thorough(but="after the block")
 def test_an_input_may_be_changed_in_place(comm, how):
     def run(**options):
         state = trained(comm, lambda: Calling(*IN_PLACE[how]), **options).state_dict()
@@ -276,6 +282,7 @@ def test_an_input_may_be_changed_in_place(comm, how):
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.thorough(but="False")
 def test_an_input_may_be_changed_after_a_block_that_the_trial_has_not_reached(is_frozen):
     def run(recomputes):
         torch.manual_seed(0)
@@ -344,6 +351,7 @@ def of_program(comm, line, **options):
 
 
 @pytest.mark.parametrize("where", OUTSIDE)
+@pytest.mark.thorough(but="global")
 def test_a_variable_outside_the_block_that_matters_later_is_restored(comm, where):
     plain, again = (of_program(comm, OUTSIDE[where], activation_checkpointing=each)[0] for each in (False, True))
     torch.testing.assert_close(again, plain, rtol=0, atol=0)

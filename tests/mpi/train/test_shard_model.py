@@ -71,6 +71,7 @@ def test_compressed_gradients_stay_near_the_plain_ones_and_resume_to_the_same_bi
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
+@pytest.mark.thorough(but="auto")
 def test_a_quantised_reduce_scatter_is_unbiased_and_passes_an_overflow_on(comm, algorithm):
     reduce = QuantisedReduceScatter(Wire(comm, algorithm), QSGD(bits=4, bucket=8))
     every = torch.randn(comm.size, comm.size, 21, generator=torch.Generator().manual_seed(0))

@@ -64,7 +64,7 @@ def fused(parameters):
     ],
     ids=["fused", "lars", "fp16"],
 )
-@pytest.mark.first_case_in_ci
+@pytest.mark.exhaustive(but="fused")
 def test_same_result_has_the_unsharded_bits_also_when_resumed_on_other_ranks(
     comm, folder, make, optimizer, precision, mode
 ):

@@ -19,6 +19,8 @@ SHARDED = SyncConfig(shard="optimizer")
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "rmsprop", "adagrad", "lars", None])
+@pytest.mark.thorough(but="sgd")
+@pytest.mark.exhaustive(only="np2")
 def test_every_optimiser_steps_as_unsharded_with_unused_weights_buffers_and_a_schedule(comm, folder, optimizer):
     recipe = Recipe(epochs=2, optimizer=optimizer, schedule="cosine", warmup_steps=2, weight_decay=0.1)
     options = {"recipe": recipe, "batch_size": 8, "micro_batch": 4, "clip_norm": 0.5}
@@ -28,6 +30,8 @@ def test_every_optimiser_steps_as_unsharded_with_unused_weights_buffers_and_a_sc
 
 
 @pytest.mark.parametrize("options", [{"compress": "topk"}, {"overlap": "on"}], ids=str)
+@pytest.mark.thorough(but="{'compress': 'topk'}")
+@pytest.mark.exhaustive(only="np2")
 def test_options_of_the_all_reduce_are_honoured(comm, options):
     expected = train(awkward(torch.float32), comm, SyncConfig(**options), batch_size=8)
     result = train(awkward(torch.float32), comm, replace(SHARDED, **options), batch_size=8)
@@ -38,6 +42,7 @@ def test_options_of_the_all_reduce_are_honoured(comm, options):
 @pytest.mark.parametrize(
     ("dtype", "precision"), [(torch.float32, "bf16"), (torch.float32, "fp16"), (torch.bfloat16, "fp32")], ids=str
 )
+@pytest.mark.exhaustive(only="np2")
 def test_16_bit_runs_follow_the_unsharded_one_and_resume_to_the_same_bits(comm, folder, dtype, precision):
     task, options = awkward(dtype), {"recipe": Recipe(epochs=3, optimizer="sgd"), "batch_size": 8}
     options |= {"precision": precision, "clip_norm": 1.0}
@@ -56,6 +61,8 @@ def test_a_resumed_run_keeps_its_algorithm_unless_another_is_asked_for(comm, fol
 
 
 @pytest.mark.parametrize("optimizer", ["adam", "lars"])
+@pytest.mark.thorough(but="adam")
+@pytest.mark.exhaustive(only="np2")
 def test_same_result_has_the_hash_of_one_unsharded_rank(comm, folder, optimizer):
     case = replace(generate(57, clip_norm=0.3), dtype=torch.float32)
     options, mode = case.options() | {"recipe": Recipe(epochs=2, optimizer=optimizer)}, SameResultConfig()
@@ -67,6 +74,7 @@ def test_same_result_has_the_hash_of_one_unsharded_rank(comm, folder, optimizer)
     assert "sha256" in result.lines[-1]
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_a_loss_that_is_not_finite_on_one_rank_fails_on_all(comm):
     task = awkward()
     task = replace(task, loss=lambda model, batch: model(batch[0]).sum() * (torch.nan if comm.rank == 1 else 1))
@@ -74,6 +82,7 @@ def test_a_loss_that_is_not_finite_on_one_rank_fails_on_all(comm):
         train(task, comm, SHARDED, batch_size=8)
 
 
+@pytest.mark.exhaustive(only="np2")
 def test_an_optimiser_that_cannot_be_sharded_is_refused(comm):
     with pytest.raises(ValueError, match="--shard optimizer: LBFGS"):
         train(replace(awkward(), optimizer=lambda parameters: torch.optim.LBFGS(parameters)), comm, SHARDED)

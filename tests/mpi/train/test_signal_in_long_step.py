@@ -183,12 +183,12 @@ def test_gpipe_is_abandoned_among_its_backward_passes(comm, folder):
 
 
 @pytest.mark.ranks(4)
-@pytest.mark.first_case_in_ci
 @pytest.mark.parametrize(
     "options",
     [{"overlap": "on"}, {"stages": 4, "layer": Codebook}, {"split": 2}, {"same_result": True}],
     ids=["replicas", "four stages", "split", "exact"],
 )
+@pytest.mark.exhaustive(but="replicas")
 def test_all_stages_and_replicas_abandon_a_step_at_the_same_pass(comm, folder, options):
     assert_resumes(comm, folder, (1, 3), within=14, **PIPELINE | options)
 

@@ -32,6 +32,8 @@ def some(model: str, n: int) -> Task:
     ("model", "options"),
     [("mlp", {"overlap": True, "bucket_cap_mb": 0.01}), ("cnn", {"algorithm": "native"}), ("transformer", {})],
 )
+@pytest.mark.thorough(but="mlp-options0-np3")
+@pytest.mark.exhaustive(only="np2")
 def test_several_ranks_follow_one_also_if_some_have_no_sample(comm: MPI.Intracomm, model: str, options: Any) -> None:
     task = some(model, 25)  # in the last batch there is one
     one, several = trainer(task, MPI.COMM_SELF, model=model), trainer(task, comm, model=model, **options)
@@ -41,6 +43,7 @@ def test_several_ranks_follow_one_also_if_some_have_no_sample(comm: MPI.Intracom
 
 
 @pytest.mark.parametrize("model", ["mlp", "transformer"])
+@pytest.mark.thorough(but="mlp")
 def test_micro_batches_follow_one_large_batch_and_are_reduced_once(comm: MPI.Intracomm, model: str) -> None:
     task = some(model, 100)  # the last batch has 4 samples: one rank waits, or more
     one = trainer(task, MPI.COMM_SELF, batch_size=48, model=model)
@@ -138,6 +141,7 @@ def test_the_rate_is_of_all_ranks_and_waiting_is_for_the_reduction(comm: MPI.Int
 
 @pytest.mark.ranks(1, 2)
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="this system binds no process to cores")
+@pytest.mark.thorough(but="np2")
 def test_the_ranks_of_a_node_share_its_cores(comm: MPI.Intracomm) -> None:
     before = os.sched_getaffinity(0)
     try:

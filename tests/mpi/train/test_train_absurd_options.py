@@ -52,6 +52,7 @@ def test_absurd_options_train_or_are_refused_in_one_line(comm, folder, command):
 
 
 @pytest.mark.parametrize("has_sampler", [False, True])
+@pytest.mark.thorough(but="False")
 def test_the_steps_of_any_number_of_epochs_are_counted(comm, has_sampler):
     data = TensorDataset(torch.ones(50, 4), torch.arange(50) % 2)
     loader = DataLoader(data, 5, sampler=RandomSampler(data, True, 50) if has_sampler else None)

@@ -43,6 +43,7 @@ def lines(comm, waited_s, **options):
     ],
     ids=str,
 )
+@pytest.mark.thorough(but="{}")
 def test_a_run_that_communicates_much_is_told_what_helps(comm, monkeypatch, options):
     monkeypatch.setattr(communication.Meter, "read", lambda *_: (0.9, 0.0))  # which times sharded steps
     monkeypatch.setattr(communication, "measure_link", lambda comm: Link(0.1, 1e-3, 0))

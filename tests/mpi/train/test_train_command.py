@@ -183,6 +183,7 @@ def loss(model, batch):
 
 
 @pytest.mark.parametrize("words", ["", "--compress topk --overlap off", "--compress topk --overlap on"])
+@pytest.mark.thorough(but="-np2")
 def test_a_skipped_step_names_its_rank_and_parameter(
     comm: MPI.Intracomm, train: Train, folder: Path, words: str
 ) -> None:
@@ -281,6 +282,7 @@ def test_a_training_that_broke_off_and_was_stopped_twice_ends_in_the_same_bits(
 
 
 @pytest.mark.parametrize("more", ["--workers 1", "--mode parameter-server"])
+@pytest.mark.thorough(but="--workers 1")
 def test_ctrl_c_saves(train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, more: str) -> None:
     def press_twice(run: Run, result: Any) -> None:
         """As a terminal and a launcher do: to every process."""
@@ -323,6 +325,7 @@ def test_a_full_disk_ends_the_log_alone_or_names_the_checkpoint(
 
 
 @pytest.mark.parametrize("mode", ["elastic", "gossip", "local", "federated", "parameter-server", "backup-workers"])
+@pytest.mark.thorough(but="elastic")
 def test_every_mode_is_saved_and_gone_on_from(train: Train, images: Path, folder: Path, mode: str) -> None:
     run = f"--data {images} --mode {mode} --batch-size 16 --checkpoint {folder}/saved"
     run += " --backups 0" * (mode == "backup-workers")
@@ -421,6 +424,7 @@ def no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
         ("--device cuda --mode gossip", "device cuda needs a GPU"),
     ],
 )
+@pytest.mark.thorough(but="--device cuda")
 def test_a_device_that_cannot_be_had_is_refused(train: Train, words: str, error: str) -> None:
     done = train(words)
     assert done.returncode == 2 and len(re.findall(error, done.stderr, re.MULTILINE)) == 1, done.stderr
@@ -437,6 +441,7 @@ def test_a_device_that_cannot_be_had_is_refused(train: Train, words: str, error:
         ("CUDA_VISIBLE_DEVICES=NoDevFiles", "", False),
     ],
 )
+@pytest.mark.thorough(but="SLURM_JOB_GPUS=0")
 def test_a_job_that_cannot_use_its_gpus_says_so(
     comm: MPI.Intracomm,
     train: Train,

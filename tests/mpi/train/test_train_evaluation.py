@@ -171,6 +171,7 @@ class Resumable(IterableDataset):
 
 
 @pytest.mark.parametrize("make", [Merging, lambda: nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3), nn.Dropout())])
+@pytest.mark.thorough(but="Merging")
 def test_the_trial_changes_no_bit_of_the_run(comm, monkeypatch, make):
     def measure(model, batch):
         model.eval()
@@ -234,6 +235,7 @@ def failing_save(directory):
     ],
     ids=["best", "last", "target", "save", "server"],
 )
+@pytest.mark.thorough(but="best")
 def test_a_failed_run_replaces_nothing_and_its_model_is_kept_aside(comm, folder, functions, options, callbacks):
     good = values_of(fit(task(), config(1, output=folder), comm).model)
     assert fit(task(**functions), config(seed=1, output=folder, **options), comm, callbacks=callbacks).status == 1
@@ -259,6 +261,7 @@ def files_of(comm, folder):
         ("result", {"mode": modes.ParameterServerConfig()}),
     ],
 )
+@pytest.mark.thorough(but="result-options0")
 def test_a_callback_reads_the_new_output_at_the_end_and_its_failure_brings_the_earlier_back(comm, folder, how, options):
     out, seen = folder / "out", []
 
@@ -328,6 +331,7 @@ def test_the_best_model_of_a_run_that_crashed_is_put_in_place_when_it_resumes(co
 
 
 @pytest.mark.parametrize(("name", "word", "best"), [("fid", "lowest", 2), ("score", "highest", 3)])
+@pytest.mark.thorough(but="fid-lowest-2")
 def test_the_run_says_in_which_direction_it_takes_its_metric(comm, folder, monkeypatch, name, word, best):
     notes = []
     monkeypatch.setattr(logging.getLogger("hpcdl"), "info", lambda text, *values: notes.append(text % values))

@@ -9,6 +9,8 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate  # noqa:
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig, fit  # noqa: E402
 
+pytestmark = [pytest.mark.thorough(only=["np1", "np4", "np5"]), pytest.mark.exhaustive(only=["np2", "np7", "np8"])]
+
 X = torch.arange(23.0)[:, None]
 
 
@@ -26,6 +28,7 @@ def seen_in_an_epoch(comm, loader):
 
 
 @pytest.mark.parametrize("length", [23, 19])
+@pytest.mark.thorough(but="23")
 def test_the_shards_of_all_ranks_are_trained_on_once(comm, length):
     seen, task = seen_in_an_epoch(comm, DataLoader(X, 3, sampler=range(comm.rank, length, comm.size)))
     assert seen == [*range(length)] and task.batch_size() == 3 * comm.size

@@ -17,7 +17,7 @@ from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
 from hpcdl.train.ranks.group import Alone, CommGroup  # noqa: E402
 from hpcdl.train.task.definition import Task  # noqa: E402
 
-pytestmark = pytest.mark.ranks(2, 3)
+pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.exhaustive(only="np2")]
 
 
 def batches_of(comm, data, **options):
@@ -38,6 +38,7 @@ def rest_of_epoch(comm, batches, steps=None):
 
 
 @pytest.mark.parametrize("lengths", [(9, 9, 9), (4, 17, 8), (0, 11, 1)])
+@pytest.mark.thorough(but="lengths0")
 def test_shards_of_unequal_length_are_each_read_once_also_across_a_resume(comm, lengths):
     def shard():
         return iter(range(100 * comm.rank, 100 * comm.rank + lengths[comm.rank]))
@@ -83,6 +84,7 @@ def test_a_sampler_with_an_unseeded_generator_gives_each_sample_once_also_across
 
 
 @pytest.mark.parametrize("form", ["tensors", "stream", "shards", "drop_last"])
+@pytest.mark.thorough(but="tensors")
 def test_evaluation_counts_each_sample_once_with_equal_passes_on_all_ranks(comm, form):
     generator = torch.Generator().manual_seed(0)
     scores, labels = torch.randn(23, 2, generator=generator).double(), (torch.arange(23) >= 17).long()

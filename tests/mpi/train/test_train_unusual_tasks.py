@@ -88,12 +88,14 @@ def compare(comm, mode, loss, own=None, model=linear, collate=None, y=Y):
 
 @pytest.mark.parametrize("mode", [SyncConfig(), SameResultConfig()], ids=["sync", "exact"])
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.thorough(but="class weights-sync")
 def test_it_is_the_plain_loop(comm, case, mode):
     compare(comm, mode, **CASES[case])
 
 
 @pytest.mark.usefixtures("world")
 @pytest.mark.parametrize("case", ["class weights", "frozen batch norm"])
+@pytest.mark.thorough(but="class weights")
 def test_in_a_pipeline(comm, case):
     options = CASES[case]
     loader = DataLoader(TensorDataset(X, Y), 12)
@@ -109,12 +111,14 @@ def test_class_weights_do_not_weight_the_accuracy(comm):
 
 
 @pytest.mark.parametrize("mode", [LocalConfig(), FederatedConfig(clients=2)], ids=["local", "federated"])
+@pytest.mark.thorough(but="local")
 def test_a_batch_norm_stays_frozen_in_other_modes(comm, mode):
     result = fit(Task("frozen", frozen_norm, (X, Y)), TrainConfig(recipe=Recipe(epochs=1), mode=mode), comm)
     assert not result.model[1].running_mean.any()
 
 
 @pytest.mark.parametrize("part", [lambda model: model, lambda model: model[0]], ids=["model", "backbone"])
+@pytest.mark.thorough(but="model")
 def test_what_a_loader_has_left_in_evaluation_mode_trains(comm, part):
     def model():
         made = nn.Sequential(frozen_norm(), nn.Identity())
@@ -153,6 +157,7 @@ def test_runs_that_end_inside_epochs_resume_to_the_same_early_stop_and_plateaus(
         ({"train": (X, X[..., :3])}, "define loss.* for regression"),
     ],
 )
+@pytest.mark.thorough(but="given0")
 def test_mistakes_are_named(comm, given, message):
     with pytest.raises((TypeError, ValueError), match=message):
         fit(Task(**{"name": "wrong", "make": linear, "train": (X, Y)} | given), TrainConfig(), comm)
