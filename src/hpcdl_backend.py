@@ -1,14 +1,16 @@
 """torch's plugin: `import torch` calls `register`, so that `init_process_group("hpcdl")` takes no import of hpcdl.
 
-It stands outside the package, whose import would give every program that imports torch NumPy and an excepthook.
+It stands outside the package, whose import would give every program that imports torch NumPy and an excepthook. It
+wraps private functions of torch, so it must work when any of them has changed: a program on gloo then runs on gloo.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
-from functools import wraps
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, wraps
 from inspect import signature
 from typing import Any
 
@@ -20,27 +22,52 @@ def register() -> None:
     with suppress(Exception):
         from torch import distributed
 
-        if distributed.is_available() and NAME not in distributed.Backend.backend_list:
-            distributed.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
-            c10d: Any = distributed.distributed_c10d
-            c10d.rendezvous = _with_mpi_defaults(c10d.rendezvous)
+        if distributed.is_available():
+            _register(distributed)
+
+
+@cache
+def _register(distributed: Any) -> None:
+    c10d = distributed.distributed_c10d
+    with suppress(Exception):
+        distributed.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
+    with suppress(Exception):
+        c10d.rendezvous = _with_mpi_defaults(c10d.rendezvous)
+    with suppress(Exception):
+        if not hasattr(distributed, "set_timeout"):  # which asks any group
             c10d._set_pg_timeout = _with_our_groups(c10d._set_pg_timeout, c10d)
-            c10d._new_process_group_helper = _in_place_of_gloo(c10d._new_process_group_helper)
-            sys.meta_path.insert(0, _LightningGuard())
+    with suppress(Exception):
+        # torch's recorder hooks into calls in C++, which a group in Python bypasses. hpcdl has a recorder of its own.
+        c10d._FR_SELF_RECORDING_BACKENDS |= {NAME}
+    try:
+        c10d._new_process_group_helper = _in_place_of_gloo(c10d._new_process_group_helper)
+    except Exception as error:
+        distributed.init_process_group = _with_note(distributed.init_process_group, error)
+    sys.meta_path.insert(0, _LightningGuard())
 
 
 def _with_mpi_defaults(rendezvous: Any) -> Any:
     """Wrap what init_process_group calls before any backend; torch exempts only its own "mpi" from the variables."""
 
+    def completed(url: str, rank: int = -1, world_size: int = -1, *, timeout: Any, **named: Any) -> Any:
+        from hpcdl.torch.backend.defaults import complete
+
+        return rendezvous(url, *complete(url, rank, world_size, timeout), timeout=timeout, **named)
+
     @wraps(rendezvous)
-    def wrapper(url: str, rank: int = -1, world_size: int = -1, **named: Any) -> Any:
+    def wrapper(*arguments: Any, **named: Any) -> Any:
         # The backend is no argument. Wrapping init_process_group instead would miss programs that have imported it.
         backend = sys._getframe(1).f_locals.get("backend")
-        if _names_us(backend) or (_replaces(backend) and _has_launcher()):
-            from hpcdl.torch.backend.defaults import complete
-
-            rank, world_size = complete(url, rank, world_size, named["timeout"])
-        return rendezvous(url, rank, world_size, **named)
+        if _names_us(backend):
+            with _explained():
+                return completed(*arguments, **named)
+        try:
+            if _replaces(backend) and _has_launcher():
+                return completed(*arguments, **named)
+        except Exception as error:  # it recurs, and is reported, when the group is made
+            if not _is_incompatibility(error):
+                raise
+        return rendezvous(*arguments, **named)
 
     return wrapper
 
@@ -50,13 +77,63 @@ def _in_place_of_gloo(make_group: Any) -> Any:
 
     @wraps(make_group)
     def wrapper(*arguments: Any, **named: Any) -> Any:
+        if _names_us(named.get("backend", arguments[3] if arguments[3:] else "")):
+            with _explained():
+                return make_group(*arguments, **named)
         if not os.environ.get(REPLACE_GLOO):
             return make_group(*arguments, **named)
-        from hpcdl.torch.backend.world import new_group
+        try:
+            from hpcdl.launch.gloo import Replacement
 
-        return new_group(make_group, signature(make_group).bind(*arguments, **named).arguments)
+            replacement = Replacement(make_group, signature(make_group).bind(*arguments, **named).arguments)
+        except Exception as error:
+            if not _is_incompatibility(error):
+                raise
+            return _with_note(make_group, error)(*arguments, **named)
+        return replacement.make(_check) or make_group(*arguments, **named)
 
     return wrapper
+
+
+def _with_note(make_group: Any, error: Exception) -> Any:
+    """Wrap a function that makes a group, so that rank 0 of the default group says why the variable has no effect."""
+
+    @wraps(make_group)
+    def wrapper(*arguments: Any, **named: Any) -> Any:
+        import torch
+
+        is_default = not torch.distributed.is_initialized()
+        made = make_group(*arguments, **named)
+        with suppress(Exception):
+            rank = made[0].rank() if made else torch.distributed.get_rank()
+            if is_default and rank == 0 and os.environ.get(REPLACE_GLOO):
+                note = f"this process group stays with gloo in spite of {REPLACE_GLOO}"
+                print(f"hpcdl: {note}: {error!r} with torch {torch.__version__}", file=sys.stderr, flush=True)
+        return made
+
+    return wrapper
+
+
+def _is_incompatibility(error: Exception) -> bool:
+    """Return whether a change of torch, or a missing library, would raise this. hpcdl's own errors are subclasses."""
+    is_missing = isinstance(error, AttributeError | ImportError | LookupError | NameError)
+    return is_missing or type(error) in (RuntimeError, TypeError)
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    """Add torch's version and the remedy to such an error."""
+    try:
+        yield
+    except Exception as error:
+        if not _is_incompatibility(error) or "backend hpcdl" in str(error):
+            raise
+        import torch
+
+        raise RuntimeError(
+            f"the backend hpcdl cannot start with torch {torch.__version__}: {error!r}. Upgrade hpcdl, install an "
+            'earlier torch, or use the backend "gloo". hpcdl doctor checks MPI'
+        ) from error
 
 
 class _LightningGuard:
@@ -85,7 +162,7 @@ def _names_us(backend: object) -> bool:
 def _replaces(backend: object) -> bool:
     if not os.environ.get(REPLACE_GLOO):
         return False
-    from hpcdl.torch.backend.world import replaces
+    from hpcdl.launch.gloo import replaces
 
     return replaces(backend)
 
@@ -101,7 +178,7 @@ def _with_our_groups(set_pg_timeout: Any, c10d: Any) -> Any:
 
     @wraps(set_pg_timeout)
     def wrapper(timeout: Any, group: Any = None) -> None:
-        chosen = c10d._get_default_group() if group is None else group
+        chosen = c10d.group.WORLD if group is None else group
         named = sys.modules.get("hpcdl.torch.backend.named")
         if named and isinstance(chosen, named.NamedGroup):
             chosen.set_timeout(timeout)
@@ -111,11 +188,20 @@ def _with_our_groups(set_pg_timeout: Any, c10d: Any) -> Any:
     return wrapper
 
 
+def _check() -> None:
+    """Raise if the backend does not work in this process, in which MPI runs."""
+    from hpcdl.torch.backend.start import check_torch
+
+    check_torch()
+
+
 def _create(wanted: Any, options: Any) -> Any:
     """A group, when the first is asked for: this starts MPI."""
-    from hpcdl.torch.backend.world import prepare
+    with _explained():
+        from hpcdl.torch.backend.world import prepare
 
-    prepare(wanted)
-    from hpcdl.torch.backend.start import create
+        prepare(wanted)
+        _check()
+        from hpcdl.torch.backend.start import create
 
-    return create(wanted, options)
+        return create(wanted, options)

@@ -9,7 +9,7 @@ if [ ! "$venv/.prepared" -nt requirements-newest.txt ] || [ ! "$venv/.prepared" 
     echo "Setting up $venv, with 1 GB of downloads: a minute or more, once"
     rm -rf "$venv"
     if command -v micromamba >/dev/null; then
-        micromamba create --quiet --yes --prefix "$PWD/$venv" --override-channels --channel conda-forge python python-gil pip
+        micromamba create --quiet --yes --prefix "$PWD/$venv" --override-channels --channel conda-forge python pip
     else
         echo "There is no micromamba, so $venv takes $(python3 --version) instead of conda-forge's newest"
         python3 -m venv "$venv"

@@ -382,3 +382,32 @@ def test_a_wheel_that_has_replaced_torchs_nccl_is_named(tmp_path, monkeypatch, w
 )
 def test_the_report_has_no_names_paths_or_addresses(text, shown):
     assert bug_report.anonymous(text, {"ada": "<user>", "nid01": "<host 0>", "nid012": "<host 1>"}) == shown
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("version", "names_library", "remedy"),
+    [
+        ("3.1.4", False, "needs mpi4py 4.1"),
+        ("4.0.3", False, "4.0.3"),
+        *(("4.1.2", on, "--no-binary") for on in (False, True)),
+    ],
+)
+def test_an_mpi4py_that_does_not_fit_gets_its_remedy(tmp_path, version, names_library, remedy):
+    (tmp_path / "mpi4py").mkdir()
+    (tmp_path / "mpi4py/__init__.py").write_text(f"class rc: ...\n__version__ = {version!r}")
+    (tmp_path / "mpi4py/MPI.py").write_text("raise ImportError('libmpi.so.12: cannot open shared object file')")
+    (tmp_path / "mpicc").touch(0o755)
+    library = {"MPI4PY_LIBMPI": __file__} if names_library else {}
+    done = examined(PYTHONPATH=str(tmp_path), PATH=str(tmp_path), **library)
+    assert done.returncode == 1 and remedy in " ".join(done.stdout.split()) and "install mpich" not in done.stdout
+
+
+def test_without_the_gil_the_remedy_is_the_gil(monkeypatch):
+    from hpcdl import kernel
+
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
+    monkeypatch.setattr(kernel, "_why", kernel._load()[1])
+    monkeypatch.setattr(kernel, "NATIVE", False)
+    (finding,) = node.about_kernel()
+    assert "PYTHON_GIL=1" in finding.do and "compiler" not in finding.do

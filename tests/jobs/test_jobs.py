@@ -129,6 +129,7 @@ MVAPICH2 = "MVAPICH\\n/usr\\nMVAPICH2 Version      : 2.3.7"  # mpi4py calls both
         (MVAPICH2, GPUS | {"MV2_USE_ROCM": "1"}, []),
         ("MVAPICH\\n/usr\\nMVAPICH Version: 3.0", GPUS, ["MVP_ENABLE_GPU"]),
         ("MPICH", GPUS, []),
+        ("MPICH\\n/usr\\nMVAPICH Version: 4.1", GPUS, ["MVP_ENABLE_GPU"]),
     ],
 )
 def test_a_job_with_gpus_names_its_mpis_switch(tmp_path: Path, mpi: str, env: dict[str, str], named: list[str]) -> None:

@@ -1,5 +1,6 @@
 """torchrun's `--` and log options under hpcdl run, against torchrun's own parser and log layout."""
 
+import os
 import shlex
 import socket
 import subprocess
@@ -135,3 +136,11 @@ def test_under_mpiexec_each_node_has_its_logs_by_local_rank(tmp_path):
     assert sorted(done.stderr.splitlines()) == ["0> err 0", "2> err 2"]
     found = sorted(sorted(logs_in(each / "attempt_0").items()) for each in tmp_path.glob("job_*"))
     assert found == [[("0/stderr.log", f"err {rank}\n"), ("0/stdout.log", f"out {rank}\n")] for rank in (0, 2)]
+
+
+@pytest.mark.thorough
+def test_the_option_for_the_prefix_overrules_the_variable_and_knows_the_host(tmp_path):
+    options = "--log-dir", str(tmp_path), "--tee", "2", "--log-line-prefix-template", "${hostname}:${rank}> "
+    env = {"TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE": "other"}
+    done = run_ranks(1, "-m", "hpcdl.run", *options, "-c", PRINTS, "never", env=env, timeout_s=HANG_S)
+    assert done.stderr == f"{os.uname().nodename}:0> err 0\n"

@@ -109,8 +109,12 @@ WHOLE = np.zeros((400, 8, 8))
     ("name", "content", "words"),
     [
         ("train-images-idx3", None, "holds neither train-images-idx3-ubyte.gz nor"),
-        ("train-images-idx3", gzip.compress(idx(WHOLE))[:-20], "train-images-idx3-ubyte.gz: damaged"),
-        ("train-images-idx3", gzip.compress(idx(WHOLE))[:-8] + bytes(8), "train-images-idx3-ubyte.gz: damaged"),
+        ("train-images-idx3", gzip.compress(idx(WHOLE), mtime=0)[:-20], "train-images-idx3-ubyte.gz: damaged"),
+        (
+            "train-images-idx3",
+            gzip.compress(idx(WHOLE), mtime=0)[:-8] + bytes(8),
+            "train-images-idx3-ubyte.gz: damaged",
+        ),
         ("train-images-idx3", idx(WHOLE)[:-1], "the header promises 25600 bytes after it, there are 25599"),
         ("train-images-idx3", b"", "begins with nothing, not with 00000803"),
         ("train-images-idx3", b"\0\0\x08\x03\0\0", "begins with 00000803, not"),

@@ -179,3 +179,45 @@ if __name__ == "__main__":
 def test_spawned_workers_run_hpcdls_own_layers_and_one_that_fails_does_not_wait_for_the_others(tmp_path):
     (tmp_path / "spawned.py").write_text(SPAWNED)
     assert "ValueError: planned" in run(tmp_path, "spawned.py", str(tmp_path / "store")).stdout
+
+
+C10D = "torch.distributed.distributed_c10d"
+NEEDED = [
+    *("signature", "no MPI", "new question", f"{C10D}._new_process_group_helper", f"{C10D}._world"),
+    *(f"{C10D}._world.pg_map", "torch.autograd.Variable", "torch.autograd.profiler._is_profiler_enabled"),
+    *("torch._C._current_graph_task_id", "torch._C._len_torch_dispatch_stack", "torch._C._len_torch_function_stack"),
+    *("torch._C._profiler._RecordFunctionFast", "torch._C._distributed_c10d.AllgatherOptions"),
+    *(
+        f"torch._C._dynamo.eval_frame.{name}"
+        for name in ("_FrameExecStrategy", "_FrameAction", "set_code_exec_strategy")
+    ),
+    *("torch.utils._python_dispatch._disable_current_modes", "torch.utils._pytree.tree_leaves"),
+]
+OPTIONAL = [f"{C10D}.rendezvous", f"{C10D}._set_pg_timeout", "torch._C._increment_version"]
+
+
+def with_broken(folder, backend, ranks, names, **variables):
+    program = str(Path(__file__).with_name("broken_torch.py"))
+    done = run(folder, program, backend, ranks, *names, TORCH_DEVICE_BACKEND_AUTOLOAD="0", **variables)
+    found = [*map(json.loads, done.stdout.splitlines())]
+    assert [name for name, _, _ in found] == names
+    return found
+
+
+@pytest.mark.parametrize(
+    ("ranks", "names"), [("01", NEEDED + OPTIONAL), ("1", [*NEEDED[1:3], NEEDED[-1]])], ids=["all", "one"]
+)
+def test_under_the_variable_a_broken_private_name_leaves_all_ranks_with_gloo_and_one_line(tmp_path, ranks, names):
+    for name, found, said in with_broken(tmp_path, "gloo", ranks, names, HPCDL_REPLACE_GLOO="1"):
+        backend, line = ("hpcdl", REPLACED) if name in OPTIONAL else ("gloo", "stays with gloo")
+        assert found == [[backend, 1.0]] * 2 and said.count("\n") == 1 and line in said, (name, found, said)
+
+
+def test_without_the_variable_a_broken_private_name_changes_nothing_for_gloo(tmp_path):
+    for name, found, said in with_broken(tmp_path, "gloo", "01", NEEDED + OPTIONAL):
+        assert (found, said) == ([["gloo", 1.0]] * 2, ""), name
+
+
+def test_a_program_that_names_hpcdl_learns_torchs_version_and_the_remedy(tmp_path):
+    for name, found, _ in with_broken(tmp_path, "hpcdl", "01", [NEEDED[2], NEEDED[8], NEEDED[-1]]):
+        assert all(re.search(r"with torch 2\.\d+.*Upgrade hpcdl", each) for each in found), (name, found)

@@ -18,6 +18,7 @@ MAJOR, MINOR = NEWEST_TESTED
 def test_the_pinned_torch_counts_as_tested() -> None:
     (pinned,) = re.findall(r"^torch==(\d+)\.(\d+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     assert tuple(map(int, pinned)) <= NEWEST_TESTED
+    assert f"\ntorch=={MAJOR}.{MINOR}." in (ROOT / "requirements-newest.txt").read_text()
 
 
 @pytest.mark.parametrize(

@@ -46,6 +46,7 @@ from mpi4py import MPI
 print(MPI.get_vendor()[0], sys.prefix, MPI.Get_library_version()[:40], sep="\n")') ||
     fail "$PYTHON cannot use hpcdl or mpi4py's MPI (see above): check PYTHON and MODULES"
 { read -r mpi; read -r prefix; } <<<"$found"
+if [[ $mpi = MPICH && ${found#*"$prefix"} = *MVAPICH* ]]; then mpi=MVAPICH found=MVAPICH${found#MPICH}; fi   # from version 4
 
 find_mpiexec() {
     mpiexec=$(PATH=$prefix/bin:$PATH command -v mpiexec) || fail "mpi4py loads $mpi, but there is no mpiexec: check MODULES"
@@ -71,7 +72,7 @@ elif [[ ! $mpi =~ MPICH|MVAPICH|Intel|ParaStation ]]; then
     fail "how $mpi is started here is not known: say it, as in LAUNCH=\"srun --mpi=pmix\" sbatch ..."
 elif [[ ${found^^} = *"CRAY MPICH"* ]]; then  # it needs the site's default plugin
     by_srun
-elif [[ $mpi = MPICH && -x $prefix/bin/mpiexec.hydra ]]; then   # from pip
+elif [[ $mpi = M*PICH && $found != *MVAPICH2* && -x $prefix/bin/mpiexec.hydra ]]; then   # from pip or conda
     launch=("$prefix/bin/mpiexec" -n "$ranks")
     if [ "$placement" ] && srun_has pmi2; then
         export MPIR_CVAR_CH4_NETMOD=${MPIR_CVAR_CH4_NETMOD:-ofi}    # UCX's addresses can be too long for srun, which hangs

@@ -28,7 +28,7 @@ def keep_from_mpi() -> None:
 
 def _guard_forkserver() -> None:
     """Keep the program's preloaded modules, whether it names them before or after this, but not their start of MPI."""
-    if any(word.startswith("from multiprocessing.forkserver import main") for word in sys.orig_argv):
+    if any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
         exec(_SETUP, {})  # this process is the server
     server: Any = vars(forkserver)["_forkserver"]
 

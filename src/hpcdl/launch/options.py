@@ -26,6 +26,8 @@ _EQUIVALENTS = {
     "--monitor-interval --start-timeout --shutdown-timeout --event-log-handler --disable-cache": (
         "omit it; mpiexec starts, connects and monitors the ranks"
     ),
+    "--exit-barrier-timeout": "omit it; mpiexec waits for all ranks",
+    "--print-completion": "it prints the shell completion of torchrun, so call torchrun",
     "--signals-to-handle": "omit it; mpiexec forwards signals, and hpcdl.preemption handles them",
     "--local-addr": "use --master-addr for the address of rank 0",
     "--numa-binding --binding-args": "use --mpi-args='--bind-to numa', or the same option of mpiexec",
@@ -56,7 +58,7 @@ VALUED = (
     *("--backend", "--spawn", "--nproc-per-node", "--num-proc", "--nnodes", "--node-rank", "--hosts", "--mpi-args"),
     *("--master-addr", "--master-port", "--rdzv-endpoint", "--rdzv-backend", "--rdzv-id", "--rdzv-conf", "--role"),
     *("--max-restarts", "--start-method", "--attempt", "--log-run-folder"),
-    *("--log-dir", "--redirects", "--tee", "--local-ranks-filter", "--logs-specs"),
+    *("--log-dir", "--redirects", "--tee", "--local-ranks-filter", "--logs-specs", "--log-line-prefix-template"),
     *("--duplicate-stdout-filters", "--duplicate-stderr-filters"),
 )
 SWITCHES = (
@@ -69,7 +71,7 @@ OF_TORCHRUN = (
     "nnodes nproc-per-node rdzv-backend rdzv-endpoint rdzv-id rdzv-conf standalone max-restarts monitor-interval "
     "start-method event-log-handler role module no-python run-path log-dir redirects tee local-ranks-filter "
     "duplicate-stdout-filters duplicate-stderr-filters node-rank master-addr master-port local-addr "
-    "signals-to-handle shutdown-timeout virtual-local-rank"
+    "signals-to-handle shutdown-timeout virtual-local-rank log-line-prefix-template exit-barrier-timeout"
 )
 """The options whose default torchrun reads from a variable, such as PET_NPROC_PER_NODE."""
 
@@ -92,6 +94,7 @@ class Logs:
     """Those whose output reaches the console; empty for all."""
     filters: dict[str, list[str]] = field(default_factory=dict)
     """By stream: the words whose lines are copied to one more file."""
+    prefix_template: str = ""
 
 
 @dataclass
@@ -271,6 +274,7 @@ def _apply(given: dict[str, str], options: Options) -> None:
 
 def _logs(given: dict[str, str]) -> Logs:
     logs = Logs(given.get("--log-dir", ""), given.get("--log-run-folder", ""))
+    logs.prefix_template = given.get("--log-line-prefix-template", "")
     logs.redirects, logs.tee = (_streams(flag, given.get(flag, "0")) for flag in ("--redirects", "--tee"))
     if ranks := given.get("--local-ranks-filter"):
         logs.local_ranks = {_number("each rank of --local-ranks-filter", each.strip(), 0) for each in ranks.split(",")}

@@ -5,6 +5,7 @@ They stand apart because the launcher runs inside `import torch`, which hpcdl.to
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -28,6 +29,12 @@ def set_backend_name(group: Any, name: str) -> None:
     groups[group] = name, groups[group][1]
 
 
+def discard_group(group: Any) -> None:
+    """Destroy a process group that torch has made, but not yet given its ranks."""
+    _c10d()._world.pg_group_ranks[group] = {}
+    _c10d().destroy_process_group(group)
+
+
 def default_group_getter() -> Callable[[], Any]:
     """Return the function by which torch's collectives find the default group."""
     getter: Callable[[], Any] = _c10d()._get_default_group
@@ -48,7 +55,7 @@ def wrap_store_creation(wrapper: Callable[[Any, dict[str, Any]], Any]) -> None:
 
 def uses_agent_store() -> bool:
     """Return whether torchrun's agent serves the store, instead of rank 0."""
-    return bool(sys.modules["torch.distributed.rendezvous"]._torchelastic_use_agent_store())
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
 def _c10d() -> Any:

@@ -275,6 +275,11 @@ def _before_exporting(action: Callable[[Any], object]) -> None:
     tracing._export = act_and_export
 
 
+def check_backend_names() -> None:
+    """Raise AttributeError if torch lacks a name that the backend uses only in backward, a profile or a mode."""
+    _ = torch.autograd.Variable._execution_engine.queue_callback, torch._C._profiler._RecordFunctionFast
+
+
 def other_backends(name: str) -> dict[str, str]:
     """Which backends are asked for beside this one, by device, for the process group that torch is making.
 

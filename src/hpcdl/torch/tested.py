@@ -9,7 +9,7 @@ import torch
 from hpcdl.comm.launch import classify
 from hpcdl.logs import warn
 
-NEWEST_TESTED = (2, 14)
+NEWEST_TESTED = (2, 16)
 
 
 def warn_if_untested() -> None:

@@ -236,6 +236,7 @@ def test_a_buffer_that_is_resized_between_steps_may_stay_but_not_change(comm, wa
 
 
 @WAYS
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 @pytest.mark.thorough(but="parts")
 @pytest.mark.exhaustive(only="np2")

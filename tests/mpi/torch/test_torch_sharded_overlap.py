@@ -427,6 +427,7 @@ def test_parameters_that_are_used_outside_their_modules_forward(nodes, slow_netw
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 def test_scripted_layers_and_functions_get_the_new_values(nodes, slow_network):
     twins = Twins(nodes, **OVERLAP).train(2)
     scripted = torch.jit.script(twins.ours.expert)

@@ -159,7 +159,7 @@ CONVERSIONS = {
     "export": lambda model: torch.export.export(model, (X,), strict=False).module(),
     "fullgraph": lambda model: torch.compile(model, fullgraph=True, backend="eager"),
     "fullgraph function": lambda model: torch.compile(lambda x: model(x), fullgraph=True, backend="eager"),
-    "trace": lambda model: torch.jit.trace(model, X),
+    **({"trace": lambda model: torch.jit.trace(model, X)} if hasattr(torch.jit, "trace") else {}),
 }
 
 

@@ -83,6 +83,8 @@ def about_kernel() -> Iterator[Finding]:
         yield Finding(OK, "kernel", seen)
     else:
         do = "Install a C compiler and Python's headers (Debian: gcc python3-dev), then install hpcdl again"
+        if "PYTHON_GIL" in seen:
+            do = "This Python runs without the GIL: set PYTHON_GIL=1, or use a Python that has it"
         yield Finding(NOTE, "kernel", f"{seen}: the same results, but slower", do)
 
 

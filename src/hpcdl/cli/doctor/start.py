@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shutil
 import signal
 import sys
@@ -17,11 +18,16 @@ from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.comm.launch import LAUNCHERS, Launch, classify
 
+TOO_OLD = "hpcdl needs mpi4py 4.1 or newer"
+FROM_SOURCE = "pip install --force-reinstall --no-deps --no-cache-dir --no-binary mpi4py mpi4py"
+
 
 def start_mpi(own: Child) -> None:
     """Start MPI as mpi4py would, but tell the watcher first which library it is."""
     import mpi4py
 
+    if [*map(int, re.findall(r"\d+", mpi4py.__version__)[:2])] < [4, 1]:
+        raise ImportError(f"{TOO_OLD}, and this Python imports {mpi4py.__version__} from {mpi4py.__file__}")
     mpi4py.rc.initialize, mpi4py.rc.finalize = False, True
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # mpi4py's guess at a wrong launcher: about_launcher knows more
@@ -76,6 +82,14 @@ def unusable(error: str) -> Finding:
     seen = " ".join(error.split())
     if "No module named 'mpi4py'" in error:
         return Finding(ERROR, "MPI", "mpi4py is not installed", command="pip install 'mpi4py>=4.1'")
+    if TOO_OLD in error:
+        do = "If a module or PYTHONPATH puts that one first, unload or remove it. Else upgrade it"
+        return Finding(ERROR, "MPI", seen, do, "pip install --upgrade 'mpi4py>=4.1'")
+    mpicc = shutil.which("mpicc")
+    is_misdirected = "MPI4PY_MPIABI" in os.environ or not os.path.exists(os.environ.get("MPI4PY_LIBMPI", "/"))
+    if mpicc and not is_misdirected:
+        do = f"Its wheel does not fit every MPI. Build it against the MPI of {mpicc}"
+        return Finding(ERROR, "MPI", f"mpi4py cannot load this MPI: {seen}", do, FROM_SOURCE)
     for name in ("MPI4PY_LIBMPI", "MPI4PY_MPIABI"):
         if name in os.environ:
             return Finding(ERROR, "MPI", f"{seen}. {name}={os.environ[name]} is set", command=f"unset {name}")

@@ -8,6 +8,7 @@ launcher and sends each rank an invitation to it (`mpich.py`, `open_mpi.py`), wi
 from __future__ import annotations
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -53,12 +54,20 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
     library if this call only agrees on the outcome of starting it.
     """
     is_worker = parent_process() or _launcher(but="HPCDL_DETECT").by == TORCHRUN
-    if has_launcher() or (size == 1 and not is_worker):
-        import_module("mpi4py.MPI")
-    problem = _problem(rank, size, tried)
-    report = {"problem": problem, "running": bool(running_mpi()), "world": world_name(), "pid": os.getpid()}
+    library = ""
     try:
-        answer = consult(store, rank, size, report | {"node": _node(), "size": size}, _answers, timeout_s)
+        if has_launcher() or (size == 1 and not is_worker):
+            import_module("mpi4py.MPI")
+        elif not running_mpi():
+            library = _library()
+    except (ImportError, RuntimeError) as error:
+        problem = f"mpi4py cannot load MPI ({' '.join(str(error).split())}): hpcdl doctor gives the remedy"
+    else:
+        problem = _problem(rank, size, tried)
+    report = {"problem": problem, "running": bool(running_mpi()), "world": world_name(), "pid": os.getpid()}
+    report |= {"node": _node(), "size": size, "library": library}
+    try:
+        answer = consult(store, rank, size, report, _answers, timeout_s)
     except TimeoutError:
         if problem:
             raise RefusedError(problem) from None
@@ -85,7 +94,7 @@ def _answers(reports: Sequence[Message]) -> list[Message]:
         return [{"do": "refuse", "why": why}] * size
     if reports[0]["running"]:
         return [{"do": "nothing"}] * size
-    library, nodes = _library(), [report["node"] for report in reports]
+    library, nodes = reports[0]["library"], [report["node"] for report in reports]
     above = _launcher(but="HPCDL_DETECT TORCHELASTIC_RUN_ID")
     try:
         if library.startswith("MPICH Version"):
@@ -162,7 +171,7 @@ def _node() -> str:
 
 
 def _library() -> str:
-    """Return the first line of the MPI library's version; empty if none can be loaded.
+    """Return the first line of the MPI library's version, or an empty one. Raise ImportError if there is no MPI.
 
     Another process asks: mpi4py decides at its import whether it initialises and finalises MPI.
     """
@@ -171,5 +180,7 @@ def _library() -> str:
     with suppress(OSError, subprocess.TimeoutExpired):
         command = [sys.executable, "-c", PROBE]
         found = subprocess.run(command, env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S)
+        if found.returncode and (errors := re.findall(rb"(?m)^\w+Error: (.*)", found.stderr)):
+            raise ImportError(errors[-1].decode(errors="replace"))
         return " ".join(found.stdout.decode(errors="replace").partition("\n")[0].partition(",")[0].split())
     return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 import subprocess
+import sys
 import threading
 from collections.abc import Sequence
 
@@ -23,6 +24,8 @@ def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Mess
         raise HpcdlError(
             f"that takes pip's MPICH, or Open MPI 5 on one node, and this is {library} on {len({*nodes})} node(s)"
         )
+    if sys.platform != "linux":
+        raise HpcdlError("with Open MPI that needs Linux")
     try:
         launcher, kind = mpiexec()
     except UsageError as error:

@@ -5,23 +5,31 @@ It prints the variables that make a process this rank, and keeps mpiexec running
 
 import json
 import os
-import select
 import sys
-from contextlib import suppress
+import time
+
+POLL_S = 0.1
+"""A pidfd would need no polling, but conda-forge's Python lacks it, and containers and older kernels refuse it."""
+
+
+def start_time(pid: int) -> bytes | None:
+    """Return when a process began, which tells it from a later one with its ID. Return None if it has ended."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+    return None if fields[0] in b"ZX" else fields[19]
 
 
 def main(pids: list[int]) -> None:
     """Print one line, and wait."""
-    processes = []
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            processes.append(os.pidfd_open(pid))
+    started = {pid: start_time(pid) for pid in pids}
     given = {name: value for name, value in os.environ.items() if name.startswith(("PMIX_", "OMPI_", "PRTE_", "OPAL_"))}
     os.write(1, f"{json.dumps(given)}\n".encode())
-    for process in processes:
-        ended = select.poll()
-        ended.register(process, select.POLLIN)
-        ended.poll()
+    for pid, began in started.items():
+        while began and start_time(pid) == began:
+            time.sleep(POLL_S)
 
 
 if __name__ == "__main__":

@@ -68,8 +68,9 @@ def redirect(options: Options, folder: str, rank: int, local_rank: int) -> None:
             folder = rank_folder = ""
     selected = not logs.local_ranks or local_rank in logs.local_ranks
     teed, redirected = (each.get(local_rank, each.get(None, 0)) for each in (logs.tee, logs.redirects))
-    template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE") or "[${role_name}${local_rank}]:"
-    prefix = Template(template).safe_substitute(role_name=options.role, rank=rank, local_rank=local_rank)
+    template = options.logs.prefix_template or os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
+    names = {"role_name": options.role, "rank": rank, "local_rank": local_rank, "hostname": os.uname().nodename}
+    prefix = Template(template or "[${role_name}${local_rank}]:").safe_substitute(names)
     streams, replacements = [], {}
     for descriptor, name in STREAMS.items():  # the descriptors are also the bits of torchrun's values
         shown = selected and bool(teed & descriptor or not redirected & descriptor)

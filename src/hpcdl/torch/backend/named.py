@@ -61,7 +61,8 @@ class NamedGroup(Base):
                 raise
             return "auto"
 
-    supports_splitting = supports_coalescing = supports_time_estimate = False
+    supports_splitting = supports_coalescing = supports_time_estimate = _supports_time_estimate = False
+    supports_reconfigure = supports_window = False
     _device_types = property(lambda self: [torch.device("cpu"), torch.device("cuda")])
     # C++ asks by the method; without a name the functional collectives do not find the group.
     group_name = property(lambda self: self._name)
@@ -69,6 +70,8 @@ class NamedGroup(Base):
 
     def _get_backend(self, device: object) -> NamedGroup:
         return self
+
+    get_backend = _get_backend
 
     def getBackendName(self) -> str:
         """The name that it is registered under."""

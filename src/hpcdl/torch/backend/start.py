@@ -1,12 +1,17 @@
-"""A process group is made: who is in it, the communicator, what is refused."""
+"""Create a process group: validate its options and ranks, and give it a communicator."""
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 from zlib import crc32
 
+import torch
 from mpi4py import MPI
+from torch import distributed as dist
 
 from hpcdl.comm.launch import right_launcher, under_launcher
 from hpcdl.comm.waits import waiting_for
@@ -15,16 +20,36 @@ from hpcdl.errors import HpcdlError
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.backend.rendezvous import keep_serving, meet
-from hpcdl.torch.private import other_backends
+from hpcdl.torch.private import check_backend_names, other_backends, without_dispatch_modes
+
+
+@cache
+def check_torch() -> None:
+    """Try the backend on this rank alone, so that a torch that it does not fit fails now, not during training."""
+    check_backend_names()
+    group: Any = ProcessGroupHpcdl(MPI.COMM_SELF.Dup(), "auto", math.inf, None)
+    with without_dispatch_modes():
+        x, out = (torch.ones(1, dtype=torch.float32, device="cpu") for _ in range(2))
+        dist.all_reduce(x, group=group)
+        work = group.all_gather_single(out, x)
+        work.wait()
+        work.get_future()
+    group.shutdown()
 
 
 def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
-    """What torch calls on the members of a new group; `wanted` says who they are."""
+    """Create a group; torch calls this on its members. `wanted` has its ranks and store, `given` its pg_options."""
     _refuse_mixed()
+    if getattr(wanted, "enable_reconfigure", False):
+        raise ValueError("the backend hpcdl does not support enable_reconfigure=True: omit it, or use gloo")
+    if os.environ.get("TORCH_DIST_NAN_CHECK") == "1" and hasattr(dist.distributed_c10d, "NanCheckHook"):
+        raise ValueError("the backend hpcdl does not support TORCH_DIST_NAN_CHECK=1: unset it, or use gloo")
     if given is None:
         given = options()
     if not isinstance(given, Options):
-        raise TypeError(f"pg_options must be created by hpcdl.torch.backend.options(...), got {given!r}")
+        raise TypeError(
+            f"pg_options must be created by hpcdl.torch.backend.options(...) for the backend hpcdl, got {given!r}"
+        )
     if MPI.Query_thread() != MPI.THREAD_MULTIPLE:
         raise HpcdlError(
             "asynchronous operations run in a thread, so MPI must be started with MPI.THREAD_MULTIPLE, which mpi4py "
@@ -38,7 +63,7 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
     meet(wanted.store, wanted.group_id, wanted.group_rank, members, timeout_s)
     if whole and wanted.group_rank == 0:
         keep_serving(wanted.store)
-    # Only its members make a group: MPI must not ask the others. What two groups of one name would mix the tag parts.
+    # Create_group involves only the members. The tag separates groups that are being created at the same time.
     chosen = MPI.COMM_WORLD.group.Incl(members)
     with waiting_for(MPI.COMM_WORLD, members, "to make a process group"):
         comm = MPI.COMM_WORLD.Create_group(chosen, crc32(wanted.group_id.encode()) % 32768)
@@ -49,7 +74,7 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
 
 
 def _refuse_mixed() -> None:
-    """ValueError: another backend is asked for beside this one; torch would drop it without a word."""
+    """Raise ValueError if a second backend is requested for the group, which torch would silently drop."""
     if others := other_backends("hpcdl"):
         text = ", ".join(f"{device}:{name}" for device, name in others.items())
         raise ValueError(
@@ -59,7 +84,7 @@ def _refuse_mixed() -> None:
 
 
 def check_numbers(rank: int, members: Sequence[int], whole: bool) -> None:
-    """HpcdlError: torch counts its ranks otherwise than MPI."""
+    """Raise HpcdlError if torch's rank or world size differs from MPI's."""
     world = MPI.COMM_WORLD
     if not 0 <= rank < len(members):
         raise HpcdlError(f"torch was told that there are {len(members)} ranks, and this is rank {rank}")

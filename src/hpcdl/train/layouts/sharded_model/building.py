@@ -41,7 +41,12 @@ def on_disk(like: Tensor, folder: Path | None = None) -> Tensor:
 
 
 def _mapping(file: IO[bytes], like: Tensor) -> Tensor:
-    os.posix_fallocate(file.fileno(), 0, like.numel() * like.element_size())  # a full disk would be a bus error later
+    nbytes = like.numel() * like.element_size()
+    if hasattr(os, "posix_fallocate"):  # a full disk would be a bus error later
+        os.posix_fallocate(file.fileno(), 0, nbytes)
+    else:  # macOS
+        while (missing := nbytes - file.seek(0, os.SEEK_END)) > 0:
+            file.write(bytes(min(missing, 1 << 20)))
     return torch.from_file(file.name, True, like.numel(), dtype=like.dtype, device=HOST.name).view(like.shape)
 
 
