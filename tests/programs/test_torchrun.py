@@ -131,7 +131,7 @@ def test_under_the_variable_those_groups_stay_with_gloo(tmp_path):
 
 def test_a_killed_rank_ends_the_others_calls_and_one_that_is_done_does_not(tmp_path):
     killed, early_end, said = workers(tmp_path, "killed:3", "early_end:3")
-    assert killed == ["died"] * 3 and re.search(r"rank 1 \S+ is gone", said), said
+    assert killed[1] == "died" and all(re.search(r"Error: rank 1 \S+ is gone", each) for each in killed[::2]), said
     assert early_end == [None, 2, 2], said
 
 
@@ -221,3 +221,50 @@ def test_without_the_variable_a_broken_private_name_changes_nothing_for_gloo(tmp
 def test_a_program_that_names_hpcdl_learns_torchs_version_and_the_remedy(tmp_path):
     for name, found, _ in with_broken(tmp_path, "hpcdl", "01", [NEEDED[2], NEEDED[8], NEEDED[-1]]):
         assert all(re.search(r"with torch 2\.\d+.*Upgrade hpcdl", each) for each in found), (name, found)
+
+
+EVENTS = "destroys", "exits", "raises", "killed", "warned", "returns", "terminated", "vanishes"
+CALLS = (
+    "blocking",
+    "asynchronous",
+    "recv",
+    "backward",
+    "subgroup",
+    "send",
+    "future",
+    "objects",
+    "monitored",
+    "bystanders",
+)
+PAIRS = [f"{EVENTS[i]}:{CALLS[j]}:{2 + (i + j) % 2}" for i in range(5) for j in range(5)]
+OTHERS = [f"{event}:{call}:3" for event in EVENTS for call in CALLS if f"{event}:{call}:3" not in PAIRS]
+
+
+@pytest.mark.parametrize("cases", [PAIRS, OTHERS], ids=["pairs", "others"])
+@pytest.mark.exhaustive(only="others")
+def test_when_a_rank_leaves_the_survivors_fare_as_with_gloo(tmp_path, cases):
+    done = run(tmp_path, str(Path(__file__).with_name("leaving.py")), *cases)
+    for case, found in zip(cases, map(json.loads, done.stdout.splitlines()), strict=True):
+        assert found["gloo"][0][:2] == [0, "returned" if "bystanders" in case else "raised"], case
+        assert found["hpcdl"] == found["gloo"], f"{case}\n{done.stderr}"
+    mapped = {file for maps in tmp_path.glob("*/maps-*") for file in re.findall(r"/dev/shm/\S+", maps.read_text())}
+    assert mapped and not [file for file in mapped if os.path.exists(file)]
+
+
+LEAVES_IN_ORDER = """
+import sys, torch, torch.distributed as dist
+dist.init_process_group("hpcdl")
+group = dist.new_group()
+if dist.get_rank():
+    sys.exit(dist.destroy_process_group(group))
+for call in lambda: dist.all_reduce(torch.ones(1), group=group), lambda: dist.recv(torch.ones(1), 1):
+    try:
+        call()
+    except RuntimeError as error:
+        print(error)
+"""
+
+
+def test_under_mpiexec_too_a_destroyed_group_and_an_ended_sender_are_errors(forked):
+    done = run_ranks(2, "-c", LEAVES_IN_ORDER, timeout_s=HANG_S)
+    assert (done.returncode, len(re.findall(r"(?m)^rank 1 \S+ has", done.stdout))) == (0, 2), done.stderr

@@ -78,6 +78,9 @@ class Channel(watch.Counted):
     board: Queue | None = None
     """The queue in which the ranks compare their calls if all are on this node; otherwise None."""
     key = ""
+    polls = True
+    compares_shapes = True
+    """If not, the ranks compare only their arrays' types and numbers of elements, as torch's backends do."""
 
     ipc: Any = None
     """The CUDA IPC links to the node's other ranks, once a call has offered them."""
@@ -234,11 +237,6 @@ class Channel(watch.Counted):
         """Return whether that rank has announced to the watchdog that its program is exiting."""
         return watch.has_left(self.peers[rank].rank)
 
-    def look(self) -> None:
-        """Raise the watchdog's error for this communicator, if there is one. Call it regularly while waiting."""
-        if self.verdict is not None:
-            raise self.verdict
-
     def interrupt(self, error: BaseException, *arrays: object) -> None:
         """Mark the channel and its plans as unusable, because this rank has left a collective by an error.
 
@@ -296,6 +294,7 @@ class Channel(watch.Counted):
     def _free(self) -> None:
         """Free the plans and the private communicators. Keep idle queues for the next communicator of these ranks."""
         self.release()
+        watch.retire(self)
         if self.queues and not (self.interrupted or self.no_memory or self.verdict) and self.port.is_idle():
             queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
         self.port = _NoPort(self.begun)  # type: ignore[assignment]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 import zlib
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy as np
 from mpi4py import MPI
 
+from hpcdl.comm.backoff import Backoff
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import NUMBER, About, Operation
 from hpcdl.kernel import Port, Program, Routine, Run, Transfer
@@ -29,7 +29,7 @@ PATIENCE_S, NAP_S = 3e-4, 5e-5
 the system leaves two that wait on one core and two that compute on the other."""
 
 NAPS = 20
-"""After this many sleeps a rank tests again whether its core is contended. If not, it stays awake and serves MPI."""
+"""After this many sleeps a rank tests again whether its core is contended. If not, it polls until `Backoff` applies."""
 
 KERNEL_WAIT_NS = 150_000
 """How long the kernel waits before signal handlers get a turn: longer than another rank needs for a chunk."""
@@ -58,12 +58,12 @@ class Message:
 
     def Wait(self) -> None:
         """Poll until the request is complete. MPI's own Wait would block Ctrl-C and the watchdog's errors."""
-        polls, test = 0, self._request.Test
+        polls, test, backoff = 0, self._request.Test, Backoff()
         while not test():
             polls += 1
             if polls > LOOKS:
                 self._look()
-                os.sched_yield()
+                backoff.pause()
 
 
 class Queued:
@@ -87,17 +87,21 @@ class Queued:
         return False
 
     def Wait(self) -> None:
-        """Advance the call until it has ended. Sleep between polls if it stalls while other processes need the core."""
+        """Advance the call until it has ended. Sleep between polls if it stalls for long, or others need the core."""
         port, started, idle_ns, naps = self._port, self._started, 0, 0
+        backoff, nap_s = Backoff(), 0.0
         while True:
-            if port.advance(started, 0 if naps else KERNEL_WAIT_NS):
+            if port.advance(started, 0 if naps or nap_s else KERNEL_WAIT_NS):
                 idle_ns = naps = 0
+                backoff.reset()
             if started.state != PENDING:
                 return
             self._poke()
             listening = getattr(started, "listening", False)
             idle_ns += KERNEL_WAIT_NS
-            if naps:
+            if nap_s := backoff.nap_s():
+                time.sleep(nap_s)
+            elif naps:
                 naps -= 1
                 time.sleep(NAP_S)
             elif not listening and idle_ns > PATIENCE_S * 1e9 and port.is_crowded():

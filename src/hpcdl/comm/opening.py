@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any
+
+from hpcdl.comm.backoff import Backoff
 
 
 class Opening:
@@ -18,7 +19,7 @@ class Opening:
         self._awaited: Any = None
         self._deferred = deque[Callable[[], object]]()
         self._lock = threading.Lock()
-        self.done = False
+        self.done = self.moved = False
 
     def defer(self, action: Callable[[], object]) -> None:
         """Run the action after the steps, whether they succeed or not."""
@@ -30,11 +31,12 @@ class Opening:
 
     def Test(self) -> bool:
         """Return whether the steps have ended. An error is raised once, to whoever was driving them."""
+        self.moved = False
         if self.done or not self._lock.acquire(blocking=False):
             return self.done
         try:
             while not self.done and (self._awaited is None or self._awaited.Test()):
-                self._awaited = next(self._steps, None)
+                self._awaited, self.moved = next(self._steps, None), True
                 if self._awaited is None:
                     self._end(None)
         except BaseException as error:
@@ -46,8 +48,9 @@ class Opening:
 
     def Wait(self) -> None:
         """Wait until they have ended."""
+        backoff = Backoff()
         while not self.Test():
-            os.sched_yield()
+            backoff.reset() if self.moved else backoff.pause()
 
     def _end(self, error: BaseException | None) -> None:
         if error is not None:

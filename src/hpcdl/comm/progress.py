@@ -20,6 +20,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from mpi4py import MPI
 
 from hpcdl.arrays.device import leave_device_unchosen
+from hpcdl.comm.backoff import Backoff
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
@@ -47,8 +48,6 @@ PATIENT_S = 2e-3
 """For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
 WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands at each turn would take time in the square of their number."""
-STANDING_AFTER_S, STANDING_NAP_S = 1.0, 5e-3
-"""The same for calls that wait for a rank which is far behind."""
 
 
 class Driven(Protocol):
@@ -144,12 +143,12 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
             if awaited.Test():
                 return True
             pace(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
+    backoff = None
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
-        engine.attended = True
-        if not drive_all(me):
-            os.sched_yield()  # the rank waited for may need this core
+        engine.attended, backoff = True, backoff or Backoff()
+        backoff.reset() if drive_all(me) or getattr(awaited, "moved", False) else backoff.pause()
     awaited.Wait()
     return True
 
@@ -170,20 +169,22 @@ class Pace:
 
     def __init__(self, nap: Callable[[float], object] = time.sleep) -> None:
         self._sleep, self._nap_s, self._moved_at = nap, FIRST_NAP_S, time.monotonic()
+        self._backoff = Backoff()
 
     def __call__(self, moved: bool, longest_s: float) -> None:
-        """Go on at once after a move, else nap: longer each time, up to `longest_s`. With 0, yield at first."""
+        """Go on at once after a move, else nap: doubling up to `longest_s`, then by `Backoff`. 0 yields at first."""
         if moved:
             self._nap_s, self._moved_at = FIRST_NAP_S, time.monotonic()
+            self._backoff.reset()
             return
-        quiet_s = time.monotonic() - self._moved_at
+        quiet_s, long_s = time.monotonic() - self._moved_at, self._backoff.nap_s(has_pumped=True)
         if longest_s:
-            self._nap(self._nap_s if quiet_s < STANDING_AFTER_S else STANDING_NAP_S)
+            self._nap(max(self._nap_s, long_s))
             self._nap_s = min(2 * self._nap_s, longest_s)
         elif quiet_s < PATIENT_S:
             os.sched_yield()
         else:
-            self._nap(FIRST_NAP_S if quiet_s < STANDING_AFTER_S else LAST_NAP_S)
+            self._nap(long_s or FIRST_NAP_S)
 
     def _nap(self, seconds: float) -> None:
         self._sleep(seconds)

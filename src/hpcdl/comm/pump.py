@@ -19,6 +19,8 @@ PROBES, MOST_ROUNDS = 4, 64
 """Calls are timed in rounds of so many."""
 BUSY = 2.5
 """A round has moved data if it takes this many times as long as an idle one."""
+BURST_ROUNDS = 4
+"""This many such rounds in a row are no accident. After a nap, cold caches slow the first ones."""
 DRIFT = 1.0005
 """The estimate of an idle round rises by this factor while none is as short: more connections make MPI slower."""
 AWAY_NS = 500_000
@@ -31,6 +33,8 @@ class Pump:
 
     def __init__(self) -> None:
         self._idle_ns = 1e9
+        self.bursts = 0
+        """How often MPI has been seen to move data."""
 
     def __call__(self) -> bool:
         """Return whether MPI was still busy at the end."""
@@ -44,7 +48,7 @@ class Pump:
     def _until_idle(self, probe: Callable[[], object]) -> bool:
         before = thread_time_ns()
         away = monotonic_ns() - before
-        for _ in range(MOST_ROUNDS):
+        for rounds in range(MOST_ROUNDS):
             for _ in range(PROBES):
                 probe()
             after = thread_time_ns()
@@ -52,6 +56,7 @@ class Pump:
             self._idle_ns = min(max(took, 1000), DRIFT * self._idle_ns)
             if took < BUSY * self._idle_ns or monotonic_ns() - after > away + AWAY_NS:
                 return False
+            self.bursts += rounds + 1 == BURST_ROUNDS
         return True
 
 

@@ -6,7 +6,8 @@
     with waiting_for(comm, [0], "a server"):
         comm.Recv(array, 0)
 
-They send no extra message. Collectives are recorded and counted, so all ranks must make them in the watched form.
+Collectives are recorded and counted, so all ranks must make them in the watched form. Under an MPI launcher they send
+no extra message.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[N
 
     Unless it is `collective`, only some ranks come here, as for a message. A watched collective must then follow.
     """
-    from hpcdl.diagnostics import record, watch
+    from hpcdl.comm.meeting import Message
+    from hpcdl.diagnostics import ends, record, watch
 
     if comm.size == 1:
         yield
@@ -58,6 +60,8 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[N
         counts.begun = number
     operation = record.begin(record.About(f"{call} in {_caller()}", counts.key), number, 0, None)
     try:
+        if collective and not ends.ends_job():  # a lost rank must be an error, which no blocking call can raise
+            Message(comm.Ibarrier(), counts.look).Wait()
         yield
     finally:
         operation[record.ENDED] = record.now()

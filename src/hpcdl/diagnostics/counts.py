@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpcdl.diagnostics.record import copied
 from hpcdl.diagnostics.server import Peer
@@ -12,6 +13,22 @@ from hpcdl.errors import HpcdlError
 
 CLOSED_PLANS = 1000
 """So many are remembered, the latest."""
+
+
+class Final(NamedTuple):
+    """A rank's counts on a communicator that it has left. They travel as JSON, whose keys are strings."""
+
+    last: int
+    runs: dict[Any, int]
+    sent: dict[Any, int]
+    received: dict[Any, int]
+    is_destroyed: bool
+    """Whether it has destroyed the process group of this communicator."""
+
+    def misses(self, number: int, run: int) -> bool:
+        """Return whether that rank has left without doing its part of an operation, or of that run of a plan."""
+        runs = self.runs.get(str(number))
+        return not has_entered(self.last, runs, number, run) and (run == 0 or runs is not None)
 
 
 class Counted:
@@ -27,14 +44,31 @@ class Counted:
     """What this rank is to raise while it waits: why the ranks cannot go on together."""
     begun = 0
     """The number of the last operation: equal on all ranks, as they start their collectives in one order."""
+    unfinished = 0
+    """The number of an operation that this rank has given up, if any."""
+    polls = False
+    """Whether its waits raise the verdict. A blocking call of MPI's cannot."""
 
     def __init__(self) -> None:
+        self.messages: weakref.WeakSet[Any] = weakref.WeakSet()  # of PendingMessage
+        self.sent, self.received = Counter[int](), Counter[int]()
+        """The completed messages of a process group, by peer."""
         self.plans: weakref.WeakSet[Any] = weakref.WeakSet()
         self._closed: dict[int, int] = {}
+
+    def look(self) -> None:
+        """Raise the watchdog's error for this communicator, if there is one. Call it regularly while waiting."""
+        if self.verdict is not None:
+            raise self.verdict
 
     def plan_runs(self) -> dict[int, int]:
         """How often each plan was run, by the number of the operation that made it."""
         return self._closed | {plan.number: plan.runs for plan in copied(self.plans) if plan.about}
+
+    def final(self, *, is_destroyed: bool = False) -> Final:
+        """Return the counts with which this rank leaves the communicator."""
+        last = self.unfinished - 1 if self.unfinished else self.begun
+        return Final(last, self.plan_runs(), dict(self.sent), dict(self.received), is_destroyed)
 
     def order(self) -> dict[int, int]:
         """How many operations have begun, at 0, and how often each plan was called: all ranks do so in one order.

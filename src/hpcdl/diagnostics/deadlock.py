@@ -27,11 +27,18 @@ def report_interruption(client: Client, channel: Counted) -> None:
         _fail_all(client, channel, {"interrupted": channel.rank})
 
 
+def report_lost(client: Client, channel: Counted, text: str) -> None:
+    """Have all ranks raise this error about a rank that has left."""
+    _fail_all(client, channel, {"lost": text})
+
+
 def fail(channel: Counted, reason: Answer) -> None:
     """Set the error that this rank raises where it waits on the communicator."""
     if channel.verdict is not None:
         return
-    if "interrupted" in reason:
+    if "lost" in reason:
+        channel.verdict = RankEndedError(reason["lost"])
+    elif "interrupted" in reason:
         channel.verdict = RankEndedError(
             f"{name_of(channel, reason['interrupted'])} was interrupted in a collective, and enters no other on this "
             "communicator: continue with a new one, as from comm.Dup()"

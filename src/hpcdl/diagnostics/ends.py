@@ -26,6 +26,7 @@ TOLD_S = 2 * (READ_S + PASSED_ON_S)
 
 
 _console: list[tuple[int, str]] = []
+_ends_job = True
 
 
 def also_report_to(descriptor: int, note: str) -> None:
@@ -48,6 +49,17 @@ def report(text: str) -> None:
         sys.stderr.write(text)  # in one write, or the ranks' lines would mix
         sys.stderr.flush()
     report_to_console(text)
+
+
+def leave_ends_to_launcher() -> None:
+    """From now on raise errors and end no process, as gloo does. It is for ranks that no MPI launcher has started."""
+    global _ends_job
+    _ends_job = False
+
+
+def ends_job() -> bool:
+    """Return whether a failed rank is to end the whole job."""
+    return _ends_job
 
 
 def take_others_along() -> None:
@@ -93,7 +105,7 @@ class _Abort:
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         MPI = sys.modules.get("mpi4py.MPI")
         runs = MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1
-        if not runs or os.getpid() != self.process:  # a forked child is no rank
+        if not runs or not _ends_job or os.getpid() != self.process:  # a forked child is no rank
             self.before(kind, error, trace)
             return
         assert MPI is not None

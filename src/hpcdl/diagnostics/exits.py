@@ -10,10 +10,14 @@ from __future__ import annotations
 from itertools import islice
 
 from hpcdl.diagnostics.client import GONE, Client, Host, host_of
-from hpcdl.diagnostics.counts import Counted, has_entered
+from hpcdl.diagnostics.counts import Counted, Final
 from hpcdl.diagnostics.server import Answer, Peer
 
 NOTIFIED = 64
+FREED = 100
+"""The counts of this many freed communicators are kept, the latest."""
+ENDED_PROGRAM, DESTROYED = "has ended its program", "has destroyed the process group"
+DIED = "is gone (killed, or exited abruptly)"
 
 
 def neighbours(channel: Counted, rank: int, direction: int) -> list[int]:
@@ -31,6 +35,10 @@ class Exits:
         """By rank of the job: the final counts of those that have ended, by communicator."""
         self.callers: set[Host] = {client.host}
         """The hosts from which a connection has reached this process."""
+        self.freed: dict[str, Final] = {}
+        """This rank's final counts on the communicators that it has freed. Other ranks may still wait on them."""
+        self.suspects = False
+        """Set when a rank has refused its first connection, so that the second follows soon."""
         self._successors: dict[str, Peer] = {}
         self._greeted: set[str] = set()
         self._refusals: dict[str, int] = {}
@@ -40,18 +48,23 @@ class Exits:
         for rank in neighbours(channel, channel.rank, 1):
             self._successors[channel.peers[rank].token] = channel.peers[rank]
 
-    def greet(self, channel: Counted) -> None:
-        """Contact both neighbours once: that shows each of them that no firewall stands between."""
+    def retire(self, key: str, final: Final) -> None:
+        """Keep this rank's counts on a communicator that it frees."""
+        self.freed.setdefault(key, final)
+        for oldest in [*self.freed][:-FREED]:
+            self.freed.pop(oldest, None)
+
+    def greet(self, channel: Counted, reach: int = 1) -> None:
+        """Contact `reach` neighbours on each side once, which shows them that no firewall stands between."""
         size = len(channel.peers)
-        pair = {channel.peers[(channel.rank + step) % size].token: (channel.rank + step) % size for step in (-1, 1)}
-        new = [channel.peers[rank] for token, rank in pair.items() if token not in self._greeted and size > 1]
-        if new:
-            self._greeted.update(pair)
+        ranks = {(channel.rank + step) % size for step in range(-reach, reach + 1)} - {channel.rank}
+        if new := [channel.peers[rank] for rank in ranks if channel.peers[rank].token not in self._greeted]:
+            self._greeted.update(peer.token for peer in new)
             self._client.ask_all(new, "time")
 
     def announce(self, channels: list[Counted]) -> None:
         """Send this rank's final counts, and the latest notices that it has received, to its successors."""
-        mine = {channel.key: (channel.begun, channel.plan_runs()) for channel in channels}
+        mine = {channel.key: channel.final() for channel in channels} | self.freed
         notices = dict(islice(reversed(self.notices.copy().items()), NOTIFIED)) | {self.rank: mine}
         running = [peer for peer in self._successors.copy().values() if peer.rank not in self.notices]
         self._client.ask_all(running, "left", notices=notices)
@@ -60,24 +73,32 @@ class Exits:
         """Keep notices that have arrived."""
         self.notices.update({int(rank): counts for rank, counts in notices.items()})
 
-    def ended_before(self, channel: Counted, number: int, run: int) -> int | None:
-        """Return a rank that has ended its program without entering this operation, if there is one."""
-        for rank, peer in enumerate(channel.peers if self.notices else ()):
-            if counts := self.notices.get(peer.rank, {}).get(channel.key):
-                last, runs = counts
-                if not has_entered(last, runs.get(str(number)), number, run) and (run == 0 or str(number) in runs):
-                    return rank
+    def inquire(self, channel: Counted, rank: int) -> Answer | str:
+        """Ask a rank how far it has come on the communicator."""
+        return self._client.ask(channel.peers[rank], "order", comm=channel.key)
+
+    def final_counts(self, channel: Counted, rank: int, answer: Answer | str = "") -> Final | None:
+        """Return a rank's final counts if its notice, or its answer to `inquire`, says that it has left."""
+        counts = self.notices.get(channel.peers[rank].rank, {}).get(channel.key)
+        counts = counts or (isinstance(answer, dict) and answer.get("final"))
+        return Final(*counts) if counts else None
+
+    def ended_before(self, channel: Counted, number: int, run: int) -> tuple[int, Final] | None:
+        """Return a rank that has ended its program without entering this operation, and its counts; or None."""
+        for rank in range(len(channel.peers) if self.notices else 0):
+            if (final := self.final_counts(channel, rank)) and final.misses(number, run):
+                return rank, final
         return None
 
-    def predecessor(self, channel: Counted) -> int | None:
-        """Return the nearest rank before this one that is thought to run, and would notify this one of its end."""
-        before = neighbours(channel, channel.rank, -1)
-        return next((rank for rank in before if channel.peers[rank].rank not in self.notices), None)
+    def predecessors(self, channel: Counted) -> list[int]:
+        """Return the ranks that are thought to run, and would notify this one of their end; the nearest first."""
+        return [rank for rank in neighbours(channel, channel.rank, -1) if channel.peers[rank].rank not in self.notices]
 
     def has_died(self, channel: Counted, rank: int, answer: Answer | str) -> bool:
         """Does this answer of a predecessor, with the earlier ones, show that it has ended without notice?"""
         peer = channel.peers[rank]
         self._refusals[peer.token] = self._refusals.get(peer.token, 0) + 1 if answer == GONE else 0
+        self.suspects |= self._refusals[peer.token] == 1
         # At the first refusal its notice may still be on its way.
         if self._refusals[peer.token] < 2 or host_of(peer) not in self.callers:
             return False

@@ -28,8 +28,8 @@ from hpcdl import settings
 from hpcdl.diagnostics import client, deadlock, record
 from hpcdl.diagnostics.addresses import LOOPBACK, addresses, spans_nodes
 from hpcdl.diagnostics.counts import Counted, cross, has_entered, name_of, steady_order
-from hpcdl.diagnostics.ends import report, wait_until_read
-from hpcdl.diagnostics.exits import NOTIFIED, Exits
+from hpcdl.diagnostics.ends import ends_job, report, wait_until_read
+from hpcdl.diagnostics.exits import DESTROYED, DIED, ENDED_PROGRAM, NOTIFIED, Exits
 from hpcdl.diagnostics.peers import stalls
 from hpcdl.diagnostics.record import (
     ABOUT,
@@ -53,7 +53,12 @@ from hpcdl.diagnostics.trace import Tracer
 __all__ = ["Counted", "Peer", "Watch", "end_job", "flush", "follow", "has_left", "leave", "parse", "watch"]
 
 TICK_S = min(1.0, settings.STALL_S / 4) if settings.STALL_S > 0 else 1.0
+SECOND_TRY_S = 0.2
 MOST_IN_TURN = 10
+MOST_INQUIRED = 8
+"""A waiting rank checks its predecessors up to the next that waits too, but at most this many at a tick."""
+STUCK_S = 30.0
+"""For this long a blocking call of MPI's may outlast a lost rank. Only the end of the process interrupts one."""
 NEVER = 1 << 62
 """The number of an operation that no rank ever enters."""
 
@@ -72,6 +77,8 @@ class Watch:
         self.surveys = Surveys(self.client, self.exits.notices.__contains__)
         tracer = Tracer(settings.TRACE, rank, self.host) if settings.TRACE else None
         self.relay = Relay(self.client, self._peers, tracer, ranks)
+        self._waits_on: set[str] = set()
+        self._stuck_since: dict[str, float] = {}
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
         self._telling: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop, self._reporting = threading.Event(), threading.Lock()
@@ -110,7 +117,12 @@ class Watch:
                 return {"is": self._channel(question["comm"]) is not None and not self._stop.is_set()}
             case "order":
                 channel = self._channel(question["comm"])
-                return {"order": steady_order(channel) if channel else {}}
+                final = self.exits.freed.get(question["comm"])
+                return {
+                    "order": steady_order(channel) if channel else {},
+                    "waits": question["comm"] in self._waits_on,
+                    "final": final if final and final.is_destroyed else None,
+                }
             case "fail" if channel := self._channel(question["comm"]):
                 deadlock.fail(channel, question["reason"])
             case "survey" if channel := self._channel(question["operation"][0]):
@@ -152,7 +164,8 @@ class Watch:
 
     def _look(self) -> None:
         try:
-            while not self._stop.wait(TICK_S):
+            while not self._stop.wait(SECOND_TRY_S if self.exits.suspects else TICK_S):
+                self.exits.suspects = False
                 self._tick()
         except Exception:
             if not self._stop.is_set():
@@ -160,11 +173,17 @@ class Watch:
 
     def _tick(self) -> None:
         waiting: dict[str, tuple[Operation, float]] = {}
-        time_ns = now()
+        collectives: dict[str, Operation] = {}
+        time_ns, channels = now(), copied(self.channels)
+        messages = [(each, channel) for channel in channels for each in copied(channel.messages)]
+        of_messages = {id(each.operation) for each, _ in messages}
         for operation in in_flight():
             waited_s = (time_ns - operation[WAITS]) / 1e9 if operation[WAITS] else 0.0
             if waited_s >= TICK_S:
                 waiting.setdefault(operation[ABOUT].comm, (operation, waited_s))
+                if id(operation) not in of_messages:
+                    collectives.setdefault(operation[ABOUT].comm, operation)
+        self._waits_on = {*collectives}
         # Stalls first: each of the other questions may take a time-out where a host is down.
         for key, (operation, waited_s) in waiting.items():
             if waited_s >= settings.STALL_S > 0:
@@ -174,25 +193,42 @@ class Watch:
             if settings.STALL_ABORT:
                 end_job()
         self.relay.tick()
-        for channel in copied(self.channels):
+        for channel in channels:
             self.exits.greet(channel)
             deadlock.report_interruption(self.client, channel)
-            if channel.key in waiting:
-                self._find_the_lost(channel, waiting[channel.key][0])
+            if channel.key in collectives:
+                self._find_the_lost(channel, collectives[channel.key])
+        for message, channel in messages:
+            if 0 < message.operation[WAITS] < time_ns - TICK_S * 1e9 and not message.operation[ENDED]:
+                message.check(channel, self.exits)
 
     def _find_the_lost(self, channel: Counted, operation: Operation) -> None:
-        """End the job if a rank that is waited for can never arrive."""
-        if (ended := self.exits.ended_before(channel, operation[NUMBER], operation[RUN])) is not None:
-            self._alarm(channel, ended, "has ended its program, and will not enter", operation)
-        if (before := self.exits.predecessor(channel)) is None:
+        """Raise the alarm if a rank that is waited for can never arrive."""
+        number, run = operation[NUMBER], operation[RUN]
+        if ended := self.exits.ended_before(channel, number, run):
+            self._alarm(channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed)
             return
-        answer = self.client.ask(channel.peers[before], "order", comm=channel.key)
-        if self.exits.has_died(channel, before, answer):
-            self._alarm(channel, before, "is gone (killed, or exited abruptly), and is awaited in", operation)
-        elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
-            deadlock.report_crossed(self.client, channel, (channel.key, operation[NUMBER], operation[RUN]))
+        for before in self.exits.predecessors(channel)[:MOST_INQUIRED]:
+            answer = self.exits.inquire(channel, before)
+            final = self.exits.final_counts(channel, before, answer)
+            if self.exits.has_died(channel, before, answer):
+                self._alarm(channel, before, f"{DIED}, and is awaited in", operation)
+            elif final and final.is_destroyed and final.misses(number, run):
+                self._alarm(channel, before, f"{DESTROYED}, and will not enter", operation, True)
+            elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
+                deadlock.report_crossed(self.client, channel, (channel.key, number, run))
+            elif isinstance(answer, dict) and not answer["waits"]:
+                continue
+            return
 
-    def _alarm(self, channel: Counted, rank: int, what: str, operation: Operation) -> None:
+    def _alarm(self, channel: Counted, rank: int, what: str, operation: Operation, raises: bool = False) -> None:
+        """End the job. If that is its launcher's business, or with `raises`, have the waiting ranks raise instead."""
+        if raises or not ends_job():
+            if channel.verdict is None and not operation[ENDED]:
+                deadlock.report_lost(self.client, channel, f"{name_of(channel, rank)} {what} {describe(operation)}")
+            since = self._stuck_since.setdefault(channel.key, time.monotonic())
+            if channel.polls or time.monotonic() < since + STUCK_S:
+                return
         # Many ranks may notice it. The first to print it ends the others.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
         if operation[ENDED]:
@@ -285,6 +321,9 @@ class Watch:
     def leave(self) -> None:
         """The program ends: tell others how far it has come, while this process can still be asked."""
         self._stop.set()
+        for operation in () if ends_job() else in_flight():  # no MPI_Finalize will complete them
+            if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
+                channel.unfinished = channel.unfinished or operation[NUMBER]
         self.exits.announce(copied(self.channels))
         self.relay.finish()
         self._forget()
@@ -312,11 +351,17 @@ def follow(channel: Counted) -> None:
         _watch.follow(channel)
 
 
+def retire(channel: Counted, *, is_destroyed: bool = False) -> None:
+    """Note that this rank makes no more calls on the communicator, as it frees it or destroys its process group."""
+    if _watch is not None and len(channel.peers) > 1:
+        _watch.exits.retire(channel.key, channel.final(is_destroyed=is_destroyed))
+
+
 def greet_neighbours() -> None:
     """Contact the neighbouring ranks now, not at the first tick. Only a rank that has answered can be found dead."""
     if _watch is not None:
         for channel in copied(_watch.channels):
-            _watch.exits.greet(channel)
+            _watch.exits.greet(channel, NOTIFIED // 2)
 
 
 def flush() -> None:
@@ -345,13 +390,13 @@ def leave() -> None:
 
 
 def end_job(status: int = 1) -> None:
-    """End all ranks, from whatever thread."""
+    """End all ranks, from any thread. Where no MPI launcher has started them, end only this one."""
     flush()
     wait_until_read()
     # Should MPI not manage: the launcher ends the job of a process that ends so.
     with suppress(RuntimeError):  # no thread can be started
         threading.Timer(3, os._exit, [status]).start()
-    if MPI.Query_thread() == MPI.THREAD_MULTIPLE and MPI.Is_initialized() and not MPI.Is_finalized():
+    if ends_job() and MPI.Query_thread() == MPI.THREAD_MULTIPLE and MPI.Is_initialized() and not MPI.Is_finalized():
         MPI.COMM_WORLD.Abort(status)
     os._exit(status)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -74,9 +75,9 @@ class Replacement:
             note = f"{REPLACE_GLOO} does not apply, since the default group ({self._named}) is not gloo's alone"
         elif why := self._start() or self._on_all_ranks(process_groups, check) or self._on_all_ranks(self._make):
             note = f"this process group stays with gloo in spite of {REPLACE_GLOO}: {' '.join(why.split())}"
-            if self._made:
-                discard_group(self._made[0])
-                self._made = None
+            self._made = None
+            with suppress(AttributeError):  # then the ranks have not got as far as making a group
+                discard_group(self._given["group_name"])
         else:
             note = f"collectives of torch.distributed run over hpcdl, in place of gloo ({REPLACE_GLOO})"
         if self._rank == 0 and switch(os.environ, REPLACE_GLOO):

@@ -29,10 +29,16 @@ def set_backend_name(group: Any, name: str) -> None:
     groups[group] = name, groups[group][1]
 
 
-def discard_group(group: Any) -> None:
-    """Destroy a process group that torch has made, but not yet given its ranks."""
-    _c10d()._world.pg_group_ranks[group] = {}
-    _c10d().destroy_process_group(group)
+def discard_group(name: str) -> None:
+    """Make torch forget a process group that has no ranks yet, however far it has got with registering it."""
+    world = _c10d()._world
+    for group in [group for group, known in world.pg_names.items() if known == name]:
+        for table in (world.pg_names, world.pg_map, world.pg_backend_config, world.pg_to_tag):
+            table.pop(group, None)
+        for tagged in world.tags_to_pg.values():
+            tagged[:] = [each for each in tagged if each is not group]
+        group.shutdown()
+    _c10d()._unregister_process_group(name)
 
 
 def default_group_getter() -> Callable[[], Any]:

@@ -70,7 +70,8 @@ class Compiled:
             self.lines = self._load(with_check(code))
         nbytes = code.n * code.script.itemsize
         self._unchecked = not settings.CHECK and may_skip_check(code)
-        self.about = About(signature.describe(code.requested), channel.key, nbytes, code.algorithm.name)
+        description = signature.describe(code.requested, with_shape=channel.compares_shapes)
+        self.about = About(description, channel.key, nbytes, code.algorithm.name)
         self.code = UNCHECKED if self._unchecked else code_of(self.about.call)
         self.is_whole = call.kind in HOST and self.writer is not Writer.NATIVE
         """Whether `work` is the whole call. If not, an `Execution` follows it."""

@@ -195,8 +195,19 @@ def profiled(name: str, tensors: Any) -> Any:
 
 
 def is_observed() -> bool:
-    """Return whether torch.profiler runs, or a TorchDispatchMode is active."""
-    return bool(torch.autograd.profiler._is_profiler_enabled or torch._C._len_torch_dispatch_stack())
+    """Return whether torch.profiler runs, a TorchDispatchMode is active, or make_fx traces."""
+    is_profiled = torch.autograd.profiler._is_profiler_enabled
+    return bool(
+        is_profiled or torch._C._len_torch_dispatch_stack() or (torch._C._len_torch_function_stack() and in_make_fx())
+    )
+
+
+def in_make_fx() -> bool:
+    """Return whether make_fx records this thread's operators."""
+    if not (torch._C._len_torch_dispatch_stack() or torch._C._len_torch_function_stack()):
+        return False
+    tracing = sys.modules.get("torch.fx.experimental.proxy_tensor")  # slow to import
+    return bool(tracing and tracing.get_proxy_mode())
 
 
 def without_dispatch_modes() -> Any:

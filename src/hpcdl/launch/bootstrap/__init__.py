@@ -20,7 +20,7 @@ from typing import Any
 
 from hpcdl.comm.launch import LAUNCHERS, TORCHRUN, Launch, classify
 from hpcdl.errors import HpcdlError
-from hpcdl.launch.bootstrap import mpich, open_mpi, process
+from hpcdl.launch.bootstrap import interface, mpich, open_mpi, process
 from hpcdl.launch.bootstrap.exchange import Message, consult
 from hpcdl.launch.bootstrap.process import running_mpi, world_name
 
@@ -63,7 +63,7 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
     except (ImportError, RuntimeError) as error:
         problem = f"mpi4py cannot load MPI ({' '.join(str(error).split())}): hpcdl doctor gives the remedy"
     else:
-        problem = _problem(rank, size, tried)
+        problem = _problem(rank, size, tried) or ("" if running_mpi() else interface.adopt())
     report = {"problem": problem, "running": bool(running_mpi()), "world": world_name(), "pid": os.getpid()}
     report |= {"node": _node(), "size": size, "library": library}
     try:

@@ -16,6 +16,8 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+STARTED = b"cmd=hpcdl_started\n"
+"""A rank sends this once all have passed MPI_Init. From then on it may leave, and the others are still served."""
 READY = b"ready\n"
 NAME_BYTES, KEY_BYTES, VALUE_BYTES = 256, 64, 1024
 """The limits of MPICH's own launcher, with the final NUL. MPICH splits longer values."""
@@ -98,6 +100,7 @@ class Job:
 
     def __init__(self, name: str, size: int, mapping: str) -> None:
         self.size, self.waiting, self.finalized = size, set[int](), set[int]()
+        self.started = set[int]()
         # Without the mapping, MPICH compares host names.
         self.values = {"PMI_process_mapping": mapping} if len(mapping) < VALUE_BYTES else {}
         self.constants = {
@@ -130,6 +133,9 @@ class Job:
                 return {}
             self.waiting.clear()
             return dict.fromkeys(range(self.size), "barrier_out rc=0")
+        if f"{line}\n" == STARTED.decode():
+            self.started.add(rank)
+            return {}
         if command == "finalize" and not self.waiting:
             self.finalized.add(rank)
             return {rank: "finalize_ack rc=0"}
@@ -137,7 +143,7 @@ class Job:
 
 
 def serve(connections: Sequence[socket.socket], job: Job) -> None:
-    """Answer the ranks until all have finalised and left. Raise JobEndedError if one leaves otherwise."""
+    """Answer the ranks until all have left. Raise JobEndedError if one leaves during MPI's start."""
     unread = [b""] * len(connections)
     with selectors.DefaultSelector() as selector:
         for rank, connection in enumerate(connections):
@@ -147,8 +153,9 @@ def serve(connections: Sequence[socket.socket], job: Job) -> None:
             for key, _ in selector.select():
                 rank = key.data
                 if not (more := _receive(connections[rank])):
-                    if rank not in job.finalized:
+                    if rank not in job.finalized and (rank not in job.started or job.waiting):
                         raise JobEndedError
+                    job.finalized.add(rank)  # no barrier can complete now
                     selector.unregister(key.fileobj)
                 *lines, unread[rank] = (unread[rank] + more).split(b"\n")
                 if max(map(len, (*lines, unread[rank]))) >= LINE_BYTES:

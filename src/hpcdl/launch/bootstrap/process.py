@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import os
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from multiprocessing import parent_process, util
 from typing import Any
 
 import hpcdl
 from hpcdl.comm.waits import watched
-from hpcdl.launch.bootstrap import guard
+from hpcdl.diagnostics.ends import leave_ends_to_launcher
+from hpcdl.launch.bootstrap import guard, interface, pmi_server
 
 LAUNCHER_VARIABLES = ("PMI_", "PMIX_", "MPI_LOCAL", "OMPI_COMM_WORLD_", "SLURM_")
 """Prefixes of what a launcher above torchrun has set. It describes torchrun's place, not this rank's."""
@@ -80,17 +83,23 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
     command = python(guard.__file__, os.getpid(), INITIALIZE_S, files, *connections)
     with subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=connections, start_new_session=True):
         # UCX would take SIGHUP, which torchrun passes on to end its workers, for a request to debug.
-        with _environment({"UCX_DEBUG_SIGNO": os.environ.get("UCX_DEBUG_SIGNO", "0"), **variables}):
+        ours = {"UCX_DEBUG_SIGNO": os.environ.get("UCX_DEBUG_SIGNO", "0"), **interface.mpi_variables(), **variables}
+        with _environment(ours), _keeping_handler(signal.SIGUSR1):
             from mpi4py import MPI
 
             if not MPI.Is_initialized():  # mpi4py.rc.initialize is off
                 MPI.Init_thread()
         leaving = watched(MPI.COMM_WORLD).Dup()  # after this, all ranks have opened the files that the guard removes
-    _name, _pid = name, os.getpid()
-    hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
-    from hpcdl.diagnostics.watch import greet_neighbours  # which would have started MPI
+        _name, _pid = name, os.getpid()
+        hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
+        from hpcdl.diagnostics.watch import greet_neighbours  # which would have started MPI
 
-    greet_neighbours()  # no launcher may be there to end the others if a rank dies within the first second
+        leaving.Barrier()  # now all watchdogs listen
+        greet_neighbours()  # a rank that has never answered cannot be found dead
+    if server is not None:
+        with suppress(OSError):  # another rank has died just now
+            os.write(server, pmi_server.STARTED)
+    leave_ends_to_launcher()
     linger = cache(partial(_linger, leaving))
     atexit.register(linger)
     util.Finalize(None, linger, exitpriority=0)  # multiprocessing's forked workers run no exit handlers
@@ -110,9 +119,21 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
         os.environ.update(hidden)
 
 
+@contextmanager
+def _keeping_handler(number: int) -> Iterator[None]:
+    """Restore a signal's handler, also one in C. MPICH takes SIGUSR1 for its launcher's notice of a failed rank."""
+    sigaction, saved = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(512)  # room for any struct sigaction
+    sigaction(number, None, saved)
+    try:
+        yield
+    finally:
+        sigaction(number, saved, None)
+
+
 def _linger(leaving: Any) -> None:
     """In place of MPI_Finalize: let MPI deliver what it has buffered, until all ranks exit or a moment has passed."""
     if os.getpid() == _pid and running_mpi():
-        request, until = leaving.Ibarrier(), time.monotonic() + LINGER_S
-        while not request.Test() and time.monotonic() < until:
-            time.sleep(1e-3)
+        with suppress(RuntimeError):  # MPI has noticed a lost rank
+            request, until = leaving.Ibarrier(), time.monotonic() + LINGER_S
+            while not request.Test() and time.monotonic() < until:
+                time.sleep(1e-3)

@@ -126,11 +126,11 @@ class Signature(NamedTuple):
         shape, out = (None if each is None else (*(each or (1,)), itemsize) for each in (self.shape, self.out))
         return Signature(self.collective, "uint8", shape or (), out, *self[4:7], counts, self.kind)
 
-    def describe(self, algorithm: str) -> str:
+    def describe(self, algorithm: str, *, with_shape: bool = True) -> str:
         """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto"."""
         if isinstance(self.counts, str):
             return self.counts
-        collective, lengths = self.collective, self.common_shape
+        collective, lengths = self.collective, self.common_shape if with_shape else (prod(self.common_shape),)
         shape = str(lengths[0]) if len(lengths) == 1 else "x".join(map(str, lengths)) or "()"
         if collective == "alltoallv":
             shape = f"in pieces of up to {self.counts.longest}"

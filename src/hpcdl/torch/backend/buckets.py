@@ -10,6 +10,7 @@ import json
 import mmap
 import os
 import resource
+import shutil
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Any
@@ -25,6 +26,9 @@ from hpcdl.torch.private import moved
 
 MOVED_BYTES = 1 << 20
 """Shorter buckets stay: a file of each rank's would not pay."""
+
+ROOMY_BYTES = 1 << 30
+"""A smaller /dev/shm, such as a container's 64 MiB, is left to the data loaders."""
 
 MOST_MAPPINGS = 16_384
 """A bucket maps a file of each rank of the node; Linux allows a process 65,530 mappings by default."""
@@ -77,16 +81,18 @@ class Files:
 def bring(
     wire: MPI.Intracomm, ranks: tuple[int, ...], nbytes: int, move: Callable[[], tuple[int, int]]
 ) -> Generator[MPI.Request, None, Files | str]:
-    """Memory of which each rank of the node brings its own part, of so many bytes: a collective call.
+    """Share memory to which each rank of the node contributes `nbytes` (a collective call).
 
-    `move` puts this rank's part into a file in /dev/shm, without having to see to it that there is room, and gives the
-    file's descriptor and the address at which the part is then. All ranks get the memory, or all get the reason why one
+    `move` puts this rank's part into a file in /dev/shm, for which room has been checked, and returns the
+    file's descriptor and the part's new address. All ranks get the memory, or all get the reason why one
     of them could not.
     """
     reserved, problem = -1, unsupported()
     if sum(len(memory.ranks) for memory in copied(lent) if isinstance(memory, Files)) + len(ranks) > MOST_MAPPINGS:
         problem = f"rank {wire.rank}: buckets may take {MOST_MAPPINGS:,} mappings"
     try:
+        if not problem and 0 < shutil.disk_usage("/dev/shm").total < ROOMY_BYTES:  # 0 is no limit
+            problem = f"rank {wire.rank}: /dev/shm is smaller than {ROOMY_BYTES:,} bytes"
         if not problem:
             reserved = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
             os.posix_fallocate(reserved, 0, 2 * nbytes)  # as much again is left to others

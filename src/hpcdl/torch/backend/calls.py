@@ -69,8 +69,8 @@ def run(group: NamedGroup, operation: Operation, collective: str, x: Any, op: st
 
 
 def _truncated_mean(group: NamedGroup, operation: Operation, asked: CallRequest) -> Steps:
-    """Of integers, as NCCL and Horovod give it."""
-    yield from moves.agreed(group, operation, f"{asked.collective} mean of {moves.name_of(asked.x)}")
+    """Return the steps of a mean of integers, rounded towards zero as by NCCL and Horovod."""
+    yield from moves.agreed(group, operation, f"{asked.collective} mean of {kind_of(asked.x)} {asked.x.numel()}")
     total = asked.x.to(torch.int64, copy=True)
     yield from steps(group.channel, operation, asked._replace(x=total, op="sum"))
     if asked.collective != "reduce" or group.channel.rank == asked.root:

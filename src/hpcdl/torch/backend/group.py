@@ -21,7 +21,11 @@ from hpcdl.comm.agreement import agree
 from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.progress import give_way
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.diagnostics.counts import name_of
+from hpcdl.diagnostics.exits import ENDED_PROGRAM
+from hpcdl.diagnostics.messages import PendingMessage
+from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, direct, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
@@ -30,7 +34,15 @@ from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.progress import SUCCEEDED, Health, Lane, MessageTask, Task
 from hpcdl.torch.backend.steps import Start, together
 from hpcdl.torch.backend.work import NO_LIMIT, GroupWork, ReceiveWork, Together
-from hpcdl.torch.private import allgather_options, called_by_ddp, in_backward, is_observed, never_compiled, profiled
+from hpcdl.torch.private import (
+    allgather_options,
+    called_by_ddp,
+    in_backward,
+    in_make_fx,
+    is_observed,
+    never_compiled,
+    profiled,
+)
 from hpcdl.tuning.model import WHOLE_BYTES
 
 CLOSED = "this process group was destroyed"
@@ -45,7 +57,7 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
         super().__init__(comm, algorithm, timeout_s, store)
-        self._health = Health()
+        self._health = Health(self.channel)
         self._lane = Lane(self._health)
         self._messages: set[Lane] = set()
         self._coalesced: list[GroupWork] | None = None
@@ -64,7 +76,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def _run(
         self, name: str, start: Start, outputs: Sequence[Any], given: Any, inputs: Sequence[Any] = ()
     ) -> GroupWork:
-        """Start a collective behind those that were called before, and wait for it unless it is an asynchronous one."""
+        """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
         operation = begin(About(name, self.channel.key), 0, 0, None)
         task = Task(together(self, operation, start), operation, self._limit(given), self._missing, outputs, inputs)
         work = GroupWork(self._lane, task, outputs)
@@ -116,18 +128,27 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def _put(self, lane: Lane, task: Task) -> None:
         try:
+            if in_make_fx():  # torch's dispatcher does not see the calls of a group in Python
+                raise RuntimeError(
+                    f"make_fx cannot trace {task.operation[ABOUT].call} of the backend hpcdl: use the functional "
+                    "collectives, torch.compile or torch.export"
+                )
             lane.put(task)
         except BaseException:
             task.operation[ENDED] = now()
             raise
 
-    def _message(self, name: str, turn: messages.Turn, steps: Steps, outputs: Sequence[Tensor], work: Any) -> Any:
-        """Start a message, at once: it waits for no collective."""
+    def _message(
+        self, name: str, rank: int, turn: messages.Turn, steps: Steps, outputs: Sequence[Tensor], work: Any
+    ) -> Any:
+        """Start a message to or from a rank, without waiting for earlier collectives."""
         operation = begin(About(name, self.channel.key), 0, 0, None)
         operation[WAITS] = 0
         lane = Lane(self._health)
         task = MessageTask(steps, operation, self.timeout_s, lambda _: self._elsewhere(name), outputs)
         task.around(turn.held)
+        peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
+        task.pending = PendingMessage(operation, self.channel, peers, is_send=name.startswith("send"))
         self._put(lane, task)
         with profiled(name.partition(" ")[0], outputs):
             task.begin() if task.devices else lane.advance()  # posts it, unless it has to wait for a GPU
@@ -145,13 +166,13 @@ class ProcessGroupHpcdl(NamedGroup):
         return own.total_seconds() if own > NO_LIMIT else self.timeout_s
 
     def _missing(self, operation: Operation) -> list[str]:
-        """Who has not come to an operation, in lines."""
+        """Return lines that name the ranks that have not entered an operation."""
         if self.channel.size == 1:
             return []
         return watch.watch().survey(self.channel, (self.channel.key, operation[NUMBER], 0))
 
     def _elsewhere(self, name: str) -> list[str]:
-        """What the others do while a message does not come, in lines."""
+        """Return lines that say what the other ranks are doing."""
         return watch.watch().doing(self.channel)
 
     # ---- collectives ---------------------------------------------------------------------------------------------
@@ -219,7 +240,7 @@ class ProcessGroupHpcdl(NamedGroup):
         return self._run("all_gather", lambda to: calls.all_gather(self, targets, mine, to), [into], given, [mine])
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
-        """Collect all ranks' tensors in one, behind each other."""
+        """Concatenate all ranks' tensors in `output`."""
         given = options_of(allgather_options(), opts)
         if work := self._run_directly("allgather", given, mine, output):
             return work
@@ -240,7 +261,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def all_gather_single_coalesced(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
-        """Collect several tensors of all ranks, each in one behind each other."""
+        """Concatenate all ranks' inputs in the corresponding outputs."""
         given = options_of(allgather_options(), opts)
         return self._each("all_gather_single_coalesced", calls.all_gather, outputs, inputs, given)
 
@@ -281,7 +302,7 @@ class ProcessGroupHpcdl(NamedGroup):
         return self._each("reduce_scatter_single_coalesced", one, outputs, inputs, given)
 
     def _each(self, name: str, one: Callable[..., Steps], outputs: Any, inputs: Any, given: Any) -> GroupWork:
-        """The same with each pair of an output and an input, as one work."""
+        """Run a collective on each pair of an output and an input, as one work."""
         results = list(outputs)
         pairs = list(zip(destination(results, given), inputs, strict=True))
 
@@ -323,7 +344,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def scatter(
         self, outputs: Tensors, inputs: Lists, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
-        """To each rank its own of the root's tensors."""
+        """Send tensor r of the root's list to rank r."""
         given = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
         output, every = one(outputs), list_of(inputs)
         target = destination(output, given)
@@ -365,7 +386,7 @@ class ProcessGroupHpcdl(NamedGroup):
         return self._run("barrier", lambda to: agree(self.channel, "barrier", operation=to), [], given)
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """A barrier that tells who has not come."""
+        """Run a barrier that names the missing ranks at its timeout."""
         monitored.barrier(self, timeout, wait_all_ranks)
 
     # What they were called before torch 2.13.
@@ -382,8 +403,11 @@ class ProcessGroupHpcdl(NamedGroup):
         tensor = one(tensors)
         self._check_message(rank, tag)
         name = f"send of {moves.name_of(tensor)} to rank {rank}, tag {tag}"
+        if self.channel.has_ended(rank):  # MPI would accept a short message
+            raise RankEndedError(f"{name_of(self.channel, rank)} {ENDED_PROGRAM}, so {name} cannot complete")
         work: GroupWork = self._message(
             name,
+            rank,
             turn := messages.Turn(self.unposted_sends),
             messages.send(self, turn, tensor, rank, tag),
             [tensor],
@@ -406,6 +430,7 @@ class ProcessGroupHpcdl(NamedGroup):
         target = destination(tensor)
         work: ReceiveWork = self._message(
             f"recv of {moves.name_of(tensor)} from {whom}, tag {tag}",
+            rank,
             turn := messages.Turn(self.unposted_receives),
             messages.receive(self, turn, target, rank, tag, source),
             [tensor],
@@ -437,13 +462,14 @@ class ProcessGroupHpcdl(NamedGroup):
         until = time.monotonic() + LINGER_S
         tasks = [(lane, task) for lane in self._messages for task in list(lane.tasks)]
         pending = [lane for lane, task in tasks if not lane.wait(task, until - time.monotonic())]
-        usable = not self._health.broken
+        usable = not (self._health.broken or self._health.has_lost_peer)
+        watch.retire(self.channel, is_destroyed=True)
         self._health.broken = CLOSED
         if MPI.Is_finalized():
             return
         for lane in pending:
             lane.abort(CLOSED)
-        # Of one that is broken messages may still be on their way: MPI cannot be told to forget them. Nor is a
+        # A broken group's communicator is not freed, since MPI cannot cancel its messages in flight. Nor is a
         # communicator with an unreceived message freed, for the next one could get its context, and that message.
         if usable and (pending or self.comm.Iprobe()):
             self.channel.close()
@@ -451,6 +477,7 @@ class ProcessGroupHpcdl(NamedGroup):
             self.comm.Free()
 
     def abort(self) -> None:
-        """Give up all that is under way."""
+        """Fail all pending operations."""
         for lane in (self._lane, *self._messages):
             lane.abort("this process group was aborted")
+        watch.retire(self.channel, is_destroyed=True)

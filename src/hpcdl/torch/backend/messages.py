@@ -32,7 +32,7 @@ class Receive:
     source = property(lambda self: self._status.Get_source())
 
     def Test(self) -> bool:
-        """Is it there?"""
+        """Return whether the message has arrived."""
         try:
             return self._request.Test(self._status) and self._checked()
         except MPI.Exception as error:
@@ -41,7 +41,7 @@ class Receive:
             raise DistBackendError(f"a message is longer than the {self._wanted} bytes of the tensor here") from None
 
     def Wait(self) -> object:
-        """Wait until it is."""
+        """Wait until the message has arrived."""
         self._request.Wait(self._status)
         return self._checked()
 
@@ -63,7 +63,7 @@ class Receive:
 
 
 def messages(size: int) -> Sequence[slice]:
-    """What so many bytes are cut into. The last is shorter than the others, if need be empty: it tells the end."""
+    """Split `size` bytes into messages. The last is shorter than the others, or empty, which marks the end."""
     return [slice(lo, min(lo + MESSAGE_BYTES, size)) for lo in range(0, size + 1, MESSAGE_BYTES)]
 
 
@@ -80,7 +80,7 @@ def awaited(requests: list[Any]) -> Steps:
 
 
 def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int) -> Steps:
-    """One message."""
+    """Return the steps of a send."""
     flat = Flat(tensor)
     mailbox, nbytes = mailbox_of(group, flat), len(flat.bytes)
     yield from mailbox.before_send()
@@ -90,11 +90,12 @@ def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int) -> 
     turn.leave()
     traffic.sent_bytes += nbytes
     yield from awaited(requests)
+    group.channel.sent[rank] += 1
     mailbox.release()
 
 
 def receive(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
-    """One message, from this rank or from any (MPI.ANY_SOURCE), and who has sent it."""
+    """Return the steps of a receive from a rank, or from MPI.ANY_SOURCE. They append the sender to `source`."""
     flat = Flat(tensor, read=False)
     mailbox, pieces = mailbox_of(group, flat), messages(len(flat.bytes))
     # All pieces are posted at once, or a later receive would get one; but they must come from the rank of the first.
@@ -108,6 +109,7 @@ def receive(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, 
     rank = receives[0].source
     if known < len(pieces):
         yield from awaited([Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[known:]])
+    group.channel.received[rank] += 1
     yield from mailbox.after_receive()
     mailbox.release()
     flat.hand_back()

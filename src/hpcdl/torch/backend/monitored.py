@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -14,6 +14,9 @@ from torch import distributed as dist
 from hpcdl.comm.channel import PLAIN
 from hpcdl.comm.pending import keep_alive
 from hpcdl.diagnostics import watch
+from hpcdl.diagnostics.messages import PendingMessage
+from hpcdl.diagnostics.record import ENDED, About, begin, now
+from hpcdl.errors import RankEndedError
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.progress import Pause
 
@@ -24,7 +27,7 @@ GRACE_S = 10.0
 
 
 def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None:
-    """Rank 0 waits for a word from each, and tells all whether it got them."""
+    """Each rank reports to rank 0, which answers whether all have arrived. Raise on all ranks if not."""
     group: Any = given or dist.group.WORLD
     if not issubclass(type(group), NamedGroup):
         raise ValueError(
@@ -58,11 +61,13 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
                     del waiting[rank]
         return not waiting
 
+    came, verdict = True, ""
     try:
-        came = _wait(all_came, timeout_s)
+        came = _wait_for(group, waiting, all_came, timeout_s)
+    except RankEndedError as error:
+        verdict = str(error)
     finally:
         _cancel(waiting.values())
-    verdict = ""
     if not came:
         missing = list(waiting) if wait_all_ranks else list(waiting)[:1]
         doing = watch.watch().doing(group.channel, missing)
@@ -95,7 +100,7 @@ def _report(group: Any, timeout_s: float) -> str:
         return False
 
     try:
-        if _wait(answered, timeout_s + GRACE_S):
+        if _wait_for(group, [0], answered, timeout_s + GRACE_S):
             return bytes(answer[8:]).rstrip(b"\0").decode(errors="replace")
     finally:
         _cancel(request)
@@ -108,6 +113,27 @@ def _cancel(receives: Iterable[MPI.Request]) -> None:
     for request in filter(None, receives):
         request.Cancel()
         request.Wait()
+
+
+def _wait_for(group: Any, ranks: Collection[int], there: Callable[[], bool], limit_s: float) -> bool:
+    """Like `_wait`, but raise RankEndedError if a rank that is still among `ranks` has left."""
+    operation = begin(About("monitored_barrier", group.channel.key), 0, 0, None)
+    pending = {rank: PendingMessage(operation, group.channel, [rank], is_send=False) for rank in ranks}
+
+    def checked() -> bool:
+        if there():
+            return True
+        for rank in [*pending]:
+            if rank not in ranks:
+                del pending[rank]
+            elif error := pending[rank].error:
+                raise error
+        return False
+
+    try:
+        return _wait(checked, limit_s)
+    finally:
+        operation[ENDED] = now()
 
 
 def _wait(there: Callable[[], bool], limit_s: float) -> bool:

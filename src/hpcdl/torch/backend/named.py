@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from mpi4py import MPI
@@ -36,6 +37,7 @@ class NamedGroup(Base):
         super().__init__(comm.rank, comm.size)
         self.comm = comm
         self.channel: Channel = channel(comm)
+        self.channel.compares_shapes = False
         self.set_algorithm(algorithm)
         self.timeout_s, self._store = timeout_s, store
         self._name, self._desc = "", "undefined"
@@ -47,7 +49,7 @@ class NamedGroup(Base):
         self._algorithms = {name: self._find(algorithm, name) for name in ("allreduce", *OTHERS)}
 
     def algorithm(self, collective: str) -> str:
-        """What this group runs a collective by."""
+        """Return the algorithm that this group uses for a collective."""
         return self._algorithms[collective]
 
     def _find(self, wanted: str, collective: str) -> str:
@@ -77,24 +79,38 @@ class NamedGroup(Base):
         """The name that it is registered under."""
         return "hpcdl"
 
-    name = _get_backend_name = getBackendName
+    name = getBackendName
+
+    def _get_backend_name(self) -> str:
+        """Return "gloo" where `get_backend` does: torch chooses the device of a ShardedTensor by this name."""
+        with suppress(ValueError):  # torch does not know the group yet
+            if "hpcdl" not in dist.get_backend(cast(Any, self)):
+                return "gloo"
+        return "hpcdl"
+
+    def _get_sequence_number_for_group(self) -> int:
+        return self.channel.begun
+
+    # Libraries read and set `options._timeout` of gloo's backend.
+    options = property(lambda self: self)
+    _timeout = property(lambda self: timedelta(seconds=self.timeout_s), lambda self, value: self.set_timeout(value))
 
     def getGroupName(self) -> str:
         """torch's name of the group."""
         return self._name
 
     def setGroupName(self, name: str) -> None:
-        """torch gives the group its name."""
+        """Set torch's name of the group."""
         self._name = name
 
     _set_group_name = setGroupName
 
     def getGroupDesc(self) -> str:
-        """What the user calls the group."""
+        """Return the user's description of the group."""
         return self._desc
 
     def setGroupDesc(self, desc: str) -> None:
-        """The user calls the group so."""
+        """Set the user's description of the group."""
         self._desc = desc
 
     _set_group_desc = setGroupDesc
@@ -104,7 +120,7 @@ class NamedGroup(Base):
         return self._store
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """From now on operations may take so long."""
+        """Set the timeout of later operations."""
         self.timeout_s = timeout.total_seconds()
 
     setTimeout = _set_default_timeout = set_timeout

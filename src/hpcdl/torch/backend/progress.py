@@ -1,7 +1,7 @@
-"""Operations of process groups under way, and who drives them.
+"""The pending operations of process groups, and the threads that drive them.
 
 A group's collectives run in one lane, one after the other in the order of their calls; each message has a lane of its
-own. Who waits for a task drives its lane; what nobody waits for the library's progress engine drives.
+own. A thread that waits for a task drives its lane, and the progress engine drives the other lanes.
 So two groups in flight never wait for each other, whatever the order in which a rank waits for them.
 """
 
@@ -20,10 +20,13 @@ from typing import Any
 from torch.distributed import DistBackendError
 
 from hpcdl.arrays.device import Device
+from hpcdl.comm.backoff import Backoff
 from hpcdl.comm.meeting import KERNEL_WAIT_NS, NAP_S, PATIENCE_S, Awaited, Queued
 from hpcdl.comm.progress import drive_all, engine, in_flight
-from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NEEDED, WAITS, Operation, need, now
-from hpcdl.errors import MismatchError
+from hpcdl.diagnostics.counts import Counted
+from hpcdl.diagnostics.messages import PendingMessage
+from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NEEDED, NUMBER, WAITS, Operation, need, now
+from hpcdl.errors import MismatchError, RankEndedError
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.steps import any_gpu_in_use, on_devices
 from hpcdl.torch.private import without_dispatch_modes
@@ -31,10 +34,13 @@ from hpcdl.torch.private import without_dispatch_modes
 
 @dataclass
 class Health:
-    """Can the group still be used? Shared by all its lanes."""
+    """Whether a group can still be used. All its lanes share this."""
 
+    channel: Counted
     broken: str = ""
-    """Why not."""
+    """Why it cannot; empty if it can."""
+    has_lost_peer: bool = False
+    """Whether a message has failed because its peer has left. Messages to other ranks still work, as with gloo."""
 
     def fail(self, error: BaseException) -> None:
         """Note that an operation was left half-way."""
@@ -44,7 +50,7 @@ class Health:
 
 
 class Task:
-    """One operation: its steps, when it is too late for it, and how it has ended."""
+    """One operation: its steps, its deadline and its outcome."""
 
     devices: Sequence[Device] = ()
     """The GPUs of its tensors."""
@@ -72,19 +78,23 @@ class Task:
         self._then: list[Callable[[], object]] = []
 
     def started(self) -> None:
-        """Its turn has come, and its time counts from now."""
+        """Start its timeout, as it has reached the head of its lane."""
         self.has_begun, self.deadline = True, time.monotonic() + self.timeout_s
         self.operation[WAITS] = self.operation[BEGAN]  # whoever has called it may wait in ways that nobody sees
 
     def awaited(self, limit_s: float | None) -> None:
-        """Somebody waits for it from now on, which the watch must know; for so long, or until it is over."""
+        """Tell the watchdog that a thread waits for it, for `limit_s` or until it completes."""
         self.operation[WAITS] = self.operation[WAITS] or now()
 
     def left(self) -> None:
-        """Whoever waited has reached their own limit."""
+        """Note that a wait has reached its own timeout."""
 
     def close(self) -> None:
-        """It is given up half-way."""
+        """Release what a task holds when it is abandoned."""
+
+    def lost(self, channel: Counted) -> RankEndedError | None:
+        """Return the watchdog's error if a rank that this task needs has left."""
+        return channel.verdict if isinstance(channel.verdict, RankEndedError) else None
 
     def begin(self) -> None:
         """Take the steps up to the first that has to wait, ahead of `ended`, which raises their error."""
@@ -119,7 +129,7 @@ class Task:
         return False
 
     def finish(self, error: BaseException | None = None) -> None:
-        """It is over; what waits for that is called."""
+        """Record the outcome, and run the callbacks."""
         self.error = error
         self.operation[ENDED] = now()
         with self._lock:
@@ -131,7 +141,7 @@ class Task:
             callback()
 
     def when_done(self, callback: Callable[[], object]) -> None:
-        """Call it when it is over, on the thread that finds this out; at once if it is."""
+        """Run a callback on the thread that completes the task, or now if it is complete."""
         with self._lock:
             if not self.done:
                 self._then.append(callback)
@@ -144,19 +154,25 @@ class Task:
         return bool(self._then)
 
     def waits_for(self) -> str:
-        """What it is, and what stands in the way, in lines."""
+        """Describe the call and the ranks that it waits for."""
         return "\n".join([self.operation[ABOUT].call, *self.missing(self.operation)])
 
 
 class MessageTask(Task):
     """A send or a receive. As with gloo its time counts from wait(): it may be posted long before the peer's."""
 
+    pending: PendingMessage
+
+    def lost(self, channel: Counted) -> RankEndedError | None:
+        """Return the watchdog's error if the peer has left."""
+        return self.pending.error
+
     def around(self, outer: Callable[[Steps], Steps]) -> None:
         """Wrap all its steps, the wait for the communication stream included."""
         self._steps = outer(self._steps)
 
     def started(self) -> None:
-        """It is posted."""
+        """Note that the message is posted."""
         self.has_begun = True
 
     def awaited(self, limit_s: float | None) -> None:
@@ -166,7 +182,7 @@ class MessageTask(Task):
             self.deadline = min(self.deadline, time.monotonic() + self.timeout_s)
 
     def left(self) -> None:
-        """Nobody waits any more, unless somebody does without a limit."""
+        """Tell the watchdog that the wait has ended, unless another has no limit."""
         if self.deadline == math.inf:
             self.operation[WAITS] = 0
 
@@ -176,7 +192,7 @@ class MessageTask(Task):
 
 
 _abandoned: list[Task] = []
-"""They failed half-way. MPI may still write to their buffers, so these are kept."""
+"""Tasks that failed half-way. MPI may still write to their buffers, so these are kept."""
 
 _NO_STEPS: Steps = (each for each in range(0))
 
@@ -192,14 +208,14 @@ class Lane:
         self.health = health
         self.tasks: deque[Task] = deque()
         self.moves = 0
-        """Counts steps: has anything moved since?"""
+        """A count of steps, by which callers see progress."""
         self.waiting = 0
-        """So many wait for a task in it, and drive it."""
+        """The number of threads that wait for its tasks, and drive them."""
         self._lock = threading.RLock()
         self._owner = 0
 
     def put(self, task: Task) -> None:
-        """Have it done behind what was put there before."""
+        """Queue a task after the earlier ones."""
         if self.health.broken:
             raise DistBackendError(self.health.broken)
         if self._owner != get_ident():
@@ -226,7 +242,7 @@ class Lane:
         self._lock.release()
 
     def advance(self, patience_ns: int = 0) -> None:
-        """Go on as far as it goes, unless another thread is at it. The kernel may wait for `patience_ns` at a time."""
+        """Advance without blocking, unless another thread does. The kernel may wait for `patience_ns` at a time."""
         if not self._lock.acquire(blocking=False):
             return
         outer, self._owner = self._owner, get_ident()
@@ -251,6 +267,9 @@ class Lane:
         error: BaseException | None = None
         try:
             if not task.ended(self, patience_ns):
+                if lost := task.lost(self.health.channel):
+                    task.close()
+                    raise lost
                 if time.monotonic() < task.deadline:
                     return False
                 error = DistBackendError(
@@ -259,10 +278,13 @@ class Lane:
                 )
         except BaseException as raised:
             error = raised
-        # What the ranks do not agree on, and what some rank has refused, is over on all of them before any data moved.
+        # A mismatch or a refused argument ends the call on all ranks before any data has moved.
         if error is not None and not isinstance(error, MismatchError | TypeError | ValueError):
-            _abandoned.append(task)
-            self.health.fail(error)
+            self._abandon(task)
+            if isinstance(task, MessageTask) and error is task.pending.error:
+                self.health.has_lost_peer = True
+            else:
+                self.health.fail(error)
         self.tasks.remove(task)
         task.finish(error)
         while self.health.broken and self.tasks:
@@ -271,9 +293,13 @@ class Lane:
             raise error  # the user's Ctrl-C
         return True
 
+    def _abandon(self, task: Task) -> None:
+        _abandoned.append(task)
+        self.health.channel.unfinished = self.health.channel.unfinished or task.operation[NUMBER]
+
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
-        """Drive until it is over; False if it is not by then."""
-        pause = None
+        """Drive the lane until the task is complete. Return False if `limit_s` passes first."""
+        pause: Pause | None = None
         need(task.operation)
         until = None if limit_s is None else time.monotonic() + limit_s
         self.waiting += 1
@@ -281,22 +307,21 @@ class Lane:
             while not task.done:
                 before = self.moves
                 # A turn in Python takes as long as a short call. The engine's thread has other lanes to drive.
-                self.advance(0 if engine.is_current() else KERNEL_WAIT_NS)
+                self.advance(0 if engine.is_current() or (pause and pause.nap_s) else KERNEL_WAIT_NS)
                 if task.done:
                     break
                 if until is not None and time.monotonic() > until:
                     return False
                 pause = pause or Pause()
-                pause(self.moves != before)
-                if engine.is_current():  # in a callback: nobody else looks after the rest
-                    drive_all(self)
+                # In a callback on the engine's thread, nothing else drives the other lanes.
+                pause((engine.is_current() and drive_all(self)) or self.moves != before)
         finally:
             self.waiting -= 1
             self._leave_if_empty()
         return True
 
     def start(self) -> None:
-        """See to it that what is in the lane is done, whether somebody waits for it or not."""
+        """Have the progress engine drive the lane while no thread waits for it."""
         if self._owner != get_ident():  # a callback's own has been done, and the rest comes behind it
             in_flight[self] = None
             engine.alert()
@@ -347,29 +372,33 @@ class Lane:
         return not self.waiting
 
     def abort(self, why: str) -> None:
-        """Give up all that is in the lane."""
+        """Fail all tasks of the lane."""
         self.health.broken = self.health.broken or why
         with self._lock:
             while self.tasks:
                 task = self.tasks.popleft()
-                _abandoned.append(task)
+                self._abandon(task)
                 task.close()
                 task.finish(DistBackendError(self.health.broken))
 
 
 class Pause:
-    """What to do between two turns in which nothing has moved: give the core to others, then sleep."""
+    """The pause between two polls without progress: yield the core at first, then sleep."""
 
     def __init__(self) -> None:
-        self._patient_until = 0.0
+        self._patient_until, self._backoff = 0.0, Backoff()
+        self.nap_s = 0.0
+        """The last long nap, or 0 while the wait is young."""
 
     def __call__(self, moved: bool) -> None:
         if moved:
-            self._patient_until = 0.0
+            self._patient_until = self.nap_s = 0.0
+            self._backoff.reset()
             return
         now_s = time.monotonic()
         self._patient_until = self._patient_until or now_s + PATIENCE_S
         if now_s < self._patient_until:
             os.sched_yield()
         else:
-            time.sleep(NAP_S)
+            self.nap_s = self._backoff.nap_s()
+            time.sleep(self.nap_s or NAP_S)

@@ -17,6 +17,8 @@ from hpcdl.comm.launch import right_launcher, under_launcher
 from hpcdl.comm.waits import waiting_for
 from hpcdl.diagnostics.ends import take_others_along
 from hpcdl.errors import HpcdlError
+from hpcdl.launch.bootstrap import interface, world_name
+from hpcdl.logs import warn
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.backend.rendezvous import keep_serving, meet
@@ -70,7 +72,10 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
     chosen.Free()
     if whole:
         take_others_along()
-    return ProcessGroupHpcdl(comm, given.algorithm, timeout_s, wanted.store)
+    group = ProcessGroupHpcdl(comm, given.algorithm, timeout_s, wanted.store)
+    if whole and comm.rank == 0 and len(group.channel.nodes) > 1 and not world_name() and interface.mpi_variables():
+        warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")
+    return group
 
 
 def _refuse_mixed() -> None:

@@ -1,0 +1,48 @@
+"""Find the sends and receives that can never complete, because their peer has left."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from hpcdl.diagnostics.counts import Counted, name_of
+from hpcdl.diagnostics.exits import DESTROYED, DIED, ENDED_PROGRAM, Exits
+from hpcdl.diagnostics.record import ABOUT, Operation
+from hpcdl.errors import RankEndedError
+
+IN_TRANSIT_S = 20.0
+"""How long a message may still travel after its peer has completed it: a socket's 6 MiB, at 3 Mbit/s."""
+
+
+class PendingMessage:
+    """A message that any of these ranks can complete. The watchdog sets `error` when none of them is left."""
+
+    error: RankEndedError | None = None
+
+    def __init__(self, operation: Operation, channel: Counted, ranks: Sequence[int], *, is_send: bool) -> None:
+        self.operation, self._ranks, self._is_send = operation, ranks, is_send
+        self._due = 0.0
+        channel.messages.add(self)
+
+    def check(self, channel: Counted, exits: Exits) -> None:
+        """Ask whether its peers are still there, and set `error` if not."""
+        reasons = []
+        for rank in (each for each in self._ranks if each != channel.rank):
+            if not (reason := self._why_lost(channel, exits, rank)):
+                return
+            reasons.append(f"{name_of(channel, rank)} {reason}")
+        if reasons:
+            self.error = RankEndedError(f"{', '.join(reasons[:8])}, so {self.operation[ABOUT].call} cannot complete")
+
+    def _why_lost(self, channel: Counted, exits: Exits, rank: int) -> str:
+        if not (final := exits.final_counts(channel, rank)):
+            answer = exits.inquire(channel, rank)
+            if exits.has_died(channel, rank, answer):
+                return DIED
+            if not (final := exits.final_counts(channel, rank, answer)):
+                return ""
+        theirs, mine = (final.received, channel.sent) if self._is_send else (final.sent, channel.received)
+        self._due = self._due or time.monotonic() + IN_TRANSIT_S
+        if theirs.get(str(channel.rank), 0) > mine[rank] and time.monotonic() < self._due:
+            return ""
+        return DESTROYED if final.is_destroyed else ENDED_PROGRAM
