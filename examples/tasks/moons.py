@@ -3,6 +3,8 @@
 Only `model` and `data` are required, and none of it knows of ranks. Arguments become options, as in --width 64.
 """
 
+from collections.abc import Iterable
+
 import torch
 from torch import Tensor, nn
 
@@ -31,6 +33,6 @@ def measure(model: nn.Module, batch: tuple[Tensor, Tensor]) -> dict[str, Tensor]
     return {"accuracy": (model(x).argmax(1) == moon).float().mean()}
 
 
-def optimizer(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+def optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     """Return any torch optimiser."""
     return torch.optim.AdamW(parameters, lr=0.01)

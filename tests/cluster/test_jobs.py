@@ -316,3 +316,33 @@ def test_srun_may_start_one_launcher_a_node_as_for_torchtitan(slurm: Slurm, tmp_
     both = [f"rank {rank} sum 4 {NAMES}{1 + rank // 2} {rank}" for rank in range(4)]
     one = [f"rank {rank} sum 2 {NAMES}2 {rank}" for rank in range(2)]
     assert sorted(re.findall("^rank . sum.*", job.log(), re.MULTILINE)) == sorted(both + one), job.log()
+
+
+STOPS_ONCE = """
+import os, sys, time, hpcdl
+if os.environ["SLURM_ARRAY_TASK_ID"] == "1":
+    with hpcdl.preemption() as stop:
+        print("running", flush=True)
+        while not stop():
+            time.sleep(0.05)
+    sys.exit(75)
+"""
+
+
+def test_the_last_task_of_an_array_requeues_no_other(slurm: Slurm, tmp_path: Path) -> None:
+    (tmp_path / "my.py").write_text(STOPS_ONCE)
+    job = slurm.submit("--array=0-1", "--nodes=1", ONE_A_NODE, RUN, "my.py", cwd=tmp_path, env=variables())
+    until(lambda: "running" in job.log() and "COMPLETED" in job.states(), job.logs, "only the last task runs")
+    slurm.on(1, "scancel", "--batch", "--signal=USR1", f"{job.number}_1")
+    until(lambda: not {"RUNNING", "COMPLETING"} & {*job.states()}, job.logs, "it has stopped")
+    assert sorted(job.states()) == ["COMPLETED", "PENDING"]
+
+
+def test_a_crash_before_a_clean_up_line_fails_the_job_and_holds_its_successor(slurm: Slurm, tmp_path: Path) -> None:
+    (tmp_path / "my.py").write_text("1 / 0")
+    (tmp_path / "mine.sbatch").write_text(f"{RUN.read_text()}echo cleaned\n")
+    job = slurm.submit("--nodes=1", ONE_A_NODE, "mine.sbatch", "my.py", cwd=tmp_path, env=variables())
+    after = slurm.on(1, "sbatch", "--parsable", f"--dependency=afterok:{job.number}", "--wrap=true", cwd=tmp_path)
+    job.wait("FAILED")
+    assert "cleaned" in job.log().splitlines()
+    assert Job(slurm, int(after.split()[-1]), tmp_path).states() == ["PENDING"]

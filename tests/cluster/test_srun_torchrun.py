@@ -32,7 +32,7 @@ def trained(slurm, folder, launcher, per_node, backend, state="COMPLETED"):
     (folder / "job").write_text(f"#!/bin/sh\n{line}\n")
     env = {"PATH": os.environ["PATH"], "HOME": str(folder), "HPCDL_TUNING": "0", "OMP_NUM_THREADS": "1"} | SPEED_UPS
     job = slurm.submit("--nodes=2", "--ntasks-per-node=1", "--output=job-%j.log", "job", cwd=folder, env=env)
-    job.wait(state, 400)
+    job.wait(state)
     return job.log()
 
 

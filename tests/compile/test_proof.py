@@ -16,7 +16,20 @@ from hpcdl.collectives import COLLECTIVES, Reduce, Send, Span
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS
 from hpcdl.comm.check import Check
 from hpcdl.comm.position import Position
-from hpcdl.runtime.compile import by_node, in_memory, messages, pipeline, radix, rounds, streamed, windowed
+from hpcdl.runtime.compile import (
+    by_node,
+    compiler,
+    first_round,
+    in_memory,
+    link,
+    messages,
+    pipeline,
+    places,
+    radix,
+    rounds,
+    streamed,
+    windowed,
+)
 from hpcdl.runtime.compile.signature import ROOTED, Signature
 from hpcdl.runtime.proof import prove as proving
 from hpcdl.runtime.proof.cases import prove_algorithm, signatures_of
@@ -319,6 +332,43 @@ PLANTED = {
         "ring 3 --n 999",
         "NCCL's groups",
     ),
+    "sums as maxima": (link, "_listing", "kernel_op(script.op)", "'max'", RING, "by max, not sum"),
+    "sums as maxima in shared memory": (Node, "__init__", "kernel_op(op)", "'max'", SHARED, "by max, not sum"),
+    "floats as integers": (link, "_listing", "script.dtype", "'int32'", RING, "int32, not float32"),
+    "a first round that always adds": (
+        first_round._Loader,
+        "_routine",
+        "kernel_op(self.script.op)",
+        "'sum'",
+        "halving 4 --nodes 2x2 --n 9",
+        "by sum, not max",
+    ),
+    "elements of at most 4 bytes": (
+        first_round,
+        "_itemsize",
+        "code.script.itemsize",
+        "min(4, code.script.itemsize)",
+        "ring 3 --nodes 3x1 --n 9",
+        "int64",
+    ),
+    "long chunks without the kernel": (
+        Node,
+        "__init__",
+        "    self.me,",
+        "    slot_bytes, chunk_bytes = (slot_bytes, chunk_bytes) if native else (1 << 30, 1 << 30)\n    self.me,",
+        "shared 3 --n 1500001",
+        "its slot",
+    ),
+    "no order of switches": (compiler, "_schedule_of", "code.position.switch_order", "None", RING, "bits may differ"),
+    "swapped pieces of a list": (
+        places,
+        "pieces_of",
+        "MORE + number",
+        "MORE + (number ^ 1)",
+        "auto 2 --collective alltoallv --n 99",
+        "piece",
+    ),
+    "no gate": (Check, "lines", "lines.append(Enter(gate))", "pass", RING, "outside a gate"),
 }
 
 
@@ -327,7 +377,7 @@ def plant(monkeypatch, owner, name, old, new):
     source, made = dedent(inspect.getsource(function)), {}
     assert old in source, f"{name} has changed: plant the fault anew"
     exec(f"from __future__ import annotations\n{source.replace(old, new, 1)}", function.__globals__, made)
-    monkeypatch.setattr(owner, name, made[name])
+    monkeypatch.setattr(function, "__code__", made[name].__code__)  # also where it was imported by name
 
 
 @pytest.mark.parametrize("fault", PLANTED)
@@ -338,3 +388,12 @@ def test_a_fault_in_a_writer_is_caught(fault, monkeypatch, capsys):
     said = capsys.readouterr().err
     print(fault, said)
     assert re.search(reason or "", said) and re.search(r"rank \d", said), said
+
+
+@pytest.mark.parametrize("collective", ["alltoallv", "allgatherv", "gatherv", "scatterv", "allreduce"])
+def test_a_call_that_may_run_other_code_is_not_called_right(collective, monkeypatch, capsys):
+    if collective == "allreduce":
+        monkeypatch.setattr("hpcdl.settings.TUNING", "table.json")
+    assert main(["verify", "auto", "3", "--nodes=2+1", "--n=99", "--collective", collective, "--compiled"]) == 0
+    said = capsys.readouterr().out
+    assert "is not proved" in said and "right" not in said

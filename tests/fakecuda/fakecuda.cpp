@@ -41,6 +41,7 @@ const bool open_to_host = getenv("FAKECUDA_AWARE") && atoi(getenv("FAKECUDA_AWAR
 
 std::mutex &mutex = *new std::mutex;  // held by every call that touches what follows
 thread_local int current = 0;
+thread_local bool has_chosen = false;  // whether this thread has set its device, or allocated on it
 thread_local int last_error = 0;
 
 enum { waits, kernels, downloads, uploads, bytes_down, bytes_up, pinned_bytes, contexts, kinds };  // as in fakecuda.py
@@ -255,7 +256,11 @@ API int cudaGetDevice(int *device) { return *device = current, ok; }
 API int cudaSetDevice(int device) {
     if (device < 0 || device >= devices) return fail(101);
     LOCKED;
-    return counts[contexts] |= 1 << device, current = device, ok;  // since CUDA 12 it makes a context
+    return counts[contexts] |= 1 << device, current = device, has_chosen = true, ok;  // since CUDA 12 it makes a context
+}
+API int cuDevicePrimaryCtxGetState(int device, unsigned *flags, int *active) {
+    LOCKED;
+    return *flags = 0, *active = (counts[contexts] >> device & 1) || (has_chosen && current == device), ok;
 }
 API int cudaDeviceCanAccessPeer(int *result, int, int) { return *result = 0, ok; }
 API int cudaDeviceGetAttribute(int *value, int attribute, int) {
@@ -274,6 +279,7 @@ API int cudaDeviceSynchronize() {
 
 API int cudaMalloc(void **result, size_t size) {
     LOCKED;
+    has_chosen = true;
     *result = size ? allocate(current, size) : nullptr;
     return size && !*result ? fail(out_of_memory) : ok;
 }

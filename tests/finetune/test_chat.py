@@ -254,3 +254,11 @@ def test_a_chat_file_is_trained_as_by_a_plain_loop_and_the_result_answers(comm, 
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], reader := {})
     torch.testing.assert_close(reader["model"].state_dict(), plain.state_dict())
     assert reader["tokenizer"].chat_template == finetune.tokenizer(tiny).chat_template
+
+
+def test_a_prompt_whose_last_token_merges_with_its_completion_gets_a_note(tiny, tmp_path, notes):
+    pairs = ("Answer:", " yes"), ("Answer: ", "yes")
+    file = tmp_path / "data.jsonl"
+    file.write_text("".join(json.dumps({"prompt": prompt, "completion": text}) + "\n" for prompt, text in pairs))
+    finetune.data(str(file), tiny, validation=str(file))
+    assert "1 of 2 records have a prompt whose last token merges" in notes.text and "move spaces" in notes.text

@@ -191,3 +191,13 @@ def test_a_request_for_the_stream_can_be_awaited_after_another_thread_has_finish
     request = next(later)
     assert [*earlier, *later] == []
     assert request.Test()
+
+
+@pytest.mark.parametrize("call", SUMS_OF_ONES)
+def test_a_thread_that_waits_for_a_call_opens_no_other_gpu(comm, library, emulator, call):
+    with library.on(1):
+        emulator.forget_contexts()
+        for _ in range(3):
+            time.sleep(0.02 * comm.rank)
+            assert (read(in_a_thread(SUMS_OF_ONES[call](library.ones, comm).result)) == comm.size).all()
+        assert 0 not in emulator.contexts()

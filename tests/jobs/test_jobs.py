@@ -361,7 +361,7 @@ def test_a_printed_job_is_a_screenful_and_takes_edits(
     (tmp_path / "mine.sbatch").write_text(edited.replace("\nMODULES=", "\nset -u\nMODULES="))
     install(tmp_path, launch=f'shift; echo "$MINE $*"; exit {status}')
     with Run(tmp_path / "run", f"{tmp_path}/mine", LAUNCH=f"{tmp_path}/launch", SLURM_JOB_NAME="mine") as run:
-        assert run.process.wait(HANG_S) == (0 if then else 75), run.log
+        assert run.process.wait(HANG_S) == status, run.log
     assert re.findall("^(?:yes|then).*", run.log, re.MULTILINE) == ["yes -m hpcdl.run my.py --lr 1", *then]
 
 
@@ -447,3 +447,42 @@ def test_fault_tolerant_begins_again_until_the_ranks_have_begun_and_ends_with_th
     with Run(tmp_path / "run", "fault_tolerant", **pretended(tmp_path, "MPICH")) as run:
         assert run.process.wait(HANG_S) == 1
     assert "only Open MPI's ULFM lets ranks continue without a failed one" in run.log
+
+
+ENDINGS = {
+    "run_program 3; echo cleaned": 3,
+    "run_ranks 3; echo cleaned; exit 0": 3,
+    "run_program 3; run_program 0; echo cleaned": 3,
+    "run_program 3 | tee out; echo cleaned": 3,
+    "trap 'echo cleaned; exit $status' EXIT; run_program 3; status=$?": 3,
+    "trap 'echo cleaned' EXIT; run_program 3; true": 3,
+    "set -eu; trap 'echo cleaned' EXIT; run_program 3": 3,
+    "set -eu; run_program 0; echo cleaned": 0,
+    "run_program 3; echo cleaned; exit 5": 5,
+    "run_program 3 || echo cleaned": 0,
+    "if ! run_program 3; then echo cleaned; fi": 0,
+    "for TRY in 3 0; do export TRY; run_program TRY; done; echo cleaned": 0,
+}
+
+
+def with_ending(folder: Path, ending: str, **env: str) -> Run:
+    """Run run.sbatch with these last lines. Its program exits with the status that is its name."""
+    install(folder, launch='[ -z "$WARNED" ] || { trap "" USR1; kill -USR1 $PPID; }; exit $((${WARNED:-${@: -1}}))')
+    (folder / "mine.sbatch").write_text((JOBS / "run.sbatch").read_text().replace('run_program "$@"', ending))
+    return Run(folder / "run", f"{folder}/mine", LAUNCH=f"{folder}/launch", **pretended(folder, "MPICH"), **env)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_failed_program_fails_the_job_after_its_clean_up_unless_the_script_handles_it(tmp_path, ending):
+    with with_ending(tmp_path, ending) as run:
+        assert run.process.wait(HANG_S) == ENDINGS[ending], run.log
+    assert run.log.splitlines().count("cleaned") == 1 and not [*run.folder.glob(".hpcdl*")]
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"), [("run_program my.py", "75"), ('run_ranks my.py; scontrol requeue "$SLURM_JOB_ID"', "138")]
+)
+def test_a_task_of_an_array_requeues_only_itself(tmp_path, ending, status):
+    with with_ending(tmp_path, ending, WARNED=status, **SWEEP) as run:
+        assert run.process.wait(HANG_S) == 0, run.log
+    assert (run.folder / "scontrol.log").read_text() == "requeue 7_1\n"

@@ -14,7 +14,7 @@ import pytest
 from limits import HANG_S
 
 from hpcdl.launch import bootstrap
-from hpcdl.launch.bootstrap import exchange, guard, mpich, pmi_server, process
+from hpcdl.launch.bootstrap import exchange, guard, interface, mpich, pmi_server, process
 from hpcdl.launch.bootstrap.exchange import consult
 from hpcdl.launch.bootstrap.pmi_server import Job, JobEndedError
 
@@ -262,3 +262,12 @@ def test_the_ranks_of_a_launcher_are_left_to_it_but_not_the_workers_that_they_st
     monkeypatch.setattr(bootstrap, "running_mpi", lambda: None)
     monkeypatch.setattr("os.environ", variables)
     assert bootstrap.has_launcher() == expected
+
+
+def test_gloos_interface_steers_mpi_unless_mpis_own_variable_is_set(monkeypatch):
+    monkeypatch.setattr("hpcdl.settings.INTERFACE", "")
+    monkeypatch.setattr("os.environ", {"GLOO_SOCKET_IFNAME": "lo,none"})
+    assert interface.mpi_variables().items() >= {"UCX_NET_DEVICES": "lo,none", "FI_TCP_IFACE": "lo"}.items()
+    assert "GLOO_SOCKET_IFNAME=lo,none must name" in interface.adopt()
+    monkeypatch.setattr("os.environ", {"GLOO_SOCKET_IFNAME": "lo", "UCX_NET_DEVICES": "mlx5_0:1"})
+    assert (interface.mpi_variables(), interface.adopt(), mpich.addresses()) == ({}, "", ["127.0.0.1"])

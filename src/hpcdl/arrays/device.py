@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import re
 import sys
 import threading
@@ -9,6 +10,7 @@ import weakref
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -34,6 +36,19 @@ def leave_device_unchosen() -> None:
     context there, on every rank of the node. torch avoids that by itself; CuPy does not.
     """
     _thread.restores_device = False
+
+
+def _has_context(index: int) -> bool:
+    """Return whether this process has opened that CUDA device; True if the driver does not say. CuPy cannot ask."""
+    flags, active = ctypes.c_uint(), ctypes.c_int(1)
+    with suppress(OSError, AttributeError):
+        _driver().cuDevicePrimaryCtxGetState(index, ctypes.byref(flags), ctypes.byref(active))
+    return bool(active.value)
+
+
+@cache
+def _driver() -> ctypes.CDLL:
+    return ctypes.CDLL("libcuda.so.1")
 
 
 class Event:
@@ -283,16 +298,17 @@ class CupyDevice(Device):
 
     @contextmanager
     def _current(self) -> Iterator[None]:
-        """Make it the current device in the block."""
+        """Make it the current device in the block. Like torch, return to no GPU that this process has not opened."""
         runtime = self._cuda.runtime
-        if (before := runtime.getDevice()) != self.index:
+        if returns := (before := runtime.getDevice()) != self.index:
+            returns = self.is_rocm or _has_context(before)
             runtime.setDevice(self.index)
         restores, _thread.restores_device = _thread.restores_device, True  # a nested block must return to this one
         try:
             yield
         finally:
             _thread.restores_device = restores
-            if restores and before != self.index:
+            if restores and returns:
                 runtime.setDevice(before)
 
     def current_stream(self) -> Stream:

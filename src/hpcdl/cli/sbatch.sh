@@ -130,6 +130,42 @@ fi
 echo "$SLURM_JOB_NAME, job $SLURM_JOB_ID: $ranks ranks on $SLURM_JOB_NODELIST, $mpi, ${launch[*]}"
 
 
+# The last task of an array has the array's own number, by which SLURM would requeue all tasks. Users' job files
+# requeue by that number too, so the command itself is wrapped.
+scontrol() {
+    [[ $* = "requeue $SLURM_JOB_ID" ]] || { command scontrol "$@"; return; }
+    local task=${SLURM_ARRAY_TASK_ID:+${SLURM_ARRAY_JOB_ID-}_$SLURM_ARRAY_TASK_ID}
+    command scontrol requeue "${task:-$SLURM_JOB_ID}" && hpcdl_failure=0
+}
+
+# A failed launch fails the job when the script ends, after its other lines and its own EXIT trap. A failure is the
+# script's to handle where set -e would ignore it, as in "run_program ... || true", and a successful retry clears it.
+hpcdl_failure=0 hpcdl_failed_line= hpcdl_own_trap= hpcdl_failure_file=$PWD/.hpcdl-$SLURM_JOB_ID-$$.failed
+hpcdl_note_status() {                         # STATUS ARGUMENTS...
+    local is_handled=$(trap - ERR; set -e; false; echo yes)
+    if [[ $1 = 0 && $hpcdl_failed_line = "${*:2}" ]]; then hpcdl_failure=0; fi
+    if [[ $1 = 0 || $1 = 75 || $is_handled || $hpcdl_failure != 0 ]]; then return 0; fi
+    hpcdl_failure=$1 hpcdl_failed_line=${*:2}
+    if ((BASH_SUBSHELL)); then echo "$1" >"$hpcdl_failure_file"; else hpcdl_trap_exit; fi   # as in a pipe to tee
+}
+hpcdl_trap_exit() {
+    eval "set -- $(trap -p EXIT)"
+    if [ "${3-}" != hpcdl_at_exit ]; then hpcdl_own_trap=${3-}; fi
+    trap hpcdl_at_exit EXIT
+}
+hpcdl_at_exit() {
+    set -- $?
+    if [ -s "$hpcdl_failure_file" ]; then read -r hpcdl_failure <"$hpcdl_failure_file"; rm -f "$hpcdl_failure_file"; fi
+    if [[ $1 = 0 && $hpcdl_failure != 0 ]]; then
+        echo "job $SLURM_JOB_ID: the program has failed with status $hpcdl_failure, and so does the job" >&2
+        set -- "$hpcdl_failure"
+    fi
+    (exit "$1") && :                          # sets $? for the script's trap
+    eval "$hpcdl_own_trap"
+    exit "$1"
+}
+hpcdl_trap_exit
+
 # Run Python with these arguments on all ranks, and return their status. SIGUSR1 sets $asked, and SIGTERM sets $ended.
 run_ranks() {
     local launcher= guard= signal=yes status exited=$PWD/.hpcdl-$SLURM_JOB_ID-$$.exited
@@ -167,6 +203,7 @@ run_ranks() {
         if [[ $status -gt 128 && -s $exited ]]; then read -r status <"$exited"; fi
         rm -f "$exited"
     fi
+    hpcdl_note_status "$status" "$@"
     return "$status"
 }
 
@@ -197,6 +234,7 @@ run_program() {
         echo "Stopped (status 75): this script has not queued job $SLURM_JOB_ID again. Submit it again to continue."
         exit 75
     fi
+    hpcdl_note_status "$status" "$@"
     return "$status"
 }
 
@@ -238,5 +276,6 @@ run_survivors() {
     [ -e "$STATUS" ] || { echo "no rank has come to the end; mpiexec ended with status $ended" >&2; exit 1; }
     status=$(<"$STATUS")
     rm -f "$STATUS"
+    hpcdl_note_status "$status" "$@"
     return "$status"
 }

@@ -70,7 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
 def run_compiled(arguments: argparse.Namespace) -> int:
     """Prove the scripts and routines that an algorithm is compiled to, and list the forms that were played."""
     from hpcdl.runtime.compile.signature import ROOTED
-    from hpcdl.runtime.proof.cases import prove_algorithm
+    from hpcdl.runtime.proof.cases import WITH_COUNTS, has_other_choice, prove_algorithm
     from hpcdl.runtime.proof.symbols import ProofError
 
     algorithm, ranks, collective = arguments.algorithm, arguments.ranks, arguments.collective
@@ -94,7 +94,15 @@ def run_compiled(arguments: argparse.Namespace) -> int:
     except (ValueError, TypeError) as error:
         raise Refused(str(error)) from error
     name = algorithm if isinstance(algorithm, str) else find(algorithm).name
-    print(f"{name} on {ranks} ranks is compiled right: every term once and in order, no data race, no deadlock")
+    found = "every term once and in order, no data race, no deadlock"
+    if collective in WITH_COUNTS:
+        print(f"a call of {collective} on host arrays is not proved: it can take a fast path that runs no script")
+        print(f"the scripts of {name} on {ranks} ranks, which its plans and GPU arrays run, have {found}")
+    elif name == "auto" and has_other_choice():
+        print("auto is not proved here: a tuning table or HPCDL_TOPOLOGY changes its choice, so name the algorithm")
+        print(f"the scripts of its built-in choice on {ranks} ranks have {found}")
+    else:
+        print(f"{name} on {ranks} ranks is compiled right: {found}")
     print(*(f"{count:4} x {form}" for form, count in played.items()), sep="\n")
     return 0
 

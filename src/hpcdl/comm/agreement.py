@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NoReturn, TypeVar
 
@@ -80,7 +81,14 @@ def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, 
     """Gather every rank's description of its call, and raise: a rank's reported error, or else MismatchError."""
     table = yield from texts_of_all(channel, channel.tag(number), call)
     _raise_reported_errors(table)
-    raise in_step(MismatchError(f"the ranks do not call the same collective:\n{shown(table)}", table))
+    text = f"the ranks do not call the same collective:\n{shown(table)}"
+    has_counts = all(re.match(r"\w+v of ", row) for row in table)
+    if has_counts and any(row.endswith("in rows of shape ()") for row in table):
+        text += (
+            "\nAn empty array needs the others' type and row shape too, but np.array([]) is a vector of float64: "
+            "write np.array(rows, dtype=...).reshape(-1, COLUMNS)"
+        )
+    raise in_step(MismatchError(text, table))
 
 
 def together(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:

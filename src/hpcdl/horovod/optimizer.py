@@ -39,7 +39,7 @@ def DistributedOptimizer(
     if communicator() and not process_set.included():
         optimizer.synchronize, optimizer.skip_synchronize = lambda: None, nullcontext
         return optimizer
-    how = {"average": op == Average, "compare_parameters": False, "keep_sparse": True}
+    how = {"average": op == Average, "compare_parameters": False, "keep_sparse": True, "compares_skips": True}
     wire = torch.float16 if compression is Compression.fp16 else None
 
     def wrap(_: Any) -> None:

@@ -53,7 +53,10 @@ def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
         tokens = tokenizer(ended(tokenizer, text), verbose=False)["input_ids"] if text.strip() else []
         kind, answered = "text", Answered(tokens, [])
     elif not chat and not any(map(is_conversation, record.values)):
-        kind, answered = "joined", completed_text(tokenizer, *map(filled, (first, *rest), record.columns))
+        kind, answered = (
+            "joined",
+            completed_text(tokenizer, *map(filled, (first, *rest), record.columns), note=troubles.append),
+        )
     else:
         prompt, completion = (
             messages_of(value if is_conversation(value) else [{"role": role, "content": filled(value, name)}])
@@ -175,9 +178,17 @@ def _as_the_template_marks(template: Template, written: Written, ends: list[int]
 # ---- plain text ------------------------------------------------------------------------------------------------------
 
 
-def completed_text(tokenizer: Any, prompt: str, completion: str) -> Answered:
+def completed_text(
+    tokenizer: Any, prompt: str, completion: str, *, note: Callable[[str], object] = lambda _: None
+) -> Answered:
     """Return the two strings joined, and the end-of-text token. The answer is all that follows the prompt."""
-    return after(*tokenizer([prompt, prompt + ended(tokenizer, completion)], verbose=False)["input_ids"])
+    alone, joined = tokenizer([prompt, prompt + ended(tokenizer, completion)], verbose=False)["input_ids"]
+    if (lost := alone[shared(alone, joined) :]) and {*lost} - {*tokenizer.all_special_ids}:
+        note(
+            "have a prompt whose last token merges with the completion, so generation starts from other tokens than "
+            "training (end the prompt at the end of a word, and move spaces and newlines to the completion)"
+        )
+    return after(alone, joined)
 
 
 def ended(tokenizer: Any, text: str) -> str:

@@ -199,3 +199,11 @@ def test_one_ranks_mistake_is_the_same_error_on_all_and_changes_no_array(comm, n
             with pytest.raises(error, match=message) as caught:
                 call(name, form, comm=on, **usual[name] | (wrong if comm.rank == 1 else {}))
             assert len(set(comm.allgather(str(caught.value)))) == 1 and not out.any()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("rows", [[[1.0, 2.0, 3.0]], [1, 2]], ids=["rows", "integers"])
+def test_an_array_of_an_empty_list_gets_its_remedy(comm, rows):
+    for call in hpcdl.allgatherv, hpcdl.gatherv:
+        with pytest.raises(hpcdl.MismatchError, match=r"An empty array needs .*dtype=.*reshape\(-1, "):
+            call(np.array(rows * comm.rank), comm)

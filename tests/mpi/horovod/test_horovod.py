@@ -166,3 +166,22 @@ def test_a_rank_outside_the_process_set_steps_alone(rank: int) -> None:
     with optimizer.skip_synchronize():
         optimizer.step()
     assert weight.item() == [-4, -2, -4][rank]
+
+
+@pytest.mark.parametrize("clear", ["optimizer", "in place", "model"])
+def test_a_step_that_one_rank_skips_is_an_error_on_all_at_the_next(rank: int, clear: str) -> None:
+    model = torch.nn.Linear(2, 1)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
+
+    def backward(passes=1):
+        (model if clear == "model" else optimizer).zero_grad(set_to_none=clear != "in place")
+        for _ in range(passes):
+            model(torch.ones(2)).backward()
+
+    backward()  # all skip this one
+    backward(passes=rank)
+    optimizer.step()
+    for _ in range(1 + (rank == 1)):
+        backward()
+    with pytest.raises(RuntimeError, match=r"skipped 1 optimiser step.*synchronize\(\)"):
+        optimizer.step()

@@ -3,6 +3,7 @@
 import time
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -92,3 +93,54 @@ def test_torch_changes_the_timeout_of_a_group(world, comm):
     time.sleep(0.1 * comm.rank)
     dist.all_reduce(x := torch.ones(1), group=group)
     assert x.item() == 2
+
+
+def test_tensors_need_equal_counts_but_not_equal_shapes(world, comm):
+    for shapes in [(), (1,)], [(2, 3), (6,)], [(400, 500), (500, 400)]:
+        x = torch.ones(shapes[comm.rank % 2], dtype=torch.int64)
+        dist.all_reduce(x)
+        dist.all_reduce(x.t(), dist.ReduceOp.AVG, async_op=True).wait()
+        dist.reduce(x, 0)
+        dist.broadcast(x, 0)
+        world.all_gather_single(out := x.new_empty(comm.size, *x.shape), x).wait()
+        assert (out == comm.size**2).all()
+    with pytest.raises(RuntimeError, match="do not call the same"):
+        dist.all_reduce(torch.ones(1 + comm.rank))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("pre_dispatch", [False, True])
+def test_make_fx_refuses_what_it_would_drop_and_traces_functional_collectives(world, comm, pre_dispatch):
+    from torch.distributed._functional_collectives import all_reduce
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    for call in lambda x: dist.all_reduce(x), lambda x: dist.isend(x, (comm.rank + 1) % comm.size):
+        with pytest.raises(RuntimeError, match="make_fx cannot trace"):
+            make_fx(call, pre_dispatch=pre_dispatch)(torch.ones(2))
+    graph = make_fx(lambda x: all_reduce(x, "sum", world) + 0, pre_dispatch=pre_dispatch)(torch.ones(2))
+    assert graph(torch.full([2], 5.0)).tolist() == [5 * comm.size] * 2
+
+
+def test_a_group_in_place_of_gloo_has_its_attributes_and_one_with_its_own_store_is_gloos(
+    begin, comm, folder, monkeypatch
+):
+    monkeypatch.setenv("HPCDL_REPLACE_GLOO", "1")
+    world = begin("gloo")
+    before = world._get_sequence_number_for_group()
+    dist.barrier()
+    assert (world.name(), world._get_backend_name()) == ("hpcdl", "gloo")
+    assert world._get_sequence_number_for_group() == before + 1
+    limit = world._get_backend(torch.device("cpu")).options._timeout
+    assert limit.total_seconds() == world.timeout_s
+    store, make = dist.FileStore(str(folder / "bridge"), comm.size), dist.distributed_c10d._new_process_group_helper
+    bridge, _ = make(comm.size, comm.size - 1 - comm.rank, [], dist.Backend("gloo"), store, "bridge", timeout=limit)
+    dist.all_reduce(x := torch.ones(1), group=bridge)
+    assert (bridge.name(), x.item()) == ("gloo", comm.size)
+
+
+def test_buckets_stay_out_of_a_small_dev_shm(world, monkeypatch):
+    for total, is_moved in (64 << 20, False), (4 << 30, True):
+        monkeypatch.setattr("shutil.disk_usage", lambda _, total=total: SimpleNamespace(total=total))
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(600, 600), gradient_as_bucket_view=True)
+        model(torch.ones(600)).sum().backward()
+        assert model.module.weight.grad.is_shared() == is_moved

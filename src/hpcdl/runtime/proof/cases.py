@@ -1,4 +1,4 @@
-"""The calls that `hpcdl verify --compiled` proves: each kind of memory, two types, and lengths for every path."""
+"""The calls that `hpcdl verify --compiled` proves: each kind of memory, three types, and lengths for every path."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import product
 from typing import Any
 
+from hpcdl import settings
 from hpcdl.collectives import Nodes
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.radix import REDUCING
@@ -16,10 +17,18 @@ from hpcdl.runtime.compile.messages import SEGMENT_BYTES
 from hpcdl.runtime.compile.rounds import STRIPE_BYTES
 from hpcdl.runtime.compile.signature import Counts, Signature, share
 from hpcdl.runtime.proof.prove import prove
+from hpcdl.tuning import table
 
 MEDIUM, LONG = 100_003, 1_500_001
 """Lengths besides a few elements for each rank: too long to ride on the check; long enough for chunks and pipelines."""
-PLAIN, WIDENED = ("float32", "sum"), ("bfloat16", "mean")
+PLAIN, WIDENED, NO_SUM = ("float32", "sum"), ("bfloat16", "mean"), ("int64", "max")
+WITH_COUNTS = "alltoallv", "allgatherv", "gatherv", "scatterv"
+"""Their calls on host arrays have paths that compile nothing: kernel/exchange.c, and counts/between_nodes.py."""
+
+
+def has_other_choice() -> bool:
+    """Return whether `auto` may depart from its built-in choice here, which is the one that is proved."""
+    return bool(settings.TOPOLOGY or table.path())
 
 
 def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None = None, root: int = 0) -> Counter[str]:
@@ -29,19 +38,21 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
     compiled code is wrong, and ValueError if the algorithm cannot serve the collective on these nodes.
     """
     size, played, refused = sum(map(len, nodes)), Counter[str](), set[str]()
-    calls = [*product([2 * size + 1, MEDIUM] if n is None else [n], (PLAIN, WIDENED), (False, True), [""])]
+    calls = [*product([2 * size + 1, MEDIUM] if n is None else [n], (PLAIN, WIDENED, NO_SUM), (False, True), [""])]
     if n is None:
         calls += [(LONG, PLAIN, False, ""), (LONG, WIDENED, True, "")]
         # Longer vectors are reduced in stripes. The two writers begin that at different lengths.
         calls += [(size * SEGMENT_BYTES + 1, WIDENED, False, "mixed"), (STRIPE_BYTES // 2 + 1, WIDENED, False, "nccl")]
     for length, (dtype, op), has_out, only in calls:
-        for kind, memory, over_tcp in _settings(nodes, may_be_shared=collective == "allreduce" and not has_out):
+        for kind, options in _settings(nodes, may_be_shared=collective == "allreduce" and not has_out):
             if only and (only != kind or collective not in REDUCING or "device" in refused):
                 continue
             template = Signature(collective, dtype, (length,), None, op, algorithm, root, None, kind)
-            positions = [Position(rank, nodes, memory, memory, over_tcp=over_tcp) for rank in range(size)]
+            positions = [Position(rank, nodes, **options) for rank in range(size)]
             try:
-                played.update(prove(signatures_of(template, size, has_out=has_out), positions))
+                played.update(prove(signatures := signatures_of(template, size, has_out=has_out), positions))
+                if (collective, kind, has_out) == ("alltoallv", "private", True):
+                    played.update(prove([*map(_as_list, signatures)], positions))
             except UnsupportedArrayError:
                 if not played:
                     raise
@@ -50,18 +61,25 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
     return played
 
 
-def _settings(nodes: Nodes, *, may_be_shared: bool) -> list[tuple[str, bool, bool]]:
-    """Return the configurations to verify, as (where the arrays lie, ranks share memory, the network is TCP).
+def _settings(nodes: Nodes, *, may_be_shared: bool) -> list[tuple[str, dict[str, Any]]]:
+    """Return the configurations to verify, as (where the arrays lie, the options of each `Position`).
 
     Arrays are "private" to a process or, if `may_be_shared`, "shared" in a node. The GPU cases come last: "mixed" (the
     ranks' arrays lie in different kinds of memory), "device", and "nccl" (NCCL carries the messages).
     """
-    settings = [("private", True, True)]
+    found: list[tuple[str, dict[str, Any]]] = [("private", {})]
     if max(map(len, nodes)) > 1:
-        settings += [("private", False, True)] + [("shared", True, True)] * may_be_shared
+        found += [("private", {"memory": False, "queues": False}), ("private", {"native": False})]
+        found += [("shared", {}), ("shared", {"native": False})] * may_be_shared
     if len(nodes) > 1:
-        settings.append(("private", True, False))
-    return [*settings, ("mixed", True, True), ("device", True, True), ("nccl", True, True)]
+        order = tuple(rank for node in (*nodes[1::2], *nodes[::2]) for rank in node)  # two switches, cabled in turn
+        found += [("private", {"over_tcp": False}), ("private", {"switch_order": order})]
+    return [*found, ("mixed", {}), ("device", {}), ("nccl", {})]
+
+
+def _as_list(call: Signature) -> Signature:
+    """Return an all-to-all with a buffer of bytes for each piece, as torch's `all_to_all` makes it."""
+    return call._replace(dtype="uint8", shape=(), out=None, counts=call.counts._replace(listed=True))
 
 
 def signatures_of(template: Signature, size: int, *, has_out: bool) -> list[Signature]:

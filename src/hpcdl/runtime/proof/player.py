@@ -25,7 +25,23 @@ from hpcdl.kernel.instructions import (
     Move,
     Operand,
 )
-from hpcdl.kernel.lines import InNode, Irecv, Join, Line, Listing, Merge, Post, Stamp, Verdict, Wait, Watch
+from hpcdl.kernel.lines import (
+    Enter,
+    InNode,
+    Irecv,
+    Isend,
+    Join,
+    Leave,
+    Line,
+    Listing,
+    Merge,
+    NodeRoutine,
+    Post,
+    Stamp,
+    Verdict,
+    Wait,
+    Watch,
+)
 from hpcdl.runtime.proof.memory import Access, Arriving, JobMemory, Location, RankMemory
 from hpcdl.runtime.proof.symbols import Buffer, Extent, ProofError, members, shifted
 from hpcdl.tuning import short
@@ -71,14 +87,22 @@ class Meeting:
 class Job:
     """What the players of one call share: unmatched messages, and the barriers of their nodes."""
 
-    def __init__(self, memory: JobMemory) -> None:
+    def __init__(self, memory: JobMemory, dtype: str, op: str | None) -> None:
         """Create the state through which the simulated ranks of one collective match messages and meet at barriers."""
         self.memory = memory
+        self._dtype, self._op = dtype, "sum" if op == "mean" else op  # a mean's division is the move's divisor
         self.unmatched = defaultdict[tuple[int, int, bool], deque[Posted]](deque)
         """By sender, receiver and whether they belong to the check: either sends or receives, the oldest first."""
         self.meetings = defaultdict[tuple[int, ...], Meeting](Meeting)
         self.progress = 0
         """Counts all that may unblock another rank."""
+
+    def check_arithmetic(self, move: Move, code: Listing | NodeRoutine) -> None:
+        """Raise ProofError unless a move of this listing or routine has the call's type and, if it reduces, its op."""
+        if code.dtype != self._dtype:
+            raise ProofError(f"it takes the elements for {code.dtype}, not {self._dtype}")
+        if len(move.sources) > 1 and code.op != self._op:
+            raise ProofError(f"it reduces by {code.op}, not {self._op}")
 
     def play(self, players: Sequence[Player]) -> None:
         """Run the simulated ranks in turn to their end. Raise ProofError for a deadlock, a race or a rank's error."""
@@ -117,6 +141,7 @@ class Player:
         self._routines: list[tuple[InNode, int]] = []
         """Those that have been started, each with the ranks whose codes were known then."""
         self._runs, self._messages, self._number = Counter[int](), 0, 0
+        self._gates, self._in_gate = 0, False
 
     def where(self) -> str:
         """Describe the rank and the instruction that it has reached, for an error message."""
@@ -162,6 +187,7 @@ class Player:
         scratch = self._buffers[SCRATCH]
         if self._routines and isinstance(line, Move | Stamp | Merge | Verdict):
             raise ProofError("a routine may still be running")
+        self._follow_gates(line)
         if isinstance(line, Post):
             self._post(line)
         elif isinstance(line, Move):
@@ -181,6 +207,19 @@ class Player:
             if missing := self._all_ranks & ~self._compared_ranks:
                 raise ProofError(f"the check has not heard of the ranks {members(missing)}")
             self._memory.may_write_arrays = True
+
+    def _follow_gates(self, line: Line) -> None:
+        """Raise ProofError unless the check sends inside its gates, which keep overlapping calls in order."""
+        if isinstance(line, Enter):
+            if line.gate != self._gates:
+                raise ProofError(f"it enters gate {line.gate}, but gate {self._gates} is next")
+            self._gates, self._in_gate = self._gates + 1, True
+        elif isinstance(line, Leave):
+            self._in_gate = False
+        elif not self._in_gate and not self._memory.may_write_arrays:
+            is_send = isinstance(line, Isend) and self._messages < self._listing.checks
+            if is_send or (isinstance(line, InNode) and line.queue != INWARD):
+                raise ProofError("the check sends outside a gate, so a later call could overtake it")
 
     def _post(self, line: Post) -> None:
         """Simulate the start of a send or receive, and match it with the peer's oldest unmatched counterpart."""
@@ -242,6 +281,7 @@ class Player:
         On a GPU, which accumulates in the target, raise ProofError if the target is also the third or a later operand:
         it would be overwritten before it is read.
         """
+        self._job.check_arithmetic(move, self._listing)
         has_accumulator = self._job.memory.rounds and not move.target[2]  # such a sum is formed in float32, elsewhere
         if self._on_gpu and not has_accumulator and move.target in move.sources[2:]:
             raise ProofError("a GPU would overwrite a term before it has added it")
@@ -289,6 +329,7 @@ class Player:
             for instruction in routine.instructions if routine else [Barrier()]:
                 if isinstance(instruction, Move):
                     assert routine is not None
+                    self._job.check_arithmetic(instruction, routine)
                     self._move_chunk(instruction, chunk * routine.chunk, routine.chunk, slot, readable)
                 elif instruction.chunk in (-1, chunk):
                     meeting = self._job.meetings[position.node[0], queue, self._runs[queue], stage, routine is None]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from math import prod
 from typing import NamedTuple
 
 from hpcdl.arrays.vector import widens
+from hpcdl.collectives import Span
 from hpcdl.collectives.entry import Writer
 from hpcdl.comm.position import Position
 from hpcdl.kernel.instructions import INWARD
@@ -14,8 +16,8 @@ from hpcdl.kernel.lines import InNode, Join, Line, Listing, NodeRoutine, Wait
 from hpcdl.runtime.compile.compiler import Code, compile_call
 from hpcdl.runtime.compile.groups import groups_of, with_aligned_messages
 from hpcdl.runtime.compile.link import may_skip_check, on_a_fast_link, with_check, without_check
-from hpcdl.runtime.compile.script import Script
-from hpcdl.runtime.compile.signature import Signature, writer_named
+from hpcdl.runtime.compile.script import Script, kernel_op
+from hpcdl.runtime.compile.signature import Counts, Signature, writer_named
 from hpcdl.runtime.proof.memory import JobMemory
 from hpcdl.runtime.proof.player import Job, Player
 from hpcdl.runtime.proof.promise import Promised, promises
@@ -40,6 +42,7 @@ def prove(signatures: Sequence[Signature], positions: Sequence[Position]) -> lis
 
     Return the names of the execution modes that were simulated. Raises ProofError unless in each mode
 
+    - every move has the call's type and operation;
     - every result has each term once, added in the stated order, and a 16-bit sum is rounded once;
     - no array changes before all ranks are known to make the same call, and an input that is not the result never does;
     - no byte is touched while a message may be using it, or another rank of the node, or outside its buffer;
@@ -116,7 +119,7 @@ def _routine_alone(routine: NodeRoutine) -> Listing:
 
 def _listing(script: Script, lines: Sequence[Line]) -> Listing:
     """Return a program of these instructions, with the script's element type and scratch size."""
-    return Listing(lines, script.dtype, scratch_bytes=script.scratch_bytes)
+    return Listing(lines, script.dtype, kernel_op(script.op), scratch_bytes=script.scratch_bytes)
 
 
 def _as_groups(script: Script, address: int) -> Listing:
@@ -129,7 +132,7 @@ def _as_groups(script: Script, address: int) -> Listing:
     for moves, messages in groups:
         lines += [*moves, *messages, Wait(range(posted, posted + len(messages)))]
         posted += len(messages)
-    return Listing(lines, script.dtype, scratch_bytes=scratch_bytes)
+    return Listing(lines, script.dtype, kernel_op(script.op), scratch_bytes=scratch_bytes)
 
 
 def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequence[list[Promised] | None]) -> None:
@@ -138,21 +141,39 @@ def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequenc
     Raise ProofError if a result differs from its expected values, `promised`, or if an input was overwritten.
     """
     call, itemsize = codes[0].call, codes[0].script.itemsize
-    job = Job(JobMemory(algebra, rounds=widens(call.dtype, call.op)))
+    job = Job(JobMemory(algebra, rounds=widens(call.dtype, call.op)), call.dtype, call.op)
     arrays = [_arrays(code, algebra) for code in codes]
-    job.memory.arrays = {array for pair in arrays for array in pair}
+    listed = [_listed_pieces(code, algebra) for code in codes]
+    job.memory.arrays = {array for some in (*arrays, *listed) for array in some}
     job.memory.is_shared = form.direct or call.kind == "shared"
     players = []
     for code, listing, (x, out) in zip(codes, form.listings, arrays, strict=True):
         neighbours = [arrays[rank][0] for rank in code.position.node] if call.kind == "shared" else []
-        buffers = [x, out, Buffer("the scratch", listing.scratch_bytes), *neighbours]
+        buffers = [x, out, Buffer("the scratch", listing.scratch_bytes), *neighbours, *listed[code.position.rank]]
         players.append(Player(job, code.position, listing, buffers, checked=form.checked, on_gpu=form.on_gpus))
     job.play(players)
     for rank, ((x, out), pieces) in enumerate(zip(arrays, promised, strict=True)):
-        if x.nbytes and (pieces is None or out is not x) and any(extent.time for extent in x.read(0, x.nbytes)):
+        inputs = listed[rank][: len(codes)] or [x] * (pieces is None or out is not x)
+        if any(extent.time for each in inputs if each.nbytes for extent in each.read(0, each.nbytes)):
             raise ProofError(f"rank {rank} has written to its input")
-        for piece in pieces or ():
-            _compare(out, piece, itemsize)
+        results = [each for each in listed[rank][len(codes) :] if each.nbytes]
+        for number, piece in enumerate(pieces or ()):
+            if results:
+                _compare(results[number], piece._replace(span=Span(0, piece.span.size)), itemsize)
+            else:
+                _compare(out, piece, itemsize)
+
+
+def _listed_pieces(code: Code, algebra: Algebra) -> list[Buffer]:
+    """Return the buffers of an all-to-all that has one for each piece of bytes: those sent, then those received."""
+    counts, rank = code.call.counts, code.position.rank
+    if not (isinstance(counts, Counts) and counts.listed):
+        return []
+    pieces = [Buffer(f"rank {rank}'s piece {at}", nbytes) for at, nbytes in enumerate(counts.sent + counts.received)]
+    for piece, end in zip(pieces, accumulate(counts.sent), strict=False):
+        if piece.nbytes:
+            piece.write([Extent(0, piece.nbytes, algebra.input(rank), piece.nbytes - end, 1)])
+    return pieces
 
 
 def _arrays(code: Code, algebra: Algebra) -> tuple[Buffer, Buffer]:

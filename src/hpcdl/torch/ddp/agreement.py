@@ -52,6 +52,9 @@ class Report:
     updated_by: int = -1
     kept_by: int = -1
     """The rank's number, if it has changed that parameter since the last exchange, and if it has not."""
+    most_discards: int = 0
+    fewest_discards: int = 1 << 30
+    """How often the rank has dropped gradients unreduced, in both fields. The defaults abstain."""
     usage: list[int] = field(default_factory=list)
     changed_name: str | None = None
 
@@ -137,5 +140,6 @@ def _diverged(name: str, ahead: int, behind: int) -> str:
     return (
         f"{problem}. {passes}. If parameters, or the optimiser's state or options, were changed or loaded on some "
         "ranks only, call broadcast_parameters and broadcast_optimizer_state. If processors only round differently, "
+        "or if each rank perturbs its weights between two passes and restores them, as in sharpness-aware training, "
         "pass compare_parameters=False"
     )

@@ -33,7 +33,7 @@ def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], 
         _check_unknown(unknown)
         _check_values(options)
         _check_ignored(module, options["ignore"])
-        _check_devices(module, options)
+        check_devices(module, options)
         if options["same_result"]:
             _check_same_result(module, options)
     scaler = options["scaler"]
@@ -73,7 +73,8 @@ def _check_values(options: Mapping[str, Any]) -> None:
         raise TypeError(f"scaler must be an hpcdl.torch.GradScaler, whose verdict all ranks share, got {kind}")
 
 
-def _check_devices(module: nn.Module, options: Mapping[str, Any]) -> None:
+def check_devices(module: nn.Module, options: Mapping[str, Any]) -> None:
+    """Raise ValueError unless `device_ids` and `output_device` name the module's only device."""
     given = [each for each in (*(options["device_ids"] or ()), options["output_device"]) if each is not None]
     left_out = ignored(module, options["ignore"])
     devices = {each.device for name, each in module.named_parameters() if name not in left_out}

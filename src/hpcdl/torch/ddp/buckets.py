@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
+from torch.utils.dlpack import from_dlpack
 
 from hpcdl.arrays.device import Device, device_of
 from hpcdl.torch.memory import empty
@@ -105,6 +106,8 @@ class Bucket:
     flat: Tensor
     """All of it, with gaps of zeros between the gradients."""
     slots: list[Slot]
+    home: Tensor | None = None
+    """On the host: the memory that its plans use, under a storage that no gradient has."""
 
     @cached_property
     def device(self) -> Device:
@@ -116,11 +119,26 @@ class Bucket:
         """The last of each is what `Slot.show` makes. A new one in every step would take longer than the copy."""
         return [(slot.parameter, slot.view, slot.view.data_ptr(), slot, slot.view.detach()) for slot in self.slots]
 
+    def return_home(self, *, copy: bool) -> None:
+        """Undo a move of its storage: torch moves all of it when one gradient is sent to another process."""
+        if self.home is None or self.flat.data_ptr() == self.home.data_ptr():
+            return
+        if copy:
+            self.home.copy_(self.flat)
+        held = [slot for slot in self.slots if slot.holds_gradient()]
+        self.flat.data = from_dlpack(self.home)
+        for _, _, view in self.slots:
+            view.data = self.flat.as_strided(view.shape, view.stride(), view.storage_offset())
+        vars(self).pop("_places", None)
+        for slot in held:
+            slot.show()
+
     def gather(self, take: Callable[[Slot, bool], object], *, is_due: bool) -> None:
         """Move the ordinary gradients here in one copy, and pass the slots of all others to `take`.
 
         Unless a reduction `is_due`, parameters without a gradient are left out.
         """
+        self.return_home(copy=True)
         dtype, places, gradients = self.flat.dtype, [], []
         for place in self._places:
             parameter, _, address, slot, _ = place
@@ -146,8 +164,16 @@ class ShortGradients:
 
     def __init__(self) -> None:
         self.numbers: set[int] = set()
+        self.waiting: dict[int, int] = {}
+        """The parameters whose gradients wait in this pass, by the address of their storage."""
         self._seen: set[int] = set()
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
+
+    def may_wait(self, number: int, gradient: Tensor | None) -> bool:
+        """Return whether this gradient may. Which gradients share memory can change from pass to pass."""
+        if number not in self.numbers or gradient is None or gradient.is_sparse:
+            return False
+        return self.waiting.setdefault(gradient.untyped_storage().data_ptr(), number) == number
 
     def learn(self, number: int, slot: Slot) -> None:
         """Look at a gradient that is about to be copied."""
@@ -167,7 +193,7 @@ def fill(
 ) -> list[Bucket]:
     """Return the `kept` buckets, followed by new ones for the gradients of these parameters (a collective call)."""
     groups = group([parameter for _, parameter in named], caps.each, None if kept else caps.first, caps.last)
-    parts = [(each.flat, each.slots) for each in kept]
+    parts = [(each.flat, each.slots, each.home) for each in kept]
     parts += [_allocate([named[number] for number in numbers], comm) for numbers in groups]
     return [Bucket(index, index == len(parts) - 1, *part) for index, part in enumerate(parts)]
 
@@ -198,11 +224,13 @@ def group(
     return sorted(filled, key=lambda members: -members[-1])
 
 
-def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Tensor, list[Slot]]:
-    first = members[0][1]
+def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Tensor, list[Slot], Tensor | None]:
+    first, home = members[0][1], None
     length = sum(_padded(parameter) for _, parameter in members)
     if first.is_cpu:
         flat = empty(length, first.dtype, comm)  # in the memory of the node: nothing is copied to reduce it
+        if length:
+            home, flat = flat, from_dlpack(flat)
     else:
         flat = torch.zeros(length, dtype=first.dtype, device=first.device)
         device_of(flat).synchronize()  # any stream may be the first to write a gradient there
@@ -210,7 +238,7 @@ def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Te
     for name, parameter in members:
         slots.append(Slot(name, parameter, _like(parameter, flat, start)))
         start += _padded(parameter)
-    return flat, slots
+    return flat, slots, home
 
 
 def _padded(parameter: Tensor) -> int:

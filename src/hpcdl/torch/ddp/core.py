@@ -67,6 +67,7 @@ class BucketReducer:
         self.end: Callable[[], object] = lambda: None
         """Returns the running pass's final callback, or None. Only autograd holds it, so it dies if backward raises."""
         self._unfinished = False
+        self._short.waiting.clear()
         if self.in_flight:
             self.in_flight.reset()
 
@@ -98,7 +99,7 @@ class BucketReducer:
         self._fresh.add(number)
         if (overlap := self.in_flight) and overlap.started and overlap.is_repeat(number):
             return
-        if number not in self._short.numbers:
+        if not self._short.may_wait(number, parameter.grad):
             self.arrived(number)
         if overlap and self._unfinished and overlap.count(number):
             if overlap.full and not self.parameter_hooks.others_may_write(parameter):
@@ -170,6 +171,9 @@ class BucketReducer:
             self.in_flight.start(self.hook, bucket) if self.in_flight else self.hook(bucket)
         if self.in_flight:
             self.in_flight.wait()
+        if self.hook is self.allreduce and not self.allreduce.wire_dtype:
+            for bucket in self.buckets if self.in_flight else buckets:
+                bucket.return_home(copy=False)  # a queue's thread may have moved it during the sum
 
     def agree(self, report: Report) -> Verdict:
         """Complete this rank's report and exchange it (a collective call). MismatchError if the ranks have diverged."""

@@ -15,6 +15,7 @@ from hpcdl.errors import in_step
 from hpcdl.torch.ddp.agreement import Report
 from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
+from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.exact.among import Everybody, host_vector
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import StateGuard, Summary
@@ -52,6 +53,11 @@ class ExactReducer(Reducer):
         self._replay = Replay(model)
         self._watch(self._sums.named)
         self.on.before_exchange.append(_report_all_used)
+        self._unstepped: dict[int, int] = {}
+        """The parameters whose reduced gradient no step has used yet, with their versions."""
+        self._carried: dict[int, torch.Tensor] = {}
+        """Those gradients, set aside until the next reduction adds to them."""
+        listen(self)
 
     def _rebuild(self, changes: Changes, changed: Named) -> None:
         raise in_step(
@@ -64,13 +70,42 @@ class ExactReducer(Reducer):
     def settle(self) -> None:
         """Ahead of a forward or a backward pass."""
         if self._unfinished:
-            self._parts, self._version = 0, None
+            self._parts, self._version, self._carried = 0, None, {}
         super().settle()
         self._open()
         if self._guard.own.owners and not in_backward():
             self._replay.record()
-        for _, parameter in self.named:
-            parameter.grad = None
+        self._clear_gradients(carry=in_backward())  # after forward, the loop may still clear them, or step
+
+    def _clear_gradients(self, *, carry: bool) -> None:
+        """Drop the gradients that a step has used. With `carry`, set the others aside."""
+        for number, (_, parameter) in enumerate(self.named):
+            if self._unstepped.get(number) != version(parameter):
+                parameter.grad = None
+            elif carry and parameter.grad is not None:
+                if parameter.grad.any():
+                    self._carried[number] = parameter.grad.clone()  # the next sum reuses its memory
+                parameter.grad = None
+        if carry:
+            self._unstepped = {}
+
+    def _add_carried(self) -> None:
+        while self._carried:
+            number, earlier = self._carried.popitem()
+            parameter = self.named[number][1]
+            parameter.grad = earlier if parameter.grad is None else earlier + parameter.grad
+        self._unstepped = {number: version(each) for number, (_, each) in enumerate(self.named)}
+
+    def before_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Note a step. Not every optimiser changes the parameters' versions."""
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                self._unstepped.pop(self.numbers.get(id(parameter), -1), None)
+
+    def first_arrived(self, parameter: torch.Tensor) -> None:
+        """Begin a pass that has bypassed the wrapper. Autograd has already added to this parameter's gradient."""
+        self._unstepped.pop(self.numbers.get(id(parameter), -1), None)
+        super().first_arrived(parameter)
 
     def _open(self) -> None:
         """A step begins with its first pass, and anew if a checkpoint was loaded since."""
@@ -96,11 +131,14 @@ class ExactReducer(Reducer):
             self._replay.clear()
             self._guard.end_part()
             self._parts += 1
+        elif not self._parts:
+            self._add_carried()
         super()._ended(synchronises and bool(arrived))
 
     def reduce(self) -> None:
         """Add up the micro-batches of all ranks; a collective call."""
         self._open()
+        self._clear_gradients(carry=True)
         self.agree(Report(completed=True))
         parts = int(self._reduce(torch.from_numpy(np.array([self._parts]))))
         told = self._reduce(host_vector([*self._guard.summary(), *self._sums.largest()]), op="max").tolist()
@@ -113,6 +151,7 @@ class ExactReducer(Reducer):
         self._sums.fit(told[len(Summary._fields) :], parts)
         self._sums.add_up(self._reduce, average=self.average)
         self._sums.hand_over()
+        self._add_carried()
 
 
 def _report_all_used(_: Reducer, report: Report) -> None:

@@ -159,7 +159,7 @@ def short(
         relay, divisor = relayed(algorithm), comm.size
 
     def bind(bucket: Bucket) -> tuple[Tensor, Tensor, Plan, Plan, Plan]:
-        mine = bucket.flat[hpcdl.share(len(bucket.flat), inside)]
+        mine = (bucket.flat if bucket.home is None else bucket.home)[hpcdl.share(len(bucket.flat), inside)]
         narrow = torch.empty_like(mine, dtype=dtype if mine.dtype in (torch.float32, torch.float64) else mine.dtype)
         op, name = ("sum", relay) if relay else ("mean", of_raw_terms(narrow, between, algorithm))
         return (

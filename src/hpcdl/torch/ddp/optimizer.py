@@ -95,7 +95,7 @@ def reducing(optimizer: Any, named_parameters: Iterable[tuple[str, Tensor]] | No
     own = optimizer._synchronizer = Synchronizer(optimizer, named_parameters or (), comm, **options)
     optimizer.register_step_pre_hook(own.before_step)
     optimizer.synchronize, optimizer.skip_synchronize = own.synchronize, own.skip_synchronize
-    if own.reducer.passes or own.reducer.sums_once:
+    if own.reducer.passes or own.reducer.sums_once or own.reducer.skips:
         optimizer.zero_grad = own.zero_grad
     return optimizer
 

@@ -17,7 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
-from hpcdl.torch.ddp import arguments
+from hpcdl.torch.ddp import arguments, attributes
 from hpcdl.torch.ddp.agreement import Report
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
@@ -66,7 +66,7 @@ class DistributedDataParallel(nn.Module):
     - `same_result`: bitwise reproducible on any number of ranks. Each `backward` is a micro-batch, all but a rank's
       last one under `no_sync()`; a rank with none calls `reducer.reduce()`. Gradients and running statistics become the
       mean over all micro-batches. A rank holds the gradient of each of its micro-batches until then, and `.grad` is
-      None.
+      None. The result is added to a gradient that was neither cleared nor used in a step.
     - `broadcast_buffers`: False leaves each rank its own buffers.
     - `ignore`: the names of parameters and buffers that stay each rank's own.
     - `scaler`: the `hpcdl.torch.GradScaler` in use. It checks each rank's gradients before they are reduced, to find
@@ -88,6 +88,8 @@ class DistributedDataParallel(nn.Module):
     After Li et al. 2020, PyTorch Distributed, arXiv 2006.15704; tensor fusion: Sergeev and Del Balso 2018, Horovod,
     arXiv 1802.05799, section 4.
     """
+
+    _stops_syncing = False
 
     def __init__(
         self,
@@ -159,10 +161,17 @@ class DistributedDataParallel(nn.Module):
         self._input_device = arguments.input_device(named, device_ids)
         self._optimizer_states = OptimizerStates(wrapped)
         use_plain_keys(self)
+        hints = {"static_graph": static_graph, "gradient_as_bucket_view": True, "require_forward_param_sync": False}
+        self._of_torch: dict[str, Any] = hints | {"parameters_to_ignore": ignored}
+        self._of_torch |= {
+            name: self._options[name] for name in ("device_ids", "output_device", "find_unused_parameters")
+        }
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module, and return its output."""
         if torch.is_grad_enabled() and not in_backward():
+            if self._stops_syncing:
+                self.reducer.synchronises = self._stops_syncing = False
             self.reducer.settle()
             # New parameters must be rank 0's before they are used. Other changes are found when backward begins.
             if self.training and self.reducer.changes and self.reducer.changes.may_have_new():
@@ -180,11 +189,48 @@ class DistributedDataParallel(nn.Module):
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients locally inside this context; the next backward pass outside reduces their sum."""
-        before, self.reducer.synchronises = self.reducer.synchronises, False
+        before, self.reducer.synchronises = self.require_backward_grad_sync, False
         try:
             yield
         finally:
-            self.reducer.synchronises = before
+            self.reducer.synchronises, self._stops_syncing = before, False
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """Whether backward reduces the gradients. Set it to False before forward to accumulate, as in `no_sync`."""
+        return self.reducer.synchronises and not self._stops_syncing
+
+    @require_backward_grad_sync.setter
+    def require_backward_grad_sync(self, value: bool) -> None:
+        # As in torch, a forward pass that has run still gets its reduction. With exact sums that would split the step.
+        self._stops_syncing = not value
+        if value or self._options["same_result"]:
+            self.reducer.synchronises = bool(value)
+
+    @property
+    def broadcast_buffers(self) -> bool:
+        """Whether the buffers become rank 0's after each reduction. Set it on all ranks."""
+        return bool(self._options["broadcast_buffers"])
+
+    @broadcast_buffers.setter
+    def broadcast_buffers(self, value: bool) -> None:
+        if bool(value) != self.broadcast_buffers:
+            self._refuse_same_result("a change of broadcast_buffers")
+            self._options["broadcast_buffers"] = value
+            self.reducer.buffers = Buffers(self._wrapped, self.reducer.meeting) if value else None
+
+    forward_sync_buffers = broadcast_buffers
+
+    def __getattr__(self, name: str) -> Any:
+        known = vars(self).get("_of_torch", ())
+        return known[name] if name in known else super().__getattr__(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        attributes.check(name, value)
+        if name == "device_ids" and "_of_torch" in vars(self):
+            arguments.check_devices(self.module, self._options | {name: value})
+            self._input_device = arguments.input_device(self._wrapped.named_parameters(), value)
+        super().__setattr__(name, value)
 
     @property
     def unused_parameters(self) -> list[str]:

@@ -13,6 +13,7 @@ import hpcdl
 from hpcdl.torch.ddp.ahead import Ahead
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.reducer import Reducer
+from hpcdl.torch.ddp.skips import Skips
 from hpcdl.torch.objects import Named
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class StepReducer(Reducer):
         passes: int | None = None,
         sums_once: bool = False,
         sends_ahead: bool = True,
+        compares_skips: bool = False,
         **options: Any,
     ) -> None:
         self.passes, self.sums_once, self._stays_sparse = passes, sums_once, stays_sparse
@@ -40,6 +42,10 @@ class StepReducer(Reducer):
         self._sends_ahead = sends_ahead
         self._ahead: Ahead | None = None
         super().__init__(named, comm, **options)
+        self.skips = Skips() if compares_skips else None
+        if self.skips:
+            self.on.before_exchange.append(self.skips.report)
+            self.on.after_reduction.append(self.skips.compare)
 
     def _fill(self, named: Named, kept: list[Bucket]) -> None:
         if self._ahead:
@@ -63,6 +69,8 @@ class StepReducer(Reducer):
         if (self.passes or self.sums_once) and not slot.holds_gradient():  # the old gradient was set to None
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
+        if self.skips and not gradient.is_sparse:
+            self.skips.arrived(slot)
         if not (gradient.is_sparse and self._stays_sparse(parameter)):
             self.on.take(slot, True)
         if self.passes:
@@ -94,6 +102,8 @@ class StepReducer(Reducer):
         """Count from zero."""
         self._arrivals.clear()
         self._summed.clear()
+        if self.skips:
+            self.skips.cleared()
 
     def any_rank_has_new_gradients(self) -> bool:
         """Return whether any rank has run a backward pass since the last reduction (a collective call)."""

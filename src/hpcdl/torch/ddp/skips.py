@@ -1,0 +1,42 @@
+"""Notice a rank that has skipped an optimiser step alone, and would run a batch ahead of the others from then on."""
+
+from __future__ import annotations
+
+from hpcdl.errors import MismatchError, in_step
+from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.buckets import Slot
+
+
+class Skips:
+    """Counts how often a rank has cleared unreduced gradients and computed new ones, for the ranks to compare."""
+
+    def __init__(self) -> None:
+        self._unreduced: set[int] = set()
+        self._count, self._is_cleared = 0, False
+
+    def cleared(self) -> None:
+        """Note the optimiser's `zero_grad`, which may zero in place."""
+        self._is_cleared = bool(self._unreduced)
+
+    def arrived(self, slot: Slot) -> None:
+        """Note a gradient before it is moved to its slot. One that is no longer there was set to None."""
+        if self._is_cleared or (id(slot.parameter) in self._unreduced and not slot.holds_gradient()):
+            self._count, self._is_cleared, self._unreduced = self._count + 1, False, set()
+        self._unreduced.add(id(slot.parameter))
+
+    def report(self, _: object, report: Report) -> None:
+        """Report the count, unless this rank has no gradients, as after `join`."""
+        if self._unreduced and not self._is_cleared:
+            report.most_discards = report.fewest_discards = self._count
+
+    def compare(self, _: object, verdict: Verdict) -> None:
+        """Raise MismatchError on all ranks if their counts differ, and count from zero."""
+        self._count, self._is_cleared, self._unreduced = 0, False, set()
+        if (ahead := verdict.most_discards - verdict.lowest.fewest_discards) > 0:
+            raise in_step(
+                MismatchError(
+                    f"a rank has skipped {ahead} optimiser step(s) that another has not, so it is at a later batch. "
+                    "Call optimizer.synchronize() before a GradScaler or a test for NaN decides on the step, and "
+                    "step under optimizer.skip_synchronize()"
+                )
+            )
