@@ -185,7 +185,11 @@ C10D = "torch.distributed.distributed_c10d"
 NEEDED = [
     *("signature", "no MPI", "new question", f"{C10D}._new_process_group_helper", f"{C10D}._world"),
     *(f"{C10D}._world.pg_map", "torch.autograd.Variable", "torch.autograd.profiler._is_profiler_enabled"),
-    *("torch._C._current_graph_task_id", "torch._C._len_torch_dispatch_stack", "torch._C._len_torch_function_stack"),
+    *(
+        "torch._C._current_graph_task_id",
+        "torch._C._len_torch_dispatch_stack",
+        "torch.utils._python_dispatch.is_in_torch_dispatch_mode",
+    ),
     *("torch._C._profiler._RecordFunctionFast", "torch._C._distributed_c10d.AllgatherOptions"),
     *(
         f"torch._C._dynamo.eval_frame.{name}"

@@ -61,7 +61,7 @@ class Replacement:
         self._is_subgroup = bool(given["global_ranks_in_group"])
         self._is_default = not dist.is_initialized() and given.get("group_desc") is not None
         if self._is_default and self._applies:
-            self._store = dist.PrefixStore(given["group_name"], given["store"])
+            self._store = dist.PrefixStore(given["group_name"], given["store"])  # type: ignore[attr-defined]
             self._timeout_s = given["timeout"].total_seconds()
 
     def make(self, check: Callable[[], None]) -> Any:

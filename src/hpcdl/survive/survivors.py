@@ -1,27 +1,36 @@
-"""An all-reduce that goes on without the ranks that are lost in it.
+"""An all-reduce that continues when ranks fail.
 
-Open MPI's ULFM finds failures and makes communicators of those who are left, `raft` decides who may go on, the
-schedules of `collectives` move the data; here they are put together. One all-reduce:
+An epoch is a set of members with their communicator. Open MPI's ULFM detects failures and shrinks the communicator, the
+leader of `raft` commits the next epoch's members, and the schedules of `collectives` move the data. One all-reduce:
 
-1. An agreement over the data communicator: has everybody come, and for the same?
-2. Every rank keeps its input and sends copies of it to its backups; beside that the exchange runs, on another buffer.
-3. Another agreement: has everybody finished? If so, and nobody is missing, all return.
-4. Else all revoke the communicator, shrink it, and wait until the consensus has committed just these members.
-5. They tell each other who has finished and who holds whose input, decide alike, and either hand out the result, or
-   run the exchange again, a stand-in speaking for each of the dead, or raise; behind one more agreement (3).
+1. Entry vote: are all members present, and in the same call?
+2. Each rank keeps its input and sends copies to its backups. Meanwhile the exchange runs, on a separate buffer.
+3. Commit vote: has every member finished, and has none failed? If so, all write the result and return.
+4. Otherwise all revoke and shrink the communicator, and wait until Raft has committed exactly those members.
+5. The members report who has finished and who holds which input. From these reports all take the same decision: keep
+   the result, repeat the exchange (under the policy "exact", with a backup for each failed rank), or raise. Then 3.
 
-Why nobody returns what another does not, window by window:
+Assumptions:
 
-- A rank dies before the second agreement: whoever needs its messages sees an error, and revokes the communicator, which
-  frees the others. All come to the agreement, and it is "no", also for those who had finished.
-- It dies in the agreement: this is ULFM's own, which decides alike for all that live, and says to all or to none that
-  somebody is missing. If it is "yes, but", all have the result, and hand it out when they know that they may go on.
-- It dies behind it: the operation is over for all. The next one begins with its error.
-- It dies in 4 or 5: the same again, with one member fewer. What was finished stays finished, what is held stays held.
-- Two sides each take the other for dead: "yes, but" on both, or "no". One has a quorum at most. The other one raises,
-  and its arrays are as they were.
-- A rank knows the new members and another one not yet: the agreement that ends 4 is waited for while the consensus is
-  polled, so whoever knows goes on answering until all know.
+- A rank fails by stopping or by being cut off, and sends no wrong data. ULFM detects that eventually, and may also
+  suspect a live rank.
+- A vote is ULFM's agreement: all live participants get the same value, and all or none learn of a failure.
+- Raft commits an epoch only with a quorum, and at most one side of a partition has one.
+
+Invariant: a rank writes to the caller's array only after a commit vote in which all members of a committed epoch had
+finished and none had failed. So all ranks that return have the same result, and a rank that raises has changed nothing.
+
+Cases, by when a rank fails:
+
+- Before the commit vote. A rank that needs its messages gets an error and revokes the communicator, which releases the
+  others. All reach the vote, and it fails, also for those that had finished.
+- During the vote. It succeeds for all survivors, or reports the failure to all. In the second case they keep a finished
+  result, but return it only after a vote in the next epoch.
+- After the vote. This operation is complete, and the next one's entry vote finds the failure.
+- During 4 or 5. Recovery repeats with one member fewer. Finished results and copies of inputs are kept.
+- A partition, in which each side suspects the other. The vote fails on both sides, and a side without a quorum raises.
+
+Ranks learn of a new epoch at different times. Each keeps serving Raft during the agreement that ends 4, so all learn it.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from torch.amp.grad_scaler import OptState
-from torch.utils._python_dispatch import _disable_current_modes
+from torch.utils._python_dispatch import _disable_current_modes, is_in_torch_dispatch_mode
 from torch.utils._pytree import tree_leaves
 
 
@@ -195,16 +195,14 @@ def profiled(name: str, tensors: Any) -> Any:
 
 
 def is_observed() -> bool:
-    """Return whether torch.profiler runs, a TorchDispatchMode is active, or make_fx traces."""
+    """Return whether torch.profiler runs, or a TorchDispatchMode is active, also ahead of the dispatcher."""
     is_profiled = torch.autograd.profiler._is_profiler_enabled
-    return bool(
-        is_profiled or torch._C._len_torch_dispatch_stack() or (torch._C._len_torch_function_stack() and in_make_fx())
-    )
+    return bool(is_profiled or torch._C._len_torch_dispatch_stack() or is_in_torch_dispatch_mode())
 
 
 def in_make_fx() -> bool:
     """Return whether make_fx records this thread's operators."""
-    if not (torch._C._len_torch_dispatch_stack() or torch._C._len_torch_function_stack()):
+    if not is_in_torch_dispatch_mode():
         return False
     tracing = sys.modules.get("torch.fx.experimental.proxy_tensor")  # slow to import
     return bool(tracing and tracing.get_proxy_mode())

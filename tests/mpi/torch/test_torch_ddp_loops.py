@@ -208,3 +208,13 @@ def test_sharpness_aware_training_learns_its_option(comm):
     model.module.weight.detach().add_(comm.rank + 1)
     with pytest.raises(hpcdl.MismatchError, match="sharpness-aware training, pass compare_parameters=False"):
         model(torch.ones(3)).backward()
+
+
+@pytest.mark.thorough
+def test_a_sharded_optimizers_gradient_refuses_to_move(comm):
+    layer = nn.Linear(300, 300)
+    optimizer = hpcdl.torch.ShardedOptimizer(torch.optim.SGD(layer.parameters(), 0.1), comm=comm)
+    layer(torch.ones(300)).sum().backward()
+    with pytest.raises(RuntimeError, match=r"cannot be moved to shared memory: share a \.clone"):
+        layer.bias.grad.share_memory_()
+    optimizer.step()

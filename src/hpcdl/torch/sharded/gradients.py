@@ -79,6 +79,13 @@ class Gradient(Tensor):
                         source.touch(each._slot)
             return func(*args, **kwargs)
 
+    def share_memory_(self) -> Tensor:
+        """Refuse: torch would move the whole buffer away from where the other ranks read it."""
+        raise RuntimeError(
+            f"the gradient of {self._slot.name} lies in a ShardedOptimizer's buffer, which cannot be moved to shared "
+            "memory: share a .clone() of it"
+        )
+
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.clone().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
