@@ -22,7 +22,7 @@ def entry(same_bits=True):
 
 def test_the_page_compares_with_the_best_bucket_size_and_shows_misses():
     text = run.page({"resnet18 step openmpi": entry()})
-    assert "Gbit/s |  | **0.60** (1,200 / 2,000, n=3) |  |  |" in text and "|  | 0.34 |  |  |" in text
+    assert "Mbit/s |  | **0.60** (1,200 / 2,000, n=3) |  |  |" in text and "|  | 0.34 |  |  |" in text
     assert "equal in every case" in text
 
 

@@ -124,7 +124,9 @@ def cases(algorithm, kind, size):
 def compiled(signature, rank, nodes, memory, **more):
     position = Position(rank, nodes, memory, memory, **more)
     peers = [SimpleNamespace(rank=0, host="")] * position.size
-    return Compiled(SimpleNamespace(position=position, key="", balances={}, peers=peers), signature)
+    return Compiled(
+        SimpleNamespace(position=position, key="", compares_shapes=True, balances={}, peers=peers), signature
+    )
 
 
 def parts_of(plan):

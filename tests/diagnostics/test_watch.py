@@ -6,7 +6,6 @@ import json
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
-from types import SimpleNamespace
 
 import pytest
 
@@ -15,12 +14,14 @@ from hpcdl.diagnostics.client import GONE, SILENT, UNKNOWN
 from hpcdl.diagnostics.watch import Peer, Watch
 
 
-class Comm(SimpleNamespace):
+class Comm(watch.Counted):
     """What a watch sees of a communicator."""
 
     key, begun = "0.1", 7
 
-    __hash__ = object.__hash__  # type: ignore[assignment]
+    def __init__(self, **fields):
+        super().__init__()
+        vars(self).update(fields)
 
     def look(self, number: int, run: int = 0, *, times: int = 1, ended: int = 0) -> None:
         """Have its watch look for the lost, so many times, while this operation waits."""

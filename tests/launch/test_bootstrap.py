@@ -238,9 +238,8 @@ def test_ranks_that_differ_in_the_world_size_are_refused():
 
 
 @pytest.mark.parametrize(("library", "nodes"), [("Open MPI v5.0.3", "ab"), ("Open MPI v4.1.6", "aa")])
-def test_an_open_mpi_that_cannot_be_started_is_refused_with_the_remedy(library, nodes, monkeypatch):
-    monkeypatch.setattr(bootstrap, "_library", lambda: library)
-    answers = bootstrap._answers([FRESH | {"node": node} for node in nodes])
+def test_an_open_mpi_that_cannot_be_started_is_refused_with_the_remedy(library, nodes):
+    answers = bootstrap._answers([FRESH | {"node": node, "library": library} for node in nodes])
     assert [each["do"] for each in answers] == ["refuse"] * 2
     assert library in answers[0]["why"] and "by hpcdl run" in answers[0]["why"]
 

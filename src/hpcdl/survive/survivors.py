@@ -30,7 +30,7 @@ Cases, by when a rank fails:
 - During 4 or 5. Recovery repeats with one member fewer. Finished results and copies of inputs are kept.
 - A partition, in which each side suspects the other. The vote fails on both sides, and a side without a quorum raises.
 
-Ranks learn of a new epoch at different times. Each keeps serving Raft during the agreement that ends 4, so all learn it.
+Ranks learn of a new epoch at different times. Each serves Raft during the agreement that ends 4, so all learn it.
 """
 
 from __future__ import annotations

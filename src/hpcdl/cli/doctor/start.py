@@ -89,7 +89,7 @@ def unusable(error: str) -> Finding:
     is_misdirected = "MPI4PY_MPIABI" in os.environ or not os.path.exists(os.environ.get("MPI4PY_LIBMPI", "/"))
     if mpicc and not is_misdirected:
         do = f"Its wheel does not fit every MPI. Build it against the MPI of {mpicc}"
-        return Finding(ERROR, "MPI", f"mpi4py cannot load this MPI: {seen}", do, FROM_SOURCE)
+        return Finding(ERROR, "MPI", f"mpi4py finds no MPI library: {seen}", do, FROM_SOURCE)
     for name in ("MPI4PY_LIBMPI", "MPI4PY_MPIABI"):
         if name in os.environ:
             return Finding(ERROR, "MPI", f"{seen}. {name}={os.environ[name]} is set", command=f"unset {name}")

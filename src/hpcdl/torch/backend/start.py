@@ -14,7 +14,7 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl.comm.launch import right_launcher, under_launcher
-from hpcdl.comm.waits import waiting_for
+from hpcdl.comm.waits import waiting_for, watched
 from hpcdl.diagnostics.ends import take_others_along
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, world_name
@@ -29,7 +29,7 @@ from hpcdl.torch.private import check_backend_names, other_backends, without_dis
 def check_torch() -> None:
     """Try the backend on this rank alone, so that a torch that it does not fit fails now, not during training."""
     check_backend_names()
-    group: Any = ProcessGroupHpcdl(MPI.COMM_SELF.Dup(), "auto", math.inf, None)
+    group: Any = ProcessGroupHpcdl(watched(MPI.COMM_SELF).Dup(), "auto", math.inf, None)
     with without_dispatch_modes():
         x, out = (torch.ones(1, dtype=torch.float32, device="cpu") for _ in range(2))
         dist.all_reduce(x, group=group)

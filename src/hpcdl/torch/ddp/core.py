@@ -66,8 +66,7 @@ class BucketReducer:
     def _reset(self) -> None:
         self.end: Callable[[], object] = lambda: None
         """Returns the running pass's final callback, or None. Only autograd holds it, so it dies if backward raises."""
-        self._unfinished = False
-        self._short.waiting.clear()
+        self._unfinished, self._short.waiting = False, {}
         if self.in_flight:
             self.in_flight.reset()
 
@@ -171,9 +170,6 @@ class BucketReducer:
             self.in_flight.start(self.hook, bucket) if self.in_flight else self.hook(bucket)
         if self.in_flight:
             self.in_flight.wait()
-        if self.hook is self.allreduce and not self.allreduce.wire_dtype:
-            for bucket in self.buckets if self.in_flight else buckets:
-                bucket.return_home(copy=False)  # a queue's thread may have moved it during the sum
 
     def agree(self, report: Report) -> Verdict:
         """Complete this rank's report and exchange it (a collective call). MismatchError if the ranks have diverged."""

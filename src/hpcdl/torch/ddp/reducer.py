@@ -76,7 +76,7 @@ class Reducer(overflow.ScaledReducer):
             before_exchange=[overflow.report, self.tied.compare, late.report, self.sparse.report, _report_buffers],
             after_exchange=[rebuild.refuse_one_sided, self.tied.agree],
             skips_sum=[overflow.skip_hook],
-            after_sum=[self.tied.correct, late.add],
+            after_sum=[_return_buckets, self.tied.correct, late.add],
             after_reduction=[unused.show_residuals, self.sparse.exchange, _broadcast_buffers],
             after_drain=[late.clear_buckets, self.tied.show],
         )
@@ -174,6 +174,12 @@ class Reducer(overflow.ScaledReducer):
         """Set all gradients to None."""
         for _, parameter in self.named:
             parameter.grad = None
+
+
+def _return_buckets(reducer: Reducer, _: Verdict) -> None:
+    """A queue's thread may have moved a bucket's storage during the sum, whose result is where its plan left it."""
+    for bucket in reducer.buckets if reducer.hook is reducer.allreduce else ():
+        bucket.return_home(copy=False)
 
 
 def _report_buffers(reducer: Reducer, report: Report) -> None:

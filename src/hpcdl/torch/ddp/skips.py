@@ -26,7 +26,7 @@ class Skips:
 
     def report(self, _: object, report: Report) -> None:
         """Report the count, unless this rank has no gradients, as after `join`."""
-        if self._unreduced and not self._is_cleared:
+        if self._unreduced and not self._is_cleared and any(report.usage):
             report.most_discards = report.fewest_discards = self._count
 
     def compare(self, _: object, verdict: Verdict) -> None:
