@@ -467,10 +467,8 @@ ENDINGS = {
 
 def with_ending(folder: Path, ending: str, **env: str) -> Run:
     """Run run.sbatch with these last lines. Its program exits with the status that is its name."""
-    install(
-        folder,
-        launch='[ -z "$WARNED" ] || { trap "" USR1; sleep 0.2; kill -USR1 $PPID; sleep 0.5; }; exit $((${WARNED:-${@: -1}}))',
-    )
+    warn = '[ -z "$WARNED" ] || { trap "" USR1; sleep 0.2; kill -USR1 $PPID; sleep 0.5; }'
+    install(folder, launch=warn + "; exit $((${WARNED:-${@: -1}}))")
     (folder / "mine.sbatch").write_text((JOBS / "run.sbatch").read_text().replace('run_program "$@"', ending))
     return Run(folder / "run", f"{folder}/mine", LAUNCH=f"{folder}/launch", **pretended(folder, "MPICH"), **env)
 

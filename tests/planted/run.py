@@ -14,16 +14,20 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from planted.faults import FAULTS, Fault
 from planted.waits import WAITS
+from startup.fork_server import serving
 
 WAYS = {"make test": (), "make test-all": ("--tiers=thorough,exhaustive",)}
 PYTEST = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line"]
+STARTUP = Path(__file__).resolve().parents[1] / "startup"
+FORKED: dict[str, str] = {}
+"""The variables of a fork server. Tests on ranks use it, as importing torch would take most of their time."""
 LIMIT_S = 1800  # of one file, whose tests have limits of their own
 
 
@@ -36,7 +40,9 @@ def main() -> int:
     given = parser.parse_args()
     faults = WAITS if given.waits else FAULTS
     chosen = {number: fault for number, fault in enumerate(faults, 1) if is_wanted(number, fault, given.faults)}
-    with tempfile.TemporaryDirectory(prefix="planted-") as name:
+    with tempfile.TemporaryDirectory(prefix="planted-") as name, ExitStack() as stack:
+        os.environ["PYTHONPATH"] = str(STARTUP)
+        FORKED.update(stack.enter_context(serving(sys.executable)), OMP_NUM_THREADS="1")
         folder = Path(name)
         copy(given.tree.resolve(), folder)
         if given.sound and (failed := caught(folder, " ".join(fault.tests for fault in chosen.values()))):
@@ -93,6 +99,8 @@ def first_failure(folder: Path, arguments: list[str], variables: dict[str, str])
     mark = str(time.time_ns())
     # Many faults hang, so the limit is short. The copy comes ahead of the installed package.
     env = {"TEST_HANG_SECONDS": "60"} | os.environ | variables | {"PYTHONPATH": str(folder / "src"), "PLANTED": mark}
+    if arguments[0].startswith("tests/mpi/"):
+        env |= FORKED | {"PYTHONPATH": f"{folder}/src{os.pathsep}{folder}/tests/startup"}
     gpu = (
         ["env", "FAKECUDA_ORDER=late", f"PYTHON={sys.executable}", "tests/gpu/run.sh"]
         if arguments[0].startswith("tests/gpu/")
