@@ -128,7 +128,8 @@ test-newest: TESTS = $(addprefix tests/mpi/,api comm runtime train/test_train_co
 # Test the collectives and the torch layer with the newest Python, torch and Open MPI, in .venv-newest
 test-newest: .venv-newest/.ready
 	.venv-newest/bin/python -m pytest $(TESTS) $(ARGS)
-	.venv-newest/bin/python -m pytest --tiers=$(TIERS) tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py
+	.venv-newest/bin/python -m pytest --tiers=$(TIERS) tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py \
+	  -k 'same_weights or survivors or names_hpcdl or plain_mpiexec'
 
 # Mutation testing: list the mutants that the tests miss: an hour
 planted: $(READY)

@@ -7,6 +7,7 @@ wraps private functions of torch, so it must work when any of them has changed: 
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -126,7 +127,8 @@ def _explained() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if not _is_incompatibility(error) or "backend hpcdl" in str(error):
+        lacks_mpi = isinstance(error, ImportError) and re.search(r"\bMPI\b|mpi4py|libmpi", str(error))
+        if lacks_mpi or not _is_incompatibility(error) or "backend hpcdl" in str(error):
             raise
         import torch
 

@@ -35,7 +35,7 @@ step() {  # a failure does not stop later steps, so that one run shows everythin
 
 # beside FIRST SECOND: run two commands at once, each in the time that the other waits. The first one's output comes last.
 beside() {
-    PYTEST_ADDOPTS="-o cache_dir=build/beside-cache" "$1" >build/beside.log 2>&1 &
+    "$1" >build/beside.log 2>&1 &
     local first=$!
     "$2"
     wait "$first"

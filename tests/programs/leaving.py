@@ -5,6 +5,7 @@ each rank's exit status and the notes that it has written.
 """
 
 import atexit
+import gc
 import json
 import os
 import signal
@@ -110,6 +111,7 @@ def outcomes(folder, pids):
     return [[status, *(folder / str(rank)).read_text().splitlines()] for rank, status in enumerate(statuses)]
 
 
+gc.freeze()  # else each fork copies all memory when it exits
 for first in range(1, len(sys.argv), AT_ONCE):
     cases = sys.argv[first : first + AT_ONCE]
     for started in [{backend: start(backend, case) for backend in ("gloo", "hpcdl")} for case in cases]:

@@ -49,9 +49,10 @@ def group(name, rank, size, backend="hpcdl", method=None):
 
 def free_port():
     """Bind a port for good, without listening: a store can still take it, and no outgoing connection can."""
-    HELD.append(held := socket.socket())
+    # On all addresses, as the store binds it: a port that is free on one may be in use on another.
+    HELD.append(held := socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET))
     held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    held.bind(("127.0.0.1", 0))
+    held.bind(("", 0))
     return held.getsockname()[1]
 
 
@@ -170,6 +171,7 @@ def work(case, rank, size, port):
         found = globals()[case](rank, size, port)
     except Exception as error:
         found = f"{type(error).__name__}: {error}"
+        print(f"{case}, rank {rank}: {found}", file=sys.stderr)  # the others may now wait for ever
     (FOLDER / f"{case}-{rank}.json").write_text(json.dumps(found))
     if (MPI := sys.modules.get("mpi4py.MPI")) and not hpcdl.launch.bootstrap.world_name():
         MPI.Finalize()  # else an MPI that has started alone leaves a file in /dev/shm

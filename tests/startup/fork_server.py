@@ -49,7 +49,7 @@ def hand_over():
     fds = [int(fd) for fd in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{fd}")]
     line = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     line.connect(os.environ[SOCKET])
-    program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.sched_getaffinity(0)
+    program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.sched_getaffinity(0), os.getppid()
     socket.send_fds(line, [marshal.dumps(program)], fds)
     for each in FORWARDED:
         signal.signal(each, lambda number, _: line.send(bytes([number])))
@@ -111,7 +111,7 @@ def adopt(program, received):
     """Take over the descriptors and the settings of the original process."""
     import fcntl
 
-    fds, env, cwd, sys.orig_argv, sys.path[:], cores = marshal.loads(program)
+    fds, env, cwd, sys.orig_argv, sys.path[:], cores, parent = marshal.loads(program)
     copies = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(fds) + 1) for fd in received]
     for fd in received:
         os.close(fd)
@@ -122,6 +122,8 @@ def adopt(program, received):
     os.environ.update(env)
     os.chdir(cwd)
     os.sched_setaffinity(0, cores)
+    os.getppid = lambda real=os.getppid, me=os.getpid(): parent if os.getpid() == me else real()  # finds the launcher
+    sys.stdout.reconfigure(line_buffering=os.isatty(1))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if "torch" in sys.modules:  # else ranks would begin with the same weights by accident
         sys.modules["torch"].default_generator.seed()

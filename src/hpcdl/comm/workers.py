@@ -32,10 +32,13 @@ def _guard_forkserver() -> None:
         exec(_SETUP, {})  # this process is the server
     server: Any = vars(forkserver)["_forkserver"]
 
-    def set_preload(module_names: Sequence[str]) -> None:
+    def guarded(module_names: Sequence[str]) -> list[str]:
         # With __main__ the server would import the program before anything is unpickled.
         names = [name for name in module_names if name not in ("__main__", "hpcdl")]
-        server.set_forkserver_preload(["hpcdl", *names] if names or "hpcdl" in module_names else [])
+        return ["hpcdl", *names] if names or "hpcdl" in module_names else []
+
+    def set_preload(module_names: Sequence[str], **options: Any) -> None:
+        server.set_forkserver_preload(guarded(module_names), **options)
 
     vars(forkserver)["set_forkserver_preload"] = set_preload
-    set_preload(server._preload_modules)
+    server._preload_modules = guarded(server._preload_modules)

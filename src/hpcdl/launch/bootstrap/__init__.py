@@ -54,13 +54,14 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
     library if this call only agrees on the outcome of starting it.
     """
     is_worker = parent_process() or _launcher(but="HPCDL_DETECT").by == TORCHRUN
-    library = ""
+    library, cause = "", None
     try:
         if has_launcher() or (size == 1 and not is_worker):
             import_module("mpi4py.MPI")
         elif not running_mpi():
             library = _library()
     except (ImportError, RuntimeError) as error:
+        cause = error
         problem = f"mpi4py cannot load MPI ({' '.join(str(error).split())}): hpcdl doctor gives the remedy"
     else:
         problem = _problem(rank, size, tried) or ("" if running_mpi() else interface.adopt())
@@ -74,7 +75,7 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
         raise
     match answer["do"]:
         case "refuse":
-            raise RefusedError(problem or answer["why"])
+            raise RefusedError(problem or answer["why"]) from cause
         case "mpich":
             mpich.join(answer, rank, size)
         case "open_mpi":
@@ -171,7 +172,7 @@ def _node() -> str:
 
 
 def _library() -> str:
-    """Return the first line of the MPI library's version, or an empty one. Raise ImportError if there is no MPI.
+    """Return the first line of the MPI library's version, or an empty one. Raise RuntimeError if there is no MPI.
 
     Another process asks: mpi4py decides at its import whether it initialises and finalises MPI.
     """
@@ -181,6 +182,6 @@ def _library() -> str:
         command = [sys.executable, "-c", PROBE]
         found = subprocess.run(command, env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S)
         if found.returncode and (errors := re.findall(rb"(?m)^\w+Error: (.*)", found.stderr)):
-            raise ImportError(errors[-1].decode(errors="replace"))
+            raise RuntimeError(errors[-1].decode(errors="replace"))
         return " ".join(found.stdout.decode(errors="replace").partition("\n")[0].partition(",")[0].split())
     return ""

@@ -22,4 +22,4 @@ def prepare(wanted: Any) -> None:
         except bootstrap.RefusedError as error:
             if not members:  # torch counts failed attempts too, and only ranks with equal counts meet in the next group
                 set_group_count(0)
-            raise HpcdlError(str(error)) from None
+            raise error.__cause__ or HpcdlError(str(error)) from None  # mpi4py's own, if it cannot load MPI

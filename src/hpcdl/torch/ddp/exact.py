@@ -83,8 +83,7 @@ class ExactReducer(Reducer):
             if self._unstepped.get(number) != version(parameter):
                 parameter.grad = None
             elif carry and parameter.grad is not None:
-                if parameter.grad.any():
-                    self._carried[number] = parameter.grad.clone()  # the next sum reuses its memory
+                self._carried[number] = parameter.grad.clone()  # the next sum reuses its memory
                 parameter.grad = None
         if carry:
             self._unstepped = {}
@@ -93,7 +92,10 @@ class ExactReducer(Reducer):
         while self._carried:
             number, earlier = self._carried.popitem()
             parameter = self.named[number][1]
-            parameter.grad = earlier if parameter.grad is None else earlier + parameter.grad
+            if parameter.grad is not None:
+                parameter.grad = earlier + parameter.grad
+            elif earlier.any():  # an unused parameter keeps None, also after zero_grad(set_to_none=False)
+                parameter.grad = earlier
         self._unstepped = {number: version(each) for number, (_, each) in enumerate(self.named)}
 
     def before_update(self, optimizer: torch.optim.Optimizer) -> None:
