@@ -244,15 +244,20 @@ PAIRS = [f"{EVENTS[i]}:{CALLS[j]}:{2 + (i + j) % 2}" for i in range(5) for j in 
 OTHERS = [f"{event}:{call}:3" for event in EVENTS for call in CALLS if f"{event}:{call}:3" not in PAIRS]
 
 
-@pytest.mark.parametrize("cases", [PAIRS, OTHERS], ids=["pairs", "others"])
+BY_TCP = {"HPCDL_SHARED": "0", "MPIR_CVAR_NOLOCAL": "1", "UCX_TLS": "tcp,self", "UCX_LOG_FILE": "stderr"}
+
+
+@pytest.mark.parametrize(
+    ("cases", "variables"), [(PAIRS, {}), (PAIRS[::6], BY_TCP), (OTHERS, {})], ids=["pairs", "tcp", "others"]
+)
 @pytest.mark.exhaustive(only="others")
-def test_when_a_rank_leaves_the_survivors_fare_as_with_gloo(tmp_path, cases):
-    done = run(tmp_path, str(Path(__file__).with_name("leaving.py")), *cases)
+def test_when_a_rank_leaves_the_survivors_fare_as_with_gloo(tmp_path, cases, variables):
+    done = run(tmp_path, str(Path(__file__).with_name("leaving.py")), *cases, **variables)
     for case, found in zip(cases, map(json.loads, done.stdout.splitlines()), strict=True):
         assert found["gloo"][0][:2] == [0, "returned" if "bystanders" in case else "raised"], case
         assert found["hpcdl"] == found["gloo"], f"{case}\n{done.stderr}"
     mapped = {file for maps in tmp_path.glob("*/maps-*") for file in re.findall(r"/dev/shm/\S+", maps.read_text())}
-    assert mapped and not [file for file in mapped if os.path.exists(file)]
+    assert (mapped or variables) and not [file for file in mapped if os.path.exists(file)]
 
 
 LEAVES_IN_ORDER = """

@@ -122,7 +122,8 @@ def adopt(program, received):
     os.environ.update(env)
     os.chdir(cwd)
     os.sched_setaffinity(0, cores)
-    os.getppid = lambda real=os.getppid, me=os.getpid(): parent if os.getpid() == me else real()  # finds the launcher
+    me, real = os.getpid(), os.getppid
+    os.getppid = lambda: parent if os.getpid() == me else real()  # by which hpcdl finds its launcher
     sys.stdout.reconfigure(line_buffering=os.isatty(1))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if "torch" in sys.modules:  # else ranks would begin with the same weights by accident

@@ -27,9 +27,9 @@ def report_interruption(client: Client, channel: Counted) -> None:
         _fail_all(client, channel, {"interrupted": channel.rank})
 
 
-def report_lost(client: Client, channel: Counted, text: str) -> None:
-    """Have all ranks raise this error about a rank that has left."""
-    _fail_all(client, channel, {"lost": text})
+def report_lost(client: Client, channel: Counted, text: str, died: list[int]) -> None:
+    """Have all ranks raise this error about a rank that has left, and learn which ranks of the job have died."""
+    _fail_all(client, channel, {"lost": text, "died": died})
 
 
 def fail(channel: Counted, reason: Answer) -> None:

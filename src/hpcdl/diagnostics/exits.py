@@ -7,10 +7,11 @@ successors, connections from that host get through, and the other successors hav
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from hpcdl.diagnostics.client import GONE, Client, Host, host_of
-from hpcdl.diagnostics.counts import Counted, Final
+from hpcdl.diagnostics.counts import Counted, Final, name_of
 from hpcdl.diagnostics.server import Answer, Peer
 
 NOTIFIED = 64
@@ -37,6 +38,9 @@ class Exits:
         """The hosts from which a connection has reached this process."""
         self.freed: dict[str, Final] = {}
         """This rank's final counts on the communicators that it has freed. Other ranks may still wait on them."""
+        self.is_exiting = False
+        self.lost: set[int] = set()
+        """The ranks of the job that are known to have died."""
         self.suspects = False
         """Set when a rank has refused its first connection, so that the second follows soon."""
         self._successors: dict[str, Peer] = {}
@@ -68,6 +72,24 @@ class Exits:
         notices = dict(islice(reversed(self.notices.copy().items()), NOTIFIED)) | {self.rank: mine}
         running = [peer for peer in self._successors.copy().values() if peer.rank not in self.notices]
         self._client.ask_all(running, "left", notices=notices)
+
+    def until_all_exit(self, channel: Counted) -> Iterator[None]:
+        """Note that this rank is about to exit, and yield for as long as another may still be at work."""
+        self.is_exiting = True
+        for rank in neighbours(channel, channel.rank, 1):
+            while (answer := self._client.ask(channel.peers[rank], "exiting", wait_s=0.2)) != GONE:
+                if isinstance(answer, dict) and answer["is"]:
+                    break
+                yield
+        while len(channel.peers) > NOTIFIED + 1:  # too many to ask
+            yield
+
+    def absent(self, channel: Counted, ranks: Iterable[int]) -> str:
+        """Say which of these ranks is known to have ended or died; return an empty string if none is."""
+        for rank in ranks if self.notices or self.lost else ():
+            if (of_job := channel.peers[rank].rank) in self.notices or of_job in self.lost:
+                return f"{name_of(channel, rank)} {ENDED_PROGRAM if of_job in self.notices else DIED}"
+        return ""
 
     def take(self, notices: dict[str, Answer]) -> None:
         """Keep notices that have arrived."""
@@ -106,4 +128,6 @@ class Exits:
         for heard in self._client.ask_all(others, "notice", of=peer.rank):
             if isinstance(heard, dict):
                 self.take(heard["notices"])
-        return peer.rank not in self.notices
+        if has_died := peer.rank not in self.notices:
+            self.lost.add(peer.rank)
+        return has_died

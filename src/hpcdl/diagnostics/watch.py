@@ -124,6 +124,7 @@ class Watch:
                     "final": final if final and final.is_destroyed else None,
                 }
             case "fail" if channel := self._channel(question["comm"]):
+                self.exits.lost.update(question["reason"].get("died", ()))
                 deadlock.fail(channel, question["reason"])
             case "survey" if channel := self._channel(question["operation"][0]):
                 return {"lines": self.surveys.shared(channel, tuple(question["operation"]), question["level"])}
@@ -132,6 +133,8 @@ class Watch:
                 self.server.try_thread(self._report, question["request"], question["level"])
             case "teller":
                 return {"rank": self._telling.setdefault(question["text"], question["for"])}
+            case "exiting":
+                return {"is": self.exits.is_exiting}
             case "left":
                 self.exits.take(question["notices"])
             case "notice":
@@ -225,7 +228,8 @@ class Watch:
         """End the job. If that is its launcher's business, or with `raises`, have the waiting ranks raise instead."""
         if raises or not ends_job():
             if channel.verdict is None and not operation[ENDED]:
-                deadlock.report_lost(self.client, channel, f"{name_of(channel, rank)} {what} {describe(operation)}")
+                text = f"{name_of(channel, rank)} {what} {describe(operation)}"
+                deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
             since = self._stuck_since.setdefault(channel.key, time.monotonic())
             if channel.polls or time.monotonic() < since + STUCK_S:
                 return

@@ -66,7 +66,7 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
     else:
         problem = _problem(rank, size, tried) or ("" if running_mpi() else interface.adopt())
     report = {"problem": problem, "running": bool(running_mpi()), "world": world_name(), "pid": os.getpid()}
-    report |= {"node": _node(), "size": size, "library": library}
+    report |= {"node": _node(), "size": size, "library": library, "no_ucx": interface.is_hidden_from_ucx()}
     try:
         answer = consult(store, rank, size, report, _answers, timeout_s)
     except TimeoutError:
@@ -99,7 +99,8 @@ def _answers(reports: Sequence[Message]) -> list[Message]:
     above = _launcher(but="HPCDL_DETECT TORCHELASTIC_RUN_ID")
     try:
         if library.startswith("MPICH Version"):
-            return [{"do": "mpich", "library": library} | mpich.invite(nodes)] * size
+            no_ucx = any(report["no_ucx"] for report in reports)
+            return [{"do": "mpich", "library": library, "no_ucx": no_ucx} | mpich.invite(nodes)] * size
         # PMIx is inherited through torchrun, and other libraries may have a launcher that is unknown here.
         if size == 1 or not library.startswith("Open MPI") or (above.pmi == "pmix" and above.size == size):
             return [{"do": "try", "library": library or "this MPI"}] * size

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from pathlib import Path
 
 GLOO = "GLOO_SOCKET_IFNAME"
 LISTS = "UCX_NET_DEVICES", "OMPI_MCA_btl_tcp_if_include"
@@ -17,6 +18,12 @@ def mpi_variables() -> dict[str, str]:
     if not names or any(map(os.environ.get, (*LISTS, *SINGLES, "OMPI_MCA_btl_tcp_if_exclude"))):
         return {}
     return dict.fromkeys(LISTS, names) | dict.fromkeys(SINGLES, names.partition(",")[0])
+
+
+def is_hidden_from_ucx() -> bool:
+    """Return whether UCX would not find an interface that MPI is to use. It lists those of sysfs, except bridges."""
+    folders = [Path("/sys/class/net", name) for name in os.environ[GLOO].split(",")] if mpi_variables() else []
+    return any(not each.exists() or (each / "bridge").exists() for each in folders)
 
 
 def adopt() -> str:

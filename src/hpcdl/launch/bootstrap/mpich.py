@@ -60,8 +60,9 @@ def join(invitation: Message, rank: int, size: int) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     server = connection.detach()  # open until the process ends, which ends the server
     variables = {"PMI_FD": server, "PMI_RANK": rank, "PMI_SIZE": size, "MPIR_CVAR_PMI_VERSION": 1}
+    netmod = {"MPIR_CVAR_CH4_NETMOD": os.environ.get("MPIR_CVAR_CH4_NETMOD", "ofi")} if invitation["no_ucx"] else {}
     name = invitation["name"]
-    process.initialize(name, {key: str(value) for key, value in variables.items()}, server, shared_files(name))
+    process.initialize(name, {key: str(value) for key, value in variables.items()} | netmod, server, shared_files(name))
     with suppress(OSError), open("/proc/self/maps", errors="replace") as maps:  # in case an MPICH names them otherwise
         for file in re.findall(r"/dev/shm/mpich_\w+$", maps.read(), re.MULTILINE):
             with suppress(FileNotFoundError):

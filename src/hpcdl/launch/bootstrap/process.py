@@ -11,12 +11,12 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import cache
 from multiprocessing import parent_process, util
 from typing import Any
 
 import hpcdl
-from hpcdl.comm.waits import watched
+from hpcdl.comm.waits import counts_of, watched
 from hpcdl.diagnostics.ends import leave_ends_to_launcher
 from hpcdl.launch.bootstrap import guard, interface, pmi_server
 
@@ -89,20 +89,19 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
 
             if not MPI.Is_initialized():  # mpi4py.rc.initialize is off
                 MPI.Init_thread()
-        leaving = watched(MPI.COMM_WORLD).Dup()  # after this, all ranks have opened the files that the guard removes
+        watched(MPI.COMM_WORLD).Barrier()  # after this, all ranks have opened the files that the guard removes
         _name, _pid = name, os.getpid()
         hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
         from hpcdl.diagnostics.watch import greet_neighbours  # which would have started MPI
 
-        leaving.Barrier()  # now all watchdogs listen
+        watched(MPI.COMM_WORLD).Barrier()  # now all watchdogs listen
         greet_neighbours()  # a rank that has never answered cannot be found dead
     if server is not None:
         with suppress(OSError):  # another rank has died just now
             os.write(server, pmi_server.STARTED)
     leave_ends_to_launcher()
-    linger = cache(partial(_linger, leaving))
-    atexit.register(linger)
-    util.Finalize(None, linger, exitpriority=0)  # multiprocessing's forked workers run no exit handlers
+    atexit.register(_linger)
+    util.Finalize(None, _linger, exitpriority=0)  # multiprocessing's forked workers run no exit handlers
 
 
 @contextmanager
@@ -130,10 +129,20 @@ def _keeping_handler(number: int) -> Iterator[None]:
         sigaction(number, saved, None)
 
 
-def _linger(leaving: Any) -> None:
-    """In place of MPI_Finalize: let MPI deliver what it has buffered, until all ranks exit or a moment has passed."""
-    if os.getpid() == _pid and running_mpi():
-        with suppress(RuntimeError):  # MPI has noticed a lost rank
-            request, until = leaving.Ibarrier(), time.monotonic() + LINGER_S
-            while not request.Test() and time.monotonic() < until:
+@cache
+def _linger() -> None:
+    """In place of MPI_Finalize: let MPI deliver what it has buffered, until all ranks exit or a moment has passed.
+
+    The watchdogs say who exits. A barrier would send to ranks that have gone, which crashes MPICH over TCP.
+    """
+    if os.getpid() == _pid and (MPI := running_mpi()) and MPI.COMM_WORLD.size > 1:
+        from hpcdl.comm.pump import pump
+        from hpcdl.diagnostics.watch import watch
+
+        until = time.monotonic() + LINGER_S
+        for _ in watch().exits.until_all_exit(counts_of(MPI.COMM_WORLD)):
+            for _ in range(10):
+                pump()
                 time.sleep(1e-3)
+            if time.monotonic() > until:
+                break

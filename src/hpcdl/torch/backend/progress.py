@@ -281,7 +281,7 @@ class Lane:
         # A mismatch or a refused argument ends the call on all ranks before any data has moved.
         if error is not None and not isinstance(error, MismatchError | TypeError | ValueError):
             self._abandon(task)
-            if isinstance(task, MessageTask) and error is task.pending.error:
+            if isinstance(task, MessageTask) and isinstance(error, RankEndedError):
                 self.health.has_lost_peer = True
             else:
                 self.health.fail(error)
