@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from limits import HANG_S
@@ -17,7 +18,7 @@ for package in ("torch", "transformers", "peft"):
     pytest.importorskip(package, reason=f"{package} is not installed")
 
 import torch  # noqa: E402
-from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: E402
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Recipe, fit, read  # noqa: E402
@@ -88,23 +89,34 @@ class Recorder(torch.optim.SGD):
         self.errors.append((error / sum(float(each.square().sum()) for each in self.expected)) ** 0.5)
 
 
-def without_dropout():
-    return AutoModelForCausalLM.from_pretrained(MODEL, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0).train()
+def without_dropout(is_pretrained):
+    """The model, or a small one of its kind with random weights."""
+    options = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}
+    if is_pretrained:
+        return AutoModelForCausalLM.from_pretrained(MODEL, **options).train()
+    torch.manual_seed(0)
+    config = AutoConfig.from_pretrained(MODEL, n_layer=2, n_embd=24, **options)
+    return AutoModelForCausalLM.from_config(config).train()
 
 
 @pytest.mark.ranks(2)
 def test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path):
+    assert_plain_gradient(comm, tmp_path, False)
+
+
+def assert_plain_gradient(comm, tmp_path, is_pretrained):
     tokenizer = AutoTokenizer.from_pretrained(MODEL, pad_token="<|endoftext|>")
     lines = [each for each in LINES if "<|" not in each]
     batch = tokenizer([each + tokenizer.eos_token for each in lines], padding=True, return_tensors="pt")
-    model = without_dropout()
+    make = partial(without_dropout, is_pretrained)
+    model = make()
     model(**batch, labels=batch.input_ids.masked_fill(batch.attention_mask == 0, -100)).loss.backward()
     expected, errors = [each.grad for each in model.parameters()], []
     del model
 
     (tmp_path / "text").write_text("\n".join(lines), "utf-8")
     task = read(EXAMPLE, {"data": str(tmp_path / "text")})
-    task = replace(task, make=without_dropout, optimizer=lambda parameters: Recorder(parameters, expected, errors))
+    task = replace(task, make=make, optimizer=lambda parameters: Recorder(parameters, expected, errors))
     for mode in SyncConfig(), SameResultConfig():
         config = TrainConfig(mode=mode, micro_batch=2, device="cpu", recipe=Recipe(max_steps=1))
         assert fit(task, config, comm).status == 0
@@ -113,9 +125,10 @@ def test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path):
 
 
 @pytest.mark.ranks(1, 3)
-@pytest.mark.exhaustive(only="np1")
-def test_it_is_so_on_other_numbers_of_ranks(comm, tmp_path):
-    test_the_gradient_of_a_padded_batch_is_a_plain_loops(comm, tmp_path)
+@pytest.mark.parametrize("model", ["small", "pretrained"])
+@pytest.mark.exhaustive(but="small-np3")
+def test_it_is_so_on_other_numbers_of_ranks(comm, tmp_path, model):
+    assert_plain_gradient(comm, tmp_path, model == "pretrained")
 
 
 CHECK = """

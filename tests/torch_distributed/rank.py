@@ -126,5 +126,6 @@ def main() -> None:
 if __name__ == "__main__":
     main()
     sys.stdout.flush()
+    MPI.Finalize()  # Open MPI fails a job without it
     # Tests leave hooks and threads behind.
     os._exit(0)
