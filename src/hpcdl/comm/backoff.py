@@ -8,9 +8,11 @@ import time
 from hpcdl.comm.pump import pump
 
 AWAKE_S = 0.01
-"""A shorter wait is left to its caller's own polling. Linux oversleeps by some 60 us, which would be felt in it."""
-SHARE, LONGEST_NAP_S = 1 / 80, 0.02
-"""A nap takes this share of the wait so far. With the oversleeping, that adds less than 2 % to the wait."""
+"""A shorter wait is left to its caller's own polling. """
+OVERSLEPT_S = 6e-5
+"""What Linux adds to a sleep."""
+SHARE, LONGEST_NAP_S = 1 / 60, 0.025
+"""A nap takes this share of the wait so far. So it adds less than 2 % to the wait."""
 
 
 class Backoff:
@@ -29,7 +31,7 @@ class Backoff:
         self._moved_at = self._moved_at or now_s
         if (quiet_s := now_s - self._moved_at) < AWAKE_S:
             return 0.0
-        nap_s = min(SHARE * quiet_s, LONGEST_NAP_S)
+        nap_s = min(SHARE * quiet_s - OVERSLEPT_S, LONGEST_NAP_S)
         # A long message moves only while MPI is called, and no request shows it. Its other end may be napping too.
         if not has_pumped:
             pump()

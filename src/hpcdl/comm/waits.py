@@ -6,8 +6,7 @@
     with waiting_for(comm, [0], "a server"):
         comm.Recv(array, 0)
 
-Collectives are recorded and counted, so all ranks must make them in the watched form. Under an MPI launcher they send
-no extra message.
+Collectives are recorded and counted, so all ranks must make them in the watched form.
 """
 
 from __future__ import annotations
@@ -30,6 +29,8 @@ Comm = TypeVar("Comm", bound="MPI.Comm")
 
 COLLECTIVES = ("allgather", "allreduce", "alltoall", "bcast", "gather", "scatter", "barrier", "Barrier")
 CONSTRUCTORS = ("Dup", "Split", "Split_type")
+SLEEPING = ("allgather", "barrier", "Barrier")
+"""The calls in which ranks may wait long for one that works alone, as on a checkpoint."""
 _HELPERS = (__name__, "hpcdl.comm.errors", "hpcdl.torch.checkpoint.pending", "hpcdl.train.ranks.group", "contextlib")
 
 
@@ -60,7 +61,8 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[N
         counts.begun = number
     operation = record.begin(record.About(f"{call} in {_caller()}", counts.key), number, 0, None)
     try:
-        if collective and not ends.ends_job():  # a lost rank must be an error, which no blocking call can raise
+        # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
+        if collective and (call in SLEEPING or not ends.ends_job()):
             Message(comm.Ibarrier(), counts.look).Wait()
         yield
     finally:
