@@ -241,17 +241,33 @@ def test_a_warm_start_is_one_workers(comm: MPI.Intracomm) -> None:
     "steps", [100, pytest.param(800, marks=pytest.mark.thorough)], ids=["wakes behind the end", "wakes in the midst"]
 )
 @pytest.mark.thorough
-def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm: MPI.Intracomm, steps: int) -> None:
-    """What it brings when it wakes does not count. It is given up after 1.5 s, and waited for as long at the end."""
-    model, told = network(), list[tuple[int, str]]()
+def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm, steps, monkeypatch):
+    """What it brings when it wakes does not count. The server's clock advances by 5 ms with each of rank 1's steps."""
+    model, told, ticks, released = network(), list[tuple[int, str]](), [], []
+
+    def now(server):
+        while comm.iprobe(source=1):
+            ticks.append(comm.recv(source=1))
+        if server.order.late and not released:
+            released.append(comm.send(None, 1))
+        return 0.005 * len(ticks) + 2 * (1 not in server.order.workers)
 
     def loss(step: int) -> tuple[Tensor, int] | None:
         if comm.rank == 2 and step == 3:
-            time.sleep(2.2)
+            comm.sendrecv(None, 1, source=0)
+        elif comm.rank == 1 and step in (0, 400):  # until rank 2 has fallen silent, and until its late gradient is in
+            comm.recv(source=0 if step else 2)
+        elif comm.rank == 1 and step < steps - 9:
+            comm.send(None, 0)
         return lesson(model, comm.rank)(step) if step < steps else None
 
-    given = {"samples": 10**6, "timeout_s": 1.5, "pace": Pace(step_s=0.005)}
-    report = parameter_server(model, loss, RULES["sgd"], comm, on_leave=lambda *what: told.append(what), **given)
+    def on_leave(*what):
+        told.append(what)
+        comm.send(None, 2)
+
+    monkeypatch.setattr("hpcdl.sgd.server.first.First.now", now)
+    monkeypatch.setattr("hpcdl.sgd.server.servers.time", SimpleNamespace(monotonic=lambda: 0.0))
+    report = parameter_server(model, loss, RULES["sgd"], comm, on_leave=on_leave, samples=10**6, timeout_s=1.5)
     if comm.rank == 0:
         assert told == [(2, "was silent for 1.5 s")] and report.left[2] == told[0][1]
         assert report.lost == (2,)
