@@ -140,7 +140,7 @@ def test_a_numpy_array_meets_a_torch_tensor(comm: MPI.Intracomm) -> None:
 
 
 def test_autograd_notices_that_a_saved_tensor_has_changed(comm: MPI.Intracomm) -> None:
-    x = torch.ones(3, requires_grad=True)
+    x = torch.ones(37, requires_grad=True)  # no other test has this length: a cached plan takes another path
     y = x.exp()  # saves its result for backward
     hpcdl.allreduce(y, comm)
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
