@@ -33,6 +33,10 @@ def check_layout(comm, folder, layout, seed):
             with pytest.raises(ValueError, match="are one replica"):
                 trained(case, comm, folder, options)
             continue
+        if layout == "stages" and sums != "exact" and (case.micro_batch or 0) * (comm.size // 2) >= case.batch_size:
+            with pytest.raises(ValueError, match="needs 2 micro-batches or more"):
+                trained(case, comm, folder, options)
+            case = case_for(seed + number, layout, micro_batch=None)
         expected, tolerance = plain_loop(case), TOLERANCE.get(sums, 1e-9)
         saved = {"checkpoint": folder / f"{sums} {seed}", "resume": True}
         # One rank begins, unsharded, wherever checkpoints are interchangeable.
