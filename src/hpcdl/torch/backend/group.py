@@ -162,12 +162,12 @@ class ProcessGroupHpcdl(NamedGroup):
         lane = Lane(self._health)
         task = MessageTask(steps, operation, self.timeout_s, lambda _: self._elsewhere(name), outputs)
         task.around(turn.held)
-        peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
-        task.pending = PendingMessage(operation, self.channel, peers, is_send=name.startswith("send"))
         self._put(lane, task)
         with profiled(name.partition(" ")[0], outputs):
             task.begin() if task.devices else lane.advance()  # posts it, unless it has to wait for a GPU
         if lane.tasks:
+            peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
+            task.pending = PendingMessage(operation, self.channel, peers, is_send=name.startswith("send"))
             self._messages = {other for other in self._messages if other.tasks} | {lane}
             lane.start()
         result = work(lane, task)

@@ -161,11 +161,12 @@ class Task:
 class MessageTask(Task):
     """A send or a receive. As with gloo its time counts from wait(): it may be posted long before the peer's."""
 
-    pending: PendingMessage
+    pending: PendingMessage | None = None
+    """What the watchdog checks, unless the message was complete when it was posted."""
 
     def lost(self, channel: Counted) -> RankEndedError | None:
         """Return the watchdog's error if the peer has left."""
-        return self.pending.error
+        return self.pending.error if self.pending else None
 
     def around(self, outer: Callable[[Steps], Steps]) -> None:
         """Wrap all its steps, the wait for the communication stream included."""
