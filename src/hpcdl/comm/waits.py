@@ -12,6 +12,7 @@ Collectives are recorded and counted, so all ranks must make them in the watched
 from __future__ import annotations
 
 import sys
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -42,16 +43,18 @@ def watched(comm: Comm) -> Comm:
 
 
 @contextmanager
-def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[None]:
+def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: bool = True) -> Iterator[bool]:
     """Have the watchdog report a stall inside, and who is missing.
 
     Unless it is `collective`, only some ranks come here, as for a message. A watched collective must then follow.
+    Yields False if all ranks have arrived and none `has_data`: the call can then be left out.
     """
     from hpcdl.comm.meeting import Message
+    from hpcdl.comm.pending import keep_alive
     from hpcdl.diagnostics import ends, record, watch
 
     if comm.size == 1:
-        yield
+        yield True
         return
     counts = counts_of(comm)
     if not counts.key:
@@ -62,9 +65,11 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True) -> Iterator[N
     operation = record.begin(record.About(f"{call} in {_caller()}", counts.key), number, 0, None)
     try:
         # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
+        senders = array("i", [1])
         if collective and (call in SLEEPING or not ends.ends_job()):
-            Message(comm.Ibarrier(), counts.look).Wait()
-        yield
+            mine = array("i", [has_data])
+            Message(keep_alive(comm.Iallreduce(mine, senders), mine, senders), counts.look).Wait()
+        yield senders[0] > 0
     finally:
         operation[record.ENDED] = record.now()
 
@@ -138,7 +143,13 @@ def _watched_class() -> type[Any]:
 
         return call
 
-    return type("Watched", (MPI.Intracomm,), {name: method(name) for name in COLLECTIVES + CONSTRUCTORS})
+    def allgather(self: MPI.Intracomm, sendobj: object) -> list[Any]:
+        # Most of these calls gather errors, and there are none.
+        with waiting(self, "allgather", has_data=sendobj is not None) as is_needed:
+            return MPI.Intracomm.allgather(self, sendobj) if is_needed else [None] * self.size
+
+    methods = {name: method(name) for name in COLLECTIVES + CONSTRUCTORS}
+    return type("Watched", (MPI.Intracomm,), methods | {"allgather": allgather})
 
 
 def _derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:

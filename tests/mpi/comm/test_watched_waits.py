@@ -109,3 +109,8 @@ def test_a_worker_reports_the_server_that_keeps_it_waiting(comm, folder, monkeyp
     config = TrainConfig(recipe=Recipe(max_steps=3), batch_size=2, mode=ParameterServerConfig())
     assert fit(task, config, comm, callbacks=[Stuck()]).status == 0
     assert "rank 1" in report.read_text() and "a server" in report.read_text()
+
+
+def test_a_watched_allgather_gives_what_mpi4py_gives(comm):
+    for values in (None, None), (None, 0), ("", None), (False, []), (1, "b"):
+        assert watched(comm).allgather(values[comm.rank]) == comm.allgather(values[comm.rank]) == [*values]
