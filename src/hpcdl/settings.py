@@ -44,6 +44,7 @@ NCCL_REQUIRED = os.environ.get("HPCDL_NCCL", "").strip().strip("\"'").lower() in
 NCCL = NCCL_REQUIRED or switch(os.environ, "HPCDL_NCCL")
 NCCL_S = _seconds("HPCDL_NCCL_SECONDS", "45")
 NODES = os.environ.get("HPCDL_NODES", "")
+RDMA = switch(os.environ, "HPCDL_RDMA", unset="auto")
 REBALANCE = switch(os.environ, "HPCDL_REBALANCE") is not False
 switch(os.environ, "HPCDL_REPLACE_GLOO")  # only validated here
 SHARED = switch(os.environ, "HPCDL_SHARED") is not False
@@ -69,6 +70,7 @@ VARIABLES = {
     "HPCDL_NCCL": "1: all schedules use NCCL for GPU arrays; require: or fail; 0: none does; else auto, if it works",
     "HPCDL_NCCL_SECONDS": "45: if NCCL has not passed its check at first use by then, all ranks use MPI",
     "HPCDL_NODES": "3+1 or 0,0,0,1: the ranks of COMM_WORLD behave as if on such nodes, for tests",
+    "HPCDL_RDMA": "1: cut messages between nodes as suits RDMA; 0: as suits TCP; else by what MPI uses. Same bits",
     "HPCDL_REBALANCE": "0: a slow or late node keeps its share of a streamed all-reduce; the bits are the same",
     "HPCDL_REPLACE_GLOO": "1: process groups that ask for gloo use hpcdl, under torchrun or any other launcher",
     "HPCDL_SHARED": "0: use messages only, and no shared memory",

@@ -34,6 +34,7 @@ if [ "$OMP_NUM_THREADS" != "${SLURM_CPUS_PER_TASK:-$OMP_NUM_THREADS}" ]; then
     warn "OMP_NUM_THREADS=$OMP_NUM_THREADS holds, though each rank has $SLURM_CPUS_PER_TASK cores"
 fi
 if [ "${SLURM_CPUS_PER_TASK-}" ]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi
+ulimit -S -l hard                             # RDMA locks memory, and a job inherits the login node's limit
 if [ "$(id -u)" = 0 ]; then export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1; fi
 
 if [ "${MODULES-}" ]; then                    # only now, so that what they set is not dropped above

@@ -6,14 +6,13 @@ import os
 import pickle
 from collections.abc import Generator
 from functools import cache
-from glob import glob
 from typing import Any, NamedTuple
 
 from mpi4py import MPI
 
 from hpcdl import kernel, settings
 from hpcdl.collectives import Nodes
-from hpcdl.comm import queues, racks
+from hpcdl.comm import queues, racks, rdma
 from hpcdl.comm.creation import creating
 from hpcdl.comm.memory import ROW_BYTES, exchange, label
 from hpcdl.comm.nodes import group_by, parse_nodes
@@ -24,9 +23,6 @@ from hpcdl.tuning import table
 
 CARD_BYTES = ROW_BYTES + 128
 """Room for what a rank says."""
-
-RDMA_DEVICES = ("/dev/infiniband/uverbs*", "/dev/cxi[0-9]*")
-"""Those of InfiniBand, RoCE, Omni-Path and EFA; and of Slingshot."""
 
 ALONE = '[0,"",0,0,"",[]]'
 """What a rank that has nobody to be asked by says of itself."""
@@ -40,7 +36,7 @@ class Introduction(NamedTuple):
     peers: list[watch.Peer]
     has_kernel: list[bool]
     over_tcp: bool
-    """Whether some rank has no device for RDMA."""
+    """Whether some rank's MPI uses no RDMA."""
     nodes: Nodes
     can_share: bool
     """Whether the ranks of each node see the same /dev/shm and processes."""
@@ -89,7 +85,7 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
 
 @cache
 def _has_rdma() -> bool:
-    return any(map(glob, RDMA_DEVICES))
+    return rdma.transport().is_rdma
 
 
 def _node() -> str:

@@ -10,10 +10,11 @@ import warnings
 from collections.abc import Callable, Iterable
 from itertools import chain
 from pathlib import Path
+from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.cli.agreed import in_a_line, refuse_if, rest, unwritable, versions
-from hpcdl.cli.doctor import bug_report, devices, launch, node, probe, routes, settings, start
+from hpcdl.cli.doctor import bug_report, devices, fabric, launch, node, probe, routes, settings, start
 from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, as_json, as_text, merged, several, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
@@ -111,12 +112,14 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
     memory = shares_memory(comm, nodes, findings)
     own.tell("sending messages between nodes")
     links = {} if quick else probe.links(comm, nodes)
+    speed = watched(comm).bcast(median(links.values()) if links else None)
     seen: dict[str, Any] = {}
     look(node.about_kernel)
     if comm.rank == mine[0]:
         look(launch.about_mpi, mpi)
         look(launch.about_cores, by, vendor, [ranks[rank].cores for rank in mine], os.cpu_count() or 1, os.environ)
         look(node.about_shm)
+        look(fabric.about_fabric, len(nodes), speed)
         if not quick:
             own.tell("waiting for torch and CuPy")
             seen = devices.ask()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays import nccl
 from hpcdl.cli.agreed import versions
+from hpcdl.cli.doctor.fabric import ADAPTERS
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
 from hpcdl.cli.doctor.watch import PHASE_S, Child
 from hpcdl.comm.launch import classify
@@ -112,7 +113,7 @@ def _header(comm: MPI.Intracomm, seen: Mapping[str, Any], *, has_gpus: bool) -> 
     launcher = f"{classify().by}{' under SLURM' * ('SLURM_JOB_ID' in os.environ)}"
     ranks = channel(comm).shape if has_gpus else several(comm.size, "rank")  # a channel needs a valid HPCDL_NODES
     yield f"{ranks}, {platform.system()} {platform.machine()}, launcher: {launcher}"
-    adapters = [each.name for each in (*Path("/sys/class/infiniband").glob("*"), *Path("/dev").glob("cxi[0-9]*"))]
+    adapters = [each.name for each in (*ADAPTERS.glob("*"), *Path("/dev").glob("cxi[0-9]*"))]
     yield f"RDMA adapters: {' '.join(sorted(adapters)) or 'none'}"
     for row in re.findall(r"(?m)^GPU\d+\t.*", _nvidia_smi(comm, "topo", "-m")):
         yield " ".join(row.split())

@@ -12,9 +12,10 @@ import time
 import warnings
 from contextlib import suppress
 
+from hpcdl.cli.doctor.fabric import about_locked_memory, fastest_adapter
 from hpcdl.cli.doctor.launch import launcher_for
 from hpcdl.cli.doctor.node import MIB, MORE_SHM, SHM
-from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text
+from hpcdl.cli.doctor.report import ERROR, OK, Finding, as_json, as_text
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.comm.launch import LAUNCHERS, Launch, classify
 
@@ -42,10 +43,12 @@ def report(end: End, as_object: bool) -> int:
     started, rank = STARTED in end.told, classify().rank
     if started and end.status is not None and end.status >= 0:
         return end.status
-    finding = explain(end, classify())
+    findings = [finding := explain(end, classify())]
+    if fastest_adapter() and (locked := about_locked_memory()).level != OK:
+        findings.append(locked)
     if rank in (None, 0):
         head = "hpcdl doctor: it did not finish" if started else "hpcdl doctor: MPI has not started"
-        print(as_json([finding], {}) if as_object else as_text([finding], head), flush=True)
+        print(as_json(findings, {}) if as_object else as_text(findings, head), flush=True)
     else:
         # All ranks may say the same. When rank 0 has, and has ended, the launcher ends the others.
         time.sleep(1)

@@ -35,8 +35,8 @@ queued in the sockets, such a call takes up to a fifth longer."""
 POLLED_BYTES = 4 << 20
 """A persistent plan, a reduce-scatter, or any call of two ranks starts by sending this much, to need few polls."""
 FABRIC_SEGMENT_BYTES, FABRIC_WINDOW_BYTES = 512 << 10, 16 << 20
-"""With RDMA, segments have up to the first length, and every call keeps the second in flight: at 25 GB/s a segment of
-60 KiB would arrive sooner than it is posted, and 4 MiB would last 0.17 ms."""
+"""With RDMA, segments have from LONGEST_BYTES to the first length, and every call keeps the second in flight: at
+25 GB/s a segment of 60 KiB would arrive sooner than it is posted, and 4 MiB would last 0.17 ms."""
 WAITING_BYTES = 24 << 20
 """While a node is late, the owners exchange this much of the vector before it enters the call."""
 
@@ -45,7 +45,7 @@ def _for_link(parties: int, nbytes: int, pacing: Pacing) -> tuple[int, int]:
     """Return the segment length for `nbytes` among this many ranks, and how many bytes to keep in flight at least."""
     share = max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS)))
     if pacing.on_fabric:
-        return min(FABRIC_SEGMENT_BYTES, share), FABRIC_WINDOW_BYTES
+        return min(FABRIC_SEGMENT_BYTES, max(LONGEST_BYTES, share)), FABRIC_WINDOW_BYTES
     # Between two ranks one connection has the link to itself, and nobody waits for a third rank's terms.
     eager, most = (EAGER_BYTES, MOST_EAGER_OF_PAIR) if parties == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
     segment = eager if nbytes <= max(parties * MOST_SEGMENTS, most) * eager else LONGEST_BYTES

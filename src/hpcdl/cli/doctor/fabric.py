@@ -1,0 +1,103 @@
+"""The doctor's findings on RDMA: whether MPI uses the adapter, locked memory, forks, and tuning."""
+
+from __future__ import annotations
+
+import platform
+import re
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from hpcdl.cli.doctor.report import NOTE, OK, WARNING, Finding
+
+if TYPE_CHECKING:
+    from hpcdl.comm.rdma import Transport
+
+ADAPTERS = Path("/sys/class/infiniband")
+GBIT = 1e9 / 8
+TCP_SHARE, RDMA_SHARE = 1 / 2, 1 / 20
+"""Below these shares of the adapter's rate a link is slow. One core's message does not fill the fastest adapters."""
+FAST_GBIT = 5
+"""From this speed on, the built-in costs of 1 Gbit/s are far off."""
+LOCKED_BYTES = 1 << 30
+"""MPI locks its buffers and every long array that it sends. Sites with RDMA usually set no limit."""
+COPY_ON_FORK = [5, 13]
+"""From this version on, Linux copies locked pages for a child, and reports that to libibverbs."""
+
+
+class Adapter(NamedTuple):
+    """An RDMA adapter with an active port."""
+
+    gbit: float
+    name: str
+
+
+def fastest_adapter() -> Adapter | None:
+    """Return this node's fastest RDMA adapter that is connected."""
+    found = []
+    for port in ADAPTERS.glob("*/ports/*"):
+        with suppress(OSError, ValueError):
+            if "ACTIVE" in (port / "state").read_text():
+                found.append(Adapter(float((port / "rate").read_text().partition(" ")[0]), port.parents[1].name))
+    return max(found, default=None)
+
+
+def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
+    """Yield all findings for this node. `speed` is the bytes a second between nodes, if they were measured."""
+    from hpcdl.comm.rdma import PROCESS, transport
+    from hpcdl.tuning.table import known
+
+    used, adapter = transport(), fastest_adapter()
+    yield about_transport(used, adapter if nodes > 1 else None, speed)
+    if used.is_rdma or adapter:
+        yield about_locked_memory()
+    if used.is_rdma:
+        yield from about_forks((PROCESS / "smaps").read_text(errors="replace"), platform.release())
+    if (used.is_rdma or (speed or 0) > FAST_GBIT * GBIT) and not known():
+        seen = "without a table, auto chooses its algorithms as for 1 Gbit/s, and this network is faster"
+        yield Finding(NOTE, "tuning", seen, "Measure once, on the nodes and ranks of your jobs", "mpiexec hpcdl tune")
+
+
+def about_transport(used: Transport, adapter: Adapter | None, speed: float | None) -> Finding:
+    """Say what MPI uses between nodes. Warn if that falls far short of the adapter."""
+    seen = f"{'RDMA' if used.is_rdma else 'TCP'} between nodes ({used.reason})"
+    share = RDMA_SHARE if used.is_rdma else TCP_SHARE
+    if adapter is None or (used.is_rdma if speed is None else speed >= share * adapter.gbit * GBIT):
+        return Finding(OK, "network", seen)
+    seen += f"{f' at {speed / GBIT:.3g} Gbit/s' if speed else ''}, but {adapter.name} offers {adapter.gbit:g} Gbit/s"
+    do = (
+        "Use the cluster's MPI. One from pip needs rdma-core, and in a container /dev/infiniband. Check UCX_TLS, "
+        "UCX_NET_DEVICES and FI_PROVIDER. Open MPI takes UCX on other adapters than NVIDIA's only with "
+        f"OMPI_MCA_opal_common_ucx_devices=any. If MPI does use {'TCP' if used.is_rdma else 'RDMA'}, set "
+        f"HPCDL_RDMA={not used.is_rdma:d}"
+    )
+    return Finding(WARNING, "network", seen, do)
+
+
+def about_locked_memory() -> Finding:
+    """Say whether `ulimit -l` leaves room for the memory that MPI registers with the adapter."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    seen = f"ulimit -l is {'unlimited' if soft < 0 else f'{soft >> 10:,} KiB'}"
+    if not 0 <= soft < LOCKED_BYTES:
+        return Finding(OK, "locked memory", seen)
+    seen += ": with RDMA, MPI may fail at its start or at a long message"
+    if not 0 <= hard < LOCKED_BYTES:
+        return Finding(WARNING, "locked memory", seen, "Raise it before the launch line", "ulimit -S -l hard")
+    do = "The hard limit is low too. Ask for LimitMEMLOCK=infinity in slurmd's unit; for Docker, add --ulimit memlock=-1"
+    return Finding(WARNING, "locked memory", seen, do)
+
+
+def about_forks(smaps: str, linux: str) -> Iterator[Finding]:
+    """Warn if libibverbs withholds registered memory from children: private pages with the flag "do not copy"."""
+    flags = [set(line.split()) for line in smaps.splitlines() if line.startswith("VmFlags:")]
+    if not any("dc" in each and not each & {"sh", "io"} for each in flags):
+        return
+    seen = "a forked child, such as a DataLoader's worker, lacks the pages that MPI has registered, and may crash"
+    spawn = 'Give the DataLoader multiprocessing_context="spawn"'
+    if [*map(int, re.findall(r"\d+", linux)[:2])] < COPY_ON_FORK:
+        yield Finding(WARNING, "fork", seen, spawn)
+    else:
+        command = "export UCX_IB_FORK_INIT=no; unset IBV_FORK_SAFE RDMAV_FORK_SAFE"
+        yield Finding(WARNING, "fork", seen, f"{spawn}, or let Linux copy those pages", command)
