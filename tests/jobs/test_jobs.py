@@ -103,6 +103,12 @@ def test_the_launch_line_suits_the_mpi_unless_the_user_knows_better(tmp_path: Pa
     assert said == f"hpcdl-test, job 7: 8 ranks on h[1-4], {mpi}, {line.format(tmp_path)}"
 
 
+def test_a_job_raises_its_limit_on_locked_memory(tmp_path: Path) -> None:
+    done = source(tmp_path, "MPICH", {}, {"srun": PMI2}, f"ulimit -S -l 0\n{START}ulimit -S -l; ulimit -H -l\n")
+    _, soft, hard, _ = done.stdout.splitlines()
+    assert soft == hard
+
+
 @pytest.mark.parametrize("case", COMPLAINTS, ids=lambda case: case[-1])
 def test_what_is_missing_ends_the_job_with_a_line(tmp_path: Path, case: tuple[Any, ...]) -> None:
     *given, complaint = case

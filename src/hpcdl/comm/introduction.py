@@ -18,6 +18,7 @@ from hpcdl.comm.memory import ROW_BYTES, exchange, label
 from hpcdl.comm.nodes import group_by, parse_nodes
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.queues import Queues
+from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics import watch
 from hpcdl.tuning import table
 
@@ -110,3 +111,6 @@ def _nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, Nodes
 
     firsts = yield from creating(first_ranks, lambda: None)
     return group_by(zip(firsts, (label.rpartition(" ")[2] for label in labels), strict=True))
+
+
+__getattr__ = old_names(__name__)

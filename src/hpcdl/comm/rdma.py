@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
-from collections.abc import Mapping
 from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
@@ -16,7 +16,13 @@ RDMA_DEVICES = ("/dev/infiniband/uverbs*", "/dev/hfi1*", "/dev/cxi[0-9]*")
 """Those of InfiniBand, RoCE and EFA; of Omni-Path; and of Slingshot."""
 
 PROCESS = Path("/proc/self")
-WITHOUT_RDMA = re.compile(r"tcp|sockets|net|udp|self|sh?m|mm|posix|sysv|cma|knem|xpmem|vader|(sm)?cuda.*|gdr_copy|rocm.*")
+PML_NAME = slice(84, 148)
+"""Where the name lies in a component of Open MPI 4 and 5."""
+VARIABLES = {"ucx": "UCX_TLS", "ofi": "FI_PROVIDER", "cm": "FI_PROVIDER", "ob1": "OMPI_MCA_btl"}
+"""What lists the transports of each layer. A site may set those of other layers too."""
+WITHOUT_RDMA = re.compile(
+    r"tcp|sockets|net|udp|self|sh?m|mm|posix|sysv|cma|knem|xpmem|vader|(sm)?cuda.*|gdr_copy|rocm.*"
+)
 """The transports of UCX, libfabric and Open MPI that need no RDMA adapter."""
 
 
@@ -27,16 +33,20 @@ class Transport(NamedTuple):
     reason: str
 
 
-def transport(environ: Mapping[str, str] = os.environ) -> Transport:
+def transport() -> Transport:
     """Return what MPI, which must have started, uses between nodes. MPI has no call for that, so it is inferred."""
     if settings.RDMA is not None:
         return Transport(settings.RDMA, f"HPCDL_RDMA={settings.RDMA:d} is set")
     if (device := _open_device()) is None:
         return Transport(False, "MPI has opened no RDMA device")
     # NCCL opens the device too, and so may a part of MPI that carries no messages.
-    for name in _deciding_variables(environ):
-        if all(WITHOUT_RDMA.fullmatch(each.partition(";")[0]) for each in environ.get(name, "").lower().split(",")):
-            return Transport(False, f"{name}={environ[name]} is set")
+    layer = _message_layer()
+    name = VARIABLES.get(layer, "")
+    listed = os.environ.get(name, "").lower()
+    if all(WITHOUT_RDMA.fullmatch(each.partition(";")[0]) for each in listed.split(",")):
+        return Transport(False, f"{name}={listed} is set")
+    if layer == "ob1" and listed[:1] in ("", "^") and b"btl_openib" not in (PROCESS / "maps").read_bytes():
+        return Transport(False, "Open MPI has chosen ob1, not UCX")
     return Transport(True, f"MPI has opened {device}")
 
 
@@ -50,11 +60,13 @@ def _open_device() -> str | None:
     return None
 
 
-def _deciding_variables(environ: Mapping[str, str]) -> list[str]:
-    """Return the variables that list this MPI's transports. A site may set those of other libraries too."""
-    libraries = (PROCESS / "maps").read_text(errors="replace")
-    chosen = environ.get("OMPI_MCA_pml" if "/libopen-pal" in libraries else "MPIR_CVAR_CH4_NETMOD")
-    if chosen in ("ob1", "^ucx"):
-        return ["OMPI_MCA_btl"]
-    ucx = ["UCX_TLS"] if "/libucp" in libraries and chosen not in ("ofi", "cm") else []
-    return ucx + (["FI_PROVIDER"] if "/libfabric" in libraries and chosen != "ucx" else [])
+def _message_layer() -> str:
+    """Return what carries this MPI's messages, such as "ucx"; empty if it does not show."""
+    from mpi4py import MPI
+
+    with suppress(ValueError):  # it is not Open MPI
+        component = (ctypes.c_char * PML_NAME.stop).in_dll(ctypes.CDLL(MPI.__file__), "mca_pml_base_selected_component")
+        return component.raw[PML_NAME].partition(b"\0")[0].decode(errors="replace")
+    built = re.search(r"Device:\s*ch4:(\w+)", MPI.Get_library_version())
+    default = built[1] if built else "ofi" if MPI.get_vendor()[0] == "Intel MPI" else ""
+    return os.environ.get("MPIR_CVAR_CH4_NETMOD", "").lower() or default

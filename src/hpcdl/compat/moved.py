@@ -103,6 +103,7 @@ MODULES = {
 ALL = "*"
 NAMES = {
     "collectives.timing.cost": {"collectives.whole": "counts"},
+    "comm.introduction": {"comm.rdma": "RDMA_DEVICES"},
     "data": {
         "compat.data": "ImageSet load load_together",
         "tasks.images": "CLASSES FASHION Part hold_out read_csv read_folder",

@@ -70,9 +70,10 @@ def about_transport(used: Transport, adapter: Adapter | None, speed: float | Non
     do = (
         "Use the cluster's MPI. One from pip needs rdma-core, and in a container /dev/infiniband. Check UCX_TLS, "
         "UCX_NET_DEVICES and FI_PROVIDER. Open MPI takes UCX on other adapters than NVIDIA's only with "
-        f"OMPI_MCA_opal_common_ucx_devices=any. If MPI does use {'TCP' if used.is_rdma else 'RDMA'}, set "
-        f"HPCDL_RDMA={not used.is_rdma:d}"
+        "OMPI_MCA_opal_common_ucx_devices=any. If MPI does use RDMA, set HPCDL_RDMA=1"
     )
+    if used.is_rdma:
+        do = "Check the link with ib_write_bw, and which port MPI takes. If MPI uses TCP after all, set HPCDL_RDMA=0"
     return Finding(WARNING, "network", seen, do)
 
 
@@ -85,7 +86,9 @@ def about_locked_memory() -> Finding:
     seen += ": with RDMA, MPI may fail at its start or at a long message"
     if not 0 <= hard < LOCKED_BYTES:
         return Finding(WARNING, "locked memory", seen, "Raise it before the launch line", "ulimit -S -l hard")
-    do = "The hard limit is low too. Ask for LimitMEMLOCK=infinity in slurmd's unit; for Docker, add --ulimit memlock=-1"
+    do = (
+        "The hard limit is low too. Ask for LimitMEMLOCK=infinity in slurmd's unit; for Docker, add --ulimit memlock=-1"
+    )
     return Finding(WARNING, "locked memory", seen, do)
 
 
