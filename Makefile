@@ -35,7 +35,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -111,7 +111,7 @@ test-rest: $(READY)
 test-thorough: $(READY)
 	$(PYTHON) -m pytest --all $(TESTS) $(ARGS)
 
-test-all: ## everything: CI's steps, the exhaustive cases, Open MPI, the oldest versions, torch's own tests: over an hour
+test-all: ## everything: CI's steps, the exhaustive cases, Open MPI, the oldest versions, torch's own tests, verbs and Arm: hours
 	bash tests/ci/all.sh $(PARTS)
 
 test-numpy: TESTS = $(foreach name,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls,$(wildcard tests/mpi/*/test_$(name).py))
@@ -130,6 +130,17 @@ test-newest: .venv-newest/.ready
 	.venv-newest/bin/python -m pytest $(TESTS) $(ARGS)
 	.venv-newest/bin/python -m pytest --tiers=$(TIERS) tests/programs/test_torchrun.py tests/launch/test_plain_mpiexec.py \
 	  -k 'same_weights or survivors or names_hpcdl or plain_mpiexec'
+
+# Test on verbs, in an emulated Linux with Soft-RoCE; ARGS=forks runs one case of tests/guests/verbs.sh
+test-rdma:
+	@$(MAKE) --no-print-directory venv MPI=mpich
+	@$(MAKE) --no-print-directory venv MPI=openmpi
+	tests/guests/boot.sh bash verbs.sh $(ARGS)
+
+# Compare the bits of emulated Arm ranks with those of x86-64
+test-arm:
+	@$(MAKE) --no-print-directory venv MPI=mpich
+	tests/guests/arm.sh
 
 # Mutation testing: list the mutants that the tests miss: an hour
 planted: $(READY)

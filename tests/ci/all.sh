@@ -33,10 +33,15 @@ versions() {
     step make test-oldest
 }
 
-[ $# -gt 0 ] || set -- ci exhaustive openmpi gpus versions
+guests() {
+    step make test-rdma
+    step make test-arm
+}
+
+[ $# -gt 0 ] || set -- ci exhaustive openmpi gpus versions guests
 for part; do
-    [[ $part =~ ^(ci|exhaustive|openmpi|gpus|versions)$ ]] ||
-        { echo "the parts are ci, exhaustive, openmpi, gpus and versions, not $part" >&2; exit 2; }
+    [[ $part =~ ^(ci|exhaustive|openmpi|gpus|versions|guests)$ ]] ||
+        { echo "the parts are ci, exhaustive, openmpi, gpus, versions and guests, not $part" >&2; exit 2; }
 done
 set_up && step make venv MPI=openmpi || exit 1
 for part; do "$part"; done
