@@ -13,6 +13,8 @@ SENT_BYTES = 128 << 10
 """The most that one of more than two nodes sends in a short call. Beyond it, algorithms for long vectors send less."""
 ADDED_BYTES, COPIED_BYTES = 1 << 20, 128 << 10
 """The most that a node's first rank adds up or collects alone, before the node's ranks had better share that work."""
+FABRIC_BYTES = 8 << 10
+"""On a fabric, a piece of this length is sent after the check: its two copies would take longer than that round."""
 PIECES = 4096
 """The most pieces of an all-to-all that a node's first rank sorts: each takes about 10 us to compile.
 Also the most terms that the kernel adds in one move."""
@@ -30,7 +32,7 @@ def slot_bytes(nodes: int) -> int:
 
 def sends_raw(sizes: tuple[int, ...]) -> bool:
     """Return whether nodes of these sizes send only their ranks' own numbers, and no partial sums."""
-    return _widths(sizes).last == 1
+    return widths(sizes).last == 1
 
 
 def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *, halves: bool) -> bool:
@@ -40,7 +42,7 @@ def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *,
     """
     if len(sizes) < 2:
         return False
-    ranks, node, earlier, last, messages = _widths(sizes)
+    ranks, node, earlier, last, messages = widths(sizes)
     if collective in SCANS:  # every rank gathers all vectors, and adds up those that it needs in one move
         return ranks <= PIECES and is_short("allgather", sizes, ranks * whole, whole, halves=halves)
 
@@ -64,7 +66,9 @@ def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *,
     return node == 1 or (handed <= slot_bytes(len(sizes)) and alone)
 
 
-class _Widths(NamedTuple):
+class Widths(NamedTuple):
+    """For how many ranks the messages of the check speak."""
+
     ranks: int
     node: int
     """The ranks of the largest node."""
@@ -77,8 +81,9 @@ class _Widths(NamedTuple):
 
 
 @lru_cache(maxsize=64)
-def _widths(sizes: tuple[int, ...]) -> _Widths:
+def widths(sizes: tuple[int, ...]) -> Widths:
+    """Return the `Widths` of nodes of these sizes."""
     parts = parts_of(Span(0, len(sizes)))
     inner = [each for part in parts if part.size > 1 for each in parts_of(part)]
     earlier, last = (max((sum(sizes[lo:hi]) for lo, hi in spans), default=0) for spans in (inner, parts))
-    return _Widths(sum(sizes), max(sizes), earlier, last, radix_cost(len(sizes), 0).messages)
+    return Widths(sum(sizes), max(sizes), earlier, last, radix_cost(len(sizes), 0).messages)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from native_kernel import awkward
 from pretended import on_nodes
 
 import hpcdl
@@ -30,3 +31,15 @@ def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatc
         lengths.clear()
     assert [each < 64 << 10 for each in longest] == [True, True, False]
     assert results[0] == results[1] == results[2]
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4"])
+def test_short_sums_and_their_plans_have_the_same_bits_on_a_fabric(comm, monkeypatch, dtype):
+    x, results = awkward(np.random.default_rng(comm.rank), np.dtype(dtype).name, 4096), []
+    for has_rdma in (False, True):
+        monkeypatch.setattr(introduction, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
+        with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
+            for op in ("mean", "min"):
+                results.append(hpcdl.allreduce(x.copy(), nodes, op=op).tobytes())
+                assert hpcdl.plan_allreduce(x.copy(), nodes, op=op)().tobytes() == results[-1]
+    assert results[:2] == results[2:]

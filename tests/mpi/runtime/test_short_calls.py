@@ -31,17 +31,27 @@ def layouts(comm):
 @pytest.fixture(params=[8, 2])
 def max_radix(request, monkeypatch):
     """With 2, a few ranks take several rounds, as many nodes do."""
-    from hpcdl.tuning.short import _widths
+    from hpcdl.tuning.short import widths
 
     monkeypatch.setattr(radix, "MAX_RADIX", request.param)
-    _widths.cache_clear()
+    widths.cache_clear()
     yield
-    _widths.cache_clear()
+    widths.cache_clear()
 
 
 def outcome(collective, form, x, comm, root, **options):
     options |= {"root": root} if collective in ("reduce", "broadcast", "gather", "scatter") else {}
     return call(collective, form, x.copy(), comm, **options)
+
+
+def test_pieces_with_counts_are_forwarded_through_all_rounds(comm, max_radix):
+    dice, ranks = np.random.default_rng(0), np.arange(comm.size)
+    for on in layouts(comm):
+        for longest in (2, 50, 9000):
+            table = dice.integers(longest, size=(comm.size, comm.size))
+            received, _ = hpcdl.alltoallv((10 * comm.rank + ranks).repeat(table[comm.rank]), table[comm.rank], on)
+            assert np.array_equal(received, (10 * ranks + comm.rank).repeat(table[:, comm.rank]))
+            assert np.array_equal(hpcdl.allgatherv(np.full(table[0, comm.rank], comm.rank), on), ranks.repeat(table[0]))
 
 
 def test_every_short_call_takes_radix_and_gives_what_direct_does(comm, max_radix):

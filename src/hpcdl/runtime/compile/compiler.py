@@ -14,7 +14,7 @@ from hpcdl import collectives
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, RankSchedule, Span
-from hpcdl.collectives.catalogue import FLAT, PAIRWISE, with_shares
+from hpcdl.collectives.catalogue import FLAT, PAIRWISE, SCANS, with_shares
 from hpcdl.collectives.entry import Entry, Writer
 from hpcdl.collectives.order import reordered
 from hpcdl.comm.check import Cargo
@@ -31,6 +31,7 @@ from hpcdl.runtime.compile.selection import can_ride, chosen, requested, shares_
 from hpcdl.runtime.compile.signature import Signature
 from hpcdl.tuning.coding import CODED_TYPES
 from hpcdl.tuning.model import HOST
+from hpcdl.tuning.short import FABRIC_BYTES
 
 
 @dataclass
@@ -89,8 +90,11 @@ def write_messages(code: Code) -> None:
         _write_pairwise(code)
         return
     vectors = _copy_input_to_result(code)
+    has_copy = bool(code.script.lines)
     if not _write_for_gpus(code, vectors):
         _write_rounds(code, vectors)
+    if has_copy and code.call.kind in HOST and not _schedule_of(code).own:
+        messages.send_before_copying(code.script)
 
 
 def write_stream(code: Code) -> None:
@@ -146,12 +150,28 @@ def write_radix(code: Code) -> None:
     code.in_memory = is_short and shares_memory(call, position)
     nodes = check.nodes if is_short else tuple(zip(range(position.size)))
     schedule, placement = as_radix(call, code.n, position.rank, nodes)
+    if _goes_unpacked(code):
+        radix.Loader(script, schedule, position.rank, placement, None).write_unpacked()
+        return
     script.scratch_bytes = check.scratch_bytes if rides else 0
     cargo = radix.Loader(script, schedule, position.rank, placement, check.inboxes if rides else None).cargo()
     if rides:
         code.cargo = cargo
     else:
         radix.write(script, cargo)
+
+
+def _goes_unpacked(code: Code) -> bool:
+    """Return whether a short call's messages go straight from array to array, which changes no bit.
+
+    They can if each has one piece. A plan has no check to ride on, and on a fabric a round costs less than long copies.
+    """
+    call, position = code.call, code.position
+    if not code.is_short or call.counts is not None or call.collective in SCANS:
+        return False
+    pieces = position.size if call.collective in ("allgather", "alltoall", "reduce_scatter") else 1
+    is_long = not position.over_tcp and code.n * code.script.itemsize // pieces >= FABRIC_BYTES
+    return (code.persistent or is_long) and position.check.is_direct(range(position.size))
 
 
 def write_native(code: Code) -> None:

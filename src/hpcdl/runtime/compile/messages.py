@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
+from itertools import islice, takewhile
 from math import inf
 
 from hpcdl.collectives import Algorithm, RankSchedule, Round, Send, Span, Step, overlap
 from hpcdl.collectives.entry import Entry, Writer
-from hpcdl.kernel.instructions import SCRATCH
-from hpcdl.kernel.lines import Irecv, Isend
+from hpcdl.kernel.instructions import SCRATCH, Move
+from hpcdl.kernel.lines import Irecv, Isend, Line, Post
 from hpcdl.runtime.compile.pacing import Pacing
 from hpcdl.runtime.compile.script import NOT_WIDENED, Piece, Script, Vectors, whole_lines
 from hpcdl.runtime.compile.streamed import EAGER_BYTES, MOST_EAGER, MOST_EAGER_OF_PAIR, StreamWriter
@@ -50,6 +51,8 @@ def segment_between_nodes(collective: str, algorithm: Entry, nodes: int, nbytes:
         return whole_lines(max(FORWARDED_BYTES, min(EAGER_BYTES, nbytes // STAGES), nbytes // MOST_EAGER))
     if tcp and collective in BOTH_WAYS and nbytes <= (MOST_EAGER_OF_PAIR if nodes == 2 else MOST_EAGER) * EAGER_BYTES:
         return min(EAGER_BYTES, PIPELINED_BYTES)
+    if not tcp and nodes == 2 and collective in ("allgather", "broadcast"):  # nothing is added or forwarded
+        return MESSAGE_BYTES
     return max(PIPELINED_BYTES, whole_lines(nbytes // STAGES))
 
 
@@ -99,6 +102,27 @@ def write(
                 sent = ((peer, (final.at(lo), hi - lo)) for peer, (lo, hi) in sends)
                 received = ((peer, (vectors.target.at(lo), hi - lo)) for peer, (lo, hi) in copies)
                 script.wait(post_round(script, sent, received, longest))
+
+
+def send_before_copying(script: Script) -> None:
+    """Move the script's first line, a copy of the input into the result, to where the first round is in flight.
+
+    Sends of those bytes read the input instead.
+    """
+    copy, lines = script.lines[0], script.lines
+    assert isinstance(copy, Move)
+    (result, start, _), ((source, origin, _),) = copy.target, copy.sources
+    end = start + copy.length * script.itemsize
+    for line in lines:
+        if type(line) is Isend and line.buffer == result and start <= line.lo and line.hi <= end:
+            line.buffer, line.lo, line.hi = source, line.lo - start + origin, line.hi - start + origin
+    posts = [*takewhile(lambda line: isinstance(line, Post), islice(lines, 1, None))]
+    if not script.lockstep and not any(_touches(post, result, Span(start, end)) for post in posts):
+        lines[: len(posts) + 1] = *posts, copy
+
+
+def _touches(line: Line, buffer: int, span: Span) -> bool:
+    return isinstance(line, Post) and line.buffer == buffer and overlap(Span(line.lo, line.hi), span).size > 0
 
 
 def _in_batches(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:

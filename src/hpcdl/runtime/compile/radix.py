@@ -15,8 +15,8 @@ from hpcdl.collectives import Round, Send, Span, overlap
 from hpcdl.collectives.radix import REDUCING, RadixSchedule, merged
 from hpcdl.comm.check import MARGIN_BYTES, Cargo, Leg
 from hpcdl.kernel.instructions import BARRIER, INWARD, OUTWARD, PREFETCH, SCRATCH, Instruction, Move
-from hpcdl.kernel.lines import NodeRoutine
-from hpcdl.runtime.compile.messages import post_bytes
+from hpcdl.kernel.lines import Irecv, Isend, NodeRoutine
+from hpcdl.runtime.compile.messages import MESSAGE_BYTES, post_bytes
 from hpcdl.runtime.compile.script import Region, Script, kernel_op
 from hpcdl.tuning.short import sends_raw
 
@@ -98,6 +98,32 @@ class Loader:
         if len(self._node) > 1:
             return Cargo(inward, legs, self._outward())
         return Cargo(None, legs, None, self._results(self._divisor))
+
+    def write_unpacked(self) -> None:
+        """Append a schedule of one round between single ranks, whose messages go from array to array.
+
+        Only terms pass through the scratch, and they are added in the order of `cargo`.
+        """
+        (steps,), script = self._schedule.between(self._rank), self._script
+        sent, arrivals = [], {}
+        for step in steps:
+            peer, span = step
+            if isinstance(step, Send):
+                (entry,) = self._within(span)
+                sent.append((peer, (entry.terms[0].at(span.lo), span.size)))
+            elif self._reduces:
+                arrivals[peer] = [(span, script.reserve(span.size, first=span.lo))]
+            else:
+                arrivals[peer] = [(span, region) for each, region in self._wanted if overlap(each, span).size]
+        received = [(peer, (region.at(span.lo), span.size)) for peer, ((span, region),) in arrivals.items()]
+        script.begin_round()
+        script.post_all(Isend, sent, MESSAGE_BYTES)  # first, so that the rest is done while they travel
+        script.post_all(Irecv, received, MESSAGE_BYTES)
+        self._receive(arrivals)
+        moves = self._results(self._divisor)
+        script.lines += [] if self._reduces else moves  # the rank's own piece is copied meanwhile
+        script.wait(range(script.messages))
+        script.lines += moves if self._reduces else []
 
     def _inward(self) -> NodeRoutine:
         """Return the instructions by which a node's ranks pass their data to its first rank, in shared memory.

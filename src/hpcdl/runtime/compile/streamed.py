@@ -45,7 +45,8 @@ def _for_link(parties: int, nbytes: int, pacing: Pacing) -> tuple[int, int]:
     """Return the segment length for `nbytes` among this many ranks, and how many bytes to keep in flight at least."""
     share = max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS)))
     if pacing.on_fabric:
-        return min(FABRIC_SEGMENT_BYTES, max(LONGEST_BYTES, share)), FABRIC_WINDOW_BYTES
+        least = FABRIC_SEGMENT_BYTES if parties == 2 else LONGEST_BYTES
+        return min(FABRIC_SEGMENT_BYTES, max(least, share)), FABRIC_WINDOW_BYTES
     # Between two ranks one connection has the link to itself, and nobody waits for a third rank's terms.
     eager, most = (EAGER_BYTES, MOST_EAGER_OF_PAIR) if parties == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
     segment = eager if nbytes <= max(parties * MOST_SEGMENTS, most) * eager else LONGEST_BYTES
