@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,17 @@ WITH_COUNTS = """
 import numpy as np, hpcdl, hpcdl.kernel
 assert hpcdl.kernel.NATIVE
 rank, size, random = hpcdl.rank(), hpcdl.size(), np.random.default_rng(0)
-for longest in [1, 3, 40, 3000, 100_000] * 4:
+from hpcdl.comm.channel import channel
+from hpcdl.runtime.counts.shortcut import _limits
+full = {name: _limits(name, channel().position)[0] for name in ("gatherv", "scatterv", "allgatherv", "alltoallv")}
+for more in 0, 1:  # pieces that fill the check's room, and the next longer ones
+    for name, nbytes in full.items():
+        n, marks = nbytes + more, np.arange(size, dtype="u1")
+        given = (marks[rank].repeat(n),) if "gather" in name else (marks.repeat(n) + rank, [n] * size)
+        expected = marks[rank].repeat(n) if name == "scatterv" else marks.repeat(n) + rank * (name == "alltoallv")
+        getattr(hpcdl, name)(*given, out=(out := np.zeros_like(expected)))
+        assert np.array_equal(out, expected) or (name == "gatherv" and rank)
+for longest in [1, 3, 40, 3000, 100_000] * 4 if size < 9 else [1, 3, 40, 3000]:
     counts, root = random.integers(longest, size=(size, size)), int(random.integers(size))
     pieces = [[random.random(n) for n in row] for row in counts]
     rows, mine = [np.concatenate(row) for row in pieces], [row[rank] for row in pieces]
@@ -100,29 +111,71 @@ def test_without_a_compiler_the_package_builds_and_says_that_it_runs_on_numpy(tm
     assert "NumPy (the C kernel was not built)" in " ".join(done.stdout.split()), done.stdout + done.stderr
 
 
-@pytest.mark.thorough
-@pytest.mark.skipif(not CAN_COMPILE, reason="there is no C compiler, or no Python.h")
-def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizers(tmp_path):
+@pytest.fixture(scope="module")
+def sanitized(tmp_path_factory):
+    """The variables with which Python takes a kernel that is built with the sanitizers. Its objects lie beside it."""
+    if not CAN_COMPILE:
+        pytest.skip("there is no C compiler, or no Python.h")
     runtime = output("cc", "-print-file-name=libasan.so")
     if not Path(runtime).exists():
         pytest.skip("the compiler has no libasan.so")
-    folder = sources(tmp_path) / "hpcdl/kernel"
+    folder = (source := sources(tmp_path_factory.mktemp("sanitized"))) / "hpcdl/kernel"
     flags = ["-O0", "-std=gnu11", "-ffp-contract=off", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
-    include = f"-I{sysconfig.get_path('include')}"
-    output("cc", *flags, "-shared", "-fPIC", include, *folder.glob("*.c"), "-o", folder / "_native.so")
+    output("cc", *flags, "-c", "-fPIC", f"-I{sysconfig.get_path('include')}", *folder.glob("*.c"), cwd=folder)
+    output("cc", *flags, "-shared", *folder.glob("*.o"), "-o", folder / "_native.so")
     variables = {"LD_PRELOAD": runtime, "ASAN_OPTIONS": "detect_leaks=0", "PYTHONMALLOC": "malloc"}
+    return variables | {"PYTHONPATH": str(source), "UCX_MEM_EVENTS": "no"}  # UCX would hook malloc too
+
+
+def on_ranks(nodes, variables, *program):
+    settings = [f"{name}={value}" for name, value in (variables | {"HPCDL_NODES": nodes}).items()]
+    return output(*mpiexec(), "-n", str(sum(map(int, nodes.split("+")))), "env", *settings, sys.executable, *program)
+
+
+@pytest.mark.thorough
+def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizers(sanitized):
     tests = ["tests/kernel/test_arithmetic.py", "tests/kernel/test_queue.py", "-k", "not torch", "-s"]
     program = "import sys, pytest, hpcdl.kernel._native as kernel; print(kernel.__file__); sys.exit(pytest.main())"
-    said = output(sys.executable, "-c", program, *tests, "-pno:cacheprovider", PYTHONPATH=tmp_path / "src", **variables)
-    assert said.startswith(str(folder))
-    variables |= {"PYTHONPATH": str(tmp_path / "src"), "UCX_MEM_EVENTS": "no"}  # UCX would hook malloc too
-    settings = [f"{name}={value}" for name, value in variables.items()]
-    said = output(
-        *mpiexec(), "-n", "2", "env", *settings, sys.executable, "-c", PROGRAM, "11", ROOT / "tests/support", "torch"
-    )
+    said = output(sys.executable, "-c", program, *tests, "-pno:cacheprovider", **sanitized)
+    assert said.startswith(sanitized["PYTHONPATH"])
+    said = on_ranks("2", sanitized, "-c", PROGRAM, "11", ROOT / "tests/support", "torch")
     assert len(said.split()) == 2 and len(set(said.split())) == 1
     for nodes in ("3", "2+1"):
-        output(*mpiexec(), "-n", "3", "env", f"HPCDL_NODES={nodes}", *settings, sys.executable, "-c", WITH_COUNTS)
+        on_ranks(nodes, sanitized, "-c", WITH_COUNTS)
+
+
+RANDOM_PROGRAMS = """
+import os, runpy, sys
+from mpi4py import MPI
+if str(MPI.COMM_WORLD.rank) in sys.argv.pop().split():
+    os.environ["HPCDL_KERNEL"] = "0"
+sys.path.append("tests/support")
+runpy.run_module("random_programs", run_name="__main__")
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="fabric")
+@pytest.mark.parametrize(
+    ("nodes", "without_kernel"),
+    [("1+1", ""), ("17", ""), ("8+9", ""), ("3+2+1+2+2+1+1+4+1", ""), ("+".join("1" * 17), ""), ("8+8+1", "3 16")],
+    ids=["fabric", "one node", "two nodes", "nine nodes", "a node each", "some without the kernel"],
+)
+def test_random_programs_are_clean_under_the_sanitizers(sanitized, nodes, without_kernel):
+    program = RANDOM_PROGRAMS if without_kernel else WITH_COUNTS + RANDOM_PROGRAMS
+    options = "--seeds", "20:22", "--also", "cold,block,free,swap", without_kernel
+    assert on_ranks(nodes, sanitized | {"HPCDL_RDMA": "1"}, "-c", program, *options).startswith("0 wrong")
+
+
+@pytest.mark.thorough
+def test_no_files_of_the_kernel_use_each_other_in_a_circle(sanitized):
+    files = [*Path(sanitized["PYTHONPATH"]).rglob("*.o")]
+    defined, used = (
+        {file.stem: {line.split()[-1] for line in output("nm", "-g", which, file).splitlines()} for file in files}
+        for which in ("--defined-only", "--undefined-only")
+    )
+    uses = {name: {other for other in defined if defined[other] & used[name]} for name in used}
+    assert [*TopologicalSorter(uses).static_order()][-1] == "module"
 
 
 def test_without_the_gil_the_kernel_is_not_loaded(monkeypatch):

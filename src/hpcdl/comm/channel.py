@@ -69,7 +69,7 @@ class Channel(watch.Counted):
     """hpcdl's state for one communicator."""
 
     # What every call reads. Python looks a slot up several times faster than an entry of a large instance dictionary.
-    __slots__ = ("barrier", "cache", "interrupted", "opening", "port", "rank")
+    __slots__ = ("barrier", "cache", "interrupted", "opening", "port", "rank", "route")
 
     opening: Opening | None
     """The set-up, until it has ended. Before that only `rank` and `size` are known."""
@@ -101,6 +101,8 @@ class Channel(watch.Counted):
         self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
         """Compiled plans by signature, the oldest first."""
         self.cached_lines = 0
+        self.route: Any = ...
+        """How the calls with counts travel, once the first has asked."""
         self.balances: dict[int, Any] = {}
         """The shares of streamed all-reduces, by the bit length of their bytes."""
         self.spare: list[Any] = []
@@ -320,6 +322,9 @@ class Channel(watch.Counted):
         plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
         for plan in () if MPI.Is_finalized() else list(plans.values()):
             plan.free()
+        program, self.route = getattr(self.route, "program", None), ...
+        if program and not MPI.Is_finalized():
+            program.Free()
         self.spare.clear()
 
 

@@ -1,84 +1,30 @@
 /* The shortcut of gatherv, scatterv, allgatherv, alltoallv and alltoallw: from a call's arguments to the pieces of an
    exchange, and from those to its result. It reports no errors: whatever is unusual or wrong is left to
    Python, so it must accept no arguments that runtime/counts/ refuses. shortcut.py there has the contract. */
-#include "kernel.h"
+#include "exchange.h"
 
 #include <structmember.h>
 
-#include "dlpack.h"
 #include "ndarray.h"
-
-#define NAMES(X) X(advance) X(dtype) X(is_conj) X(is_inference) X(itemsize) X(mask) X(new_empty) X(resize_) X(tolist)
-#define DECLARE(name) static PyObject *name##_name;
-NAMES(DECLARE)
 
 enum { GATHERV, SCATTERV, ALLGATHERV, ALLTOALLV, ALLTOALLW };
 static const char *const COLLECTIVES[] = {"gatherv", "scatterv", "allgatherv", "alltoallv", "alltoallw"};
-static PyObject *collectives[COUNT(COLLECTIVES)], *describe, *new_array;
+static PyObject *collectives[COUNT(COLLECTIVES)], *tolist_name;
 
-enum { KEY, FORM, GIVEN, PORT, PATIENCE, ARGUMENTS, RANK = PORT, SIZE };                      /* of the two functions */
+enum { PORT, ROUTE, FORM, GIVEN, PATIENCE, ARGUMENTS };                                       /* of start_exchange */
 enum { COLLECTIVE, X, COUNTS, DISPLS, OUT, OUT_COUNTS, OUT_DISPLS, ROOT, ALGORITHM, FIELDS }; /* of Arguments */
-enum { ABOUT, CODE, KIND, DESCRIPTION_FIELDS };                                               /* of Description */
+enum { ABOUT, CODE, KIND, SHORT_BYTES, MOST_BYTES, DESCRIPTION_FIELDS };                      /* of Description */
+enum { DESCRIBE, RANK, SIZE, SLOT_BYTES, PROGRAM, PLACE, NODE_SIZE, RECEIVERS, STORE, NEW_SCRATCH, ROUTE_FIELDS };
 
-PyObject *configure_counts(PyObject *Py_UNUSED(module), PyObject *args) {
-#define INTERN(name) if (!(name##_name = PyUnicode_InternFromString(#name))) return NULL;
-    NAMES(INTERN)
+PyObject *configure_counts(PyObject *Py_UNUSED(module), PyObject *new_array) {
     for (int i = 0; i < COUNT(COLLECTIVES); i++)
         if (!(collectives[i] = PyUnicode_InternFromString(COLLECTIVES[i]))) return NULL;
-    Py_INCREF(args); /* for good */
-    return PyArg_ParseTuple(args, "OO", &describe, &new_array) ? Py_NewRef(Py_None) : NULL;
+    return configure_views(new_array) || !(tolist_name = PyUnicode_InternFromString("tolist")) ? NULL : Py_NewRef(Py_None);
 }
 
-/* ---- arrays. Here and below, a function that returns false may have set an error. */
+static Py_ssize_t number_at(PyObject *tuple, int field) { return PyLong_AsSsize_t(PyTuple_GET_ITEM(tuple, field)); }
 
-typedef struct {
-    Piece whole;
-    PyObject *dtype, *mark; /* borrowed; mark is NULL unless it is a tensor */
-    const Py_ssize_t *shape;
-    Py_ssize_t ndim, itemsize;
-} View;
-
-static bool is_false(PyObject *answer) {
-    Py_XDECREF(answer);
-    return answer == Py_False;
-}
-
-static bool view_array(const NdArray *x, bool written, View *view) {
-    if ((PyObject *)Py_TYPE(x) != array_type && PyObject_HasAttr((PyObject *)Py_TYPE(x), mask_name)) return false;
-    if (written && !is_writable(x)) return false;
-    PyObject *itemsize = PyObject_GetAttr(x->dtype, itemsize_name);
-    view->itemsize = itemsize ? PyLong_AsSsize_t(itemsize) : -1;
-    Py_XDECREF(itemsize);
-    view->whole = contiguous_piece(x->data, view->itemsize);
-    view->dtype = x->dtype, view->mark = NULL, view->shape = x->shape, view->ndim = x->ndim;
-    for (int axis = x->ndim - 1; axis >= 0; axis--)
-        if (!add_axis(&view->whole, x->shape[axis], x->strides[axis])) return false;
-    return view->itemsize > 0;
-}
-
-static bool view_tensor(PyObject *x, PyObject *const *type, View *view) {
-    const DLExchange *exchange = dlpack_of(type);
-    DLTensor tensor;
-    if (!exchange || !is_false(PyObject_CallOneArg(type[IS_LAZY], x)) || !(view->dtype = PyObject_GetAttr(x, dtype_name)))
-        return false;
-    Py_DECREF(view->dtype); /* torch keeps it */
-    if (PyDict_Contains(type[DTYPES], view->dtype) != 1 && !is_false(PyObject_CallMethodNoArgs(x, is_conj_name))) return false;
-    if (exchange->describe(x, &tensor) || tensor.device_type != DL_CPU || (tensor.ndim && !tensor.strides)) return false;
-    view->mark = type[MARK], view->shape = (Py_ssize_t *)tensor.shape, view->ndim = tensor.ndim;
-    view->itemsize = tensor.type_bits / 8;
-    view->whole = contiguous_piece(tensor.data + tensor.byte_offset, view->itemsize);
-    for (int axis = tensor.ndim - 1; axis >= 0; axis--)
-        if (!add_axis(&view->whole, tensor.shape[axis], tensor.strides[axis] * view->itemsize)) return false;
-    return view->itemsize > 0 && (tensor.data || !view->whole.bytes);
-}
-
-/* Whether x is a NumPy array or a plain tensor in host memory. */
-static bool view_of(PyObject *x, bool written, View *view) {
-    PyObject *const *type = NULL;
-    bool is_seen = PyObject_TypeCheck(x, (PyTypeObject *)array_type) ? view_array((NdArray *)x, written, view)
-                                                                     : (type = tensor_type_of(x)) && view_tensor(x, type, view);
-    return is_seen && !(written && overlaps_itself(&view->whole));
-}
+/* ---- types and rows */
 
 static bool same_type(const View *one, const View *other) {
     return one->mark == other->mark && PyObject_RichCompareBool(one->dtype, other->dtype, Py_EQ) == 1;
@@ -104,8 +50,8 @@ static PyObject *row_of(const View *view, Py_ssize_t *bytes) {
 static uint64_t look_up(Exchange *self, PyObject *const *args, PyObject *dtype, PyObject *row) {
     PyObject *const *given = PySequence_Fast_ITEMS(args[GIVEN]);
     PyObject *has_counts = given[OUT_COUNTS] == Py_None ? Py_False : Py_True;
-    PyObject *signature[] = {args[KEY], args[FORM], given[COLLECTIVE], dtype, row, given[ROOT], given[ALGORITHM], has_counts};
-    PyObject *found = row ? PyObject_Vectorcall(describe, signature, COUNT(signature), NULL) : NULL;
+    PyObject *signature[] = {args[FORM], given[COLLECTIVE], dtype, row, given[ROOT], given[ALGORITHM], has_counts};
+    PyObject *found = row ? PyObject_Vectorcall(PyTuple_GET_ITEM(args[ROUTE], DESCRIBE), signature, COUNT(signature), NULL) : NULL;
     Py_XSETREF(self->description, found);
     if (!found || !PyTuple_Check(found) || PyTuple_GET_SIZE(found) != DESCRIPTION_FIELDS) return 0;
     return PyLong_AsUnsignedLongLongMask(PyTuple_GET_ITEM(found, KIND));
@@ -129,10 +75,6 @@ static bool read_rows(const Exchange *self, PyObject *given, Py_ssize_t *bytes) 
     return is_read;
 }
 
-static Piece *piece_of(Exchange *self, Py_ssize_t rank, bool received) {
-    return received ? &self->peers[rank].received : &self->peers[rank].sent;
-}
-
 static bool read_counts(Exchange *self, PyObject *counts, bool received) {
     Py_ssize_t bytes[Py_SIZE(self)];
     if (!read_rows(self, counts, bytes)) return false;
@@ -140,89 +82,16 @@ static bool read_counts(Exchange *self, PyObject *counts, bool received) {
     return true;
 }
 
-/* Place the pieces, whose lengths are known, in an array: at displacements, or else back to back and filling it. */
-static bool cut(Exchange *self, const Piece *whole, PyObject *displs, bool received) {
-    Py_ssize_t starts[Py_SIZE(self)], end = 0;
-    if (displs != Py_None && !read_rows(self, displs, starts)) return false;
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        Piece *piece = piece_of(self, rank, received);
-        Py_ssize_t bytes = piece->bytes, start = displs == Py_None ? end : starts[rank];
-        if (bytes && start + bytes > whole->bytes) return false;
-        for (Py_ssize_t earlier = 0; received && bytes && start < end && earlier < rank; earlier++) {
-            const Piece *other = &self->peers[earlier].received;
-            if (Py_MAX(start, other->start) < Py_MIN(start + bytes, other->start + other->bytes)) return false;
-        }
-        *piece = *whole;
-        piece->start = start, piece->bytes = bytes;
-        end = Py_MAX(end, start + bytes);
-    }
-    return displs != Py_None || end == whole->bytes;
-}
-
-static bool intersect(Bounds one, Bounds other) { return Py_MAX(one.low, other.low) < Py_MIN(one.high, other.high); }
-
-/* Whether no piece would overwrite one that is sent. In MPI's in-place forms the rank's own piece is where it belongs. */
-static bool is_apart(const Exchange *self) {
-    const Peer *mine = &self->peers[self->rank];
-    bool is_in_place = self->may_be_in_place && !mine->sent.axes && !mine->received.axes &&
-                       bounds_of(&mine->sent).low == bounds_of(&mine->received).low;
-    Bounds sent[Py_SIZE(self)], all = {UINTPTR_MAX, 0};
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        sent[rank] = self->peers[rank].sent.bytes ? bounds_of(&self->peers[rank].sent) : (Bounds){UINTPTR_MAX, 0};
-        all = (Bounds){Py_MIN(all.low, sent[rank].low), Py_MAX(all.high, sent[rank].high)};
-    }
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        if (!self->peers[rank].received.bytes || (is_in_place && rank == self->rank)) continue;
-        Bounds received = bounds_of(&self->peers[rank].received);
-        for (Py_ssize_t other = 0; intersect(received, all) && other < Py_SIZE(self); other++)
-            if (intersect(received, sent[other])) return false;
-    }
-    return true;
-}
-
-/* ---- a result that the caller has not passed */
-
-/* A tensor is made now and resized later: then any thread may be at work, in any of torch's modes. */
-static bool prepare_result(Exchange *self, PyObject *x, const View *view) {
-    self->new_dtype = Py_NewRef(view->dtype);
-    if (!view->mark) return true;
-    PyObject *shape = Py_BuildValue("(i)", 0);
-    self->out = shape ? PyObject_CallMethodOneArg(x, new_empty_name, shape) : NULL;
-    Py_XDECREF(shape);
-    return self->out && is_false(PyObject_CallMethodNoArgs(self->out, is_inference_name));
-}
-
-static Py_ssize_t total_bytes(Exchange *self, bool received) {
-    Py_ssize_t bytes = 0;
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) bytes += Py_MAX(0, piece_of(self, rank, received)->bytes);
-    return bytes;
-}
-
-/* It runs no Python code, so no signal handler's exception is lost in place_received. */
-static bool allocate_result(Exchange *self) {
-    PyObject *rows = Py_BuildValue("(n)", total_bytes(self, true) / self->row_bytes);
-    PyObject *shape = rows ? PySequence_Concat(rows, self->row) : NULL;
-    PyObject *made = !shape      ? NULL
-                     : self->out ? PyObject_CallMethodOneArg(self->out, resize__name, shape)
-                                 : PyObject_CallFunctionObjArgs(new_array, shape, self->new_dtype, NULL);
-    Py_XDECREF(rows);
-    Py_XDECREF(shape);
-    Py_XSETREF(self->out, made);
-    View view;
-    return made && view_of(made, true, &view) && (self->whole = view.whole, true);
-}
-
-bool place_received(Exchange *self) {
-    bool fits = (!self->new_dtype || allocate_result(self)) && cut(self, &self->whole, Py_None, true) && is_apart(self);
-    if (!fits) PyErr_Clear(); /* Python meets it again, and raises it on all ranks */
-    return fits;
+static bool read_places(Exchange *self, const Piece *whole, PyObject *displs, bool received) {
+    Py_ssize_t starts[Py_SIZE(self)];
+    return displs == Py_None ? cut(self, whole, NULL, received) : read_rows(self, displs, starts) && cut(self, whole, starts, received);
 }
 
 /* ---- the arguments */
 
 static bool read_sent(Exchange *self, PyObject *const *given, const View *x, Py_ssize_t root) {
     if (self->collective == SCATTERV || self->collective == ALLTOALLV)
-        return x->ndim && read_counts(self, given[COUNTS], false) && cut(self, &x->whole, given[DISPLS], false);
+        return x->ndim && read_counts(self, given[COUNTS], false) && read_places(self, &x->whole, given[DISPLS], false);
     for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++)
         if (self->same_for_all || rank == root) self->peers[rank].sent = x->whole;
     return true;
@@ -236,9 +105,10 @@ static bool read_received(Exchange *self, PyObject *const *given, const View *x,
     if (has_counts && mine->received.bytes != mine->sent.bytes) return false;
     self->is_placed = has_counts && out;
     if (given[OUT_DISPLS] != Py_None && !(self->is_placed && (!out->whole.axes || same_rows(x, out)))) return false;
-    if (!out) return prepare_result(self, given[X], x);
+    self->knows = has_counts ? EACH : out ? TOTAL : ANY;
+    if (!out) return self->new_dtype = Py_NewRef(x->dtype), !x->mark || (self->out = empty_tensor_like(given[X]));
     self->out = Py_NewRef(given[OUT]), self->mark = out->mark, self->whole = out->whole;
-    return !self->is_placed || (cut(self, &out->whole, given[OUT_DISPLS], true) && is_apart(self));
+    return !self->is_placed || (read_places(self, &out->whole, given[OUT_DISPLS], true) && is_apart(self));
 }
 
 /* The four calls whose pieces are rows of one x and one out. */
@@ -255,12 +125,11 @@ static bool read_rows_call(Exchange *self, PyObject *const *args) {
     self->row = row_of(has_x ? &x : NULL, &self->row_bytes);
     uint64_t kind = look_up(self, args, (has_x ? &x : &out)->dtype, self->row);
     if (!kind || !self->row_bytes) return false;
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) self->peers[rank].sent_kind = kind;
-    if (has_x) self->peers[root].received_kind = kind; /* which the check does not cover in every call */
+    if (has_x) self->kind = kind; /* which the check does not cover in every call */
 
     self->same_for_all = self->collective == ALLGATHERV;
     self->may_be_in_place = self->same_for_all ? given[OUT_DISPLS] != Py_None : self->collective != ALLTOALLV;
-    self->pushes = self->collective == GATHERV; /* so that the root is not the only one at work */
+    self->memory.pushes = self->collective == GATHERV; /* so that the root is not the only one at work */
     self->is_placed = !receives;
     return (!sends || read_sent(self, given, &x, root)) && (!receives || read_received(self, given, &x, has_out ? &out : NULL));
 }
@@ -282,11 +151,12 @@ static bool read_lists_call(Exchange *self, PyObject *const *args) {
             if (view.dtype != dtype && !(kind = look_up(self, args, view.dtype, self->row))) return false;
             dtype = view.dtype, self->mark = view.mark;
             *piece_of(self, rank, received) = view.whole;
-            if (view.whole.bytes) *(received ? &self->peers[rank].received_kind : &self->peers[rank].sent_kind) = kind;
+            if (view.whole.bytes)
+                self->kinds += received ? -checksum(kind, rank * MOST_PEERS + self->rank) : checksum(kind, self->rank * MOST_PEERS + rank);
         }
     }
     self->out = Py_NewRef(given[OUT]);
-    self->is_placed = true;
+    self->is_placed = true, self->knows = EACH;
     return (dtype || look_up(self, args, Py_None, self->row)) && is_apart(self);
 }
 
@@ -300,73 +170,98 @@ static bool mark_written(const Exchange *self, PyObject *array) {
     return marked != NULL;
 }
 
-static PyObject *exchange_result(PyObject *object, PyObject *Py_UNUSED(args)) {
-    Exchange *self = (Exchange *)object;
-    for (Py_ssize_t rank = 0; rank < (self->collective == ALLTOALLW ? Py_SIZE(self) : 1); rank++)
-        if (!mark_written(self, self->collective == ALLTOALLW ? PyTuple_GET_ITEM(self->lists[1], rank) : self->out)) return NULL;
-    if (self->collective != ALLTOALLV) return Py_NewRef(self->out ? self->out : Py_None);
+static PyObject *exchange_counts(PyObject *object, void *Py_UNUSED(closure)) {
+    const Exchange *self = (Exchange *)object;
     PyObject *counts = PyList_New(Py_SIZE(self));
     for (Py_ssize_t rank = 0; counts && rank < Py_SIZE(self); rank++) {
-        PyObject *rows = PyLong_FromSsize_t(self->peers[rank].received.bytes / self->row_bytes);
+        PyObject *rows = PyLong_FromSsize_t(self->peers[rank].received.bytes / Py_MAX(1, self->row_bytes));
         if (rows) PyList_SET_ITEM(counts, rank, rows);
         else Py_CLEAR(counts);
     }
-    PyObject *result = counts ? PyTuple_Pack(2, self->out, counts) : NULL;
+    return counts;
+}
+
+static PyObject *exchange_result(PyObject *object, PyObject *Py_UNUSED(args)) {
+    Exchange *self = (Exchange *)object;
+    if (!self->fits) return PyErr_Format(PyExc_MemoryError, "no memory for a result of %zd bytes", total_bytes(self, true));
+    for (Py_ssize_t rank = 0; rank < (self->collective == ALLTOALLW ? Py_SIZE(self) : 1); rank++)
+        if (!mark_written(self, self->collective == ALLTOALLW ? PyTuple_GET_ITEM(self->lists[1], rank) : self->out)) return NULL;
+    if (self->collective != ALLTOALLV) return Py_NewRef(self->out ? self->out : Py_None);
+    PyObject *counts = exchange_counts(object, NULL), *result = counts ? PyTuple_Pack(2, self->out, counts) : NULL;
     Py_XDECREF(counts);
     return result;
 }
 
-static PyObject *start(Exchange *self, Port *port, PyObject *patience) {
-    PyObject *const *description = PySequence_Fast_ITEMS(self->description), *caller = calling_frame();
-    if (!caller) return NULL;
-    Entry entry = {.number = ++port->started, .began_ns = now_ns()};
-    Run *run = self->run = queue_append_exchange(port->queues[INWARD], PyLong_AsUnsignedLongLongMask(description[CODE]), self);
-    bool waits = run && PyObject_IsTrue(patience);
-    PyObject *moved = waits ? PyObject_VectorcallMethod(advance_name, (PyObject *[]){(PyObject *)port, (PyObject *)run, patience}, 3, NULL) : NULL;
-    Py_XDECREF(moved);
-    if (!run || (waits && !moved)) return Py_DECREF(caller), NULL;
-    entry.about = Py_NewRef(description[ABOUT]);
-    entry.met_ns = run->met_ns;
-    locate(&entry, (PyFrameObject *)caller);
-    Py_DECREF(caller);
-    if (waits && run->state == DONE && !is_traced()) {
-        entry.ended_ns = now_ns();
-        return remember(entry), exchange_result((PyObject *)self, NULL);
+/* The arguments of a non-blocking call, with copies of its counts and lists, which the caller may reuse. */
+static PyObject *snapshot(PyObject *given) {
+    PyObject *copy = PyTuple_New(FIELDS);
+    for (int field = 0; copy && field < FIELDS; field++) {
+        PyObject *each = PyTuple_GET_ITEM(given, field);
+        bool has_numbers = X < field && field < ROOT && field != OUT && each != Py_None;
+        each = PyList_Check(each)                                   ? PyList_GetSlice(each, 0, PY_SSIZE_T_MAX)
+               : has_numbers && PyObject_HasAttr(each, tolist_name) ? PyObject_CallMethodNoArgs(each, tolist_name)
+                                                                    : Py_NewRef(each);
+        if (each) PyTuple_SET_ITEM(copy, field, each);
+        else Py_CLEAR(copy);
     }
-    return (self->operation = keep_operation(entry)) ? Py_NewRef(self) : NULL;
-}
-
-static bool is_call(PyObject *const *args, Py_ssize_t count) {
-    if (count == ARGUMENTS && describe && array_type && PyTuple_Check(args[GIVEN]) && PyTuple_GET_SIZE(args[GIVEN]) == FIELDS) return true;
-    return PyErr_Format(PyExc_TypeError, "a call with counts takes %d arguments, after configure_counts", ARGUMENTS), false;
+    return copy;
 }
 
 static bool read_call(Exchange *self, PyObject *const *args) {
-    self->given = Py_NewRef(args[GIVEN]);
-    while (self->collective < COUNT(collectives) && collectives[self->collective] != PyTuple_GET_ITEM(self->given, COLLECTIVE))
+    while (self->collective < COUNT(collectives) && collectives[self->collective] != PyTuple_GET_ITEM(args[GIVEN], COLLECTIVE))
         self->collective++;
-    return self->collective < COUNT(collectives) && (self->collective == ALLTOALLW ? read_lists_call : read_rows_call)(self, args);
+    if (self->collective == COUNT(collectives) || !(self->collective == ALLTOALLW ? read_lists_call : read_rows_call)(self, args)) return false;
+    self->short_bytes = number_at(self->description, SHORT_BYTES), self->most_bytes = number_at(self->description, MOST_BYTES);
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++)
+        if ((int64_t)self->peers[rank].sent.bytes >> LENGTH_BITS) return false;
+    return (self->given = PyObject_IsTrue(args[FORM]) ? snapshot(args[GIVEN]) : Py_NewRef(args[GIVEN]));
 }
 
-PyObject *shortcut_counts(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
-    if (!is_call(args, count)) return NULL;
-    Port *port = (Port *)args[PORT];
-    Exchange *self = Py_IS_TYPE(port, &PortType) && port->queues[INWARD] ? queue_new_exchange(port->queues[INWARD]) : NULL;
-    PyObject *result = self && read_call(self, args) ? start(self, port, args[PATIENCE]) : is_left_to_python() ? Py_NewRef(Py_Ellipsis) : NULL;
-    Py_XDECREF(self);
-    return result;
+/* Choose the carrier, and return the buffers for the route's program. */
+static PyObject *take_route(Exchange *self, Port *port, PyObject *route) {
+    PyObject *program = PyTuple_GET_ITEM(route, PROGRAM);
+    self->cargo.carrier = program == Py_None ? &IN_MEMORY : &BY_MESSAGES;
+    if (program == Py_None) return self->memory.slot_bytes = number_at(route, SLOT_BYTES), PyTuple_New(0);
+    self->messages.place = number_at(route, PLACE), self->messages.node_size = number_at(route, NODE_SIZE);
+    self->messages.receivers = Py_NewRef(PyTuple_GET_ITEM(route, RECEIVERS));
+    PyObject *buffers = buffers_for(port, program, Py_None, Py_None);
+    if (self->messages.place || PyErr_Occurred()) return buffers;
+    if (!buffers) buffers = Py_BuildValue("OON", Py_None, Py_None, PyObject_CallNoArgs(PyTuple_GET_ITEM(route, NEW_SCRATCH)));
+    Py_buffer scratch;
+    if (!buffers || PyObject_GetBuffer(PyTuple_GET_ITEM(buffers, SCRATCH), &scratch, PyBUF_WRITABLE)) return Py_XDECREF(buffers), NULL;
+    Announcement *mine = (Announcement *)((char *)scratch.buf + number_at(route, STORE));
+    announce(self, mine);
+    self->peers[self->rank].announced = mine;
+    PyBuffer_Release(&scratch);
+    return buffers;
 }
 
-PyObject *read_counts_call(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
-    if (!is_call(args, count)) return NULL;
-    Py_ssize_t rank = PyLong_AsSsize_t(args[RANK]), size = PyLong_AsSsize_t(args[SIZE]);
-    if (rank < 0 || rank >= size || size > MOST_PEERS) return PyErr_Format(PyExc_ValueError, "no rank %zd of %zd", rank, size);
+static bool is_tuple(PyObject *object, Py_ssize_t length) { return PyTuple_Check(object) && PyTuple_GET_SIZE(object) == length; }
+
+PyObject *start_exchange(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != ARGUMENTS || !tolist_name || !array_type || !is_tuple(args[GIVEN], FIELDS))
+        return PyErr_Format(PyExc_TypeError, "start_exchange takes %d arguments, after configure_counts", ARGUMENTS);
+    Py_ssize_t size = is_tuple(args[ROUTE], ROUTE_FIELDS) ? number_at(args[ROUTE], SIZE) : 0;
+    if (size < 1 || size > MOST_PEERS || !Py_IS_TYPE(args[PORT], &PortType)) return Py_NewRef(Py_Ellipsis);
     Exchange *self = (Exchange *)ExchangeType.tp_alloc(&ExchangeType, size);
-    if (self) self->rank = rank;
-    if (self && read_call(self, args) && (self->outgoing = exchange_outgoing((PyObject *)self))) return (PyObject *)self;
-    Py_XDECREF(self);
-    if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_MemoryError)) PyErr_Clear(); /* as in place_received */
-    return is_left_to_python() ? Py_NewRef(Py_Ellipsis) : NULL;
+    if (!self) return NULL;
+    self->rank = number_at(args[ROUTE], RANK);
+    bool begun = false;
+    PyObject *buffers = read_call(self, args) ? take_route(self, (Port *)args[PORT], args[ROUTE]) : NULL;
+    if (buffers) {
+        PyObject *const *description = PySequence_Fast_ITEMS(self->description);
+        Call call = {(Port *)args[PORT], Py_None, PyTuple_GET_ITEM(args[ROUTE], PROGRAM), description[ABOUT], description[CODE], buffers,
+                     .cargo = &self->cargo, .patience_ns = PyLong_AsLongLong(args[PATIENCE]), .tag = PyObject_IsTrue(args[FORM]) ? BY_NUMBER : 0};
+        self->begun = start_call(&call, &begun);
+        Py_DECREF(buffers);
+    } else if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_MemoryError))
+        PyErr_Clear(); /* Python meets it again, and raises it on all ranks */
+    PyObject *result = self->begun == Py_True          ? exchange_result((PyObject *)self, NULL)
+                       : self->begun                   ? Py_NewRef(self)
+                       : !begun && is_left_to_python() ? Py_NewRef(Py_Ellipsis)
+                                                       : NULL;
+    Py_DECREF(self);
+    return result;
 }
 
 static PyObject *exchange_bytes(PyObject *object, void *Py_UNUSED(closure)) {
@@ -377,7 +272,8 @@ static PyObject *exchange_bytes(PyObject *object, void *Py_UNUSED(closure)) {
 static void exchange_free(PyObject *object) {
     Exchange *self = (Exchange *)object;
     PyObject *owned[] = {self->given, self->lists[0], self->lists[1], self->out, self->row, self->new_dtype, self->description,
-                         self->operation, self->outgoing, (PyObject *)self->run};
+                         self->begun, self->messages.receivers, self->messages.tests};
+    for (Py_ssize_t i = 0; self->messages.tests && i < 2 * Py_SIZE(self); i++) PyMem_Free(self->peers[i / 2].copies[i % 2]);
     for (int i = 0; i < COUNT(owned); i++) Py_XDECREF(owned[i]);
     Py_TYPE(object)->tp_free(object);
 }
@@ -388,20 +284,13 @@ PyTypeObject ExchangeType = {
     .tp_basicsize = sizeof(Exchange),
     .tp_itemsize = sizeof(Peer),
     .tp_dealloc = exchange_free,
-    .tp_methods = (PyMethodDef[]){
-        {"announce", exchange_announce, METH_NOARGS, NULL},
-        {"accept", exchange_accept, METH_O, NULL},
-        {"deliver", exchange_deliver, METH_O, NULL},
-        {"result", exchange_result, METH_NOARGS, NULL},
-        {0},
-    },
-    .tp_getset = (PyGetSetDef[]){{"nbytes", exchange_bytes, NULL, NULL, NULL}, {0}},
+    .tp_methods = (PyMethodDef[]){{"result", exchange_result, METH_NOARGS, NULL}, {0}},
+    .tp_getset = (PyGetSetDef[]){{"nbytes", exchange_bytes, NULL, NULL, NULL}, {"counts", exchange_counts, NULL, NULL, NULL}, {0}},
     .tp_members = (PyMemberDef[]){
-        {"run", T_OBJECT, offsetof(Exchange, run), READONLY, NULL},
-        {"operation", T_OBJECT, offsetof(Exchange, operation), READONLY, NULL},
-        {"description", T_OBJECT, offsetof(Exchange, description), READONLY, NULL},
-        {"outgoing", T_OBJECT, offsetof(Exchange, outgoing), READONLY, NULL},
-        {"row_bytes", T_PYSSIZET, offsetof(Exchange, row_bytes), READONLY, NULL},
+        {"begun", T_OBJECT, offsetof(Exchange, begun), READONLY, NULL},
+        {"given", T_OBJECT, offsetof(Exchange, given), READONLY, NULL},
+        {"out", T_OBJECT, offsetof(Exchange, out), READONLY, NULL},
+        {"is_too_long", T_BOOL, offsetof(Exchange, is_too_long), READONLY, NULL},
         {0},
     },
 };

@@ -1,165 +1,159 @@
-/* An exchange: each rank of a node sends each other a piece of any length, in a queue. Nothing is compiled, so the
-   lengths may change with every call. The ranks pass a barrier between any two stages:
+/* An exchange: each rank sends each other a piece of any length. Nothing is compiled, so the lengths may change with
+   every call. It is the same on one node (exchange_memory.c) and on several (exchange_messages.c):
 
-   ANNOUNCE  with the check, each rank publishes the length and the kind of every piece that it sends.
-   ACCEPT    each finds the places of its incoming pieces, and publishes whether they fit, with the first chunks.
-   BEGIN     unless all have accepted, the exchange ends here, and no array has changed. Otherwise as CHUNK.
-   CHUNK     each copies a chunk of every piece from the slots to its place, and publishes the next ones.
+   1. With the check, each rank announces to all what it sends and what it expects. Short pieces travel along.
+   2. So each can tell whether the lengths fit on all ranks. If not, the exchange ends, and no array has changed.
+   3. The ranks vote only on what the announcements cannot show: whether a rank gets the memory for long pieces, and
+      whether a piece would land on one that is sent. Without a vote, the short pieces go to their places now.
+   4. The other pieces follow. */
+#include "exchange.h"
 
-   For long pieces, ACCEPT publishes addresses instead, and BEGIN copies straight from one process to the other. Then:
+enum { ALIGNMENT = 16 };
+_Static_assert(sizeof(Announcement) == 40, "as in counts/between_nodes.py");
 
-   CONFIRM   if the system has forbidden a copy, all start again with the first chunks. */
-#include "kernel.h"
+static Py_ssize_t aligned(Py_ssize_t bytes) { return (bytes + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT; }
 
-enum { ANNOUNCE, ACCEPT, BEGIN, CONFIRM, CHUNK };
-enum { LINE_BYTES = 64, CHUNK_BYTES = 128 << 10 }; /* as in compile/script.py and tuning/model.py */
-
-/* Two ranks copy directly from this length of a piece on, as in compile/in_memory.py. The system pins the pages of each
-   contiguous run apart: with runs of 4 KiB the slots were up to twice as fast. */
-enum { DIRECT_BYTES = 64 << 10, DIRECT_RUN_BYTES = 16 << 10 };
-
-static bool is_forbidden; /* a direct copy has failed before */
-
-typedef struct {
-    Py_ssize_t longest;
-    bool offers_direct;
-    struct {
-        Py_ssize_t bytes;
-        uint64_t kind;
-    } to[];
-} Announcement;
-
-typedef struct {
-    pid_t process;
-    Piece piece;
-} Exposed;
-
-static char *slot_of(Slots slots, Py_ssize_t rank) { return slots.first + rank * slots.stride; }
-
-/* Later a slot says in its first line whether the rank's stage succeeded, and then has a cell for each receiver. */
-static Py_ssize_t longest_chunk(Py_ssize_t ranks, Py_ssize_t slot_bytes) {
-    return Py_MIN(CHUNK_BYTES, (slot_bytes - LINE_BYTES) / ranks / LINE_BYTES * LINE_BYTES);
+/* Sums of these compare sequences of values. */
+uint64_t checksum(uint64_t value, uint64_t position) {
+    uint64_t mixed = value;
+    for (int i = 0; i < 3; i++) mixed = (mixed + position) * UINT64_C(0x9E3779B97F4A7C15), mixed ^= mixed >> 32;
+    return mixed;
 }
 
-bool exchange_fits(Py_ssize_t ranks, Py_ssize_t slot_bytes) { return longest_chunk(ranks, slot_bytes) > 0; }
+/* ---- places */
 
-static Piece cell_of(const Exchange *self, Slots slots, Py_ssize_t sender, Py_ssize_t receiver) {
-    return contiguous_piece(slot_of(slots, sender) + LINE_BYTES + (self->same_for_all ? 0 : receiver * self->chunk), self->chunk);
+Py_ssize_t total_bytes(Exchange *self, bool received) {
+    Py_ssize_t bytes = 0;
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) bytes += Py_MAX(0, piece_of(self, rank, received)->bytes);
+    return bytes;
 }
 
-static bool has_long_runs(const Piece *piece) { return !piece->axes || piece->run >= DIRECT_RUN_BYTES; }
-
-static void announce(Exchange *self, Slots written) {
-    Announcement *mine = (Announcement *)slot_of(written, self->rank);
-    self->is_direct = Py_SIZE(self) == 2 && !is_forbidden && has_long_runs(&self->whole);
+/* Place the pieces, whose lengths are known, in an array: at `starts`, or else back to back and filling it. */
+bool cut(Exchange *self, const Piece *whole, const Py_ssize_t *starts, bool received) {
+    Py_ssize_t end = 0;
     for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        mine->to[rank].bytes = self->peers[rank].sent.bytes;
-        mine->to[rank].kind = self->peers[rank].sent_kind;
-        self->longest = Py_MAX(self->longest, self->peers[rank].sent.bytes);
-        self->is_direct &= has_long_runs(&self->peers[rank].sent) && has_long_runs(&self->peers[rank].received);
+        Piece *piece = piece_of(self, rank, received);
+        Py_ssize_t bytes = piece->bytes, start = starts ? starts[rank] : end;
+        if (bytes && start + bytes > whole->bytes) return false;
+        for (Py_ssize_t earlier = 0; received && bytes && start < end && earlier < rank; earlier++) {
+            const Piece *other = &self->peers[earlier].received;
+            if (Py_MAX(start, other->start) < Py_MIN(start + bytes, other->start + other->bytes)) return false;
+        }
+        *piece = *whole;
+        piece->start = start, piece->bytes = bytes;
+        end = Py_MAX(end, start + bytes);
     }
-    mine->offers_direct = self->is_direct;
-    mine->longest = self->longest;
+    return starts || end == whole->bytes;
 }
 
-bool accept_piece(Peer *peer, Py_ssize_t bytes, uint64_t kind) {
-    if (peer->received.bytes == UNKNOWN) peer->received.bytes = bytes;
-    return peer->received.bytes == bytes && (!peer->received_kind || peer->received_kind == kind);
-}
+static bool intersect(Bounds one, Bounds other) { return Py_MAX(one.low, other.low) < Py_MIN(one.high, other.high); }
 
-static bool accept_pieces(Exchange *self, Slots read, Py_ssize_t slot_bytes) {
-    bool fits = true;
+/* Whether no piece would overwrite one that is sent. In MPI's in-place forms the rank's own piece is where it belongs. */
+bool is_apart(const Exchange *self) {
+    const Peer *mine = &self->peers[self->rank];
+    bool is_in_place = self->may_be_in_place && !mine->sent.axes && !mine->received.axes &&
+                       bounds_of(&mine->sent).low == bounds_of(&mine->received).low;
+    Bounds sent[Py_SIZE(self)], all = {UINTPTR_MAX, 0};
     for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        const Announcement *theirs = (Announcement *)slot_of(read, rank);
-        fits &= accept_piece(&self->peers[rank], theirs->to[self->rank].bytes, theirs->to[self->rank].kind);
+        sent[rank] = self->peers[rank].sent.bytes ? bounds_of(&self->peers[rank].sent) : (Bounds){UINTPTR_MAX, 0};
+        all = (Bounds){Py_MIN(all.low, sent[rank].low), Py_MAX(all.high, sent[rank].high)};
+    }
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
+        if (!self->peers[rank].received.bytes || (is_in_place && rank == self->rank)) continue;
+        Bounds received = bounds_of(&self->peers[rank].received);
+        for (Py_ssize_t other = 0; intersect(received, all) && other < Py_SIZE(self); other++)
+            if (intersect(received, sent[other])) return false;
+    }
+    return true;
+}
+
+static bool place_received(Exchange *self) {
+    if (self->new_dtype) {
+        View view;
+        Py_XSETREF(self->out, allocate(self->out, self->new_dtype, total_bytes(self, true) / self->row_bytes, self->row));
+        if (!self->out || !view_of(self->out, true, &view)) return PyErr_Clear(), false;
+        self->whole = view.whole;
+    }
+    return cut(self, &self->whole, NULL, true) && is_apart(self);
+}
+
+/* ---- announcements */
+
+void announce(Exchange *self, Announcement *mine) {
+    bool fills_out = self->knows == TOTAL && self->whole.bytes;
+    Announcement head = {.bytes = aligned(sizeof *mine + Py_SIZE(self) * sizeof *mine->to), .rank = self->rank, .knows = self->knows,
+                         .allocates = self->new_dtype || self->whole.axes, .offers_direct = self->memory.is_direct,
+                         .expected = fills_out ? self->whole.bytes : 0, .kind = self->kind, .kinds = self->kinds};
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
+        const Peer *peer = &self->peers[rank];
+        mine->to[rank] = (__typeof__(*mine->to)){peer->sent.bytes, 0};
+        head.longest = Py_MAX(head.longest, peer->sent.bytes);
+        head.allocates |= peer->sent.axes || peer->received.axes; /* a message needs a contiguous copy */
+        head.may_overlap |= fills_out && peer->sent.bytes && intersect(bounds_of(&self->whole), bounds_of(&peer->sent));
+        if (self->knows == EACH) head.expected += checksum(peer->received.bytes, rank);
+    }
+    *mine = head;
+}
+
+static Piece attached(const Announcement *from, Py_ssize_t receiver) {
+    return contiguous_piece((char *)from + from->to[receiver].place * ALIGNMENT, from->to[receiver].bytes);
+}
+
+static void copy_short(const Exchange *self, const Piece *target, Py_ssize_t sender, Py_ssize_t receiver) {
+    Piece source = sender == self->rank ? self->peers[receiver].sent : attached(self->peers[sender].announced, receiver);
+    copy_bytes(target, 0, &source, 0, source.bytes);
+}
+
+/* Append the short pieces to a copy of any rank's announcement: for the receivers whose byte is set, or else for all. */
+void attach_pieces(const Exchange *self, Announcement *copy, const char *receivers) {
+    Py_ssize_t first = aligned(sizeof *copy + Py_SIZE(self) * sizeof *copy->to), end = first;
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
+        Py_ssize_t bytes = copy->to[rank].bytes, place = self->same_for_all ? first : end;
+        if (!bytes || bytes > self->short_bytes || rank == copy->rank || (receivers && !receivers[rank])) continue;
+        copy->to[rank].place = place / ALIGNMENT;
+        if (place < end) continue;
+        Piece target = attached(copy, rank);
+        copy_short(self, &target, copy->rank, rank);
+        end += aligned(bytes);
+    }
+    copy->bytes = end;
+}
+
+static bool gets_what_it_expects(const Exchange *self, Py_ssize_t receiver) {
+    const Announcement *theirs = self->peers[receiver].announced;
+    uint64_t sum = 0;
+    for (Py_ssize_t rank = 0; theirs->knows != ANY && rank < Py_SIZE(self); rank++) {
+        uint64_t bytes = self->peers[rank].announced->to[receiver].bytes;
+        sum += theirs->knows == EACH ? checksum(bytes, rank) : bytes;
+    }
+    return sum == theirs->expected;
+}
+
+/* Steps 2 and 3, up to the vote. Returns whether the exchange goes on, the same on all ranks. */
+bool accept_announcements(Exchange *self, PyThreadState **thread) {
+    uint64_t kind = 0, kinds = 0;
+    bool allocates = false;
+    self->fits = true, self->votes = !self->short_bytes;
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
+        const Announcement *theirs = self->peers[rank].announced;
+        if (!kind) kind = theirs->kind;
+        if ((theirs->kind && theirs->kind != kind) || (self->short_bytes && !gets_what_it_expects(self, rank))) return false;
+        Piece *received = &self->peers[rank].received;
+        if (received->bytes == UNKNOWN) received->bytes = theirs->to[self->rank].bytes;
+        self->fits &= received->bytes == (Py_ssize_t)theirs->to[self->rank].bytes;
+        kinds += theirs->kinds, allocates |= theirs->allocates, self->votes |= theirs->may_overlap;
         self->longest = Py_MAX(self->longest, theirs->longest);
-        self->is_direct &= theirs->offers_direct;
+        self->memory.is_direct &= theirs->offers_direct;
     }
-    self->is_direct &= self->longest >= DIRECT_BYTES;
-    self->chunk = Py_MIN(longest_chunk(Py_SIZE(self), slot_bytes), (self->longest + LINE_BYTES - 1) / LINE_BYTES * LINE_BYTES);
-    return fits && (self->is_placed || place_received(self));
-}
-
-static bool all_succeeded(const Exchange *self, Slots read) {
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++)
-        if (!*slot_of(read, rank)) return false;
-    return true;
-}
-
-static Py_ssize_t chunk_of(const Exchange *self, const Piece *piece) { return Py_MIN(self->chunk, piece->bytes - self->copied); }
-
-static void send_chunks(const Exchange *self, Slots written) {
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        const Piece *sent = &self->peers[rank].sent;
-        if (rank == self->rank || chunk_of(self, sent) <= 0) continue;
-        Piece cell = cell_of(self, written, self->rank, rank);
-        copy_bytes(&cell, 0, sent, self->copied, chunk_of(self, sent));
-        if (self->same_for_all) return;
-    }
-}
-
-static void receive_chunks(const Exchange *self, Slots read) {
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        const Peer *peer = &self->peers[rank];
-        Py_ssize_t bytes = chunk_of(self, &peer->received);
-        if (bytes <= 0) continue;
-        Piece cell = cell_of(self, read, rank, self->rank);
-        if (rank == self->rank) copy_bytes(&peer->received, self->copied, &peer->sent, self->copied, bytes);
-        else copy_bytes(&peer->received, self->copied, &cell, 0, bytes);
-    }
-}
-
-static void expose(const Exchange *self, Slots written) {
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        const Peer *peer = &self->peers[rank];
-        *(Exposed *)cell_of(self, written, self->rank, rank).data = (Exposed){this_process, self->pushes ? peer->received : peer->sent};
-    }
-}
-
-static bool copy_directly(const Exchange *self, Slots read) {
-    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
-        const Peer *peer = &self->peers[rank];
-        const Exposed *theirs = (Exposed *)cell_of(self, read, rank, self->rank).data;
-        if (rank != self->rank) {
-            if (!copy_between_processes(self->pushes ? &peer->sent : &peer->received, theirs->process, &theirs->piece, self->pushes))
-                return false;
-        } else if (peer->sent.bytes)
-            copy_bytes(&peer->received, 0, &peer->sent, 0, peer->sent.bytes);
+    if (kinds || (self->is_too_long = self->longest > self->most_bytes)) return false;
+    self->votes |= allocates && self->longest > self->short_bytes;
+    if (*thread) PyEval_RestoreThread(*thread); /* the result may have to be allocated */
+    *thread = NULL;
+    self->fits = self->fits && (self->is_placed || place_received(self));
+    self->delivered = self->votes ? 0 : self->short_bytes;
+    for (Py_ssize_t rank = 0; self->fits && rank < Py_SIZE(self); rank++) {
+        const Piece *received = &self->peers[rank].received;
+        if (received->bytes && !is_left(self, received)) copy_short(self, received, rank, self->rank);
     }
     return true;
-}
-
-static void release_gil_if_long(const Exchange *self, PyThreadState **thread) {
-    if (!*thread && self->longest > LONG_WORK_BYTES / Py_SIZE(self)) *thread = PyEval_SaveThread();
-}
-
-int execute_stage(Exchange *self, Slots written, Slots read, Py_ssize_t slot_bytes, PyThreadState **thread) {
-    char *succeeded = slot_of(written, self->rank);
-    switch (self->stage++) {
-    case ANNOUNCE: announce(self, written); return PENDING;
-    case ACCEPT:
-        if (*thread) PyEval_RestoreThread(*thread); /* the result may have to be allocated */
-        *thread = NULL;
-        if (!(*succeeded = accept_pieces(self, read, slot_bytes))) return PENDING;
-        if (self->is_direct) return expose(self, written), PENDING;
-        break;
-    case BEGIN:
-        if (!all_succeeded(self, read)) return DIFFERENT;
-        if (!self->is_direct) return self->stage = CHUNK, execute_stage(self, written, read, slot_bytes, thread);
-        release_gil_if_long(self, thread);
-        *succeeded = copy_directly(self, read);
-        return PENDING;
-    case CONFIRM:
-        if (all_succeeded(self, read)) return DONE;
-        is_forbidden = true;
-        break;
-    default:
-        self->stage = CHUNK;
-        release_gil_if_long(self, thread);
-        receive_chunks(self, read);
-        if ((self->copied += self->chunk) >= self->longest) return DONE;
-    }
-    release_gil_if_long(self, thread);
-    send_chunks(self, written);
-    return PENDING;
 }

@@ -1,4 +1,5 @@
-/* What the parts of the C kernel share. twin.py documents the interface, instructions.py the instructions. */
+/* What the parts of the C kernel share. twin.py documents the interface, instructions.py the instructions.
+   Each file uses only those above it. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
@@ -66,6 +67,8 @@ typedef struct {
     Py_ssize_t stride;
 } Slots;
 
+static inline char *slot_of(Slots slots, Py_ssize_t rank) { return slots.first + rank * slots.stride; }
+
 extern PyTypeObject RoutineType;
 extern pid_t this_process;
 int add_need(Needs *, Py_ssize_t buffer, Need);
@@ -76,89 +79,35 @@ void execute_routine(const Routine *, const Py_buffer *views);
 bool execute_move(const Routine *, const Instruction *, Py_ssize_t chunk, const Py_buffer *views, Slots written,
                   Slots read);
 
-/* ---- pieces.c */
-
-enum { PIECE_AXES = 4 };
-
-/* `bytes` bytes of an array, from its byte `start` in C order. The array is a grid of contiguous runs. */
-typedef struct {
-    char *data;
-    Py_ssize_t start, bytes, run, axes;
-    Py_ssize_t shape[PIECE_AXES], strides[PIECE_AXES]; /* of the grid, the innermost axis first */
-} Piece;
-
-typedef struct {
-    uintptr_t low, high;
-} Bounds;
-
-Piece contiguous_piece(char *data, Py_ssize_t bytes);
-bool add_axis(Piece *, Py_ssize_t length, Py_ssize_t stride); /* an outer one; false if there are too many */
-Bounds bounds_of(const Piece *);                              /* of a strided piece, those of its whole array */
-bool overlaps_itself(const Piece *);
-void copy_bytes(const Piece *target, Py_ssize_t to_byte, const Piece *source, Py_ssize_t from_byte, Py_ssize_t bytes);
-bool copy_between_processes(const Piece *mine, pid_t, const Piece *theirs, bool push); /* false if that is forbidden */
-
-/* ---- exchange.c */
-
-enum { UNKNOWN = -1, MOST_PEERS = 4096 };
-
-typedef struct {
-    Piece sent, received;              /* the length of the second may be UNKNOWN until it is announced */
-    uint64_t sent_kind, received_kind; /* checksums of their types; the second is 0 if any will do */
-} Peer;
-
-typedef struct {
-    PyObject_VAR_HEAD
-    Py_ssize_t rank, longest, chunk, copied; /* longest: the bytes of the longest piece between any two ranks */
-    bool same_for_all;                       /* every rank is sent the same piece */
-    bool is_placed;                          /* the received pieces have their places; else they will lie in `whole` */
-    bool is_direct, pushes;                  /* pieces bypass the slots; then their senders copy them, not the receivers */
-    int stage;
-    Piece whole;
-
-    /* The call, for counts.c. */
-    int collective;
-    bool may_be_in_place;
-    Py_ssize_t row_bytes;
-    PyObject *given, *lists[2]; /* the arguments and the arrays of alltoallw, which must stay alive */
-    PyObject *out, *row, *mark; /* mark is borrowed */
-    PyObject *new_dtype;        /* NULL unless out is to be allocated */
-    PyObject *description, *operation;
-    PyObject *outgoing; /* between nodes, the buffers to send */
-    struct Run *run;
-
-    Peer peers[];
-} Exchange;
-
-bool accept_piece(Peer *, Py_ssize_t bytes, uint64_t kind); /* whether an announced piece is the expected one */
-bool exchange_fits(Py_ssize_t ranks, Py_ssize_t slot_bytes);
-/* Returns PENDING if a barrier and another stage follow. It may take the GIL from *thread, or release it into that. */
-int execute_stage(Exchange *, Slots written, Slots read, Py_ssize_t slot_bytes, PyThreadState **thread);
-
-/* ---- exchange_messages.c: methods of an Exchange */
-
-PyObject *exchange_announce(PyObject *self, PyObject *args);
-PyObject *exchange_outgoing(PyObject *self);
-PyObject *exchange_accept(PyObject *self, PyObject *table);
-PyObject *exchange_deliver(PyObject *self, PyObject *buffers);
-
-/* ---- counts.c */
-
-extern PyTypeObject ExchangeType;
-PyObject *configure_counts(PyObject *module, PyObject *args);
-PyObject *shortcut_counts(PyObject *module, PyObject *const *args, Py_ssize_t count);
-PyObject *read_counts_call(PyObject *module, PyObject *const *args, Py_ssize_t count);
-bool place_received(Exchange *); /* back to back in out, once their lengths are known; false if they do not fit */
-
 /* ---- queue.c */
 
 enum { PENDING, DONE, DIFFERENT };
+enum { INWARD, OUTWARD, QUEUES };
+
+/* Data that travels with a check, and whose lengths are known only at run time. Queues and ports call its carrier. */
+typedef struct {
+    PyObject_VAR_HEAD
+    const struct Carrier *carrier;
+    Py_ssize_t sent_bytes;
+} Cargo;
+
+/* Returns PENDING if a barrier and another stage follow. It may take the GIL from *thread, or release it into that. */
+typedef int Stage(Cargo *, Py_ssize_t barriers, Slots written, Slots read, PyThreadState **thread);
+
+struct Port;
+typedef struct Carrier {
+    Stage *in_node[QUEUES];
+    Py_ssize_t (*pack)(Cargo *, int peer, char *data); /* of a message of the check; returns its bytes */
+    void (*unpack)(Cargo *, const char *data);
+    int (*finish)(Cargo *, const struct Port *, long tag, bool *moved); /* after the check; returns a state, or -1 */
+} Carrier;
 
 typedef struct Run {
     PyObject_VAR_HEAD
     struct Run *next;
-    Routine *routine; /* it executes this, or the exchange, or nothing */
-    Exchange *exchange;
+    Routine *routine; /* it executes this, or the cargo's stages, or nothing */
+    Cargo *cargo;
+    Stage *stages;
     unsigned long long number, lowest, highest;
     long long met_ns;
     Py_ssize_t chunk, instruction, stage;
@@ -173,8 +122,7 @@ int64_t now_ns(void);
 extern _Thread_local int crowded;
 int64_t yield_core(int64_t time); /* without the GIL; returns the time afterwards */
 PyObject *queue_append(PyObject *queue, uint64_t lowest, uint64_t highest, Routine *, PyObject *buffers);
-Exchange *queue_new_exchange(PyObject *queue); /* NULL without an error if the slots are too short */
-Run *queue_append_exchange(PyObject *queue, uint64_t code, Exchange *);
+PyObject *queue_append_cargo(PyObject *queue, uint64_t lowest, uint64_t highest, Cargo *, Stage *);
 void queue_sleep(PyObject *queue, const Run *, int64_t ns);
 void queue_wake(PyObject *queue, const Run *);
 bool queue_is_empty(PyObject *queue);
@@ -183,7 +131,6 @@ bool queue_work(PyObject *queue, const Run *awaited, int64_t patience_ns);
 /* ---- program.c */
 
 enum { WAIT, SEND, RECEIVE, MOVE, NODE, JOIN, ENTER, LEAVE, STAMP, MERGE, VERDICT, WATCH, CALL }; /* as in instructions.py */
-enum { INWARD, OUTWARD, QUEUES };
 enum { SCRATCH = 2, HEADER_BYTES = 16, GATES = 16, CHECK_TAG = 13, NUMBERED_TAGS = 16, BY_NUMBER = -1 };
 
 typedef struct {
@@ -196,6 +143,7 @@ typedef struct {
 
 typedef struct {
     char *address;
+    Py_ssize_t bytes;
     long tag;
 } Envelope;
 
@@ -220,7 +168,7 @@ int free_requests(Program *);
 
 /* ---- port.c */
 
-typedef struct {
+typedef struct Port {
     PyObject_HEAD
     PyObject *wire, *byte, *probe, *queues[QUEUES], *spare, *coder;
     unsigned long long started, gates[GATES]; /* for each gate, the last call that has left it */
@@ -236,7 +184,8 @@ extern PyTypeObject PortType, TransferType;
 int intern_port_names(void);
 PyObject *sent_bytes(PyObject *module, PyObject *args);
 PyObject *thread_sent_bytes(PyObject *module, PyObject *args);
-PyObject *port_begin(Port *, PyObject *code, PyObject *work, PyObject *buffers, long tag, int64_t patience_ns);
+PyObject *start_message(const Port *, int kind, int peer, Envelope); /* returns its request's method Test */
+PyObject *port_begin(Port *, PyObject *code, PyObject *work, PyObject *buffers, Cargo *, long tag, int64_t patience_ns);
 Outcome outcome_of(PyObject *started);
 
 /* ---- record.c */
@@ -245,7 +194,7 @@ typedef struct {
     PyObject *about, *code;
     int instruction;
     unsigned long thread;
-    long long number, began_ns, met_ns, ended_ns;
+    long long number, run, began_ns, met_ns, ended_ns;
 } Entry;
 
 void locate(Entry *, PyFrameObject *caller);
@@ -259,11 +208,26 @@ enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's
 
 PyObject *const *tensor_type_of(PyObject *x);              /* those fields; NULL unless x is a plain tensor */
 const struct DLExchange *dlpack_of(PyObject *const *type); /* NULL if it cannot describe tensors */
-PyObject *calling_frame(void);                             /* of the code that has called the public function */
-bool is_traced(void);
-PyObject *keep_operation(Entry); /* takes over the entry's references */
-bool is_left_to_python(void);    /* clears an error that an unusual argument has caused; false for any other */
+
+typedef struct {
+    Port *port;
+    PyObject *plan, *work, *about, *code, *buffers;
+    PyObject *mark, *marked; /* what to call on which array once that is written; NULL for nothing */
+    Cargo *cargo;
+    long long patience_ns, tag, number, run; /* the last two are a persistent plan's */
+} Call;
+
+PyObject *buffers_for(Port *, PyObject *work, PyObject *x, PyObject *out);
+PyObject *start_call(const Call *, bool *begun); /* returns as `shortcut` does */
+bool is_left_to_python(void); /* clears an error that an unusual argument has caused; false for any other */
 PyObject *configure_shortcut(PyObject *module, PyObject *args);
 PyObject *forget_shortcuts(PyObject *module, PyObject *args);
 PyObject *shortcut(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *shortcut_check(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *shortcut_plan(PyObject *module, PyObject *const *args, Py_ssize_t count);
+
+/* ---- counts.c, and the files of exchange.h */
+
+extern PyTypeObject ExchangeType;
+PyObject *configure_counts(PyObject *module, PyObject *args);
+PyObject *start_exchange(PyObject *module, PyObject *const *args, Py_ssize_t count);

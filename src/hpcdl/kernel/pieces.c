@@ -1,5 +1,5 @@
 /* Pieces: ranges of bytes of strided arrays, counted in C order, and copies from one to another. */
-#include "kernel.h"
+#include "exchange.h"
 
 #include <sys/uio.h>
 

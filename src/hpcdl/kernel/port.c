@@ -38,6 +38,7 @@ typedef struct {
     PyObject *buffers, **tests; /* the method Test of each request that has not completed */
     PyObject *few_tests[4];     /* where they stand if they fit; more would take this past the 512 bytes of pymalloc */
     Run *runs[QUEUES];
+    Cargo *cargo;
     unsigned long long number, lowest, highest;
     long long met_ns, watched_ns;
     Py_ssize_t line, gate, watching;
@@ -77,9 +78,9 @@ static PyObject *memory_of(const Line *line, char *address) {
     return PyMemoryView_FromMemory(address, line->hi - line->lo, line->kind == SEND ? PyBUF_READ : PyBUF_WRITE);
 }
 
-static PyObject *new_request(const Port *port, const Line *line, Envelope envelope, PyObject *method) {
-    PyObject *memory = memory_of(line, envelope.address);
-    PyObject *args[] = {port->wire, memory ? PyTuple_Pack(2, memory, port->byte) : NULL, PyLong_FromLong(line->peer),
+static PyObject *new_request(const Port *port, int kind, int peer, Envelope envelope, PyObject *method) {
+    PyObject *memory = PyMemoryView_FromMemory(envelope.address, envelope.bytes, kind == SEND ? PyBUF_READ : PyBUF_WRITE);
+    PyObject *args[] = {port->wire, memory ? PyTuple_Pack(2, memory, port->byte) : NULL, PyLong_FromLong(peer),
                         PyLong_FromLong(envelope.tag)};
     PyObject *request = args[1] && args[2] && args[3] ? PyObject_VectorcallMethod(method, args, COUNT(args), NULL) : NULL;
     Py_XDECREF(memory);
@@ -87,13 +88,17 @@ static PyObject *new_request(const Port *port, const Line *line, Envelope envelo
     return request;
 }
 
-static bool same(Envelope one, Envelope other) { return one.address == other.address && one.tag == other.tag; }
+static bool same(Envelope one, Envelope other) { return one.address == other.address && one.bytes == other.bytes && one.tag == other.tag; }
 
-/* Keep the method Test of a new request, which is NULL after an error. */
-static int keep_test(Transfer *self, const Line *line, PyObject *request) {
-    self->tests[line->message] = request ? PyObject_GetAttr(request, Test_name) : NULL;
+/* Takes over a new request, which is NULL after an error. */
+static PyObject *test_of(PyObject *request) {
+    PyObject *test = request ? PyObject_GetAttr(request, Test_name) : NULL;
     Py_XDECREF(request);
-    return self->tests[line->message] ? 0 : -1;
+    return test;
+}
+
+PyObject *start_message(const Port *port, int kind, int peer, Envelope envelope) {
+    return test_of(new_request(port, kind, peer, envelope, kind == SEND ? Isend_name : Irecv_name));
 }
 
 static int post_raw(const Port *port, Transfer *self, const Line *line, Envelope envelope) {
@@ -102,7 +107,7 @@ static int post_raw(const Port *port, Transfer *self, const Line *line, Envelope
     if (kept && !(kept->start && same(kept->envelope, envelope))) {
         if (program->persistent || same(kept->last, envelope)) {
             PyObject *method = line->kind == SEND ? Send_init_name : Recv_init_name;
-            if (free_request(kept) || !(kept->request = new_request(port, line, envelope, method)) ||
+            if (free_request(kept) || !(kept->request = new_request(port, line->kind, line->peer, envelope, method)) ||
                 !(kept->test = PyObject_GetAttr(kept->request, Test_name)) ||
                 !(kept->start = PyObject_GetAttr(kept->request, Start_name)))
                 return -1;
@@ -117,7 +122,7 @@ static int post_raw(const Port *port, Transfer *self, const Line *line, Envelope
         self->tests[line->message] = Py_NewRef(kept->test);
         return call(kept->start) < 0 ? -1 : 0;
     }
-    return keep_test(self, line, new_request(port, line, envelope, line->kind == SEND ? Isend_name : Irecv_name));
+    return (self->tests[line->message] = start_message(port, line->kind, line->peer, envelope)) ? 0 : -1;
 }
 
 static int send_codable(const Port *port, Transfer *self, const Line *line, Envelope envelope) {
@@ -125,8 +130,9 @@ static int send_codable(const Port *port, Transfer *self, const Line *line, Enve
     if (!is_on) return -1;
     Py_DECREF(is_on);
     if (is_on != Py_True) return post_raw(port, self, line, envelope);
-    return keep_test(self, line, PyObject_CallMethod(port->coder, "Isend", "NOil", memory_of(line, envelope.address),
-                                                     line->floats, line->peer, envelope.tag));
+    PyObject *request = PyObject_CallMethod(port->coder, "Isend", "NOil", memory_of(line, envelope.address), line->floats,
+                                            line->peer, envelope.tag);
+    return (self->tests[line->message] = test_of(request)) ? 0 : -1;
 }
 
 /* Its test is bound to a status, from which `arrive` reads the length. */
@@ -141,7 +147,9 @@ static int receive_codable(const Port *port, Transfer *self, const Line *line, E
 static int post(const Port *port, Transfer *self, const Line *line) {
     bool is_check = line->message < self->running->checks;
     if (self->lowest != self->highest && !is_check) return 0;
-    Envelope envelope = {(char *)self->views[line->what].buf + line->lo, is_check ? CHECK_TAG : self->tag};
+    Envelope envelope = {(char *)self->views[line->what].buf + line->lo, line->hi - line->lo, is_check ? CHECK_TAG : self->tag};
+    if (self->cargo && line->kind == SEND)
+        envelope.bytes = HEADER_BYTES + self->cargo->carrier->pack(self->cargo, line->peer, envelope.address + HEADER_BYTES);
     if (!line->floats) return post_raw(port, self, line, envelope);
     return (line->kind == SEND ? send_codable : receive_codable)(port, self, line, envelope);
 }
@@ -259,6 +267,7 @@ static void note(Transfer *self, uint64_t lowest, uint64_t highest) {
 
 /* Whether the other ranks can end a run without another move of this one. */
 static bool has_done_its_part(const Run *run) {
+    if (run && run->cargo) return run->stage;
     return !run || !run->routine || (run->waiting && run->routine->chunks == 1 && run->instruction == run->routine->count - 1);
 }
 
@@ -283,6 +292,11 @@ static void leave(Port *port, Transfer *self) {
     self->gate = -1;
 }
 
+static PyObject *start_in_node(const Port *port, Py_ssize_t queue, const uint64_t *codes, Routine *routine, PyObject *buffers, Cargo *cargo) {
+    return cargo ? queue_append_cargo(port->queues[queue], codes[0], codes[1], cargo, cargo->carrier->in_node[queue])
+                 : queue_append(port->queues[queue], codes[0], codes[1], routine, buffers);
+}
+
 /* Returns whether the line is done, or -1. */
 static int execute(Port *port, Transfer *self, const Line *line, Patience patience, bool *moved) {
     uint64_t codes[] = {self->lowest, self->highest};
@@ -300,7 +314,7 @@ static int execute(Port *port, Transfer *self, const Line *line, Patience patien
     case NODE:
         if (!port->queues[line->what] || self->runs[line->what])
             return PyErr_Format(PyExc_ValueError, "queue %zd is missing or has not been joined", line->what), -1;
-        self->runs[line->what] = (Run *)queue_append(port->queues[line->what], codes[0], codes[1], line->routine, self->buffers);
+        self->runs[line->what] = (Run *)start_in_node(port, line->what, codes, line->routine, self->buffers, self->cargo);
         if (self->runs[line->what] && line->what == OUTWARD) queue_wake(port->queues[OUTWARD], self->runs[OUTWARD]);
         return self->runs[line->what] ? 1 : -1;
     case JOIN: return join(port, self, patience, moved);
@@ -313,6 +327,8 @@ static int execute(Port *port, Transfer *self, const Line *line, Patience patien
     case MERGE:
         memcpy(codes, (char *)self->views[line->what].buf + line->lo, sizeof codes);
         note(self, codes[0], codes[1]);
+        if (self->cargo && self->lowest == self->highest)
+            self->cargo->carrier->unpack(self->cargo, (char *)self->views[line->what].buf + line->lo + HEADER_BYTES);
         return 1;
     default: return give_verdict(port, self);
     }
@@ -324,8 +340,8 @@ static int end(Port *port, Transfer *self) {
     leave(port, self);
     port->transfers--;
     if (self->lowest == self->highest) {
-        sent += self->running->sent_bytes;
-        thread_sent += self->running->sent_bytes;
+        Py_ssize_t bytes = self->cargo ? self->cargo->sent_bytes : self->running->sent_bytes;
+        sent += bytes, thread_sent += bytes;
     }
     if (program->needs.count > SCRATCH && program->needs.of[SCRATCH].bytes && PyList_Check(port->spare) &&
         PyList_GET_SIZE(port->spare) < SPARE_BUFFERS && self->views[SCRATCH].len <= SPARE_BYTES)
@@ -340,6 +356,7 @@ static int end(Port *port, Transfer *self) {
     Py_CLEAR(self->program);
     Py_CLEAR(self->running);
     Py_CLEAR(self->buffers);
+    Py_CLEAR(self->cargo);
     Py_DECREF(self); /* what port_begin took; the caller has another */
     return failed;
 }
@@ -358,6 +375,11 @@ static int step(Port *port, Transfer *self, Patience patience) {
         self->line++;
         moved = true;
         if (is_long && PyErr_CheckSignals()) done = -1;
+    }
+    if (done > 0 && self->cargo && self->lowest == self->highest) {
+        self->listening = true;
+        done = self->cargo->carrier->finish(self->cargo, port, self->tag, &moved);
+        self->highest += done == DIFFERENT; /* as if a rank had come with another code */
     }
     if (done > 0 && end(port, self)) done = -1;
     self->stepping = false;
@@ -403,7 +425,7 @@ static int advance(Port *port, PyObject *started, int64_t patience_ns) {
     return PyErr_Occurred() ? FAILED : result;
 }
 
-static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers, long tag, uint64_t number) {
+static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers, Cargo *cargo, long tag, uint64_t number) {
     Transfer *self = (Transfer *)TransferType.tp_alloc(&TransferType, program->needs.count);
     if (!self) return NULL;
     self->tests = program->messages <= COUNT(self->few_tests) ? self->few_tests : PyMem_Calloc(program->messages, sizeof(PyObject *));
@@ -415,6 +437,7 @@ static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers
     self->program = (Program *)Py_NewRef((PyObject *)program);
     self->running = (Program *)Py_NewRef((PyObject *)program);
     self->buffers = Py_NewRef(buffers);
+    self->cargo = (Cargo *)Py_XNewRef((PyObject *)cargo);
     self->lowest = self->highest = code;
     self->number = number;
     self->tag = tag;
@@ -426,14 +449,14 @@ static PyObject *new_transfer(Program *program, uint64_t code, PyObject *buffers
     return (PyObject *)self;
 }
 
-PyObject *port_begin(Port *port, PyObject *given, PyObject *work, PyObject *buffers, long tag, int64_t patience_ns) {
+PyObject *port_begin(Port *port, PyObject *given, PyObject *work, PyObject *buffers, Cargo *cargo, long tag, int64_t patience_ns) {
     uint64_t code = given == Py_None ? 0 : PyLong_AsUnsignedLongLongMask(given), number = port->started + 1;
     if (PyErr_Occurred()) return NULL;
     PyObject *started;
     if (Py_IS_TYPE(work, &ProgramType))
-        started = new_transfer((Program *)work, code, buffers, tag == BY_NUMBER ? NUMBERED_TAGS + (long)(number % port->tags) : tag, number);
+        started = new_transfer((Program *)work, code, buffers, cargo, tag == BY_NUMBER ? NUMBERED_TAGS + (long)(number % port->tags) : tag, number);
     else if (port->queues[INWARD] && (work == Py_None || Py_IS_TYPE(work, &RoutineType)))
-        started = queue_append(port->queues[INWARD], code, code, work == Py_None ? NULL : (Routine *)work, buffers);
+        started = start_in_node(port, INWARD, (uint64_t[]){code, code}, work == Py_None ? NULL : (Routine *)work, buffers, cargo);
     else
         return PyErr_Format(PyExc_TypeError, "a port starts a program or, if it has a queue, a routine or None; got %R", work);
     if (!started) return NULL;
@@ -449,7 +472,7 @@ static PyObject *port_start(PyObject *self, PyObject *const *args, Py_ssize_t co
     if (count != 5) return PyErr_Format(PyExc_TypeError, "start takes a code, the work, buffers, a tag and nanoseconds");
     long tag = PyLong_AsLong(args[3]);
     long long patience_ns = PyErr_Occurred() ? 0 : PyLong_AsLongLong(args[4]);
-    return PyErr_Occurred() ? NULL : port_begin((Port *)self, args[0], args[1], args[2], tag, patience_ns);
+    return PyErr_Occurred() ? NULL : port_begin((Port *)self, args[0], args[1], args[2], NULL, tag, patience_ns);
 }
 
 static PyObject *port_advance(PyObject *self, PyObject *const *args, Py_ssize_t count) {

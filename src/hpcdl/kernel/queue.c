@@ -60,7 +60,7 @@ static void store(const Queue *self, size_t offset, uint64_t value) {
     atomic_store_explicit(flag(self, self->rank, offset), value, memory_order_release);
 }
 
-static bool has_work(const Run *run) { return run->routine || run->exchange; }
+static bool has_work(const Run *run) { return run->routine || run->cargo; }
 
 static size_t post_of(const Run *run) { return POSTS + POST_BYTES * (run->number % ROOM); }
 
@@ -138,21 +138,21 @@ static bool pass_barrier(Queue *self, Run *run, bool agreed, int64_t patience_ns
     return !run->waiting;
 }
 
-static bool execute_exchange(Queue *self, Run *run, int64_t patience_ns) {
+static bool execute_stages(Queue *self, Run *run, int64_t patience_ns) {
     bool agreed = run->met_ns != 0, moved = false;
     PyThreadState *thread = NULL;
     self->busy = true;
     for (int64_t until = 0; !run->executed;) {
         if (!run->waiting) {
             Slots written = slots_at(self, self->turn), read = slots_at(self, self->turn - 1);
-            int state = execute_stage(run->exchange, written, read, self->slot_bytes, &thread);
+            int state = run->stages(run->cargo, run->stage, written, read, &thread);
             run->highest += state == DIFFERENT; /* as if a rank had come with another code */
             moved = true;
             if ((run->executed = state != PENDING)) break;
         }
         if (!pass_barrier(self, run, agreed, patience_ns, &thread)) break;
         moved = true;
-        if (run->exchange->copied && now_ns() > (until = until ? until : now_ns() + SLICE_NS)) break;
+        if (run->stage > 2 && now_ns() > (until = until ? until : now_ns() + SLICE_NS)) break;
     }
     if (thread) PyEval_RestoreThread(thread);
     self->busy = false;
@@ -203,7 +203,7 @@ static bool execute(Queue *self, Run *run, int64_t patience_ns) {
 static void release(Run *run) {
     if (run->routine) release_buffers(&run->routine->needs, run->views);
     Py_CLEAR(run->routine);
-    Py_CLEAR(run->exchange);
+    Py_CLEAR(run->cargo);
 }
 
 static void drop_first(Queue *self) {
@@ -239,7 +239,7 @@ bool queue_work(PyObject *object, const Run *awaited, int64_t patience_ns) {
         Run *run = self->first;
         if (awaited->state != PENDING || !run || self->busy) return moved;
         bool agreed = run->met_ns != 0;
-        if (has_work(run)) moved |= (run->routine ? execute : execute_exchange)(self, run, patience_ns);
+        if (has_work(run)) moved |= (run->routine ? execute : execute_stages)(self, run, patience_ns);
         if (agreed && !run->executed) return moved;
         if (!run->met_ns && !await_posts(self, patience_ns)) return moved;
     }
@@ -273,19 +273,12 @@ PyObject *queue_append(PyObject *object, uint64_t lowest, uint64_t highest, Rout
     return (PyObject *)append(self, run, lowest, highest);
 }
 
-Exchange *queue_new_exchange(PyObject *object) {
-    const Queue *self = (Queue *)object;
-    if (self->size > MOST_PEERS || !exchange_fits(self->size, self->slot_bytes)) return NULL;
-    Exchange *exchange = (Exchange *)ExchangeType.tp_alloc(&ExchangeType, self->size);
-    if (exchange) exchange->rank = self->rank;
-    return exchange;
-}
-
-Run *queue_append_exchange(PyObject *queue, uint64_t code, Exchange *exchange) {
+PyObject *queue_append_cargo(PyObject *queue, uint64_t lowest, uint64_t highest, Cargo *cargo, Stage *stages) {
     Run *run = (Run *)RunType.tp_alloc(&RunType, 0);
     if (!run) return NULL;
-    run->exchange = (Exchange *)Py_NewRef((PyObject *)exchange);
-    return append((Queue *)queue, run, code, code);
+    run->cargo = (Cargo *)Py_NewRef((PyObject *)cargo);
+    run->stages = stages;
+    return (PyObject *)append((Queue *)queue, run, lowest, highest);
 }
 
 /* A scheduler gives a rank that yields its fair share of the core all the same. So a rank that waits for the node's

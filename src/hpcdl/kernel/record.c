@@ -31,7 +31,7 @@ void remember(Entry entry) {
 PyObject *as_operation(Entry entry) {
     PyObject *began = PyLong_FromLongLong(entry.began_ns);
     PyObject *fields[] = {
-        entry.about, PyLong_FromLongLong(entry.number), PyLong_FromLong(0),
+        entry.about, PyLong_FromLongLong(entry.number), PyLong_FromLongLong(entry.run),
         entry.code, PyLong_FromLong(entry.instruction), PyLong_FromUnsignedLong(entry.thread),
         began, PyLong_FromLongLong(entry.met_ns), Py_XNewRef(began), PyLong_FromLongLong(entry.ended_ns),
     };

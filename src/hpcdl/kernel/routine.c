@@ -15,6 +15,7 @@ static const char *const OPS[] = {"sum", "prod", "min", "max", "band", "bor", "b
 /* A move's sources are listed on the stack. */
 #define MAX_SOURCES 4096
 
+PyObject *array_type;
 pid_t this_process; /* set with each queue, to spare a system call */
 
 /* What EXPOSE writes into a slot. */

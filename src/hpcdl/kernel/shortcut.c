@@ -10,7 +10,6 @@
 #define DECLARE(name) static PyObject *name##_name;
 NAMES(DECLARE)
 
-PyObject *array_type;
 static PyObject *dtype_names, *tensor_types, *record, *readers, *get_frame;
 
 PyObject *configure_shortcut(PyObject *Py_UNUSED(module), PyObject *args) {
@@ -98,7 +97,7 @@ enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, COUNTS, A
 enum { WORK, WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + 2, FIELDS = STARTED + 2 }; /* of Compiled.shortcut */
 
 /* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
-static PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
+PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
     const Needs *needs = Py_IS_TYPE(work, &ProgramType) ? &((Program *)work)->needs : NULL;
     if (!needs || needs->count <= SCRATCH || !needs->of[SCRATCH].bytes) return PyTuple_Pack(2, x, out);
     Py_ssize_t last = PyList_Check(port->spare) ? PyList_GET_SIZE(port->spare) - 1 : -1;
@@ -110,15 +109,13 @@ static PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *
     return buffers;
 }
 
-PyObject *calling_frame(void) {
-    PyObject *depth = PyLong_FromLong(2), *frame = depth ? PyObject_CallOneArg(get_frame, depth) : NULL;
+static PyObject *calling_frame(long frames) {
+    PyObject *depth = PyLong_FromLong(frames), *frame = depth ? PyObject_CallOneArg(get_frame, depth) : NULL;
     Py_XDECREF(depth);
     return frame;
 }
 
-bool is_traced(void) { return PyList_GET_SIZE(readers); }
-
-PyObject *keep_operation(Entry entry) {
+static PyObject *keep_operation(Entry entry) {
     PyObject *operation = as_operation(entry), *kept = operation ? PyObject_CallMethodOneArg(record, keep_name, operation) : NULL;
     if (!kept) Py_CLEAR(operation);
     Py_XDECREF(kept);
@@ -128,33 +125,32 @@ PyObject *keep_operation(Entry entry) {
 /* Each new reference goes into `owned`, to be dropped at the end. */
 #define OWN(name, value) PyObject *name = *owned++ = (value); if (!name) return NULL
 
-typedef struct {
-    Port *port;
-    PyObject *plan, *work, *about, *code, *x, *out;
-    PyObject *mark, *marked; /* what to call on which array once that is written; NULL for nothing */
-    long long patience_ns;
-} Call;
-
-static PyObject *start(Call call, PyObject **owned, bool *begun) {
-    OWN(caller, calling_frame());
-    OWN(buffers, buffers_for(call.port, call.work, call.x, call.out));
+static PyObject *start(const Call *call, PyObject **owned, bool *begun) {
+    OWN(caller, calling_frame(call->run ? 1 : 2));
 
     *begun = true;
-    Entry entry = {.number = call.port->started + 1, .began_ns = now_ns()};
-    OWN(started, port_begin(call.port, call.code, call.work, buffers, call.patience_ns ? 0 : BY_NUMBER, call.patience_ns));
+    Entry entry = {.number = call->run ? call->number : (long long)call->port->started + 1, .run = call->run, .began_ns = now_ns()};
+    OWN(started, port_begin(call->port, call->code, call->work, call->buffers, call->cargo, call->tag, call->patience_ns));
     Outcome outcome = outcome_of(started);
-    bool ended = call.patience_ns && outcome.state == DONE;
-    if (ended && call.mark) {
-        OWN(targets, PyTuple_Pack(1, call.marked));
-        OWN(marked, PyObject_CallOneArg(call.mark, targets));
+    bool is_traced = PyList_GET_SIZE(readers); /* then Python adds a cargo's bytes to the operation */
+    bool ended = call->patience_ns && outcome.state == DONE && !(is_traced && call->cargo);
+    if (ended && call->mark) {
+        OWN(targets, PyTuple_Pack(1, call->marked));
+        OWN(marked, PyObject_CallOneArg(call->mark, targets));
     }
-    entry.about = Py_NewRef(call.about);
-    entry.met_ns = outcome.met_ns;
+    entry.about = Py_NewRef(call->about);
+    entry.met_ns = call->run ? 0 : outcome.met_ns;
     entry.ended_ns = ended ? now_ns() : 0;
     locate(&entry, (PyFrameObject *)caller);
-    if (ended && !is_traced()) return remember(entry), Py_NewRef(Py_True);
+    if (ended && !is_traced) return remember(entry), Py_NewRef(Py_True);
     OWN(operation, keep_operation(entry));
-    return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, call.plan, buffers, operation, started);
+    return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, call->plan, call->buffers, operation, started);
+}
+
+PyObject *start_call(const Call *call, bool *begun) {
+    PyObject *owned[6] = {0}, *result = start(call, owned, begun);
+    for (int i = 0; owned[i]; i++) Py_DECREF(owned[i]);
+    return result;
 }
 
 /* ---- recent calls, by the identity of their arguments: to build and hash a signature would double the overhead */
@@ -253,9 +249,11 @@ static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObjec
     if (!in_place && x->low < out->low + out->elements * itemsize && out->low < x->low + x->elements * itemsize) return NULL;
     if (PyDict_GET_SIZE(fields[UNLESS]) && is_within(x->low, fields[UNLESS])) return NULL;
     const Seen *target = in_place ? x : out;
-    return start((Call){(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), fields[WORK], form[0], form[1], x->buffer,
-                        target->buffer, fields[WRITES] == Py_True ? target->mark : NULL, args[in_place ? X : OUT], patience_ns},
-                 owned, begun);
+    OWN(buffers, buffers_for((Port *)args[PORT], fields[WORK], x->buffer, target->buffer));
+    Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), fields[WORK], form[0], form[1], buffers,
+                 .mark = fields[WRITES] == Py_True ? target->mark : NULL, .marked = args[in_place ? X : OUT],
+                 .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
+    return start(&call, owned, begun);
 }
 
 /* Python explains an unusual argument. Other errors, such as a signal handler's, are passed on. */
@@ -292,9 +290,19 @@ PyObject *shortcut_check(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     PyObject *owned[16] = {0}, **prepared = PySequence_Fast_ITEMS(args[1]), *result = NULL;
     bool begun = false;
     long long patience_ns = PyLong_AsLongLong(args[2]);
-    if (patience_ns > 0 && Py_IS_TYPE(args[0], &PortType))
-        result = start((Call){(Port *)args[0], args[1], prepared[0], prepared[1], prepared[2], Py_None, Py_None, NULL, NULL,
-                              patience_ns},
-                       owned, &begun);
+    if (patience_ns > 0 && Py_IS_TYPE(args[0], &PortType) && (*owned = buffers_for((Port *)args[0], prepared[0], Py_None, Py_None)))
+        result = start(&(Call){(Port *)args[0], args[1], prepared[0], prepared[1], prepared[2], *owned, .patience_ns = patience_ns},
+                       owned + 1, &begun);
+    return conclude(result, owned, begun);
+}
+
+PyObject *shortcut_plan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != 5 || !get_frame || !PyTuple_Check(args[0]) || PyTuple_GET_SIZE(args[0]) != 4)
+        return PyErr_Format(PyExc_TypeError, "shortcut_plan takes a bound call, its description, number and run, and nanoseconds");
+    PyObject *owned[6] = {0}, **bound = PySequence_Fast_ITEMS(args[0]);
+    Call call = {(Port *)bound[0], args[0], bound[1], args[1], Py_None, bound[2], .tag = PyLong_AsLong(bound[3]),
+                 .number = PyLong_AsLongLong(args[2]), .run = PyLong_AsLongLong(args[3]), .patience_ns = PyLong_AsLongLong(args[4])};
+    bool begun = false;
+    PyObject *result = PyErr_Occurred() || !Py_IS_TYPE(bound[0], &PortType) ? NULL : start(&call, owned, &begun);
     return conclude(result, owned, begun);
 }

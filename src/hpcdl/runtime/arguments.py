@@ -283,6 +283,15 @@ class Arrays:
             result = (np.asarray(whole) if isinstance(whole, ndarray) else whole).reshape(-1)[self._share]  # no matrix
         return result
 
+    def quickest_result(self) -> Callable[[], Any]:
+        """Return `result`, or a faster equivalent for host arrays that need no copy or view."""
+        result = self._result
+        if self.target.packed or self._share is not None:
+            return self.result
+        if type(result) in PLAIN_TENSORS:
+            return lambda: written(result)
+        return (lambda: result) if result is None or type(result) is ndarray else self.result
+
     def deliver(self, turn: Turn) -> None:
         """Copy a device result into the caller's array at the end of the call's turn, and keep it for `result`."""
         self._delivered = self._result

@@ -23,6 +23,7 @@ from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, OFFERING, PRIVATE, WHERE, Message, Started, start_check
 from hpcdl.comm.progress import engine, in_flight, wait
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NEEDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import BY_NUMBER, DONE
 from hpcdl.runtime import persistent
 from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, storage_of, written
@@ -144,7 +145,7 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
         source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
     try:
         if begun := shortcut(channel.port, channel.cache, collective, source, op, algorithm, target, root, 0):
-            return _QueuedWork(channel, begun, result, held)
+            return QueuedWork(channel, begun, result, held)
     except BaseException as error:
         channel.interrupt(error, held)
         raise
@@ -198,10 +199,11 @@ def _start_with_error(channel: Channel, error: Exception) -> Work:
     return Work(agree(channel, "", error, operation), operation, ground=channel)
 
 
-class _QueuedWork(Work):
+class QueuedWork(Work):
     """A non-blocking call started by the C shortcut. It gets steps only if it takes long or the check fails."""
 
     _has_steps = False
+    _deliver: Callable[[Any], Any] = staticmethod(written)
 
     def __init__(self, channel: Channel, begun: tuple[Any, ...], result: Any, held: object) -> None:
         self._channel, self._operation = channel, begun[2]
@@ -237,18 +239,18 @@ class _QueuedWork(Work):
         channel, call = self._channel, self._call[:]
         try:
             try:
-                (compiled, buffers, operation, queued), result, held = self._call.pop()
+                begun, result, held = self._call.pop()
             except IndexError:
                 return False
+            _, _, operation, queued = begun
             # A queue drives its earlier runs. A program may wait for other calls, which only Python drives.
-            channel.port.advance(queued, patience_ns if len(in_flight) == 1 or compiled.routine is not None else 0)
+            channel.port.advance(queued, patience_ns if len(in_flight) == 1 or type(queued) is Run else 0)
             if queued.state == DONE:
                 operation[CHECKED], operation[ENDED] = queued.met_ns, now()
-                self._value, self._done = result if type(result) is ndarray else written(result), True
+                self._value, self._done = result if type(result) is ndarray else self._deliver(result), True
                 del in_flight[self]
                 return True
-            bound, self._lock = (compiled, buffers, PRIVATE, result, None), Lock()
-            self._steps, self._has_steps = _steps_after_check(channel, operation, "i", bound, None, queued, held), True
+            self._lock, self._steps, self._has_steps = Lock(), self._remaining(begun, result, held), True
         except BaseException as error:
             self._error, self._done, self._operation[ENDED] = error, True, now()
             in_flight.pop(self, None)
@@ -256,6 +258,12 @@ class _QueuedWork(Work):
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
         return False
+
+    def _remaining(self, begun: tuple[Any, ...], result: Any, held: object) -> Steps:
+        """Return the steps that finish the call."""
+        compiled, buffers, operation, queued = begun
+        bound = compiled, buffers, PRIVATE, result, None
+        return _steps_after_check(self._channel, operation, "i", bound, None, queued, held)
 
 
 def plan(

@@ -5,7 +5,6 @@ The ranks compared the call when they made the plan, so its runs may come in any
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from hpcdl.comm.channel import Channel
@@ -17,6 +16,7 @@ from hpcdl.kernel.instructions import DONE
 from hpcdl.runtime.arguments import Arrays
 from hpcdl.runtime.compiled import Compiled
 from hpcdl.runtime.execution import Execution
+from hpcdl.runtime.host.shortcut import shortcut_plan
 from hpcdl.runtime.plan import Plan, Steps, finish
 
 MAX_PERSISTENT = 1000
@@ -70,37 +70,50 @@ class _KernelPlan(Plan):
         """Give the plan a port on its `queues`. `call` holds the routine or program, its buffers and its tag."""
         port = new_port(channel.wire, queues, None, channel.coder)
         work, buffers, tag = call
-        start = partial(port.start, None, work, buffers, tag)
 
         def steps() -> Steps:
             arrays.x.pack()
-            started = start(0)
+            started = port.start(None, work, buffers, tag, 0)
             if started.state != DONE:
                 yield channel.waiting(port, started)
 
-        super().__init__(channel, [steps], arrays.result, about=about, number=number)
+        super().__init__(channel, [steps], arrays.quickest_result(), about=about, number=number)
         self._channel = channel
-        self._kernel: Any = None if arrays.x.packed else (port, start)
+        self._kernel: Any = None if arrays.x.packed else (port, *call)
 
     def __call__(self) -> Any:
         """Run the plan to its end, directly in the kernel unless x must be packed, and return the result."""
         if self.state != "idle":
             self._refuse()
-        self.runs += 1
-        operation = begin(self.about, self.number, self.runs, 1)
-        try:
-            if self._kernel is None:
+        if self._kernel is None:
+            operation = self.enter(1)
+            try:
                 return finish(self.steps())
-            self.state, (port, start) = "in flight", self._kernel
-            started = start(0 if in_flight else KERNEL_WAIT_NS)
-            if started.state != DONE:
-                wait(self._channel.waiting(port, started))
+            finally:
+                operation[ENDED] = now()
+        self.runs += 1
+        self.state = "in flight"
+        try:
+            begun = (
+                None if in_flight else shortcut_plan(self._kernel, self.about, self.number, self.runs, KERNEL_WAIT_NS)
+            )
+            if begun is not True:
+                self._finish(begun)
             if self.state == "in flight":
                 self.state = "idle"
             return self.result()
         except BaseException as error:
             self._channel.interrupt(error, self)
             raise
+
+    def _finish(self, begun: tuple[Any, ...] | None) -> None:
+        """Wait for a run that the C shortcut has `begun`, or else do all of it."""
+        operation = begun[2] if begun else begin(self.about, self.number, self.runs, 2)
+        try:
+            port, work, buffers, tag = begun[0] if begun else self._kernel
+            started = begun[3] if begun else port.start(None, work, buffers, tag, 0 if in_flight else KERNEL_WAIT_NS)
+            if started.state != DONE:
+                wait(self._channel.waiting(port, started))
         finally:
             operation[ENDED] = now()
 

@@ -133,10 +133,10 @@ def test_random_calls_give_what_mpi_gives_and_compile_nothing(on):
             assert is_right(getattr(hpcdl, name)(**arguments)), seed
         else:
             assert is_right(getattr(hpcdl, f"i{name}")(**arguments).result()), seed
-    # Between nodes there is one plan for the lengths of all calls. Long all-gathers cross the wire once for each node.
+    # Only long all-gathers are compiled, to cross the wire once for each node.
     nodes, plans = len(channel(on).nodes), [signature[0] for signature in channel(on).cache]
     if kernel.NATIVE and not channel(on).no_memory:
-        assert [name for name in plans if name != "allgatherv" or nodes == on.size] == ["alltoall"] * (nodes > 1)
+        assert [name for name in plans if name != "allgatherv" or nodes == on.size] == []
 
 
 @pytest.mark.ranks(2, 3)
@@ -251,7 +251,42 @@ def test_long_pieces_go_straight_to_each_rank_unless_that_would_reach_a_node_twi
             before = hpcdl.sent_bytes()
             assert (hpcdl.allgatherv(x, on) == np.arange(3).repeat(len(x))).all()
             assert compiled or 0 <= hpcdl.sent_bytes() - before - 2 * x.nbytes < 200
-            assert [signature[0] for signature in channel(on).cache] == ["alltoall", *compiled]
+            assert [signature[0] for signature in channel(on).cache] == compiled
+
+
+@needs_kernel
+@pytest.mark.ranks(2, 3)
+def test_short_pieces_travel_with_the_check_and_ranks_vote_only_on_what_it_cannot_show(comm):
+    size, announcement = comm.size, 64
+    with on_nodes(comm, "+".join("1" * size)) as on:
+
+        def sent_to_each(rows, known):
+            given = [("out", np.zeros(rows * size, "u1")), ("out_counts", [rows] * size)][:known]
+            before = hpcdl.sent_bytes()
+            assert hpcdl.alltoallv(np.ones(rows * size, "u1"), [rows] * size, on, **dict(given))[0].all()
+            return (hpcdl.sent_bytes() - before) / (size - 1) - announcement
+
+        for known in (0, 1, 2, comm.rank):
+            assert sent_to_each(3, known) == 16  # only in the check is a piece padded
+        assert [sent_to_each(70_001, known) - 70_001 for known in (0, 1, 2)] == [1, 0, 0]  # a vote is a byte
+
+
+@pytest.mark.ranks(2, 3)
+def test_ranks_that_expect_anything_a_total_or_each_length_agree_on_what_fits(on):
+    dice, me = np.random.default_rng(0), on.rank
+    for _ in range(40):
+        table = dice.choice([1, 2, 5, 70_000], (on.size, on.size), p=[0.3, 0.3, 0.3, 0.1])
+        expected, known, receiver = table.copy(), dice.integers(3, size=on.size), dice.integers(on.size)
+        expected[:2, receiver] += (error := dice.integers(-1, 2, 2))
+        out = np.zeros(expected[:, me].sum(), "u1")
+        given = dict([("out", out), ("out_counts", expected[:, me])][: known[me]])
+        work = hpcdl.ialltoallv(np.full(table[me].sum(), me + 1, "u1"), table[me], on, **given)
+        if (False, error.sum(), error.any())[known[receiver]]:
+            with pytest.raises(ValueError, match="out"):
+                work.wait()
+            assert not out.any()
+        else:
+            assert (work.result()[0] == np.arange(1, on.size + 1).repeat(table[:, me])).all()
 
 
 @pytest.mark.ranks(2)

@@ -1,32 +1,32 @@
 """The three forms of gatherv, scatterv, allgatherv, alltoallv and alltoallw. Importing this starts MPI.
 
-On the fast paths the counts travel with the check, and nothing is compiled: on one node the C kernel does a whole call,
-and between nodes between_nodes.py sends the pieces that the kernel has found. All other calls take the two steps of
-exchanged.py. All paths begin with the same check, so a rank need not know which way the others go. If any takes the two
-steps, or if the arguments do not fit together, a fast path moves nothing and all take them.
+The C kernel does a whole call on plain host arrays, on one node or on several, and nothing is compiled (shortcut.py).
+All other calls take the two steps of exchanged.py. Both paths begin with the same check, so a rank need not know which
+the others take. If any takes the two steps, or if the arguments do not fit together, the kernel moves nothing and all
+take them.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from mpi4py import MPI
+from numpy import ndarray
 
 from hpcdl.comm.channel import Channel, latest
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import in_flight
-from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, About, Operation, begin, now
+from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, begin, now, readers
 from hpcdl.kernel.instructions import DONE, PENDING
 from hpcdl.runtime.arguments import bind_any, storage_of
-from hpcdl.runtime.call import plan_bound
-from hpcdl.runtime.compiled import Compiled
-from hpcdl.runtime.counts import between_nodes, exchanged
-from hpcdl.runtime.counts.between_nodes import Refused, announced_bytes, are_short
+from hpcdl.runtime.call import QueuedWork, plan_bound
+from hpcdl.runtime.counts import exchanged
 from hpcdl.runtime.counts.exchanged import Arguments, Kind
 from hpcdl.runtime.counts.rooted import Rooted
-from hpcdl.runtime.counts.shortcut import Exchange, has_shortcut, read_counts_call, shortcut_counts
+from hpcdl.runtime.counts.shortcut import Exchange, route_of, start_exchange
 from hpcdl.runtime.counts.uneven import Allgatherv, Alltoallv, Alltoallw
 from hpcdl.runtime.plan import NAMELESS, Plan, Steps, Work, finish
 
@@ -44,28 +44,19 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
     last, channel = latest[0]
     if comm is not last or channel.interrupted:
         channel = channel_of(comm)
+    route = route_of(channel) if channel.route is ... else channel.route
     try:
-        patience_ns = 0 if in_flight else KERNEL_WAIT_NS
-        found: Any = ...
-        read = None
-        if has_shortcut(channel):
-            found = shortcut_counts(channel.key, "", arguments, channel.port, patience_ns)
-        else:
-            read = _read_between_nodes(channel, "", Arguments._make(arguments))
+        found = start_exchange(channel.port, route, "", arguments, 0 if in_flight else KERNEL_WAIT_NS)
     except BaseException as error:
         channel.interrupt(error, arguments)
         raise
-    if found is not ... and type(found) is not Exchange:
-        return found
-    given = Arguments._make(arguments)
     if found is ...:
-        operation = begin(NAMELESS, 0, 0, 2)
-        if read:
-            steps = _steps_between_nodes(channel, operation, "", given, read)
-        else:
-            steps = exchanged.steps(channel, operation, KINDS[given.collective], given)
+        operation, given = begin(NAMELESS, 0, 0, 2), Arguments._make(arguments)
+        steps = exchanged.steps(channel, operation, KINDS[given.collective], given)
+    elif type(found) is Exchange:
+        operation, steps = found.begun[2], _steps_after_start(channel, "", found)
     else:
-        operation, steps = found.operation, _steps_after_shortcut(channel, "", given, found)
+        return found
     try:
         return finish(steps)
     finally:
@@ -74,23 +65,22 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
 
 def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
     """Start a non-blocking call, and return its `Work`. `arguments` has the fields of `Arguments`."""
-    channel, given = channel_of(comm, False), Arguments._make(arguments)
+    last, channel = latest[0]
+    if comm is not last or channel.interrupted:
+        channel = channel_of(comm, False)
+    collective, x, _, _, out, out_counts, _, _, _ = arguments
     # With counts, iallgatherv is one call whose check compares them, and on GPUs chooses the route.
-    has_one_step = given.collective == "allgatherv" and given.out_counts is not None
-    if channel.opening is None and not has_one_step:
+    if channel.opening is None and (out_counts is None or collective != "allgatherv"):
+        route = route_of(channel) if channel.route is ... else channel.route
         try:
-            found = shortcut_counts(channel.key, "i", arguments, channel.port, 0) if has_shortcut(channel) else ...
-            if found is not ...:
-                steps = _steps_after_shortcut(channel, "i", _snapshot(given), found, _storages(given))
-                return Work(steps, found.operation, ground=channel)
-            if read := _read_between_nodes(channel, "i", given):
-                operation = begin(NAMELESS, 0, 0, 2)
-                steps = _steps_between_nodes(channel, operation, "i", _snapshot(given), read, _storages(given))
-                return Work(steps, operation, ground=channel)
+            if (found := start_exchange(channel.port, route, "i", arguments, 0)) is not ...:
+                arrays = (*x, *out) if collective == "alltoallw" else (x, out)
+                held = arrays if type(x) is ndarray and collective != "scatterv" else [*map(storage_of, arrays)]
+                return _ExchangeWork(channel, found.begun, found, held)
         except BaseException as error:
             channel.interrupt(error, arguments)
             raise
-    return exchanged.start(channel, KINDS[given.collective], given)
+    return exchanged.start(channel, KINDS[collective], Arguments._make(arguments))
 
 
 def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
@@ -107,74 +97,41 @@ def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
     return made
 
 
-def _steps_after_shortcut(channel: Channel, form: str, given: Arguments, exchange: Any, held: object = None) -> Steps:
+def _result(exchange: Any) -> Any:
+    """Return the result of an exchange that is done. A trace gets its bytes."""
+    if readers:
+        operation = exchange.begun[2]
+        operation[ABOUT] = replace(operation[ABOUT], nbytes=exchange.nbytes)
+    return exchange.result()
+
+
+class _ExchangeWork(QueuedWork):
+    """A non-blocking call that the kernel has started."""
+
+    _deliver = staticmethod(_result)
+
+    def _remaining(self, begun: tuple[Any, ...], result: Any, held: object) -> Steps:
+        return _steps_after_start(self._channel, "i", result, held)
+
+
+def _steps_after_start(channel: Channel, form: str, exchange: Any, held: object = None) -> Steps:
     """Wait for a call that the kernel has started, and return its result. If it has moved nothing, take two steps.
 
     `held` keeps the arrays' memory alive meanwhile.
     """
-    operation, check = exchange.operation, exchange.run
+    _, _, operation, check = exchange.begun
     try:
         if check.state == PENDING:
             yield channel.waiting(channel.port, check)
+        operation[CHECKED] = check.met_ns
+        if check.state == DONE:
+            return _result(exchange)
+        given = Arguments._make(exchange.given)
+        if exchange.is_too_long:
+            counted = given._replace(out_counts=exchange.counts) if given.out_counts is None else given
+            return (yield from exchanged.transfer(operation, Allgatherv(channel, form, counted)))
+        result = yield from exchanged.resume(operation, KINDS[given.collective](channel, form, given), check)
+        return exchange.out if given.collective == "alltoallw" else result  # the caller's list, not its copy
     except BaseException as error:
         channel.interrupt(error, exchange, held)
         raise
-    if check.state != DONE:
-        return (yield from _resume(channel, operation, form, given, exchange, check))
-    operation[ABOUT] = About(operation[ABOUT].call, channel.key, exchange.nbytes, "shared")
-    operation[CHECKED] = check.met_ns
-    return exchange.result()
-
-
-def _read_between_nodes(channel: Channel, form: str, given: Arguments) -> tuple[Any, Compiled] | None:
-    """Return a call's `Exchange` and the all-to-all of its lengths, or None unless it takes the path between nodes."""
-    if (lengths := between_nodes.announcing(channel, given.collective, given.algorithm)) is None:
-        return None
-    exchange = read_counts_call(channel.key, form, given, channel.rank, channel.size)
-    return None if exchange is ... else (exchange, lengths)
-
-
-def _steps_between_nodes(
-    channel: Channel, operation: Operation, form: str, given: Arguments, read: tuple[Any, Compiled], held: object = None
-) -> Steps:
-    """Run a call between nodes, and return its result. `held` keeps the arrays' memory alive meanwhile."""
-    exchange, lengths = read
-    try:
-        check, table = yield from between_nodes.announce(channel, operation, form, exchange, lengths)
-        if check.lowest == check.highest:
-            if given.collective == "allgatherv" and len(channel.nodes) < channel.size and not are_short(table):
-                # A compiled schedule sends a piece to each node only once.
-                rows = [nbytes // exchange.row_bytes for nbytes in announced_bytes(table)]
-                counted = given._replace(out_counts=rows) if given.out_counts is None else given
-                return (yield from exchanged.transfer(operation, Allgatherv(channel, form, counted)))
-            if (yield from between_nodes.move_pieces(channel, operation, exchange, table)):
-                operation[ABOUT] = About(operation[ABOUT].call, channel.key, exchange.nbytes, "direct")
-                return exchange.result()
-            check = Refused(check.lowest, check.highest + 1, check.met_ns)
-        return (yield from _resume(channel, operation, form, given, exchange, check))
-    except BaseException as error:
-        channel.interrupt(error, exchange, held)
-        raise
-
-
-def _resume(channel: Channel, operation: Operation, form: str, given: Arguments, exchange: Any, check: Any) -> Steps:
-    """Take both steps after the check of a fast path that has moved nothing, and return the result."""
-    result = yield from exchanged.resume(operation, KINDS[given.collective](channel, form, given), check)
-    return exchange.result() if given.collective == "alltoallw" else result  # the caller's list, not its copy
-
-
-def _storages(given: Arguments) -> list[Any]:
-    """Return what keeps the memory of a call's arrays alive."""
-    return [*map(storage_of, (*given.x, *given.out) if given.collective == "alltoallw" else (given.x, given.out))]
-
-
-def _snapshot(given: Arguments) -> Arguments:
-    """Return the arguments of a non-blocking call with copies of its counts and lists, which the caller may reuse."""
-    collective, x, counts, displs, out, out_counts, out_displs, root, algorithm = given
-    if collective == "alltoallw":
-        return given._replace(x=[*x], out=[*out])
-    counts, displs, out_counts, out_displs = (
-        each.tolist() if hasattr(each, "tolist") else each[:] if type(each) is list else each
-        for each in (counts, displs, out_counts, out_displs)
-    )
-    return Arguments(collective, x, counts, displs, out, out_counts, out_displs, root, algorithm)

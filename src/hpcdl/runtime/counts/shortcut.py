@@ -1,25 +1,21 @@
-"""The C kernel's part in the calls with counts: kernel/counts.c reads their arguments into an `Exchange`.
+"""The C kernel's part in the calls with counts: kernel/counts.c reads their arguments, and exchange.c moves the pieces.
 
-Both functions return `...`, having done nothing, unless the `Arguments` are valid, the algorithm is "auto" or "shared",
-and the arrays are NumPy arrays or plain CPU tensors that do not overlap. `key` is the channel's. An `Exchange` that has
-ended has its `result()`, and the `nbytes` that this rank has sent or received, whichever is more.
+    start_exchange(port, route, form, arguments, patience_ns)
 
-    shortcut_counts(key, form, arguments, port, patience_ns)
+returns `...`, having done nothing, unless there is a route, the `Arguments` are valid, the algorithm is "auto" or
+"shared", and the arrays are NumPy arrays or plain CPU tensors that do not overlap. Otherwise it starts the call, and
+waits for it if `patience_ns` > 0. It returns the result of a call that has ended and is not traced.
 
-starts the call on one node, and waits for it if `patience_ns` > 0. It returns the result of a call that has ended and
-is not traced. Else it returns the `Exchange`, with the recorded `operation` and the queue's `run`.
-
-    read_counts_call(key, form, arguments, rank, size)
-
-only returns the `Exchange`, for between_nodes.py. That has its `description`, and an `outgoing` buffer or None for each
-rank. `announce()` returns the lengths to send. `accept(lengths)` returns the incoming buffers, or None if they do not
-fit. `deliver(buffers)` copies this rank's own piece, and those that have arrived in bytearrays, to their places.
+Else it returns the `Exchange`, with the arguments as `given`, and what host/shortcut.py returns as `begun`. Once done,
+that has its `result()`, and the `nbytes` that this rank has sent or received, whichever is more. If it has moved
+nothing because a piece `is_too_long`, it has the `counts` to receive.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -31,8 +27,21 @@ from hpcdl.arrays.host import NUMPY_NAMES, TYPES
 from hpcdl.arrays.opaque import has_gaps, opaque
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.meeting import IN_NODE, code_of
+from hpcdl.comm.position import Position
 from hpcdl.diagnostics.record import About
+from hpcdl.kernel import Program
+from hpcdl.runtime.compile.messages import PEERS
 from hpcdl.runtime.compile.signature import AUTO
+from hpcdl.runtime.counts.between_nodes import carrying_check, fitting_bytes, short_bytes
+from hpcdl.runtime.host.programs import take_scratch
+
+SHORT_BYTES = 60 << 10
+"""The longest piece that travels with the check. Longer ones need a rendezvous over TCP, or repay a direct copy."""
+COMPARING_RANKS = 32
+"""On a wider node the ranks vote: each would read the square of their number in lengths, to save one barrier."""
+ALLGATHERV_RANKS, GATHERED_BYTES = 16, 512 << 10
+"""Among more ranks, the logarithmic rounds of a compiled all-gather are faster than a message to each. Beyond this
+length, so is its one message for all ranks of a node."""
 
 
 class Description(NamedTuple):
@@ -43,11 +52,62 @@ class Description(NamedTuple):
     """Differs from that of the exchange of lengths only in the bits that say where the arrays lie."""
     kind: int
     """A checksum of the type and the shape of a row; never 0."""
+    short_bytes: int
+    """The longest piece that travels with the check. With 0, the ranks vote on whether the lengths fit."""
+    most_bytes: int
+    """With a longer piece, a compiled schedule moves the data."""
 
 
-def has_shortcut(channel: Channel) -> bool:
-    """Return whether the ranks share one node's memory and all have the C kernel. All get the same answer."""
-    return channel.board is not None and channel.position.native
+class Route(NamedTuple):
+    """How a rank's exchanges travel: in the slots of one node, or else by the `program`."""
+
+    describe: Callable[..., Description | None]
+    rank: int
+    size: int
+    slot_bytes: int
+    program: Program | None = None
+    place: int = 0
+    """This rank's number in its node."""
+    node_size: int = 0
+    receivers: tuple[bytes, ...] = ()
+    store: int = 0
+    """Where in the scratch a node's first rank keeps its node's announcements."""
+    new_scratch: Callable[[], object] | None = None
+
+
+def route_of(channel: Channel) -> Route | None:
+    """Return the channel's route. All ranks get None if one lacks the C kernel, or their lengths have no room."""
+    if channel.route is ...:
+        channel.route = _new_route(channel) if channel.all_native and channel.size > 1 else None
+    return channel.route  # type: ignore[no-any-return]
+
+
+def _new_route(channel: Channel) -> Route | None:
+    """Return a route for ranks that all have the C kernel, or None if there are too many."""
+    position = channel.position
+    describe = lru_cache(maxsize=1024)(partial(_describe, channel.key, position))
+    common = describe, channel.rank, channel.size, channel.slot_bytes
+    if channel.board is not None:
+        return Route(*common)
+    if channel.size > PEERS or short_bytes("alltoallv", position) < 0:
+        return None
+    node = position.node if position.has_queues else (channel.rank,)
+    listing, receivers = carrying_check(position, node)
+    scratch = partial(take_scratch, channel.spare, listing.scratch_bytes)
+    store = position.check.scratch_bytes
+    return Route(*common, listing.load(), node.index(channel.rank), len(node), receivers, store, scratch)
+
+
+def _limits(collective: str, position: Position) -> tuple[int, int]:
+    """Return the `short_bytes` and the `most_bytes` of a collective."""
+    size = position.size
+    if position.checks_in_memory:
+        fitting = fitting_bytes(collective, size, position.slot_bytes, 1, size - 1) if size <= COMPARING_RANKS else 0
+        return min(SHORT_BYTES, fitting), sys.maxsize
+    short = min(SHORT_BYTES, short_bytes(collective, position))
+    if collective != "allgatherv" or len(position.nodes) == size <= ALLGATHERV_RANKS:
+        return short, sys.maxsize
+    return short, max(short, GATHERED_BYTES // size if size <= ALLGATHERV_RANKS else 0)
 
 
 def exchange_name(
@@ -62,12 +122,20 @@ def exchange_name(
     return name if collective == "scatterv" else f"{name}, in rows of shape {row}"  # which only its root must know
 
 
-@lru_cache(maxsize=1024)
 def _describe(
-    key: str, form: str, collective: str, dtype: Any, row: tuple[int, ...], root: int, algorithm: Any, has_counts: bool
+    key: str,
+    position: Position,
+    form: str,
+    collective: str,
+    dtype: Any,
+    row: tuple[int, ...],
+    root: int,
+    algorithm: Any,
+    has_counts: bool,
 ) -> Description | None:
     """Return the description of a call on arrays of NumPy's or torch's `dtype`; None if the kernel cannot take it."""
-    if algorithm not in ((AUTO,) if form else (AUTO, "shared")):
+    taken = "shared" if position.checks_in_memory else "direct"
+    if algorithm not in ((AUTO, taken) if position.checks_in_memory and not form else (AUTO,)):
         return None
     element: object = str(dtype).removeprefix("torch.")
     if isinstance(dtype, np.dtype):
@@ -77,16 +145,17 @@ def _describe(
     elif dtype is not None and element not in TYPES:
         return None
     call = form + exchange_name(collective, element, row, root, algorithm, has_counts)
-    return Description(About(call, key, 0, "shared"), code_of(call) | IN_NODE, crc32(f"{element} {row}".encode()) + 1)
+    kind = crc32(f"{element} {row}".encode()) + 1
+    return Description(About(call, key, 0, taken), code_of(call) | IN_NODE, kind, *_limits(collective, position))
 
 
-def _load() -> tuple[Callable[..., Any], Callable[..., Any], Any]:
-    """Return the kernel's functions and its class `Exchange`. Without the C kernel the functions do nothing."""
+def _load() -> tuple[Callable[..., Any], Any]:
+    """Return the kernel's function and its class `Exchange`. Without the C kernel the function does nothing."""
     native = import_module("hpcdl.kernel._native") if kernel.NATIVE else None
-    if native is None or not hasattr(native, "read_counts_call"):  # an older build of the kernel lacks it
-        return lambda *_: ..., lambda *_: ..., None
-    native.configure_counts(_describe, np.empty)
-    return native.shortcut_counts, native.read_counts_call, native.Exchange
+    if native is None or not hasattr(native, "start_exchange"):  # an older build of the kernel lacks it
+        return lambda *_: ..., None
+    native.configure_counts(np.empty)
+    return native.start_exchange, native.Exchange
 
 
-shortcut_counts, read_counts_call, Exchange = _load()
+start_exchange, Exchange = _load()

@@ -19,12 +19,11 @@ from hpcdl.comm.meeting import PRIVATE
 from hpcdl.diagnostics.record import ABOUT, Operation
 from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, storage_of
 from hpcdl.runtime.call import plan_bound, start_bound, steps_of
-from hpcdl.runtime.compile.signature import Counts
+from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
-from hpcdl.runtime.counts.between_nodes import announcing
 from hpcdl.runtime.counts.exchanged import Arguments, Pieces, steps
 from hpcdl.runtime.counts.parts import Listed, displaced
-from hpcdl.runtime.counts.shortcut import has_shortcut
+from hpcdl.runtime.counts.shortcut import route_of
 from hpcdl.runtime.plan import Plan, Steps, Work
 
 
@@ -39,7 +38,7 @@ class Allgatherv(Pieces):
         self._out, self._mine, self._heard = out, np.array([rows], np.int64), np.empty(channel.size, np.int64)
         self._rows = self._heard if counts is None else np.array(checked_counts(counts, channel.size))
         # Ranks that take the shortcut begin with the check of that exchange, whatever they know.
-        self.needs_exchange = counts is None or (not form and channel.size > 1 and _others_may_shortcut(channel, given))
+        self.needs_exchange = counts is None or (not form and _others_may_shortcut(channel, given))
         self._displs = checked_displs("displs", given.out_displs, counts, out, channel.size)
         self.refuse_shared("allgatherv")
         if counts is not None and self._rows[channel.rank] != rows:
@@ -74,7 +73,7 @@ class Allgatherv(Pieces):
 
 def _others_may_shortcut(channel: Channel, given: Arguments) -> bool:
     """Return whether a rank with plain arrays would take a fast path for this all-gather, on one node or on several."""
-    return has_shortcut(channel) or announcing(channel, given.collective, given.algorithm) is not None
+    return route_of(channel) is not None and (channel.board is not None or given.algorithm == AUTO)
 
 
 def allgatherv(channel: Channel, operation: Operation, x: Array, counts: Any, algorithm: str, out: Array) -> Steps:

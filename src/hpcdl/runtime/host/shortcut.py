@@ -7,9 +7,10 @@ signature, and the port has scratch for it. Otherwise it starts the call, as a b
 It returns True if a blocking call has ended; else the plan, the buffers, the recorded operation and the port's call.
 
     shortcut_check(port, prepared, patience_ns)
+    shortcut_plan((port, work, buffers, tag), about, number, run, patience_ns)
 
-does the same for a blocking call without arrays. The kernel holds on to the plans of recent calls until
-`forget_shortcuts()`.
+do the same for a blocking call without arrays, and for a run of a persistent plan. The kernel holds on to the plans of
+recent calls until `forget_shortcuts()`.
 """
 
 from __future__ import annotations
@@ -30,22 +31,23 @@ from hpcdl.diagnostics import record
 def _load_shortcuts() -> tuple[Callable[..., Any], ...]:
     """Configure the C extension's fast path, which starts a cached collective without running Python code.
 
-    Return its functions that start a call with arrays, start one without, and drop the cached plans. Without the
-    extension all three are stubs that return None.
+    Return its functions that start a call with arrays, one without, and a persistent plan, and that drop the cached
+    plans. Without the extension all are stubs that return None.
     """
     if not kernel.NATIVE:
-        return (lambda *_: None,) * 3
+        return (lambda *_: None,) * 4
     native = import_module("hpcdl.kernel._native")
     native.configure_shortcut(np.ndarray, NUMPY_NAMES, PLAIN_TENSORS, record, record.readers, sys._getframe)
     record.other_records.append(native.remembered)
     forget = getattr(native, "forget_shortcuts", lambda: None)  # an older build of the kernel holds no plans
-    if not hasattr(native, "shortcut_counts"):  # nor does it take counts
+    run_plan = getattr(native, "shortcut_plan", lambda *_: None)
+    if not hasattr(native, "configure_counts"):  # nor does it take counts
 
         def without_counts(*given: Any) -> Any:
             return native.shortcut(*given[:9]) if len(given) == 9 or given[9] is None else None
 
-        return without_counts, native.shortcut_check, forget
-    return native.shortcut, native.shortcut_check, forget
+        return without_counts, native.shortcut_check, run_plan, forget
+    return native.shortcut, native.shortcut_check, run_plan, forget
 
 
-shortcut, shortcut_check, forget_shortcuts = _load_shortcuts()
+shortcut, shortcut_check, shortcut_plan, forget_shortcuts = _load_shortcuts()

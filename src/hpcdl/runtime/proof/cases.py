@@ -23,7 +23,7 @@ MEDIUM, LONG = 100_003, 1_500_001
 """Lengths besides a few elements for each rank: too long to ride on the check; long enough for chunks and pipelines."""
 PLAIN, WIDENED, NO_SUM = ("float32", "sum"), ("bfloat16", "mean"), ("int64", "max")
 WITH_COUNTS = "alltoallv", "allgatherv", "gatherv", "scatterv"
-"""Their calls on host arrays have paths that compile nothing: kernel/exchange.c, and counts/between_nodes.py."""
+"""Their calls on host arrays have a path that compiles nothing: kernel/exchange.c."""
 
 
 def has_other_choice() -> bool:
