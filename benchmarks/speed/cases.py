@@ -20,7 +20,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.speed import counts
 from benchmarks.speed.data import fill, matches, max_sums, pattern, summed
-from benchmarks.speed.rows import COUNTS
+from benchmarks.speed.rows import COUNTS, OVER_EQUAL, WITH_OUT
 from benchmarks.speed.timing import Contender
 
 comm = MPI.COMM_WORLD
@@ -37,7 +37,7 @@ def available(row: str) -> bool:
 
 def contenders(row: str, nbytes: int, stack: ExitStack) -> Pair:
     """Return hpcdl's call and the baseline; the stack frees plans. The size is cut to a multiple of the ranks."""
-    if row in COUNTS:
+    if row in (*COUNTS, *OVER_EQUAL):
         return counts.contenders(row, nbytes, stack)
     n = max(2, nbytes // 4 // comm.size) * comm.size
     if row in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall", "gather", "scatter"):
@@ -49,7 +49,23 @@ def contenders(row: str, nbytes: int, stack: ExitStack) -> Pair:
     if row == "fresh_torch":
         t, u = torch.empty(n), torch.empty(n)
         return cloned(t, hpcdl.allreduce), cloned(u, comm.Allreduce, MPI.IN_PLACE)
+    if row in WITH_OUT:
+        return with_out(row, n, stack, ours=True), with_out(row, n, stack, ours=False)
     return allreduces(row, n, stack)
+
+
+def with_out(row: str, n: int, stack: ExitStack, ours: bool) -> Contender:
+    """Describe hpcdl's or MPI's sum into another array."""
+    x, y, name = np.empty(n, "f4"), np.empty(n, "f4"), row.removesuffix("_out")
+    fill(torch.from_numpy(x), pattern(comm.rank))
+    algorithm = "auto" if name == "allreduce" else name
+    if name == "iallreduce":
+        call = (lambda: hpcdl.iallreduce(x, out=y).wait()) if ours else lambda: comm.Iallreduce(x, y).Wait()
+    elif name == "planned" and ours:
+        call = stack.enter_context(hpcdl.plan_allreduce(x, out=y))
+    else:
+        call = (lambda: hpcdl.allreduce(x, out=y, algorithm=algorithm)) if ours else lambda: comm.Allreduce(x, y)
+    return Contender(call, lambda: y.fill(-1), lambda _: matches(torch.from_numpy(y), summed(comm.size)))
 
 
 def allreduces(row: str, n: int, stack: ExitStack) -> Pair:

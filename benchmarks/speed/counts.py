@@ -21,7 +21,10 @@ PERIOD = 16381
 
 
 def contenders(row: str, nbytes: int, stack: ExitStack) -> tuple[Contender, Contender]:
-    """Return hpcdl's call and MPI's. The stack frees datatypes."""
+    """Return hpcdl's call and its baseline. The stack frees datatypes."""
+    if "/" in row:
+        row, nbytes = row.partition("/")[0], nbytes * comm.size
+        return ragged(row, nbytes, ours=True), ragged(row, nbytes, ours=True, equal=True)
     if row.startswith("alltoallw"):
         axis = 2 if row == "alltoallw_pencils" else 1
         return transposed(nbytes, axis, stack, ours=True), transposed(nbytes, axis, stack, ours=False)
@@ -33,10 +36,15 @@ def numbers(rank: int, start: int, count: int) -> Any:
     return (np.arange(start, start + count) % PERIOD + rank * PERIOD + 1).astype("f4")
 
 
-def ragged(row: str, nbytes: int, *, ours: bool) -> Contender:
-    """Describe a v call whose pieces are from half to one and a half times an even share of `nbytes`."""
+def ragged(row: str, nbytes: int, *, ours: bool, equal: bool = False) -> Contender:
+    """Describe a v call whose pieces are from half to one and a half times an even share of `nbytes`.
+
+    With `equal` it is hpcdl's call without counts, on even shares.
+    """
     me, size, share = comm.rank, comm.size, max(2, nbytes // 4 // comm.size)
     tables = np.random.default_rng(0).integers(share - share // 2, share + share // 2 + 1, (TABLES, size, size))
+    if equal:
+        tables[:] = share
     if row == "gatherv":  # tables[number, sender, receiver]
         tables[:, :, 1:] = 0
     elif row == "scatterv":
@@ -75,7 +83,14 @@ def ragged(row: str, nbytes: int, *, ours: bool) -> Contender:
             lambda x, sent, out, received: comm.Ialltoallv([x, sent], [out, received]).Wait(),
         ),
     }
-    call, turns = calls[row][not ours], cycle(cases)
+    without_counts: dict[str, Callable[..., object]] = {
+        "gatherv": lambda x, _, out, __: hpcdl.gather(x, out=out),
+        "scatterv": lambda x, _, out, __: hpcdl.scatter(x, out=out),
+        "allgatherv": lambda x, _, out, __: hpcdl.allgather(x, out=out),
+        "alltoallv": lambda x, _, out, __: hpcdl.alltoall(x, out=out),
+        "ialltoallv": lambda x, _, out, __: hpcdl.ialltoall(x, out=out).wait(),
+    }
+    call, turns = without_counts[row] if equal else calls[row][not ours], cycle(cases)
 
     def correct(_: int) -> bool:
         following = next(turns)

@@ -68,11 +68,11 @@ def main(argv: Sequence[str] | None = None) -> None:
     torch.set_num_threads(1)
 
     cells = []
-    say(f"{'ratio (our us)':19}" + "".join(f"{show_bytes(size):>17}" for size in options.sizes))
+    say(f"{'ratio (our us)':21}" + "".join(f"{show_bytes(size):>17}" for size in options.sizes))
     for row in options.rows:
         chosen = options.sizes[:1] if row == "barrier" else options.sizes
         line = [measure(row, size, options.seconds) for size in chosen if available(row)]
-        say(f"{row:19}" + ("".join(f"{cell['ratio']:7.2f} ({cell['us']:7.1f})" for cell in line) or "   not available"))
+        say(f"{row:21}" + ("".join(f"{cell['ratio']:7.2f} ({cell['us']:7.1f})" for cell in line) or "   not available"))
         cells += line
     if ratios := [cell["ratio"] for cell in cells if cell["row"] in MAP]:
         say(

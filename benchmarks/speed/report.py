@@ -6,14 +6,24 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
-from statistics import geometric_mean
+from statistics import geometric_mean, median
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.scale.run import sizes_of
 from benchmarks.speed.picture import Band, Cells, show_ratio
-from benchmarks.speed.rows import LONG_BYTES, LONG_ONLY, MAP, RAGGED, TRANSPOSE_BYTES, TRANSPOSES
+from benchmarks.speed.rows import (
+    FABRIC_RUNS,
+    LONG_BYTES,
+    LONG_ONLY,
+    MAP,
+    RAGGED,
+    SUMS,
+    TRANSPOSE_BYTES,
+    TRANSPOSES,
+    WITH_OUT,
+)
 from benchmarks.standard.report import MIB, MPIS, wrapped
 from hpcdl.tuning.units import show_bytes
 
@@ -87,7 +97,7 @@ def overview(entries: Sequence[Entry]) -> Iterator[str]:
 
 def is_in_map(cell: Entry) -> bool:
     """Return whether a cell between hosts counts in the map."""
-    return cell["row"] not in LONG_ONLY or cell["size"] >= LONG_BYTES
+    return cell["row"].removesuffix("_out") not in LONG_ONLY or cell["size"] >= LONG_BYTES
 
 
 def layout(ranks: str, link: str) -> str:
@@ -123,6 +133,51 @@ def hosts(entries: Sequence[Entry]) -> Iterator[str]:
             f"`ring` and `binary_blocks` below {show_bytes(LONG_BYTES)}, which are not in the map: they take "
             "[more rounds than MPI's choice](named.md)."
         )
+
+
+def on_fabric(entries: Sequence[Entry]) -> list[tuple[str, Cells]]:
+    """Return each MPI's map on the stand-in for a fabric: the median of each cell over the runs."""
+    ratios: dict[str, dict[tuple[str, int], list[float]]] = {}
+    for entry in of(entries, "fabric"):
+        for cell in filter(is_in_map, entry["results"]):
+            ratios.setdefault(entry["mpi"], {}).setdefault((cell["row"], cell["size"]), []).append(cell["ratio"])
+    return [
+        (MPIS[mpi], [{"row": row, "size": size, "ratio": median(runs)} for (row, size), runs in cells.items()])
+        for mpi, cells in ratios.items()
+    ]
+
+
+def fabric(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the picture of the stand-in for a fabric, and its summary."""
+    rows = []
+    for mpi, every in on_fabric(entries):
+        for sums, left_out in (("with `out`", SUMS), ("in place", WITH_OUT)):
+            cells = [cell for cell in every if cell["row"] not in left_out]
+            long = sorted((cell for cell in cells if cell["size"] >= LONG_BYTES), key=lambda cell: cell["ratio"])
+            rows.append([mpi, sums, *summary(cells), listed(long[-1:])])
+    if rows:
+        yield "## A stand-in for a fast fabric"
+        yield wrapped(
+            "No real fabric has been timed. MPI's transport inside a node stands in for one, with a microsecond of "
+            "latency and one copy of a long message; hpcdl may use only messages (`HPCDL_NODES=1+1 HPCDL_RDMA=1`). "
+            f"Unlike an adapter, the receiver's core makes that copy. A cell is the median of {FABRIC_RUNS} launches."
+        )
+        yield "![hpcdl's time over MPI's on the stand-in, by call and size](speed-fabric.svg)"
+        yield table(["against", "sums", *SUMMARY, f"worst from {show_bytes(LONG_BYTES)}"], rows)
+
+
+def over_equal(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield what counts cost over equal pieces."""
+    rows = []
+    for entry in of(entries, "over_equal"):
+        ranks, link = entry["ranks"], entry["variant"]
+        started = [cell for cell in entry["results"] if cell["row"].startswith("i")]
+        blocking = [cell for cell in entry["results"] if cell not in started]
+        where = (link or "one host") if ranks.isdigit() else layout(ranks, link)
+        rows.append([where, MPIS[entry["mpi"]], *summary(blocking)[::2], show_ratio(started[0]["ratio"])])
+    if rows:
+        yield "The `v` calls over hpcdl's own calls with equal pieces, of 64 B to 32 KiB each. Both are given `out`."
+        yield table(["ranks", "MPI", *SUMMARY[::2], "shortest `ialltoallv`"], rows)
 
 
 def by_call(entries: Sequence[Entry]) -> Iterator[str]:
@@ -169,7 +224,7 @@ def with_counts(entries: Sequence[Entry]) -> Iterator[str]:
         yield table(["calls", "against", *SUMMARY], rows)
         yield from by_call(of(entries, "counts"))
     if between := [*by_call(of(entries, "counts_hosts"))]:
-        yield "The same calls between 2 hosts, by plain TCP. hpcdl needs a round for the lengths before the data."
+        yield "The same calls between 2 hosts, by plain TCP. MPI's gather and scatter wait for no reply."
         yield from between
 
 
@@ -184,6 +239,9 @@ def figures(entry: Entry) -> Iterator[tuple[str, str]]:
     elif entry["part"] == "memory":
         label = f"extra peak memory of a {show_bytes(row['size'])} bfloat16 sum, `{row['algorithm']}`"
         yield label, f"{row['growth_bytes'] / MIB:.1f} MiB"
+    elif entry["part"] == "instructions":
+        label = f"instructions of a 16 B sum, planned / plain, {entry['variant'] or 'one host'}"
+        yield label, f"{row['plan']:,.0f} / {row['plain']:,.0f} = {row['plan'] / row['plain']:.2f}"
     elif entry["part"] == "once":
         yield "`Split`, one sum and `Free`: hpcdl / MPI", "{us:.0f} / {baseline_us:.0f} us".format(**row)
     else:
@@ -194,7 +252,7 @@ def figures(entry: Entry) -> Iterator[tuple[str, str]]:
 def costs(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the table of new lengths, memory and sharded training."""
     rows: dict[str, dict[str, str]] = {}
-    for entry in of(entries, "lengths", "memory", "once", "fully_shard"):
+    for entry in of(entries, "lengths", "memory", "once", "fully_shard", "instructions"):
         for label, value in figures(entry):
             rows.setdefault(label + suffix(entry), {})[entry["mpi"]] = value
     if rows:
@@ -266,7 +324,9 @@ def page(entries: Sequence[Entry]) -> str:
         *(wrapped("Failed: {part}, {mpi}, {ranks} ranks, {code}: {problem}.".format(**each)) for each in failed),
         *overview(entries),
         *hosts(entries),
+        *fabric(entries),
         *with_counts(entries),
+        *over_equal(entries),
         *other_calls(entries),
         *costs(entries),
         *more_ranks(entries),

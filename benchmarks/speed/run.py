@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -23,14 +24,15 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 from benchmarks.reporting import commit
 from benchmarks.scale.run import sizes_of
 from benchmarks.speed.picture import draw
-from benchmarks.speed.report import against_release, between_hosts, of, page
-from benchmarks.speed.rows import HOSTS, MAP
+from benchmarks.speed.report import against_release, between_hosts, of, on_fabric, page
+from benchmarks.speed.rows import FABRIC, FABRIC_RUNS, HOSTS, MAP, STAND_IN
 from benchmarks.standard.report import MPIS
 from benchmarks.standard.run import BENCHMARKS, FOLDERS, ROOT, Measurement, machine, missing, on_all_ranks
 
 RELEASE = "b8bc976"
 PARTS = ("map", "counts", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts", "counts_hosts")
-ON_HOSTS = ("hosts", "counts_hosts")
+PARTS += ("fabric", "over_equal", "instructions")
+AS_FABRIC = {"HPCDL_NODES": "1+1", "HPCDL_RDMA": "1"}
 LAYOUTS = {
     ("2x1", "TCP"): "4MiB",
     ("2x2", "TCP"): "256KiB",
@@ -59,6 +61,11 @@ class Job(NamedTuple):
         """The name of its entry in the results."""
         return ", ".join(filter(None, (self.part, self.mpi, self.ranks, self.code, self.variant)))
 
+    @property
+    def is_on_hosts(self) -> bool:
+        """Whether it needs hosts in network namespaces."""
+        return not self.ranks.isdigit()
+
 
 def jobs() -> Iterator[Job]:
     """Yield the complete set. The release runs right after the current code, to meet similar load."""
@@ -82,13 +89,24 @@ def jobs() -> Iterator[Job]:
         yield Job("hosts", mpi, command, ranks, variant=link)
     for mpi in MPIS:
         yield Job("counts_hosts", mpi, "map.py --rows counts --sizes 64,4KiB,64KiB,1MiB,4MiB", "2x1", variant="TCP")
+    for run, mpi in product(range(FABRIC_RUNS), ("mpich", "openmpi")):
+        command = f"map.py --rows fabric --sizes {','.join(sizes)} --seconds 0.1"
+        yield Job("fabric", mpi, command, variant=f"{STAND_IN}, run {run + 1}")
+    for (ranks, link), mpi in product([("2", ""), ("2", STAND_IN), *[*LAYOUTS][:3]], ("mpich", "openmpi")):
+        yield Job(
+            "over_equal", mpi, "map.py --rows over_equal --sizes 64,4KiB,32KiB --seconds 0.25", ranks, variant=link
+        )
+        if ranks == "2":
+            yield Job("instructions", mpi, "instructions.py", variant=link)
 
 
 def unavailable(job: Job) -> str:
     """Return why this machine cannot run the job; empty if it can."""
     if not (ROOT / FOLDERS[job.mpi] / "bin" / "mpiexec").exists():
         return f"{MPIS[job.mpi]} is not installed (make venv MPI={job.mpi})"
-    return missing() if job.part in ON_HOSTS else ""
+    if job.part == "instructions" and not shutil.which("valgrind"):
+        return "valgrind is not installed"
+    return missing() if job.is_on_hosts else ""
 
 
 def unpack(revision: str, folder: Path) -> Path:
@@ -108,13 +126,14 @@ def measure(job: Job, map_options: Sequence[str], scratch: Path) -> dict[str, An
     try:
         source = unpack(RELEASE, scratch) if job.code == "release" else ROOT / "src"
         variables = {"PYTHONPATH": str(source)} | ({"HPCDL_KERNEL": "0"} if job.code == "no kernel" else {})
-        kind, words = "network" if job.part in ON_HOSTS else job.part, [str(BENCHMARKS / "speed" / program), *arguments]
+        variables |= AS_FABRIC if job.variant.startswith(STAND_IN) else {}
+        kind, words = "network" if job.is_on_hosts else job.part, [str(BENCHMARKS / "speed" / program), *arguments]
         measurement = Measurement(kind, job.mpi, job.ranks, words, job.variant)
         problem, found = on_all_ranks(measurement, ROOT / FOLDERS[job.mpi] / "bin", variables)
         if not problem and not all(Path(file).is_relative_to(source) for file in found.pop("sources")):
             problem = "a rank imported another copy of hpcdl than the one to be measured"
         placed = found["header"].get("ranks_per_host", {})
-        if not problem and job.part in ON_HOSTS and (*placed.values(),) != sizes_of(job.ranks):
+        if not problem and job.is_on_hosts and (*placed.values(),) != sizes_of(job.ranks):
             problem = f"the launcher has placed the ranks as {placed}"
     except (OSError, RuntimeError, ValueError) as error:
         problem = " ".join(str(error).split())
@@ -159,6 +178,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         draw([("", maps)], MAP, "on 2 ranks", file.with_name("speed-map.svg"))
     if bands := [band for layout in [*LAYOUTS][:3] if (band := between_hosts(known, *layout))[1]]:
         draw(bands, HOSTS, "between hosts", file.with_name("speed-hosts.svg"))
+    if maps := on_fabric(known):
+        draw([("", maps)], FABRIC, "on the stand-in", file.with_name("speed-fabric.svg"))
     (options.folder / "speed.md").write_text(page(known), encoding="utf-8")
     for line in against_release(known):
         print(line)

@@ -16,8 +16,8 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 # Modules that start MPI are imported inside the tests that run on ranks.
 from benchmarks.speed import data as speed_data  # noqa: E402
 from benchmarks.speed import run as speed  # noqa: E402
-from benchmarks.speed.report import with_counts  # noqa: E402
-from benchmarks.speed.rows import GROUPS, MAP, SIZES  # noqa: E402
+from benchmarks.speed.report import fabric, with_counts  # noqa: E402
+from benchmarks.speed.rows import GROUPS, MAP, OVER_EQUAL, SIZES, WITH_OUT  # noqa: E402
 from benchmarks.speed.timing import WrongResultError, block  # noqa: E402
 
 
@@ -42,7 +42,7 @@ def test_one_wrong_element_is_noticed(factor: float) -> None:
 def test_every_row_passes_its_check() -> None:
     from benchmarks.speed import map as speed_map
 
-    for row in filter(speed_map.available, GROUPS["all"] + GROUPS["counts"]):
+    for row in filter(speed_map.available, [*GROUPS["all"], *GROUPS["counts"], *OVER_EQUAL, *WITH_OUT]):
         assert speed_map.measure(row, 1024, budget_s=0)["rounds"] == 3
 
 
@@ -129,3 +129,13 @@ def test_parts_are_merged_and_losses_and_failures_are_shown(
     picture = ElementTree.parse(tmp_path / "speed-map.svg")
     texts = [(each.text, each.get("font-weight")) for each in picture.iter()]
     assert (texts.count(("0.50", None)), texts.count(("1.50", "bold"))) == (3 * 71, 3)
+
+
+def test_the_fabrics_cells_are_medians_and_both_kinds_of_sums_have_their_mean() -> None:
+    def run(ratio: float) -> dict[str, Any]:
+        ratios = {"ring": ratio, "ring_out": ratio / 4}
+        cells = [{"row": row, "size": size, "ratio": ratios[row]} for row in ratios for size in (16, 1 << 20)]
+        return {"part": "fabric", "mpi": "mpich", "results": cells}
+
+    page = "\n".join(fabric([*map(run, (9, 2, 1))]))
+    assert "| MPICH | in place | 2.00 | 1 of 1 |" in page and "| MPICH | with `out` | 0.50 | 0 of 1 |" in page
