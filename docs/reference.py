@@ -48,12 +48,17 @@ DATA = {
     "Function": "An algorithm: yields the rounds of one rank, and returns the span that it holds reduced.",
 }
 """What has no docstring at run time."""
+FORMS = """\
+Each collective has two more forms with the same arguments. `iallreduce` and the like start it, and return a `Work`.
+`plan_allreduce` and the like return a persistent `Plan` for these arrays.
+"""
 OPTIONS_HEAD = """\
 # Options of hpcdl train
 
-Which options does `hpcdl train [TASK] [OPTIONS]` take? Each is a flag, a key of the
-[configuration file](#the-configuration-file), and a field of a dataclass in `hpcdl.train.config`. Some
-[cannot be combined](combinations.md). A switch is turned off by `--resume false` or `--no-resume`.
+Which options does `hpcdl train [TASK] [OPTIONS]` take? `hpcdl train --help-all` and the site (`make docs`) list them.
+Each is a flag, a key of the [configuration file](#the-configuration-file), and a field of a dataclass in
+`hpcdl.train.config`. Some [cannot be combined](combinations.md). A switch is turned off by `--resume false` or
+`--no-resume`.
 """
 OPTIONS_TAIL = """\
 ## The configuration file
@@ -135,8 +140,10 @@ def row(name: str, thing: Any) -> str:
 def page(module: str) -> str:
     """The file."""
     head = [f"# {module}", "", PAGES[module], f"`help({module}.NAME)` and the site (`make docs`) have the details.", ""]
-    table = ["| name | purpose |", "|---|---|", *(row(*each) for each in public(module).items()), ""]
-    return "\n".join([*head, *table])
+    names = public(module)
+    forms = {f"{form}{name}" for name in names if f"plan_{name}" in names for form in ("i", "plan_")}
+    table = ["| name | purpose |", "|---|---|", *(row(*each) for each in names.items() if each[0] not in forms), ""]
+    return "\n".join([*head, *([FORMS] if forms else []), *table])
 
 
 def details(module: str) -> str:
@@ -156,14 +163,21 @@ def details(module: str) -> str:
 
 
 def options_page() -> str:
-    """Return the page of hpcdl train's options, from the configuration dataclasses."""
-    from hpcdl.cli.train.parser import EPILOG, groups, help_of
+    """Return the page on hpcdl train's options."""
     from hpcdl.cli.train.resolve import FORWARDED
     from hpcdl.cli.train.words import YIELDING
     from hpcdl.train.config.fields import flag
 
     forwarded, yielding = (", ".join(f"`{flag(name)}`" for name in names) for names in (FORWARDED, YIELDING))
-    lines = [OPTIONS_HEAD]
+    return "\n".join([OPTIONS_HEAD, OPTIONS_TAIL.format(forwarded=forwarded, yielding=yielding)])
+
+
+def options_details() -> str:
+    """Return what the site adds to it: every option, from the configuration dataclasses."""
+    from hpcdl.cli.train.parser import EPILOG, groups, help_of
+    from hpcdl.train.config.fields import flag
+
+    lines = [""]
     for title, choices, options in groups():
         lines += [f"## {title.capitalize()}", ""]
         lines += [*(f"- `{name}`: {text}" for name, text in choices.items()), ""] if choices else []
@@ -171,9 +185,7 @@ def options_page() -> str:
         lines += [f"| `{f'{flag(each.name)} {each.rule.metavar}'.strip()}` | {help_of(each)} |" for each in options]
         lines.append("")
     status = EPILOG.removeprefix("Exit status: ")
-    return "\n".join(
-        [*lines, OPTIONS_TAIL.format(forwarded=forwarded, yielding=yielding), "## Exit status", "", status]
-    )
+    return "\n".join([*lines, "## Exit status", "", status])
 
 
 def combinations_page() -> str:

@@ -67,6 +67,7 @@ def test_the_site_says_what_each_command_takes(site: Path) -> None:
     html = (site / "docs" / "reference" / "commands.html").read_text()
     for name in COMMANDS:
         assert f'id="hpcdl-{name}"' in html and f"usage: hpcdl {name} " in re.sub(r"<[^>]+>", "", html), name
+    assert "--warmup-epochs" in (site / "docs" / "reference" / "train-options.html").read_text()
 
 
 @pytest.mark.skipif(not shutil.which("chromedriver"), reason="apt-get install chromium chromium-driver")
