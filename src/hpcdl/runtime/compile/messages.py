@@ -13,7 +13,7 @@ from math import inf
 
 from hpcdl.collectives import Algorithm, RankSchedule, Round, Send, Span, Step, overlap
 from hpcdl.collectives.entry import Entry, Writer
-from hpcdl.kernel.instructions import SCRATCH, Move
+from hpcdl.kernel.instructions import PREFETCH, SCRATCH, Move
 from hpcdl.kernel.lines import Irecv, Isend, Line, Post
 from hpcdl.runtime.compile.pacing import Pacing
 from hpcdl.runtime.compile.script import NOT_WIDENED, Piece, Script, Vectors, whole_lines
@@ -162,7 +162,7 @@ def write_pairwise(
             continue
         posted = post_round(script, sends, receives)
         if first == 0 and rank in sent:
-            script.move(received[rank][0], (sent[rank][0],), sent[rank][1])
+            script.move(received[rank][0], (sent[rank][0],), sent[rank][1], how=PREFETCH)
         script.wait(posted)
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.collectives import Span
-from hpcdl.kernel.instructions import OUTWARD, SCRATCH, Move, Operand
+from hpcdl.kernel.instructions import OUTWARD, PLAIN, SCRATCH, Move, Operand
 from hpcdl.kernel.lines import InNode, Isend, Join, Line, NodeRoutine, Post, Wait
 
 X, OUT, MORE = 0, 1, SCRATCH + 1
@@ -130,10 +130,12 @@ class Script:
             self.lines.append(Wait(messages))
             self._waits += 1
 
-    def move(self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1) -> None:
+    def move(
+        self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1, how: int = PLAIN
+    ) -> None:
         """Append a copy, or a reduction of several sources, unless it would change nothing."""
         if length and (sources != (target,) or divisor != 1):
-            self.lines.append(Move(target, sources, length, divisor))
+            self.lines.append(Move(target, sources, length, divisor, how))
 
     def in_node(self, routine: NodeRoutine, queue: int = OUTWARD) -> None:
         """Append instructions that start `routine`, a shared-memory step among the node's ranks, and wait for its end.
