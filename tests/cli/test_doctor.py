@@ -234,9 +234,14 @@ def test_an_mpi_that_does_not_start_is_explained() -> None:
 
 
 WATCH = """
-import os, sys, time
+import os, sys, time, types
 from hpcdl.cli.doctor.watch import Child, watched
-end = watched(start_s=50, phase_s=1.5)
+from multiprocessing.connection import Connection
+phase_s, clock, recv = 1.5 if "1e6" in sys.argv[1] else 1e4, [], Connection.recv
+# On the watcher's clock each phase takes 60 % of its limit.
+Connection.recv = lambda pipe: clock.append(0.6 * phase_s) or recv(pipe)
+sys.modules[watched.__module__].time = types.SimpleNamespace(monotonic=lambda: sum(clock))
+end = watched(start_s=1e4, phase_s=phase_s)
 if isinstance(end, Child):
     end.tell("first", **{"MPI has started": True} if len(sys.argv) == 2 else {})
     exec(sys.argv[1])
@@ -255,7 +260,7 @@ def test_the_watcher_tells_how_its_child_ended() -> None:
         "time.sleep(1e6)": "None first",
         "os.abort()": "-6 first",
         "os._exit(3)": "3 first",
-        "end.tell('second', n=1); time.sleep(0.9); end.tell('third'); time.sleep(0.9)": "0 third",
+        "end.tell('second', n=1); end.tell('third'); time.sleep(0.2)": "0 third",
     }
     for code, said in side_by_side(ended, ends).items():
         found = " n" if "n=1" in code else ""

@@ -25,7 +25,7 @@ from hpcdl.launch import master
 from hpcdl.diagnostics.watch import watch
 address, _ = master(MPI.COMM_WORLD)
 Path(sys.argv[1], str(MPI.COMM_WORLD.rank)).touch()
-until = time.monotonic() + 10
+until = time.monotonic() + int(sys.argv[2])
 while len(os.listdir(sys.argv[1])) < 2:  # without MPI, as in torch's rendezvous
     assert time.monotonic() < until, "the other rank is still in master()"
     time.sleep(0.01)
@@ -36,7 +36,7 @@ os.write(1, f"{address} {[each.getsockname()[0] for each in watch().server._sock
 def test_all_ranks_get_the_master_address_without_further_mpi_calls_and_listen_on_the_interface(tmp_path):
     variables = {"HPCDL_INTERFACE": "eth0", "MPIR_CVAR_CH4_NETMOD": "ofi"}  # libfabric sends only inside MPI calls
     with Hosts(2) as hosts:
-        program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
+        program = [sys.executable, "-c", PROGRAM, str(tmp_path), str(HANG_S // 2)]
         line = hosts.mpiexec("openmpi" if is_open_mpi() else "mpich", BIN, 1, program, variables)
         done = subprocess.run(line, capture_output=True, text=True, env=environment(), timeout=HANG_S)
     assert done.returncode == 0, done.stderr

@@ -151,7 +151,7 @@ staged = [hpcdl.plan_allreduce(np.ones(n), algorithm="shared") for n in (3, 10**
 for each in in_place, *staged:
     each()
 if MPI.COMM_WORLD.rank == 0:
-    time.sleep(1.6)  # so that the others' watches look who is there
+    time.sleep(2.2)  # so that the others' watches look who is there
 hpcdl.allreduce(np.ones(10**6), algorithm="shared")
 hpcdl.allreduce(shared)
 own = MPI.COMM_WORLD.Dup()
@@ -164,7 +164,7 @@ builtins.kept = plan, other, in_place, *staged
 @pytest.mark.thorough
 def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_rank() -> None:
     """Plans left open and communicators not freed: the exit hook frees what it can, and MPI says no word."""
-    done = run_ranks(3, "-c", GOOD, timeout_s=HANG_S, env={"HPCDL_STALL_SECONDS": "3"})
+    done = run_ranks(3, "-c", GOOD, timeout_s=HANG_S, env={"HPCDL_STALL_SECONDS": str(HANG_S)})
     assert done.returncode == 0, done.stderr
     assert (done.stdout + done.stderr).splitlines() == [" ".join(["closed"] * 5)] * 3
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from conditions import once_all_wait
 from limits import HANG_S
 from mpi4py import MPI
 
@@ -73,10 +74,12 @@ def test_who_does_not_come_is_named_once_with_his_last_operation_and_place_and_a
         (1, lambda: plan()),
     ]
     for late, call in ways:
+        settings.STALL_S = 0
         hpcdl.barrier(comm)
-        if comm.rank == late:
-            said.keep_waiting(place(call))
-        call()
+        with once_all_wait(comm, lambda: setattr(settings, "STALL_S", 0.5), absent=late):
+            if comm.rank == late:
+                said.keep_waiting(place(call))
+            call()
         comm.Barrier()
         (report,) = said.about(place(call))
         assert "after 0.5 s of waiting in operation" in report

@@ -7,6 +7,7 @@ import time
 from contextlib import ExitStack
 
 import pytest
+from conditions import stop_clock
 from limits import HANG_S
 
 from hpcdl.diagnostics import client, server, watch
@@ -87,7 +88,7 @@ def test_strangers_get_few_descriptors_and_no_thread(watches, monkeypatch, sent)
     descriptors, threads = len(os.listdir("/proc/self/fd")), threading.active_count()
     with ExitStack() as stack:
         for _ in range(count):
-            stack.enter_context(socket.create_connection(("127.0.0.1", peer.port), 5)).sendall(sent)
+            stack.enter_context(socket.create_connection(("127.0.0.1", peer.port), HANG_S)).sendall(sent)
         assert own.client.ask(peer, "time") == {"from": 0}  # which was queued after them
         assert len(os.listdir("/proc/self/fd")) - descriptors - count <= server.MOST_STRANGERS + 1
         assert threading.active_count() <= threads + 1
@@ -95,15 +96,19 @@ def test_strangers_get_few_descriptors_and_no_thread(watches, monkeypatch, sent)
 
 def test_a_token_may_arrive_in_pieces_but_not_for_ever(watches, monkeypatch):
     monkeypatch.setattr(server, "READ_S", 1.0)
+    advance = stop_clock(monkeypatch, "hpcdl.diagnostics.server")
     (peer,) = introduce(watches(0))
     message = peer.token.encode() + server.encode({"ask": "time"})
     with ExitStack() as stack:
-        slow, stuck = (stack.enter_context(socket.create_connection(("127.0.0.1", peer.port), 10)) for _ in range(2))
+        stuck, slow = (
+            stack.enter_context(socket.create_connection(("127.0.0.1", peer.port), HANG_S)) for _ in range(2)
+        )
         for each in (slow, stuck):
             each.sendall(message[:5])
         time.sleep(0.05)
         slow.sendall(message[5:])
         assert server.decode(slow.recv(100)) == {"from": 0}
+        advance(1.5)
         assert stuck.recv(100) == b""
 
 

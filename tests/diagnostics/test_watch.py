@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.diagnostics import client, record, server, watch
 from hpcdl.diagnostics.client import GONE, SILENT, UNKNOWN
@@ -100,12 +101,13 @@ def test_last_words_are_handed_on(comms: list[Comm], alarms: list[str]) -> None:
 
 
 def test_answers_and_their_lack_are_told_apart(comms: list[Comm], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "ASK_S", 0.5)
+    monkeypatch.setattr(client, "ASK_S", HANG_S)
     peer, ask = comms[0].peers[0], comms[1].watch.client.ask
     assert isinstance(ask(peer, "time"), dict)
     assert ask(peer._replace(token="guessed"), "time") in (SILENT, UNKNOWN)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         silent = peer._replace(host="other", port=mute.getsockname()[1], token="another", addresses=["127.0.0.1"])
+        client.ASK_S = 0.5
         assert ask(silent, "time") == SILENT
     assert ask(silent, "time") == UNKNOWN
     comms[0].watch._forget()
@@ -121,9 +123,9 @@ def test_strangers_are_cut_off_and_silent_ones_keep_nobody_waiting(
     place = peer.addresses[0], peer.port
     with ExitStack() as stack:
         for _ in range(60):
-            stack.enter_context(socket.create_connection(place, 5))
+            stack.enter_context(socket.create_connection(place, HANG_S))
         for beginning in (b"", peer.token.encode()):
-            with socket.create_connection(place, 5) as flood, pytest.raises(ConnectionError):
+            with socket.create_connection(place, HANG_S) as flood, pytest.raises(ConnectionError):
                 flood.sendall(beginning + b"x" * (16 << 20))
         assert isinstance(comms[1].watch.client.ask(peer, "time"), dict)
 
@@ -147,7 +149,7 @@ def test_ranks_that_wait_for_each_other_are_all_told(comms: list[Comm], alarms: 
 def test_nonsense_does_not_end_it_and_the_state_says_who_has_come(comms: list[Comm]) -> None:
     peer = comms[0].peers[0]
     for nonsense in (b"", b"\n", b"[]\n", b"{}\n", b"f" * 16 + b"\n", b"\xff\xfe\n", b"GET / HTTP/1.1\r\n"):
-        with socket.create_connection((peer.addresses[0], peer.port), 5) as connection:
+        with socket.create_connection((peer.addresses[0], peer.port), HANG_S) as connection:
             connection.sendall(nonsense)
     for key, number, came in (("0.1", 7, True), ("0.1", 8, False), ("9.9", 7, False)):
         assert comms[1].watch.client.ask(peer, "state", operation=[key, number, 0])["came"] == came

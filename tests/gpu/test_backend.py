@@ -1,5 +1,6 @@
 """The backend of torch.distributed gives the CPU's results on a GPU, on any stream, and does not hold the host up."""
 
+import threading
 import time
 from contextlib import contextmanager
 from datetime import timedelta
@@ -17,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 import hpcdl.torch  # noqa: E402  # makes the backend known
 from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.comm.cuda import mpi_reads_devices  # noqa: E402
+from hpcdl.comm.progress import engine  # noqa: E402
 
 pytestmark = [pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning"), pytest.mark.thorough]
 
@@ -185,8 +187,10 @@ def test_a_message_in_pieces_keeps_its_pinned_memory_until_it_is_copied(world, c
 def idle_thread(monkeypatch):
     """Keep the backend's thread from driving anything, so that all that happens is the caller's doing."""
     with monkeypatch.context() as patch:
-        patch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
-        time.sleep(0.002)
+        asked = threading.Event()
+        patch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: asked.set())
+        engine.alert()
+        assert asked.wait(HANG_S)  # its last turn is over
         yield
 
 

@@ -196,7 +196,7 @@ def test_plans_and_communicators_may_start_in_any_order(comm, library, nccl, fre
         hpcdl.barrier(pair)
         arrays.append((x := library.ones(N - number), pair))
         starts.append(lambda x=x, pair=pair: hpcdl.iallreduce(x, pair))
-    with nccl.patience(20):
+    with nccl.patience(HANG_S):
         for _ in range(3):
             with stream_ordered() if dice.random() < 0.5 else nullcontext():
                 works = [start() for start in dice.sample(starts, len(starts))]
@@ -226,7 +226,7 @@ def test_threads_and_libraries_share_one_order(comm, gpu, cupy, nccl):
                 hpcdl.allreduce(x, comms[number])
             return read(x)
 
-    with ThreadPoolExecutor(2) as pool, nccl.patience(20):
+    with ThreadPoolExecutor(2) as pool, nccl.patience(HANG_S):
         assert all((each == 64).all() for each in pool.map(sums, (0, 1)))
 
 
@@ -295,7 +295,7 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
     import torch
 
     values = torch.from_numpy(np.random.default_rng(comm.rank).standard_normal(1 << 20, np.float32))
-    monkeypatch.setattr(settings, "NCCL_S", 1 if how in ("init", "silent", "mute", "hidden") else 45)
+    monkeypatch.setattr(settings, "NCCL_S", 1 if how in ("init", "silent", "mute", "hidden") else HANG_S)
     with nccl.broken(how if comm.rank == 1 else ""), monkeypatch.context() as patch, lines_of_all(comm) as lines:
         if (how, comm.rank) == ("missing", 1):
             patch.setitem(sys.modules, "nccl.bindings.nccl", None)
@@ -313,7 +313,7 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
     assert len(lines) == 1 and said in lines[0] and "\n" not in lines[0], lines
     assert said in str(refused.value) and said in routes.describe(comm)
 
-    monkeypatch.setattr(settings, "NCCL_S", 45)
+    monkeypatch.setattr(settings, "NCCL_S", HANG_S)
     nccl_setup.outcomes.clear()
     by_nccl = hpcdl.allreduce(values.to(gpu), comm.Dup())
     assert last_route() == "NCCL" and all(by_nccl.equal(each) for each in results)
@@ -574,7 +574,7 @@ def test_the_stand_in_enforces_nccls_rules(comm, library, nccl, mistake):
         swap(own)
     library.synchronize()
     comm.Barrier()
-    with nccl.patience(0.2 if mistake else 20):
+    with nccl.patience(0.2 if mistake else HANG_S):
         for own in pair[:: -1 if comm.rank and mistake == "order of communicators" else 1]:
             swap(own, 8 if mistake == "count" else 4, grouped=mistake != "no group")
         assert nccl.counts()["pending_groups"]

@@ -185,7 +185,7 @@ def test_ctrl_c_ends_the_job(tmp_path: Path) -> None:
     script = write(tmp_path, f"{START}{rest}dist.all_reduce(torch.ones(1))\n")
     with open(tmp_path / "output", "wb") as output, Job(2, *RUN, script, stdout=output, stderr=output) as job:
         until = time.monotonic() + HANG_S
-        while not all(Path(f"{there}{rank}").exists() for rank in (0, 1)):
+        while not all((file := Path(f"{there}{rank}")).exists() and file.read_text() for rank in (0, 1)):
             assert time.monotonic() < until and job.process.poll() is None, (tmp_path / "output").read_text()
             time.sleep(0.05)
         time.sleep(0.5)

@@ -54,7 +54,10 @@ node, count = int(os.environ["GROUP_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
 for _ in range(2):
     mp.spawn(work, ("env://", 2 * node, 3), count)
 os.write(1, f"parent:{node}\\n".encode())
-time.sleep(1)
+os.mkdir(f"written{node}")
+while not os.path.exists(f"written{1 - node}"):
+    time.sleep(0.01)
+time.sleep(1)  # for the launcher to forward it
 mp.spawn(divmod, (node,), count)
 """
     words, errors = run(tmp_path, main, ranks=3, status=1, HPCDL_NODES="2+1")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from conditions import until
 from limits import HANG_S
 from mpi4py import MPI
 from pretended import on_nodes
@@ -213,27 +214,34 @@ def test_a_rank_that_waits_in_its_node_serves_mpi(comm, planned):
 
 @pytest.mark.ranks(2)
 def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_for(comm, monkeypatch):
-    def switches():
-        status = Path(f"/proc/self/task/{progress.engine._thread.native_id}/status").read_text()
-        return [line for line in status.splitlines() if "ctxt_switches" in line]
+    def status(field):
+        text = Path(f"/proc/self/task/{progress.engine._thread.native_id}/status").read_text()
+        return [line for line in text.splitlines() if field in line]
 
-    def until_asleep():
-        while not progress.engine._asleep:
-            time.sleep(0.01)
+    def nap(seconds):
+        """Rank 0 waits: for 0.3 s its call is old enough for the thread, and then the others come."""
+        if threading.current_thread() is threading.main_thread():
+            patch.undo()
+            progress.NEGLECTED_NS = 0
+            time.sleep(0.3)
+            progress.NEGLECTED_NS = 10**18
+            comm.Barrier()
+        sleep(seconds)
 
-    drivers, drive_all = [], progress.drive_all
+    drivers, drive_all, sleep = [], progress.drive_all, time.sleep
     hpcdl.ibarrier(comm).wait()
-    until_asleep()  # it may have helped with the set-up, and be in its last turn
+    until(lambda: progress.engine._asleep)  # it may have helped with the set-up, and be in its last turn
     monkeypatch.setattr(progress, "drive_all", lambda *but: drivers.append(threading.get_ident()) or drive_all(*but))
-    monkeypatch.setattr(progress, "NEGLECTED_NS", 100_000_000)
-    time.sleep(0.3 * comm.rank)
-    hpcdl.iallreduce(np.ones(3), comm).wait()
+    monkeypatch.setattr(progress, "NEGLECTED_NS", 10**18)
+    with monkeypatch.context() as patch:
+        comm.Barrier() if comm.rank else patch.setattr(time, "sleep", nap)
+        hpcdl.iallreduce(np.ones(3), comm).wait()
     assert progress.engine._thread.ident not in drivers
-    until_asleep()
+    until(lambda: progress.engine._asleep)
+    until(lambda: time.sleep(0.1) or status("(sleeping)"))
+    before = status("ctxt_switches")
     time.sleep(0.1)
-    before = switches()
-    time.sleep(0.1)
-    assert switches() == before
+    assert status("ctxt_switches") == before
 
 
 @pytest.mark.ranks(2)

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from conditions import once_all_wait, stop_clock
 from limits import HANG_S
 from mpi4py import MPI
 
@@ -21,13 +22,16 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 from hpcdl import HpcdlError, MismatchError, UnsupportedArrayError, settings  # noqa: E402
 from hpcdl.torch import backend, monitored_barrier  # noqa: E402
+from hpcdl.torch.backend import monitored  # noqa: E402
 from hpcdl.torch.backend.rendezvous import meet  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.filterwarnings("ignore::FutureWarning")]
 
 
-def together(comm: MPI.Intracomm) -> None:
-    """Behind this all ranks have seen what went wrong; not through the group."""
+def together(comm: MPI.Intracomm, notify=()) -> None:
+    """A barrier outside the group. The ranks in `notify` get a message once this rank is in here."""
+    for rank in notify:
+        comm.send(None, rank)
     request = comm.Ibarrier()
     while not request.Test():
         time.sleep(0.001)
@@ -128,19 +132,22 @@ def test_what_one_rank_alone_must_refuse_all_refuse(
 # ---- too late ------------------------------------------------------------------------------------------------------
 
 
-def test_a_timeout_names_the_rank_that_has_not_come(world: Any, comm: MPI.Intracomm) -> None:
+def test_a_timeout_names_the_rank_that_has_not_come(world: Any, comm: MPI.Intracomm, monkeypatch) -> None:
     dist.barrier()
     world.set_timeout(timedelta(seconds=1))  # now: a start may take longer
-    if comm.rank < 2:
-        with pytest.raises(dist.DistBackendError) as error:
-            dist.all_reduce(ones(3))
-        text = str(error.value)
-        assert "timed out after 1 s" in text and "allreduce sum of float32 3" in text
-        assert "rank 2 (" in text and "has not entered it" in text and "in together at" in text
-        assert "rank 0 (" not in text and "rank 1 (" not in text
-        with pytest.raises(dist.DistBackendError, match="cannot be used any more"):
-            dist.barrier()
-    together(comm)
+    stop_clock(monkeypatch, "hpcdl.torch.backend.progress")
+    with once_all_wait(comm, lambda: setattr(backend.progress, "time", time), absent=2):
+        if comm.rank < 2:
+            comm.recv(source=2)
+            with pytest.raises(dist.DistBackendError) as error:
+                dist.all_reduce(ones(3))
+            text = str(error.value)
+            assert "timed out after 1 s" in text and "allreduce sum of float32 3" in text
+            assert "rank 2 (" in text and "has not entered it" in text and "in together at" in text
+            assert "rank 0 (" not in text and "rank 1 (" not in text
+            with pytest.raises(dist.DistBackendError, match="cannot be used any more"):
+                dist.barrier()
+        together(comm, notify=[0, 1] * (comm.rank == 2))
 
 
 def test_who_waits_for_less_long_gets_an_error_and_the_work_goes_on(world: Any, comm: MPI.Intracomm) -> None:
@@ -167,9 +174,10 @@ def test_a_message_that_does_not_come_says_what_the_others_do(world: Any, comm: 
     world.set_timeout(timedelta(seconds=0.2))
     if comm.rank == 0:
         said = r"(?s)timed out .*recv of float32 2 from rank 1, tag 7.*together"
+        comm.recv(source=1)
         with pytest.raises(dist.DistBackendError, match=said):
             dist.recv(ones(2), 1, tag=7)
-    together(comm)
+    together(comm, notify=[0] * (comm.rank == 1))
 
 
 def test_a_timeout_reaches_cpp(world: Any, comm: MPI.Intracomm) -> None:
@@ -182,7 +190,8 @@ def test_a_timeout_reaches_cpp(world: Any, comm: MPI.Intracomm) -> None:
     together(comm)
 
 
-def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracomm) -> None:
+def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracomm, monkeypatch) -> None:
+    monkeypatch.setattr(monitored, "GRACE_S", HANG_S)
     monitored_barrier()
     missed = "rank 2 did not enter monitored_barrier"
     for everybody in (False, True):
@@ -191,6 +200,8 @@ def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracom
             with pytest.raises(dist.DistBackendError, match=missed):
                 monitored_barrier(timeout=timedelta(seconds=HANG_S))
         else:
+            if comm.rank == 0:
+                world.channel.wire.Probe(1, monitored.CAME)
             with pytest.raises(dist.DistBackendError, match=f"{missed} within 1 s"):
                 monitored_barrier(timeout=timedelta(seconds=1), wait_all_ranks=everybody)
             together(comm)

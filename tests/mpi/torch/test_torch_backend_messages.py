@@ -6,6 +6,7 @@ import time
 from datetime import timedelta
 
 import pytest
+from conditions import stop_clock, until
 from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -50,9 +51,7 @@ def test_messages_stand_for_longer_than_the_timeout(world, comm, monkeypatch):
     standing = [each for each in record.in_flight() if each[record.ABOUT].comm == world.channel.key]
     assert len(standing) == 4 and not any(each[record.WAITS] for each in standing)  # or the watch reports a stall
     outlast(world, comm)
-    until = time.monotonic() + HANG_S
-    while notes[2] != 9 and time.monotonic() < until:  # they arrive although nobody asks
-        time.sleep(0.001)
+    until(notes.all)  # they arrive although nobody asks
     assert notes.flatten().tolist() == [7, 8, 9]
     assert all(work.wait(timedelta(seconds=HANG_S)) for work in works) and works[1]._source_rank() == 0
 
@@ -70,11 +69,18 @@ def test_a_wait_may_be_longer_than_the_timeout_of_the_group(world, comm):
     assert work.wait(timedelta(seconds=HANG_S)) and note == 7
 
 
-def test_a_collective_is_timed_from_its_turn(world, comm):
+def test_a_collective_is_timed_from_its_turn(world, comm, monkeypatch):
+    world.set_timeout(timedelta(seconds=10 * HANG_S))
     if comm.rank:
-        time.sleep(0.7)
+        comm.Barrier()
     first = dist.all_reduce(torch.ones(1), async_op=True)
-    second = world.barrier(timeout=timedelta(seconds=HANG_S if comm.rank else 0.5))
+    if comm.rank:
+        first.wait()
+        time.sleep(0.1)  # rank 0 compares its barrier's deadline meanwhile
+    second = world.barrier(timeout=timedelta(seconds=HANG_S))
+    if comm.rank == 0:
+        stop_clock(monkeypatch, "hpcdl.torch.backend.progress")(2 * HANG_S)
+        comm.Barrier()
     assert first.wait() and second.wait()
 
 
@@ -99,7 +105,7 @@ def test_a_group_is_destroyed_with_messages_pending_and_they_reach_no_later_one(
 
 
 def test_a_message_that_comes_at_once_is_received_by_a_group_that_is_being_destroyed(world, comm, monkeypatch):
-    monkeypatch.setattr("hpcdl.torch.backend.group.LINGER_S", 20)
+    monkeypatch.setattr("hpcdl.torch.backend.group.LINGER_S", HANG_S)
     note = torch.tensor([comm.rank + 7])
     if comm.rank == 0:
         time.sleep(0.05)

@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from conditions import until
 from limits import HANG_S
 from pretended import on_nodes
 
@@ -26,6 +27,7 @@ from hpcdl.compress import Compression, make  # noqa: E402
 from hpcdl.diagnostics.exposure import Meter  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 from hpcdl.torch.ddp import parallel  # noqa: E402
+from hpcdl.torch.ddp.ahead import Ahead  # noqa: E402
 from hpcdl.torch.ddp.buckets import MIB, default_caps, group  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig  # noqa: E402
@@ -45,11 +47,16 @@ def nodes(comm, monkeypatch):
         yield among
 
 
-def until(condition):
-    deadline = time.monotonic() + HANG_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+@pytest.fixture
+def all_in_backward(monkeypatch):
+    """An optimiser sends ahead only from hooks that run after its roll call has completed: wait for that."""
+    arrived = Ahead.arrived
+
+    def arrive_and_wait(ahead, number):
+        arrived(ahead, number)
+        until(lambda: ahead._present is None or ahead._present.is_completed())
+
+    monkeypatch.setattr(Ahead, "arrived", arrive_and_wait)
 
 
 def wide():
@@ -59,7 +66,7 @@ def wide():
 
 @pytest.mark.parametrize("way", ["ddp", "16 bits", "optimizer", "unused head"])
 @pytest.mark.thorough(but="ddp")
-def test_buckets_complete_during_one_long_kernel(nodes, way):
+def test_buckets_complete_during_one_long_kernel(nodes, all_in_backward, way):
     model, sent = wide().float(), []
     if way == "unused head":
         model[-1].spare = nn.Parameter(torch.zeros(3))
@@ -71,7 +78,6 @@ def test_buckets_complete_during_one_long_kernel(nodes, way):
     for step in range(2):
         before = hpcdl.sent_bytes()
         if step:  # no hook runs meanwhile
-            model[-2].weight.register_hook(lambda _: nodes.Barrier() or time.sleep(0.02))
             model[0].weight.register_hook(lambda _, b=before: until(lambda: hpcdl.sent_bytes() - b > sent[0] / 4))
         optimizer.zero_grad()
         wrapped(data(step, nodes.rank).float()).sum().backward()
@@ -253,11 +259,9 @@ def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, s
     assert torch.equal(*ends)
 
 
-def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes):
+def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes, all_in_backward):
     model, alone, sent = wide(), wide(), []
     optimizer, plain = DistributedOptimizer(SGD(model.parameters()), comm=nodes), SGD(alone.parameters())
-    for layer in model:  # so that all ranks are seen to be in backward
-        layer.bias.register_hook(lambda _: nodes.Barrier() or time.sleep(0.005))
     for step in range(7):
         before = hpcdl.sent_bytes()
         for each, own, x in (model, optimizer, data(step, nodes.rank)), (alone, plain, everything(step, nodes.size)):
