@@ -61,7 +61,7 @@ def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "
 
 
 def iallreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `allreduce`, and return its `Work`.
+    """Start a non-blocking `allreduce`, and return its `Work`; `result()` waits for the result.
 
     Do not touch the arrays until `wait()` or `result()` has returned, or `is_completed()` is true.
     """
@@ -88,7 +88,7 @@ def reduce_scatter(
 def ireduce_scatter(
     x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
 ) -> Work:
-    """Start a non-blocking `reduce_scatter`, and return its `Work`."""
+    """Start a non-blocking `reduce_scatter`, and return its `Work`; `result()` waits for the result."""
     if counts is not None:
         from hpcdl.runtime.counts import uneven
 
@@ -119,7 +119,7 @@ def allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Arra
 
 
 def iallgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `allgather`, and return its `Work`."""
+    """Start a non-blocking `allgather`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "allgather", x, None, algorithm, out)
 
 
@@ -141,7 +141,7 @@ def reduce(
 def ireduce(
     x: Array, comm: Comm = None, *, op: Op = "sum", root: int = 0, algorithm: Way = "auto", out: Array = None
 ) -> Work:
-    """Start a non-blocking `reduce`, and return its `Work`."""
+    """Start a non-blocking `reduce`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "reduce", x, op, algorithm, out, root)
 
 
@@ -158,7 +158,7 @@ def scan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto"
 
 
 def iscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `scan`, and return its `Work`."""
+    """Start a non-blocking `scan`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "scan", x, op, algorithm, out)
 
 
@@ -176,7 +176,7 @@ def exscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "aut
 
 
 def iexscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `exscan`, and return its `Work`."""
+    """Start a non-blocking `exscan`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "exscan", x, op, algorithm, out)
 
 
@@ -191,7 +191,7 @@ def broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "a
 
 
 def ibroadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `broadcast`, and return its `Work`."""
+    """Start a non-blocking `broadcast`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "broadcast", x, None, algorithm, out, root)
 
 
@@ -210,7 +210,7 @@ def gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto
 
 
 def igather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `gather`, and return its `Work`."""
+    """Start a non-blocking `gather`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "gather", x, None, algorithm, out, root)
 
 
@@ -229,7 +229,7 @@ def scatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "aut
 
 
 def iscatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `scatter`, and return its `Work`."""
+    """Start a non-blocking `scatter`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "scatter", x, None, algorithm, out, root)
 
 
@@ -247,7 +247,7 @@ def alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array
 
 
 def ialltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array = None) -> Work:
-    """Start a non-blocking `alltoall`, and return its `Work`."""
+    """Start a non-blocking `alltoall`, and return its `Work`; `result()` waits for the result."""
     return _running.start(comm, "alltoall", x, None, algorithm, out)
 
 
@@ -285,7 +285,7 @@ def igatherv(
     algorithm: str = "auto",
     out: Array = None,
 ) -> Work:
-    """Start a non-blocking `gatherv`, and return its `Work`."""
+    """Start a non-blocking `gatherv`, and return its `Work`; `result()` waits for the result."""
     return _uneven.start(comm, ("gatherv", x, None, None, out, counts, displs, root, algorithm))
 
 
@@ -332,7 +332,7 @@ def iscatterv(
     algorithm: str = "auto",
     out: Array = None,
 ) -> Work:
-    """Start a non-blocking `scatterv`, and return its `Work`."""
+    """Start a non-blocking `scatterv`, and return its `Work`; `result()` waits for the result."""
     return _uneven.start(comm, ("scatterv", x, counts, displs, out, None, None, root, algorithm))
 
 
@@ -376,7 +376,7 @@ def iallgatherv(
     algorithm: str = "auto",
     out: Array = None,
 ) -> Work:
-    """Start a non-blocking `allgatherv`, and return its `Work`."""
+    """Start a non-blocking `allgatherv`, and return its `Work`; `result()` waits for the result."""
     return _uneven.start(comm, ("allgatherv", x, None, None, out, counts, displs, 0, algorithm))
 
 
@@ -424,7 +424,7 @@ def ialltoallv(
     out_counts: Counts = None,
     out_displs: Counts = None,
 ) -> Work:
-    """Start a non-blocking `alltoallv`, and return its `Work`."""
+    """Start a non-blocking `alltoallv`, and return its `Work`; `result()` waits for the result."""
     return _uneven.start(comm, ("alltoallv", x, counts, displs, out, out_counts, out_displs, 0, algorithm))
 
 
@@ -456,7 +456,7 @@ def alltoallw(
 
 
 def ialltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Work:
-    """Start a non-blocking `alltoallw`, and return its `Work`."""
+    """Start a non-blocking `alltoallw`, and return its `Work`; `result()` waits for the result."""
     return _uneven.start(comm, ("alltoallw", x, None, None, out, None, None, 0, algorithm))
 
 

@@ -83,7 +83,8 @@ def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, 
     _raise_reported_errors(table)
     text = f"the ranks do not call the same collective:\n{shown(table)}"
     has_counts = all(re.match(r"\w+v of ", row) for row in table)
-    if has_counts and any(row.endswith("in rows of shape ()") for row in table):
+    vectors = [row for row in table if row.endswith("in rows of shape ()")]
+    if has_counts and any("float64" in row or len(vectors) < len(table) for row in vectors):
         text += (
             "\nAn empty array needs the others' type and row shape too, but np.array([]) is a vector of float64: "
             "write np.array(rows, dtype=...).reshape(-1, COLUMNS)"

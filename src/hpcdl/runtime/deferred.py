@@ -74,6 +74,7 @@ class _Deferred(Work):
         self._real_work().wait()
 
     def result(self) -> Any:
+        """Wait, and return what the blocking function would."""
         self.wait()
         return self._real_work().result()
 

@@ -207,3 +207,10 @@ def test_an_array_of_an_empty_list_gets_its_remedy(comm, rows):
     for call in hpcdl.allgatherv, hpcdl.gatherv:
         with pytest.raises(hpcdl.MismatchError, match=r"An empty array needs .*dtype=.*reshape\(-1, "):
             call(np.array(rows * comm.rank), comm)
+
+
+@pytest.mark.ranks(2)
+def test_vectors_of_other_types_get_no_remedy_for_empty_lists(comm):
+    with pytest.raises(hpcdl.MismatchError, match="int32") as caught:
+        hpcdl.allgatherv(np.ones(2, "int32" if comm.rank else "float32"), comm)
+    assert "empty" not in str(caught.value)
