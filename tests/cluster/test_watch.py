@@ -27,19 +27,26 @@ pytestmark = [
 PROGRAM = """
 import os, signal, sys, time
 import numpy as np, hpcdl
+from hpcdl import settings
+from hpcdl.diagnostics.watch import Watch
 from mpi4py import MPI
+Watch._say = staticmethod(lambda text, say=Watch._say: (say(text), open(sys.argv[1], "w").close()))
 rank, x = MPI.COMM_WORLD.rank, np.ones(1000)
+stall_s, settings.STALL_S = settings.STALL_S, 0  # the set-up may take longer
 hpcdl.allreduce(x)
 plan = hpcdl.plan_allreduce(x, algorithm="ring")
 plan()
+MPI.COMM_WORLD.Barrier()
+settings.STALL_S = stall_s
 if rank == 3:
     FAULT
 CALL
 """
 CALL, PLAN = "hpcdl.allreduce(x)", "plan()"
 ABORT = {"HPCDL_STALL_SECONDS": "1", "HPCDL_STALL_ABORT": "1"}
+LATE = "while not os.path.exists(sys.argv[1]): time.sleep(0.05)"  # until a rank has reported it
 FAULTS = {
-    "time.sleep(4)": (
+    LATE: (
         PLAN,
         {"HPCDL_STALL_SECONDS": "1"},
         rf"\n  rank 3 \({NAMES}2\) has not entered it; its last is oper",
@@ -53,7 +60,10 @@ FAULTS = {
 CUT_OFF = """
 import os, subprocess, time
 import numpy as np, hpcdl
+from hpcdl import settings
+stall_s, settings.STALL_S = settings.STALL_S, 0
 hpcdl.allreduce(np.ones(3))
+settings.STALL_S = stall_s
 time.sleep(1.5)
 if hpcdl.rank() == 0:
     subprocess.run("ip link set eth0 down".split())
@@ -91,13 +101,14 @@ def test_a_rank_of_another_host_is_missed_by_its_hosts_name_and_a_trace_of_two_h
     def run(fault: str) -> subprocess.CompletedProcess[str]:
         call, env, _ = cases[fault]
         words = [sys.executable, "-c", PROGRAM.replace("FAULT", fault).replace("CALL", call)]
+        words.append(str(tmp_path / f"reported-{[*cases].index(fault)}"))
         mpi = "openmpi" if is_open_mpi() else "mpich"
         line = hosts.mpiexec(mpi, MPIEXEC.parent, 2, words, {"OMP_NUM_THREADS": "1", **env})
         return subprocess.run(line, capture_output=True, text=True, timeout=HANG_S, env=environment())
 
     with Hosts(2) as hosts:
         for fault, done in side_by_side(run, cases).items():
-            assert (done.returncode == 0) == (fault in ("time.sleep(4)", "pass")), (fault, done.stderr)
+            assert (done.returncode == 0) == (fault in (LATE, "pass")), (fault, done.stderr)
             assert re.search(cases[fault][2], done.stderr), (fault, done.stderr)
     found = json.loads(trace.read_text())
     names = {event["args"]["name"] for event in found if event["name"] == "process_name"}

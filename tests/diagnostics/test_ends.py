@@ -21,15 +21,19 @@ from hpcdl.testing import run_ranks
 PROGRAM = """
 import os, signal, sys, threading, time
 import hpcdl, numpy as np
+from hpcdl import settings
 from hpcdl.preemption import preemption
 from mpi4py import MPI
 rank, x = MPI.COMM_WORLD.rank, np.ones(10**4)
 def begin():
     global plan
+    stall_s, settings.STALL_S = settings.STALL_S, 0  # the set-up may take longer
     plan = hpcdl.plan_allreduce(x, algorithm="ring")
     for step in range(3):
         hpcdl.allreduce(x)
         plan()
+    MPI.COMM_WORLD.Barrier()
+    settings.STALL_S = stall_s
 BEGIN
 if rank == 1:
     FAULT

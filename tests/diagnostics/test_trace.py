@@ -71,7 +71,7 @@ def check(file: Path) -> None:
 def test_all_ranks_operations_are_in_one_whole_file_also_after_a_crash(ends: tuple[str, ...], tmp_path: Path) -> None:
     def traced(end: str) -> Any:
         (folder := tmp_path / str(ends.index(end))).mkdir()
-        env = {"HPCDL_TRACE": str(folder / "trace.json"), "HPCDL_STALL_SECONDS": "3"}  # which looks more often
+        env = {"HPCDL_TRACE": str(folder / "trace.json"), "HPCDL_STALL_SECONDS": str(HANG_S)}
         return run_ranks(3, "-c", PROGRAM.replace("END", end), env=env, timeout_s=HANG_S)
 
     for number, (end, done) in enumerate(side_by_side(traced, ends).items()):
