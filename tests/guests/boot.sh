@@ -33,6 +33,8 @@ if [ ! "$work/initrd" -nt "$0" ]; then
     find . | bin/busybox cpio -o -H newc >"$work/initrd"
 fi
 
+cc -Wall -Wextra -Werror -shared -fPIC -o "$root/no_flush.so" "$here/no_flush.c"
+
 # The guest would compile each module at every start, and slowly.
 rm -rf "$root/src"
 cp -RLp "$checkout/src" "$root/src"
