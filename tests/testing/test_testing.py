@@ -100,6 +100,28 @@ def test_ranks_may_begin_while_other_tests_run(project: Path) -> None:
     assert outcomes(project, "ahead.py", "-o", "ranks_ahead=true") == passed
 
 
+COUNTED = """
+from unittest.mock import Mock
+import pytest
+from hpcdl.testing import starter
+
+starter.ranks_of = Mock(wraps=starter.ranks_of)
+
+@pytest.mark.parametrize("case", range(200))
+def test_alone(case):
+    assert starter.ranks_of.call_count < 20 * 200
+
+def test_on_ranks(comm):
+    assert comm.size == 2
+"""
+
+
+@pytest.mark.thorough
+def test_starting_ranks_ahead_does_not_scan_all_cases_before_each_test(project: Path) -> None:
+    (project / "counted.py").write_text(COUNTED)
+    assert [*outcomes(project, "counted.py", "-o", "ranks_ahead=true").values()] == [("passed", "")] * 201
+
+
 @pytest.mark.thorough
 def test_ranks_jobs_is_how_many_numbers_of_ranks_run_at_once(project: Path) -> None:
     passed = {"test_together": ("passed", ""), "test_third": ("passed", "")}

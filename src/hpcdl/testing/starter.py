@@ -34,6 +34,8 @@ class Starter:
         self.config = config
         self.starts: dict[int, Start] = {}
         self.jobs = 1
+        self.sizes: list[int] = []
+        """The numbers of ranks of the selected tests, in ascending order."""
         # Where their output is shown as it comes it stands between that of the others; a worker of pytest-xdist learns
         # only one by one what is its own.
         self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not self.is_worker()
@@ -70,6 +72,10 @@ class Starter:
             except FileNotFoundError as error:
                 raise pytest.UsageError(str(error)) from None
 
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self.sizes = sorted({*map(ranks_of, session.items)} - {0})
+
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
         if self.ahead:
@@ -104,7 +110,7 @@ class Starter:
     def run_ahead(self, current: pytest.Item) -> None:
         """Start the jobs of later numbers of ranks, as many as may run, while this process runs or reports a test."""
         items, running = current.session.items, 0
-        for size in sorted(size for size in {*map(ranks_of, items)} if size >= max(1, ranks_of(current))):
+        for size in (size for size in self.sizes if size >= ranks_of(current)):
             if size not in self.starts:
                 self.starts[size] = Start(self.config, [item for item in items if ranks_of(item) == size])
             running += self.starts[size].job.process.poll() is None
@@ -183,7 +189,7 @@ class Start:
                 return
             if time.monotonic() > deadline:
                 self.job.end()
-            time.sleep(0.01)
+            time.sleep(0.05)  # the ranks go on meanwhile, and may need this core
 
     def take_in(self) -> None:
         """Read the new whole lines of the events; opened anew each time, for file systems over a network."""
