@@ -1,7 +1,11 @@
 """Postponing signals leaves their handlers as they were."""
 
 import faulthandler
+import gc
 import signal
+import weakref
+
+import numpy as np
 
 from hpcdl.comm.signals import signals_postponed
 
@@ -21,3 +25,19 @@ def test_a_handler_runs_after_the_block_and_a_native_one_in_front_of_it_stays(tm
             signal.signal(signal.SIGUSR2, before)
     assert seen == ["block", "handler", "handler"]
     assert "most recent call first" in (tmp_path / "stacks").read_text()
+
+
+def test_a_postponed_signal_does_not_keep_the_interrupted_codes_arrays_alive():
+    def interrupted():
+        array = np.ones(1)
+        with signals_postponed():
+            signal.raise_signal(signal.SIGUSR2)
+        return weakref.ref(array)
+
+    before = signal.signal(signal.SIGUSR2, lambda *_: None)
+    gc.disable()
+    try:
+        assert interrupted()() is None
+    finally:
+        gc.enable()
+        signal.signal(signal.SIGUSR2, before)

@@ -54,5 +54,6 @@ def signals_postponed() -> Iterator[None]:
                 _sigaction(number, actions[number], None)
         if arrived:
             with ExitStack() as stack:  # all run, even if one raises
-                for number, (_, frame) in reversed([*arrived.items()]):
-                    stack.callback(handlers[number], number, frame)
+                while arrived:  # `record` refers to itself, so frames left here would live until a garbage collection
+                    number = next(reversed(arrived))
+                    stack.callback(handlers[number], number, arrived.pop(number)[1])
