@@ -72,10 +72,17 @@ def _with_tensors(state: Any) -> Any:
     return torch.tensor(state, device=HOST.name) if isinstance(state, np.ndarray) else state
 
 
+def _with_lists(state: Any) -> Any:
+    """Return that state with lists for its tensors: NumPy reads them one element at a time, which is slow."""
+    if isinstance(state, dict):
+        return {key: _with_lists(each) for key, each in state.items()}
+    return state.tolist() if isinstance(state, torch.Tensor) else state
+
+
 def restore_random(states: dict[str, Any], model: nn.Module) -> None:
     """Set the generators to those states. A GPU for which there is none keeps its own."""
     torch.set_rng_state(states["torch"])
-    np.random.set_state(states["numpy"])
+    np.random.set_state(_with_lists(states["numpy"]))
     random.setstate(states["python"])
     if "cuda" in states and torch.cuda.is_available():
         torch.cuda.set_rng_state(states["cuda"])
