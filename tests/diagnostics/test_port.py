@@ -19,7 +19,7 @@ INTERFACE = "127.0.0.2"
 
 
 @pytest.fixture
-def watches(monkeypatch):
+def watches(monkeypatch, no_socket_timeouts):
     made = []
     monkeypatch.setattr(watch, "addresses", lambda: [INTERFACE])
     monkeypatch.setattr(Watch, "_look", lambda self: None)
@@ -81,8 +81,6 @@ def test_the_launcher_says_whether_there_are_several_nodes(environ, several):
 
 @pytest.mark.parametrize("sent", [b"", b"x", b"x" * 100])
 def test_strangers_get_few_descriptors_and_no_thread(watches, monkeypatch, sent):
-    monkeypatch.setattr(server, "READ_S", 60)
-    monkeypatch.setattr(client, "ASK_S", 20)
     own, count = watches(0), 200
     (peer,) = introduce(own)
     descriptors, threads = len(os.listdir("/proc/self/fd")), threading.active_count()

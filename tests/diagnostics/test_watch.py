@@ -34,7 +34,7 @@ class Comm(watch.Counted):
 
 
 @pytest.fixture
-def comms() -> Iterator[list[Comm]]:
+def comms(no_socket_timeouts: None) -> Iterator[list[Comm]]:
     """One communicator of three ranks, as each of them sees it."""
     watches = [Watch(rank) for rank in range(3)]
     peers = [watch.parse(each.card()) for each in watches]
@@ -101,7 +101,6 @@ def test_last_words_are_handed_on(comms: list[Comm], alarms: list[str]) -> None:
 
 
 def test_answers_and_their_lack_are_told_apart(comms: list[Comm], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "ASK_S", HANG_S)
     peer, ask = comms[0].peers[0], comms[1].watch.client.ask
     assert isinstance(ask(peer, "time"), dict)
     assert ask(peer._replace(token="guessed"), "time") in (SILENT, UNKNOWN)

@@ -12,7 +12,7 @@ from beside import side_by_side
 from limits import HANG_S
 
 from hpcdl import settings
-from hpcdl.diagnostics import addresses, client, exits, record, server, survey, watch
+from hpcdl.diagnostics import addresses, client, exits, record, survey, watch
 from hpcdl.diagnostics.watch import Counted, Peer, Watch
 from hpcdl.errors import VariableError
 
@@ -45,13 +45,13 @@ class Job:
 
 
 @pytest.fixture
-def job(monkeypatch):
+def job(monkeypatch, no_socket_timeouts):
     said, jobs = [], []
     monkeypatch.setattr(watch, "addresses", lambda: ["127.0.0.1"])
     monkeypatch.setattr(watch, "MOST_IN_TURN", 0)
-    # Hundreds of threads share one interpreter here, so that an answer may take long.
-    for module, name in ((client, "ASK_S"), (client, "DEADLINE_S"), (server, "READ_S"), (survey, "FRESH_S")):
-        monkeypatch.setattr(module, name, 60.0)
+    monkeypatch.setattr(survey, "FRESH_S", HANG_S)
+    # These ranks share one main thread, which moves on between their answers.
+    monkeypatch.setattr(watch, "whereabouts", lambda frame: "in main")
     monkeypatch.setattr(watch, "end_job", lambda: None)
     monkeypatch.setattr(Watch, "_look", lambda self: None)
     monkeypatch.setattr(Watch, "_say", staticmethod(said.append))
@@ -62,7 +62,7 @@ def job(monkeypatch):
 
 
 @pytest.fixture
-def black_hole(monkeypatch):
+def black_hole(monkeypatch, no_socket_timeouts):
     """A port whose queue is full, so that connections time out as those to a host that is down."""
     monkeypatch.setattr(client, "CONNECT_S", 0.2)
     with ExitStack() as stack:
@@ -157,7 +157,7 @@ def test_a_host_that_is_down_costs_one_probe_an_address_and_one_line(job, black_
 
 
 def test_a_survey_stops_at_its_deadline(job, black_hole, connections, monkeypatch):
-    monkeypatch.setattr(client, "CONNECT_S", 60.0)
+    monkeypatch.setattr(client, "CONNECT_S", HANG_S)
     peers = [Peer(rank, f"n{rank}", 1, black_hole, str(rank), ["127.0.0.1"]) for rank in range(4096)]
     answers = Counter(job(1).watches[0].client.ask_all(peers, "time", deadline_s=1.0))
     assert answers == {client.UNKNOWN: len(connections), client.NOT_ASKED: 4096 - len(connections)}

@@ -4,6 +4,7 @@ import json
 import random
 from contextlib import contextmanager
 from functools import partial
+from itertools import count
 
 import numpy as np
 import pytest
@@ -117,6 +118,7 @@ def test_by_default_the_speed_of_the_link_decides(comm, monkeypatch, is_slow):
     monkeypatch.setattr(switch, "FASTER", 0)
     monkeypatch.setattr(switch, "SLOW", 1e-9 if is_slow else 1e9)
     monkeypatch.setattr(coding.engine, "computing_ns", 0)
+    monkeypatch.setattr(coding, "process_time_ns", count(step=10**9).__next__)  # the rank always has a core
     x, native = autocast(comm.rank, 1 << 21), comm.allreduce(kernel.NATIVE, MPI.LAND)
     with coded(comm, None) as on:
         hpcdl.allreduce(x.copy(), on)
