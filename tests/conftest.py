@@ -66,6 +66,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "exhaustive(only=ids, but=ids): runs only in make test-all")
 
 
+def pytest_collection() -> None:
+    gc.disable()  # almost all that is created until pytest_collection_finish stays
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     # A little later than the limits inside the test, whose errors show the output of what hangs.
     item.add_marker(pytest.mark.timeout(1.1 * HANG_S))
@@ -104,6 +108,7 @@ def pytest_collection_finish() -> None:
     # A full collection would scan all that was imported, for about a second: in tests, and several times at exit.
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
