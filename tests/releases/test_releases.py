@@ -44,9 +44,11 @@ TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)
 @pytest.mark.parametrize(
     "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:3]), *RELEASES[3:]]
 )
+@pytest.mark.usefixtures("forked")
 def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
     command = [sys.executable, HERE / "surface.py", "check", HERE / f"{release}.json"]
-    done = subprocess.run(command, env=os.environ | importing(ROOT), capture_output=True, text=True, timeout=HANG_S)
+    env = os.environ | importing(ROOT) | {"OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=HANG_S)
     known = CONFLICTS.get(release, [])
     assert done.stdout.splitlines() == [*known, f"{len(known)} missing"], done.stdout + done.stderr
 
