@@ -21,6 +21,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TextIO
 
+sys.path.append(str(Path(__file__).parents[1] / "support"))  # launchers and benchmarks run this without pytest
+from limits import HANG_S
+
 NAMES, ADDRESSES = "hpcdl-", "10.77.0."  # host 3 is hpcdl-3 with 10.77.0.3; no other names are touched
 SWITCH = f"{NAMES}switch"
 BRIDGE, OTHER = "bridge", "other"  # where all are plugged in, and where those are that were parted from the rest
@@ -169,7 +172,7 @@ class Hosts:
     def mend(self, number: int) -> None:
         """Plug that host in again, where the others are, and wait until it has seen that."""
         ip("-n", SWITCH, "link", "set", self._port(number), "master", BRIDGE, "up")
-        end = time.monotonic() + 10
+        end = time.monotonic() + HANG_S
         while "LOWER_UP" not in (said := ip("-n", f"{NAMES}{number}", "link", "show", "eth0")) or " UP " not in said:
             if time.monotonic() > end:
                 raise TimeoutError(f"host {number} is plugged in, and has no network: {said.strip()}")
@@ -207,7 +210,7 @@ def take_down() -> None:
 
 
 def kill_all(names: Sequence[str]) -> None:
-    end = time.monotonic() + 10
+    end = time.monotonic() + HANG_S
     while running := pids(names):
         if time.monotonic() > end:
             raise TimeoutError(f"processes {running} on {', '.join(names)} cannot be ended")
@@ -224,7 +227,7 @@ def pids(names: Sequence[str]) -> list[int]:
 
 def run(*words: str) -> str:
     """What a command prints; RuntimeError if it fails."""
-    done = subprocess.run(words, capture_output=True, text=True, timeout=30)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=HANG_S)
     if done.returncode:
         raise RuntimeError(f"{shlex.join(words)}: {done.stderr.strip()}")
     return done.stdout

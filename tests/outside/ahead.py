@@ -11,7 +11,5 @@ def test_on_ranks(comm: MPI.Intracomm) -> None:
 
 
 def test_alone() -> None:
-    deadline = time.monotonic() + 60
     while not Path("begun").exists():
-        assert time.monotonic() < deadline
         time.sleep(0.1)

@@ -6,6 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from limits import HANG_S  # noqa: E402
 from pages import ROOT  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
@@ -147,12 +148,12 @@ def test_modules_beside_the_file_can_be_imported_in_any_function(task, tmp_path)
 
 
 def test_a_worker_can_send_batches_of_the_files_own_classes(task):
-    made = task("""
+    made = task(f"""
 from dataclasses import dataclass
 @dataclass
 class Batch:
     rows: int
-def data(): return DataLoader(X, 4, num_workers=1, timeout=20, collate_fn=lambda rows: Batch(len(rows)))
+def data(): return DataLoader(X, 4, num_workers=1, timeout={HANG_S}, collate_fn=lambda rows: Batch(len(rows)))
 """)
     batches = make_batches(made, TrainConfig(), 0, 1)
     assert next(batches).micro_batches[0].data.rows == 4
