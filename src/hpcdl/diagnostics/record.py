@@ -5,13 +5,14 @@ One costs less than a microsecond, so what is written down is what is at hand; w
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
-from threading import get_ident
+from threading import RLock, get_ident
 from time import perf_counter_ns
 from types import CodeType, FrameType
 from typing import Any, TypeAlias, TypeVar
@@ -157,6 +158,24 @@ def copy_to(other: deque[Operation]) -> None:
         copy(operation)
 
     keep, readers[:] = both, [other] if other.maxlen != 0 else []
+
+
+_reading_frames = RLock()
+
+
+def thread_frames() -> dict[int, FrameType]:
+    """Return each thread's innermost frame.
+
+    Python 3.11 can deadlock if a garbage collection starts meanwhile (gh-106883).
+    """
+    with _reading_frames:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames()
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 def whereabouts(frame: FrameType) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import sys
 import threading
 import time
 import traceback
@@ -43,6 +42,7 @@ from hpcdl.diagnostics.record import (
     in_flight,
     now,
     snapshot,
+    thread_frames,
     whereabouts,
 )
 from hpcdl.diagnostics.relay import Relay
@@ -148,7 +148,7 @@ class Watch:
         came = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
         mine = [each for each in snapshot() if each[ABOUT].comm == key]
         same = [each for each in mine if each[NUMBER] == number and each[RUN] == run]
-        main = sys._current_frames().get(threading.main_thread().ident or 0)
+        main = thread_frames().get(threading.main_thread().ident or 0)
         return {
             "came": came,
             "done": came and bool(same and same[-1][ENDED]),
@@ -237,7 +237,7 @@ class Watch:
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
         if operation[ENDED]:
             return  # the rank was lost after it
-        main = sys._current_frames().get(threading.main_thread().ident or 0)
+        main = thread_frames().get(threading.main_thread().ident or 0)
         stack = "".join(traceback.format_stack(main)) if main else ""
         self._say(
             f"{name_of(channel, rank)} {what} {describe(operation)}: all ranks must call the same collectives equally "

@@ -8,6 +8,8 @@ import threading
 import time
 from types import FrameType
 
+from hpcdl.diagnostics.record import thread_frames
+
 COMMUNICATING = (
     *("torch.distributed.distributed_c10d", "torch.distributed.rendezvous"),
     *("hpcdl.api", "hpcdl.runtime.", "hpcdl.comm.", "hpcdl.horovod", "hpcdl.preemption", "hpcdl.survive"),
@@ -29,7 +31,7 @@ class Blocked:
 
     def seconds(self) -> float:
         """Take a sample. Return for how long the samples have shown the same communication call."""
-        place = _communication(sys._current_frames().get(threading.main_thread().ident or 0))
+        place = _communication(thread_frames().get(threading.main_thread().ident or 0))
         if place is None or place != self._place:
             self._place, self._since = place, time.monotonic()
             return 0.0

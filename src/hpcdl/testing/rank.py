@@ -7,7 +7,6 @@ import json
 import os
 import pickle
 import signal
-import sys
 import threading
 import time
 import traceback
@@ -24,6 +23,7 @@ from mpi4py import MPI
 
 from hpcdl.comm.pending import keep_alive
 from hpcdl.diagnostics.ends import wait_until_read
+from hpcdl.diagnostics.record import thread_frames
 from hpcdl.testing.asked import PYTESTS, counts, time_limit_s
 from hpcdl.testing.cases import Case, Missing, describe, reproduce
 from hpcdl_pytest_marks import FOLDER, SIDE, START_LIMIT_S, ranks_mark, ranks_of
@@ -284,7 +284,7 @@ class Rank:
 
     def tell_hang(self, seconds: float, what: str) -> None:
         """Print where the main thread stands, past pytest's capture and in one piece."""
-        frame = sys._current_frames()[threading.main_thread().ident or 0]
+        frame = thread_frames()[threading.main_thread().ident or 0]
         stack = [each for each in traceback.extract_stack(frame) if not any(part in each.filename for part in PYTESTS)]
         text = f"\nRank {self.rank} of {self.size} is still at {what} after {seconds:g} s:\n"
         text += "".join(traceback.format_list(stack))

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpcdl.diagnostics.record import thread_frames
 from hpcdl.launch.spawn.definitions import catch_up, is_main_guard
 from hpcdl.launch.spawn.pickling import Globals, Job
 
@@ -83,7 +84,7 @@ def _reseed(calls: int) -> None:
 
 def _has_threads(modules: Sequence[str]) -> bool:
     """Return whether another thread runs code of these modules."""
-    for ident, top in sys._current_frames().items():
+    for ident, top in thread_frames().items():
         frame = None if ident == threading.get_ident() else top
         while frame:
             if frame.f_globals.get("__name__") in modules:
