@@ -120,7 +120,7 @@ def main() -> None:
         own = channel(MPI.COMM_WORLD)
         operation = begin(About(f"recv from rank {order[-2]}", own.key), 0, 0, 0)
         while not MPI.COMM_WORLD.iprobe(order[-2]):
-            own.look()
+            own.check_errors()
             time.sleep(TURN_S)
         MPI.COMM_WORLD.recv(source=order[-2])
         operation[ENDED] = now()

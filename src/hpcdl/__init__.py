@@ -66,9 +66,9 @@ from hpcdl.api import (
     waitall,
     zeros,
 )
-from hpcdl.comm.workers import keep_from_mpi
+from hpcdl.comm.workers import disable_mpi_in_workers
 from hpcdl.compat.imports import install_finder, old_names
-from hpcdl.diagnostics.ends import take_others_along
+from hpcdl.diagnostics.ends import install_abort_hook
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
 from hpcdl.preemption import preemption
 
@@ -144,7 +144,7 @@ __all__ = [
     "zeros",
 ]
 
-take_others_along()
-keep_from_mpi()
+install_abort_hook()
+disable_mpi_in_workers()
 install_finder()
 __getattr__ = old_names(__name__)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from hpcdl.comm.errors import alike, any_problem
+from hpcdl.comm.errors import any_problem, require_equal
 from hpcdl.errors import MismatchError
 
 
@@ -35,7 +35,7 @@ def test_a_problem_of_any_rank_is_everybodys(said: list[str | None], verdict: st
 
 def test_a_value_that_differs_is_told_with_its_rank() -> None:
     equal: Any = Ranks(1, 1, 1)
-    alike(equal, "seed", 1)
+    require_equal(equal, "seed", 1)
     unequal: Any = Ranks(1, 1, 2)
     with pytest.raises(MismatchError, match=r"^all ranks must have the same seed: rank 2 has 2, rank 0 has 1$"):
-        alike(unequal, "seed", 1)
+        require_equal(unequal, "seed", 1)

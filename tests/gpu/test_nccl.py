@@ -501,7 +501,8 @@ def test_a_launch_does_not_use_a_communicator_that_was_freed_meanwhile(comm, lib
     monkeypatch.setattr(
         "hpcdl.runtime.device.call.Ticket", lambda *given, **named: communicator.free() or ticket(*given, **named)
     )
-    monkeypatch.setattr(channel(own), "look", lambda: None)  # else the faster rank's error could be raised instead
+    # Otherwise the faster rank's error could be raised instead.
+    monkeypatch.setattr(channel(own), "check_errors", lambda: None)
     with pytest.raises(hpcdl.HpcdlError, match="aborted"):
         hpcdl.allreduce(library.ones(N), own)
 

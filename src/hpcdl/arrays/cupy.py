@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from hpcdl.arrays.host import Action, Array, DeviceMemory, Family, Look
+from hpcdl.arrays.host import Action, Array, DeviceMemory, Family, Layout
 from hpcdl.errors import UnsupportedArrayError
 
 
@@ -43,8 +43,8 @@ class CupyFamily(Family):
         with nullcontext() if where is None else cupy.cuda.Device(where):
             return cupy.asarray(x)
 
-    def look(self, x: Array) -> Look:
-        return Look(x.dtype.name, x.shape, x.strides, x.itemsize, x.data.ptr, False)
+    def layout_of(self, x: Array) -> Layout:
+        return Layout(x.dtype.name, x.shape, x.strides, x.itemsize, x.data.ptr, False)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
         with x.device:

@@ -25,7 +25,7 @@ ITEMSIZES = {name: 2 if name in HALVES else np.dtype(name).itemsize for name in 
 NUMPY_NAMES = {np.dtype(name): name for name in TYPES if name != "bfloat16"}
 
 
-class Look(NamedTuple):
+class Layout(NamedTuple):
     """What an array is, as far as a collective must know before any data moves."""
 
     dtype: str
@@ -115,14 +115,14 @@ def _name(dtype: np.dtype[Any]) -> str:
 class NumpyFamily(Family):
     """NumPy arrays, and whatever shows its memory through the buffer protocol or DLPack."""
 
-    def look(self, x: Array) -> Look:
+    def layout_of(self, x: Array) -> Layout:
         """What x is. UnsupportedArrayError if it is hopeless."""
         if isinstance(x, np.ma.MaskedArray):
             raise UnsupportedArrayError(
                 "a masked array is not supported, since a sum cannot honour the mask; pass x.data"
             )
         address = x.__array_interface__["data"][0]
-        return Look(_name(x.dtype), x.shape, x.strides, x.itemsize, address, not x.flags.writeable)
+        return Layout(_name(x.dtype), x.shape, x.strides, x.itemsize, address, not x.flags.writeable)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
         """The elements of x in C order as one dimension, and whether they are a copy."""

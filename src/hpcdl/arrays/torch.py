@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl.arrays.cupy import Pointer
-from hpcdl.arrays.host import HALVES, TYPES, Action, Array, DeviceMemory, Family, Look
+from hpcdl.arrays.host import HALVES, TYPES, Action, Array, DeviceMemory, Family, Layout
 from hpcdl.errors import UnsupportedArrayError
 
 
@@ -79,7 +79,7 @@ def lent(flat: Array) -> npt.NDArray[Any]:
 class TorchFamily(Family):
     """torch tensors, for whoever has imported torch."""
 
-    def look(self, x: Array) -> Look:
+    def layout_of(self, x: Array) -> Layout:
         import torch
 
         _register()
@@ -99,13 +99,13 @@ class TorchFamily(Family):
         dtype = _name(x.dtype)
         if x.device.type == "cuda" and dtype in ("uint16", "uint32", "uint64"):  # on a CPU NumPy adds them
             raise UnsupportedArrayError(f"a torch tensor of {dtype} on {x.device}, where torch cannot add {dtype}")
-        return Look(dtype, tuple(x.shape), tuple(stride * item for stride in x.stride()), item, x.data_ptr(), False)
+        return Layout(dtype, tuple(x.shape), tuple(stride * item for stride in x.stride()), item, x.data_ptr(), False)
 
     def writable(self, x: Array) -> Array:
         """What may be written to outside of `torch.inference_mode()`, in the same memory, also if x was made inside."""
         import torch
 
-        if not x.is_inference() or is_dtensor(x):  # which `look` refuses
+        if not x.is_inference() or is_dtensor(x):  # which `layout_of` refuses
             return x
         with torch.inference_mode(False):
             plain = torch.empty(0, dtype=x.dtype, device=x.device)

@@ -93,24 +93,24 @@ class Given(Vector):
         self.element: str | Opaque
         """The type, as the ranks compare it."""
         if reduced:
-            self.look = self.owner.look(self.array)
-            self.element = _reducible(self.owner, self.array, self.look.dtype)
+            self.layout = self.owner.layout_of(self.array)
+            self.element = _reducible(self.owner, self.array, self.layout.dtype)
         else:
             self.array, self.element = _movable(self.owner, self.array)
-            self.look = self.owner.look(self.array)
-        if writable and self.look.read_only:
+            self.layout = self.owner.layout_of(self.array)
+        if writable and self.layout.read_only:
             raise UnsupportedArrayError(
                 "a scalar or a read-only array cannot hold the result; pass np.array(x), or an out= array"
             )
-        if writable and self.look.overlaps_itself():
+        if writable and self.layout.overlaps_itself():
             raise UnsupportedArrayError(
-                f"elements of the array share memory (shape {self.look.shape}, strides {self.look.strides} bytes), so "
-                "it cannot hold the result; pass a copy, or an out= array"
+                f"elements of the array share memory (shape {self.layout.shape}, strides {self.layout.strides} bytes), "
+                "so it cannot hold the result; pass a copy, or an out= array"
             )
         flat, self.packed = self.owner.flat(self.array)
-        super().__init__(flat, self.look.dtype)
+        super().__init__(flat, self.layout.dtype)
         if self.packed:
-            self._shaped = self.owner.shaped(self.flat, self.look.shape)
+            self._shaped = self.owner.shaped(self.flat, self.layout.shape)
 
     def pack(self) -> None:
         """Fetch the array's elements, where it is not in C order."""
@@ -204,7 +204,7 @@ def lengths_of(shape: int | Sequence[int], dtype: str) -> tuple[str, tuple[int, 
 
 def shares_memory(one: Given, other: Given) -> bool:
     """May two arrays have a byte in common? (Errs on the side of yes.)"""
-    (low, high), (other_low, other_high) = one.look.bounds(), other.look.bounds()
+    (low, high), (other_low, other_high) = one.layout.bounds(), other.layout.bounds()
     if high <= other_low or other_high <= low:
         return False
     if isinstance(one.array, np.ndarray) and isinstance(other.array, np.ndarray):

@@ -46,7 +46,7 @@ def same(comm: MPI.Comm, arguments: argparse.Namespace, *but: str) -> None:
     """Refuse arguments that differ between ranks, but for those that may."""
     for name, value in vars(arguments).items():
         if name not in ("run", *but):
-            verdict.alike(comm, f"--{name.replace('_', '-')}", value, Refused)
+            verdict.require_equal(comm, f"--{name.replace('_', '-')}", value, Refused)
 
 
 def unwritable(*files: str | None) -> str | None:

@@ -15,7 +15,7 @@ from hpcdl.cli.train.launch import load
 from hpcdl.cli.train.parser import help_of
 from hpcdl.cli.train.resolve import OURS, Request, provisional
 from hpcdl.cli.train.words import OPTIONS, CommandLine, split
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
 from hpcdl.train.config.fields import flag, listed
@@ -71,9 +71,9 @@ def run(arguments: argparse.Namespace) -> int:
 
     comm, line, file = MPI.COMM_WORLD, arguments.line, arguments.predictions
     begin(comm)
-    alike(comm, "--predictions", file, Refused)
+    require_equal(comm, "--predictions", file, Refused)
     refuse_if(comm, unwritable(file) if comm.rank == 0 else None)
-    with together(comm, Refused):
+    with raise_on_all_ranks(comm, Refused):
         early = provisional(line)
     request, task = load(comm, line, early, evaluates=True)
     refuse_if(comm, _only_for_training(line, request))
@@ -89,7 +89,7 @@ def run(arguments: argparse.Namespace) -> int:
         width = max(map(len, metrics), default=0)
         print(*(f"{name:<{width}}  {value:.8g}" for name, value in metrics.items()), sep="\n", flush=True)
     try:
-        with together(comm, HpcdlError):
+        with raise_on_all_ranks(comm, HpcdlError):
             if file and comm.rank == 0:
                 write_predictions(Path(file), outputs)
     except HpcdlError as error:
@@ -125,7 +125,7 @@ def _evaluate(
     try:
         device = open_device(config.device, comm)
         torch.manual_seed(config.seed)  # as in training: an adapter's folder lacks the frozen weights
-        with together(comm), told(str(task.path)):
+        with raise_on_all_ranks(comm), told(str(task.path)):
             if not isinstance(model := task.make(), torch.nn.Module):
                 raise TypeError(f"the model must be a torch.nn.Module, got {type(model).__name__}")
         device = place_model(model, config.device, device, comm)

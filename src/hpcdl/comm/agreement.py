@@ -132,7 +132,7 @@ def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None
             channel.wire.Isend(bytes([flags]), (rank + distance) % size, tag),
         )
         try:
-            yield from [Message(request, channel.look) for request in requests]
+            yield from [Message(request, channel.check_errors) for request in requests]
         except BaseException:
             held.append(requests)
             raise
@@ -153,7 +153,7 @@ def highest(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any,
                 wire.Isend(rows[0], (rank + offset) % size, tag),
             )
         try:
-            yield Message(requests, channel.look)
+            yield Message(requests, channel.check_errors)
         except BaseException:
             held.append(requests)
             raise
@@ -181,7 +181,7 @@ def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, 
             channel.wire.Isend(rows[:count].view(np.uint8), (rank - distance) % size, tag),
         )
         try:
-            yield from [Message(request, channel.look) for request in requests]
+            yield from [Message(request, channel.check_errors) for request in requests]
         except BaseException:
             held.append(requests)
             raise

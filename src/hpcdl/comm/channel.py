@@ -192,7 +192,7 @@ class Channel(watch.Counted):
 
     def polled(self, request: MPI.Request) -> Message:
         """Wrap an MPI request so that waiting for it yields the core, and raises the watchdog's errors."""
-        return Message(request, self.look)
+        return Message(request, self.check_errors)
 
     def refuse_memory(self, reason: str) -> None:
         """Stop using shared memory for data, and warn on rank 0. All ranks must call it, with the same reason."""
@@ -230,7 +230,7 @@ class Channel(watch.Counted):
 
     def poke(self) -> None:
         """Let MPI progress pending messages. Raise the watchdog's error, or HpcdlError if the channel was freed."""
-        self.look()
+        self.check_errors()
         if not self.wire:  # a thread still waits for the others, and MPI would end the job
             raise HpcdlError(FREED)
         self.wire.Iprobe(self.rank, SILENT_TAG)
@@ -270,7 +270,7 @@ class Channel(watch.Counted):
         if name not in self._others:
             group = self.wire.Get_group()
             make: Any = partial(self.wire.Create_group, group, APART_TAGS[name])
-            self._others[name] = yield from creating(make, self.look)
+            self._others[name] = yield from creating(make, self.check_errors)
             group.Free()
         return self._others[name]
 

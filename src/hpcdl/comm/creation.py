@@ -26,11 +26,11 @@ HIDDEN_TAG = -(1 << 20)
 negative tag also gives a creation the highest priority."""
 
 
-def creating(call: Callable[[], Result], look: Callable[[], object]) -> Generator[Any, None, Result]:
+def creating(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
     """Return the steps of a blocking call that creates communicators."""
     if open_mpi() and has_threads() and kernel.create_and_free:
         call = partial(_letting_others_pass, call, kernel.create_and_free)
-    return without_blocking(call, look)
+    return without_blocking(call, check_errors)
 
 
 def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from hpcdl.comm.waits import watched
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError, MismatchError
 
 if TYPE_CHECKING:
@@ -17,10 +18,10 @@ PLAIN = (HpcdlError, ValueError, TypeError, OSError)
 
 
 @contextmanager
-def together(comm: MPI.Comm, kind: type[Exception] | None = None) -> Iterator[None]:
+def raise_on_all_ranks(comm: MPI.Comm, kind: type[Exception] | None = None) -> Iterator[None]:
     """What is raised inside on one rank is raised on all: there itself, elsewhere an error of its class and text.
 
-        with together(comm):
+        with raise_on_all_ranks(comm):
             data = path.read_bytes()
 
     With a `kind` all ranks get the same error of that class. Inside no rank may wait for another.
@@ -42,7 +43,7 @@ def any_problem(comm: MPI.Comm, problem: str | None) -> str | None:
     return _line(watched(comm).allgather(problem))
 
 
-def alike(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = MismatchError) -> None:
+def require_equal(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = MismatchError) -> None:
     """Where a rank holds another value than rank 0, all raise the same error."""
     values = watched(comm).allgather(value)
     for rank, theirs in enumerate(values):
@@ -81,3 +82,6 @@ def _text(error: Exception) -> str:
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
     return str(error) if isinstance(error, PLAIN) and str(error) else f"{type(error).__name__}: {error}"
+
+
+__getattr__ = old_names(__name__)

@@ -44,16 +44,16 @@ class Awaited(Protocol):
 
 
 class Message:
-    """An MPI request that is polled, so that Ctrl-C gets through. `look` raises the watchdog's error, if any."""
+    """An MPI request that is polled, so that Ctrl-C gets through. `check_errors` raises the watchdog's error."""
 
-    def __init__(self, request: Any, look: Callable[[], object]) -> None:
-        self._request, self._look = request, look
+    def __init__(self, request: Any, check_errors: Callable[[], object]) -> None:
+        self._request, self._check_errors = request, check_errors
 
     def Test(self) -> bool:
         """Return whether the request is complete. If it is not, raise any error that the watchdog has reported."""
         if self._request.Test():
             return True
-        self._look()
+        self._check_errors()
         return False
 
     def Wait(self) -> None:
@@ -62,7 +62,7 @@ class Message:
         while not test():
             polls += 1
             if polls > LOOKS:
-                self._look()
+                self._check_errors()
                 backoff.pause()
 
 

@@ -390,13 +390,13 @@ class Polled:
         self.Test = condition
 
 
-def until(condition: Callable[[], object], look: Callable[[], object]) -> Generator[Any, None, None]:
+def until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
     """The steps of waiting for a condition, which whoever drives them polls."""
     if not condition():
-        yield Message(Polled(condition), look)
+        yield Message(Polled(condition), check_errors)
 
 
-def without_blocking(call: Callable[[], Result], look: Callable[[], object]) -> Generator[Any, None, Result]:
+def without_blocking(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
     """The steps of an MPI call that has no non-blocking form: it gets a thread, if MPI allows one."""
     if not has_threads():
         return call()
@@ -414,5 +414,5 @@ def without_blocking(call: Callable[[], Result], look: Callable[[], object]) -> 
 
     thread = threading.Thread(target=run, name="hpcdl set-up", daemon=True)
     thread.start()
-    yield from until(is_done, look)
+    yield from until(is_done, check_errors)
     return future.result()

@@ -18,7 +18,7 @@ class _WithoutMPI:
         return exec, (_SETUP, {})
 
 
-def keep_from_mpi() -> None:
+def disable_mpi_in_workers() -> None:
     """Not by MPI4PY_RC_INITIALIZE, which would also reach the programs that a rank starts."""
     if under_launcher():
         prepared = spawn.get_preparation_data

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.data import DataError
 from hpcdl.tasks import images
 from hpcdl.tasks.images import Part
@@ -37,10 +37,10 @@ def load(source: str | None = None) -> ImageSet:
 
 def load_together(source: str | None, comm: MPI.Comm) -> ImageSet:
     """Read the same data on every rank. All raise DataError if one rank cannot read it, or reads other data."""
-    with together(comm, DataError):
+    with raise_on_all_ranks(comm, DataError):
         found = load(source)
     checksum = 0
     for array in (*found.train, *found.test):
         checksum = zlib.crc32(np.ascontiguousarray(array).data, checksum)
-    alike(comm, "data", f"{found.counts}, checksum {checksum:08x}", DataError)
+    require_equal(comm, "data", f"{found.counts}, checksum {checksum:08x}", DataError)
     return found

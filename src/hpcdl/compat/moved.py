@@ -129,6 +129,7 @@ NAMES = {
 
 RENAMED = {
     "comm.agreement": {"answered": "wait_for_check"},
+    "comm.errors": {"together": "raise_on_all_ranks", "alike": "require_equal"},
     "comm.meeting": {"ask": "start_check"},
     "diagnostics.record": {"CAME": "CHECKED"},
 }

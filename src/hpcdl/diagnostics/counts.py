@@ -56,7 +56,7 @@ class Counted:
         self.plans: weakref.WeakSet[Any] = weakref.WeakSet()
         self._closed: dict[int, int] = {}
 
-    def look(self) -> None:
+    def check_errors(self) -> None:
         """Raise the watchdog's error for this communicator, if there is one. Call it regularly while waiting."""
         if self.verdict is not None:
             raise self.verdict

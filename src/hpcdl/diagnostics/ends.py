@@ -62,7 +62,7 @@ def ends_job() -> bool:
     return _ends_job
 
 
-def take_others_along() -> None:
+def install_abort_hook() -> None:
     """Have an exception that nobody catches end the job, if there is one by then."""
     if not isinstance(sys.excepthook, _Abort):
         sys.excepthook = _Abort(sys.excepthook)

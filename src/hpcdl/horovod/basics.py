@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 import hpcdl
-from hpcdl.comm.errors import alike
+from hpcdl.comm.errors import require_equal
 from hpcdl.comm.waits import waiting
 from hpcdl.horovod import ops
 from hpcdl.horovod.sets import WORLD, ProcessSet
@@ -62,7 +62,7 @@ def shutdown() -> None:
 def add_process_set(process_set: Any) -> ProcessSet:
     """Register a process set, or a list of ranks, and return it. Collective."""
     made = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
-    alike(communicator(), "process set", made.ranks)
+    require_equal(communicator(), "process set", made.ranks)
     if made.ranks != sorted({*made.ranks} & {*range(size())}):
         raise ValueError(f"a process set must hold distinct ranks from 0 to {size() - 1}, got {made.ranks}")
     with waiting(communicator(), "Create"):

@@ -229,9 +229,9 @@ class Arrays:
         if (
             broadcasts
             and out is None
-            and (self.x.look.read_only or self.x.look.overlaps_itself() or is_presumed_writable(self.x.array))
+            and (self.x.layout.read_only or self.x.layout.overlaps_itself() or is_presumed_writable(self.x.array))
         ):
-            out = new_like(x, self.x.look.shape)  # most algorithms also pass the data through the root's array
+            out = new_like(x, self.x.layout.shape)  # most algorithms also pass the data through the root's array
         self._share: slice | None = None
         if out is not None:
             self.target = as_given(out, is_read=False, reduced=reduced)
@@ -245,15 +245,17 @@ class Arrays:
             device = device_of(self.x.flat)
             if device_of(self.target.flat) is not device:
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
-                self.target = Given(new_like(self.x.flat, self.target.look.shape), reduced=reduced)
+                self.target = Given(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
             self.turn = Turn(device)
 
     def compile(
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
         """Return the plan of a call on these arrays."""
-        x, out = self.x, None if self.target is self.x else self.target.look.shape
-        compiled = compiled_for(channel, (collective, x.element, x.look.shape, out, op, algorithm, root, counts, kind))
+        x, out = self.x, None if self.target is self.x else self.target.layout.shape
+        compiled = compiled_for(
+            channel, (collective, x.element, x.layout.shape, out, op, algorithm, root, counts, kind)
+        )
         if collective == "reduce_scatter" and out is None:
             self._share = compiled.share
         return compiled
@@ -266,9 +268,9 @@ class Arrays:
                 f"out is of type {out.element} and x of type {x.element}: the types must be equal, and the arrays "
                 "both in host memory or both one library's device arrays"
             )
-        if out.look == x.look and collective in ("allreduce", "reduce", "broadcast", "scan", "exscan"):
+        if out.layout == x.layout and collective in ("allreduce", "reduce", "broadcast", "scan", "exscan"):
             self.x = out  # element for element the same memory
-        elif shares_memory(x, out) and (out.look != x.look or collective in ("alltoall", "alltoallv")) and x.size:
+        elif shares_memory(x, out) and (out.layout != x.layout or collective in ("alltoall", "alltoallv")) and x.size:
             raise ValueError("out overlaps x: pass an array that does not, or no out")
 
     def result(self) -> Any:

@@ -91,7 +91,7 @@ class Reduction:
         yield from filling
         channel, vector, size = self._channel, self._vector, self._channel.size
         if self.ticket is not None:
-            yield from until(lambda: channel.natives[0] is self.ticket, channel.look)
+            yield from until(lambda: channel.natives[0] is self.ticket, channel.check_errors)
             self._wire = yield from channel.apart("native")
         if vector and vector.device:
             vector.device.synchronize()
@@ -109,7 +109,7 @@ class Reduction:
             if self.ticket is not None:
                 channel.natives.popleft()
             for request in requests:
-                yield Message(request, self._channel.look)
+                yield Message(request, self._channel.check_errors)
         if self._mean and vector:
             vector.combine("true_divide", vector.flat, size, vector.flat)()
         elif self._mean and self._n:

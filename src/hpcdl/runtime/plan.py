@@ -33,7 +33,7 @@ class Ground(Protocol):
     size: int
     plans: Any
 
-    def look(self) -> None:
+    def check_errors(self) -> None:
         """Raise the watchdog's error, if it has reported one."""
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from hpcdl.arrays.torch import is_dtensor
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.local_shards import first_other_part, mesh_ranks, parts_of, reshard
 
@@ -36,7 +36,7 @@ def require_separate_meshes(wire: MPI.Intracomm, model: nn.Module) -> None:
     """Raise ValueError on all ranks if two of them run the model's passes together (a collective call)."""
     own = dist.get_rank() if (mesh := mesh_ranks(model.parameters())) else None
     ranks = wire.allgather(own)
-    with together(wire, ValueError):
+    with raise_on_all_ranks(wire, ValueError):
         if len(mesh.intersection(ranks)) > 1:
             raise ValueError(
                 f"the model's mesh {sorted(mesh)} has several ranks of the communicator, whose backward passes wait "

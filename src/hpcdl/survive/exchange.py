@@ -55,7 +55,7 @@ class Ground:
     """By how many a mean divides: how many inputs are in the sum."""
     plans: weakref.WeakSet[Plan] = field(default_factory=weakref.WeakSet)
 
-    def look(self) -> None:
+    def check_errors(self) -> None:
         """Who waits hears of losses otherwise."""
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:
@@ -125,7 +125,7 @@ class Exchange:
         buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         lines = programs.program_of(script, persistent=True)
-        steps = partial(programs.run, lines, port, buffers, EXCHANGE_TAG, partial(Queued, poke=ground.look))
+        steps = partial(programs.run, lines, port, buffers, EXCHANGE_TAG, partial(Queued, poke=ground.check_errors))
         self.plan = Plan(ground, [steps])
         self.plan.requests = [lines]
 

@@ -229,7 +229,7 @@ class Survivors:
             # Of a plain kind, as it travels to the others.
             operation.refusal = (UnsupportedArrayError if isinstance(error, TypeError) else ValueError)(str(error))
         else:
-            shape = "x".join(map(str, source.look.shape)) or "()"
+            shape = "x".join(map(str, source.layout.shape)) or "()"
             operation.signature = what or f"{name} of {source.dtype} {shape} by {self.algorithm}"
             self._begin(operation, source, name)
         try:
@@ -531,8 +531,8 @@ def _checked(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Given, str]
         raise UnsupportedArrayError(
             f"out is of type {target.dtype} and x of type {source.dtype}: the types must be equal"
         )
-    if target.look.shape != source.look.shape:
-        raise ValueError(f"out has the shape {target.look.shape}, x {source.look.shape}: they must be equal")
+    if target.layout.shape != source.layout.shape:
+        raise ValueError(f"out has the shape {target.layout.shape}, x {source.layout.shape}: they must be equal")
     return source, target, name
 
 

@@ -15,7 +15,7 @@ from torch.nn.parameter import is_lazy
 
 import hpcdl
 from hpcdl.arrays.torch import is_dtensor, lent
-from hpcdl.comm.errors import alike, any_problem, together
+from hpcdl.comm.errors import any_problem, raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import waiting
 from hpcdl.errors import MismatchError
 from hpcdl.torch.local_shards import Detached, layout_of, local, part_of, reshard, same_parts
@@ -41,7 +41,7 @@ def _channel(comm: MPI.Comm | None, root: int = 0) -> Channel:
     from hpcdl.comm.channel import channel
 
     own = channel(comm)
-    alike(own.wire, "root", root)
+    require_equal(own.wire, "root", root)
     if not 0 <= root < own.size:
         raise ValueError(f"root {root} is not a rank of the communicator, which has {own.size}")
     return own
@@ -85,7 +85,7 @@ def _from_roots(own: Channel, obj: Any, roots: list[int]) -> list[Any]:
 
 def _attempt(own: Channel, failure: str, make: Callable[[], Any]) -> Any:
     """Return what `make` does. If it raises on any rank, all raise the same TypeError."""
-    with together(own.wire, TypeError):
+    with raise_on_all_ranks(own.wire, TypeError):
         try:
             made = make()
         except Exception as error:
@@ -148,7 +148,7 @@ def _first_unequal(names: list[str], everybody: list[list[tuple[str, bytes]]]) -
 
 def checked(own: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> Named:
     """The tensors with their names, once they are in order on all ranks."""
-    with together(own.wire, error):
+    with raise_on_all_ranks(own.wire, error):
         named = list(_named(parameters))
         for name, tensor in named:
             if problem := tensor_problem(tensor):
@@ -274,7 +274,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, comm: MPI.Comm |
     ranks get the same `MismatchError`. Of a DTensor's state each rank gets its own shard of the root's copy.
     """
     own = _channel(comm, root)
-    alike(own.wire, "class of optimiser", type(optimizer).__qualname__)
+    require_equal(own.wire, "class of optimiser", type(optimizer).__qualname__)
     named = [
         (f"group {number}, parameter {place}", one)
         for number, group in enumerate(optimizer.param_groups)
@@ -282,7 +282,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, comm: MPI.Comm |
     ]
     compare_kinds(own, kinds_of(named), root)
     if any(layout_of(each) for _, each in named):
-        with together(own.wire), same_parts(own.wire, named, root) as (peers, source):
+        with raise_on_all_ranks(own.wire), same_parts(own.wire, named, root) as (peers, source):
             _copy_state(optimizer, _channel(peers), source)
     elif not hasattr(optimizer, "sharded_state_dict"):  # its ranks hold one state between them: only options can differ
         _copy_state(optimizer, own, root)
@@ -298,7 +298,7 @@ def _copy_state(optimizer: torch.optim.Optimizer, own: Channel, root: int) -> No
     state = mapped(state, lambda each: Detached.of(each) if is_dtensor(each) else each)
     (state,) = _from_roots(own, downloaded(state), [root])
     parameters = parameters_of(optimizer)
-    with together(own.wire):
+    with raise_on_all_ranks(own.wire):
         if own.rank != root:
             state = _on_devices_of(parameters, state)
             load_state(optimizer, state, own_kernels=False)  # the ranks must round alike
@@ -344,10 +344,10 @@ def average_metrics(
     All ranks must have the same metrics, in any order, else they get the same `MismatchError`.
     """
     own = _channel(comm)
-    alike(own.wire, "metrics", sorted(metrics))
+    require_equal(own.wire, "metrics", sorted(metrics))
     mine = []
     values = {name: each.full_tensor() if is_dtensor(each := metrics[name]) else each for name in sorted(metrics)}
-    with together(own.wire, ValueError), torch.no_grad():
+    with raise_on_all_ranks(own.wire, ValueError), torch.no_grad():
         for name in sorted(metrics):
             weight = float(1 if weights is None else weights[name] if isinstance(weights, Mapping) else weights)
             if not 0 <= weight < math.inf:

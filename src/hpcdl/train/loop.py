@@ -14,7 +14,7 @@ from weakref import WeakSet
 import torch
 from torch import nn
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks import Callback, Output, Preemption, built_in
@@ -149,7 +149,7 @@ class Run:
         def make_model(place: bool = True) -> nn.Module:
             if model is None:
                 torch.manual_seed(config.seed)
-            with together(strategy.start_comm), told(str(task.path)) if task.path else nullcontext():
+            with raise_on_all_ranks(strategy.start_comm), told(str(task.path)) if task.path else nullcontext():
                 made = task.make() if model is None else model
                 if not isinstance(made, nn.Module):
                     raise TypeError(f"the model must be a torch.nn.Module, got {type(made).__name__}")
@@ -167,7 +167,7 @@ class Run:
 
         strategy.module = strategy.setup(make_model, self.device)
         if config.compile:
-            with together(strategy.start_comm):
+            with raise_on_all_ranks(strategy.start_comm):
                 if self.device.is_host:
                     require_compiler()
         if config.device == AUTO and self.device.is_host:

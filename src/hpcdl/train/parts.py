@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.train.config import PipelineConfig, SameResultConfig, SyncConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.layouts.base import Layout
@@ -50,4 +50,4 @@ def make_parts(strategy: Strategy, mode: Any) -> tuple[Layout, Sums[GlobalBatch]
 def _asks_for_allreduce(mode: SyncConfig, layout: ShardedLayout) -> bool:
     """A sharded optimiser has buckets only to overlap between nodes. Elsewhere they are those of the all-reduce."""
     has_buckets = mode.bucket_cap_mb not in (None, 25) or mode.overlap in ("on", True)
-    return has_buckets and not (has_a_wire(layout.comm) and layout.wants_overlap)
+    return has_buckets and not (spans_nodes(layout.comm) and layout.wants_overlap)

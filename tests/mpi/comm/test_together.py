@@ -7,7 +7,7 @@ import errno
 import pytest
 from mpi4py import MPI
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.data import DataError
 from hpcdl.errors import HpcdlError, MismatchError
 
@@ -32,7 +32,7 @@ CASES = [
 def caught(comm: MPI.Intracomm, errors: dict[int, Exception], kind: type[Exception] | None = None) -> Exception | None:
     """What this rank gets where these ranks raise these errors."""
     try:
-        with together(comm, kind):
+        with raise_on_all_ranks(comm, kind):
             if comm.rank in errors:
                 raise errors[comm.rank]
     except Exception as error:

@@ -7,7 +7,7 @@ from limits import HANG_S
 
 import hpcdl
 from hpcdl.comm.channel import channel
-from hpcdl.comm.errors import alike
+from hpcdl.comm.errors import require_equal
 from hpcdl.comm.waits import watched
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough]
@@ -22,7 +22,7 @@ def save(comm, folder):
 
 def agreement(comm, folder):
     hpcdl.barrier(comm)
-    return lambda: alike(comm, "value", 1)
+    return lambda: require_equal(comm, "value", 1)
 
 
 def derived(comm, folder):

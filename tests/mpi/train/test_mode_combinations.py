@@ -230,14 +230,14 @@ def test_replicas_of_stages_and_of_split_layers_compress_their_sum(comm, stages,
 
 
 def test_a_resumed_pipeline_keeps_its_algorithm(comm, folder, begin):
-    class Look(Callback):
+    class Layout(Callback):
         def on_start(self, run):
             self.found = run.strategy.mesh.mesh.get_group("data").algorithm("allreduce"), run.strategy.summary
 
     run(PipelineConfig(stages=1, algorithm="ring"), comm, recipe={"max_steps": 1}, checkpoint=folder)
     torch.distributed.destroy_process_group()
     begin()
-    run(MODES["pipeline"], comm, callbacks=[look := Look()], recipe={"max_steps": 2}, checkpoint=folder, resume=True)
+    run(MODES["pipeline"], comm, callbacks=[look := Layout()], recipe={"max_steps": 2}, checkpoint=folder, resume=True)
     assert look.found[0] == "ring"
     assert look.found[1].endswith("ring")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.cli.agreed import Refused
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import logger
 from hpcdl.train.migrations.released import of_resumed_run
 from hpcdl.train.task.definition import BUILT_IN, Task
@@ -42,7 +42,7 @@ def implied_options(
         implied["legacy"] = True
     if has_data and evaluates and given.get("validation"):
         implied["data"] = given["validation"]
-    with together(comm, Refused):
+    with raise_on_all_ranks(comm, Refused):
         if has_model and saved is not None:
             implied["frozen_dtype"] = saved.get("frozen_dtype", "float32")
             alpha = 2 * given.get("lora", 0)

@@ -16,7 +16,7 @@ from hpcdl.cli.launch import terminal
 from hpcdl.cli.train.parser import require_torch
 from hpcdl.cli.train.resolve import Request, provisional, resolve
 from hpcdl.cli.train.words import CommandLine, task_path
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
@@ -41,7 +41,7 @@ MAY_DIFFER = ("log_dir", "data")
 
 def agreed_request(comm: MPI.Intracomm, line: CommandLine) -> Request:
     """Return the provisional request, which must be the same on all ranks (a collective call)."""
-    with together(comm, Refused):
+    with raise_on_all_ranks(comm, Refused):
         request = provisional(line)
         task_path(request.task)
     _require_same(comm, request.given, "")
@@ -68,7 +68,7 @@ def load(
     The task's file runs with the threads, device and seed of the request, but only that file tells which flags are
     its own. In the rare case that this changes one of the three, the file runs again.
     """
-    with together(comm, Refused):
+    with raise_on_all_ranks(comm, Refused):
         require_torch()
     for name in PROGRESS_BARS if comm.rank or terminal() is None else ():  # before the task imports these libraries
         os.environ.setdefault(name, "1")
@@ -79,7 +79,7 @@ def load(
 
     while True:
         device = _prepare(comm, early.config, threads)
-        with together(comm, Refused):
+        with raise_on_all_ranks(comm, Refused):
             path = task_path(early.task)
             functions = load_functions(path)
             request = _resolve(line, functions, early.config.mode)
@@ -93,10 +93,10 @@ def load(
         }
     _require_same(comm, request.task_options, "task option ")
     request.task_options |= finetuning.implied_options(functions, request.task_options, request.config, comm, evaluates)
-    with together(comm, Refused):
+    with raise_on_all_ranks(comm, Refused):
         task = read(path, request.task_options, device=device, functions=functions)
     task = prepared(finetuning.finished(task, evaluates), request.config, comm)
-    alike(comm, "data", task.counts, Refused)
+    require_equal(comm, "data", task.counts, Refused)
     for note in request.notes:
         logger.info("%s", note)
     if task.optimizer and request.config.recipe.optimizer and not task.is_built_in:
@@ -153,7 +153,7 @@ def _require_same(comm: MPI.Intracomm, values: Mapping[str, Any], kind: str) -> 
     every = watched(comm).allgather({name: str(value) for name, value in values.items() if name not in MAY_DIFFER})
     for name in sorted({name for each in every for name in each}):
         if any(each.get(name) != every[0].get(name) for each in every):
-            alike(comm, f"{kind}{flag(name)}", every[comm.rank].get(name), Refused)
+            require_equal(comm, f"{kind}{flag(name)}", every[comm.rank].get(name), Refused)
 
 
 def build(

@@ -251,7 +251,7 @@ def _nonblocking_transfer(channel: Channel, operation: Operation, pieces: Pieces
     execution = None
     try:
         if pieces.turn is not None:
-            yield from pieces.turn.until_due(channel.look)
+            yield from pieces.turn.until_due(channel.check_errors)
         (arrays, execution), same_route = yield from together_alike(
             channel, number, prepare, lambda made: bool(made[0].nccl)
         )

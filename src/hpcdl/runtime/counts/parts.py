@@ -130,7 +130,7 @@ def _checked_array(x: Array, *, writable: bool) -> Array:
     """Return x as its library's array, detached from autograd. Raise if it holds objects or cannot be `writable`."""
     owner, array = family(x)
     element_of(array)  # which refuses objects
-    look = owner.look(array)
-    if writable and (look.read_only or look.overlaps_itself()):
+    layout = owner.layout_of(array)
+    if writable and (layout.read_only or layout.overlaps_itself()):
         raise UnsupportedArrayError("a read-only array, or one whose elements share memory, cannot hold the result")
     return array.detach() if hasattr(array, "detach") else array

@@ -85,8 +85,8 @@ class OnDevice:
                 elif isinstance(line, Wait):
                     for message in line.messages:
                         if not transfers[message].done:
-                            yield from until(partial(lanes.is_done, transfers[message]), channel.look)
-            yield from until(lanes.advance, channel.look)
+                            yield from until(partial(lanes.is_done, transfers[message]), channel.check_errors)
+            yield from until(lanes.advance, channel.check_errors)
         except BaseException as error:
             channel.interrupt(error, self, transfers, lanes)
             raise

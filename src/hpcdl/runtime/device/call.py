@@ -109,7 +109,7 @@ class DeviceCall:
         """Return a generator that runs the collective once, by NCCL or MPI, after the caller's earlier kernels."""
         turn = Turn(self._turn.device) if self._persistent else self._turn
         if self._communicator is None:
-            return turn.take(self._transfer_steps(tag, turn), self._channel.look)
+            return turn.take(self._transfer_steps(tag, turn), self._channel.check_errors)
         return self._run_by_nccl(self._communicator, tag, turn)
 
     def _run_by_nccl(self, communicator: WatchedCommunicator, tag: int, turn: Turn) -> Steps:
@@ -118,13 +118,13 @@ class DeviceCall:
         An error marked `in_step` needs no abort: all ranks raise it, or nothing had begun.
         """
 
-        def look() -> None:
+        def check_errors() -> None:
             """Raise if the watchdog or NCCL has found an error."""
-            self._channel.look()
+            self._channel.check_errors()
             communicator.check(self._where)
 
         try:
-            yield from turn.take(self._transfer_steps(tag, turn), look)
+            yield from turn.take(self._transfer_steps(tag, turn), check_errors)
             if communicator.error or communicator.aborted:  # an abort ends the kernels early
                 communicator.check(self._where)
         except BaseException as error:
@@ -179,7 +179,7 @@ class DeviceCall:
     def _wait_for_stream(self) -> Steps:
         """Return the steps that wait until the communication stream has finished its current work."""
         device = self._turn.device
-        return until(device.record(device.communication_stream()).query, self._channel.look)
+        return until(device.record(device.communication_stream()).query, self._channel.check_errors)
 
 
 def _bind_launches(channel: Channel, compiled: Compiled, arrays: Arrays, turn: Turn) -> Launches:

@@ -80,7 +80,7 @@ class Peers:
 
     def connected(self) -> Steps:
         """Return a generator that yields until the set-up of CUDA IPC, shared by concurrent calls, has ended."""
-        return until(self._advance_setup, self._channel.look)
+        return until(self._advance_setup, self._channel.check_errors)
 
     def _advance_setup(self) -> bool:
         """Advance the opening and testing of the CUDA IPC buffers without blocking. Return whether that has ended."""
@@ -127,7 +127,7 @@ class Peers:
         wire, theirs = self._channel.wire, {peer: bytearray(HANDLES_BYTES) for peer in mine}
         requests = [wire.Irecv(theirs[peer], peer, SETUP_TAG) for peer in mine]
         requests += [wire.Isend(mine[peer], peer, SETUP_TAG) for peer in mine]
-        yield from [Message(request, self._channel.look) for request in requests]
+        yield from [Message(request, self._channel.check_errors) for request in requests]
         return {peer: bytes(handles) for peer, handles in theirs.items()}
 
     def _check_patterns(self) -> None:

@@ -82,10 +82,10 @@ class Ticket:
                 if contended:
                     order.places[self] = stamp, channel.key, tag
             if contended:
-                yield from until(self._is_next, channel.look)
+                yield from until(self._is_next, channel.check_errors)
                 yield from highest(channel, tag, [0])
             if order.last is not None and order.last[0] is not device:  # CuPy and torch share no events
-                yield from until(order.last[1].query, channel.look)
+                yield from until(order.last[1].query, channel.check_errors)
             yield from launch(bool(any_failed)) or ()
             order.last = (device, device.record(device.communication_stream())) if device else None
         finally:
@@ -136,4 +136,4 @@ class Ticket:
     def launched(self) -> Steps:
         """Yield until this collective has been launched, at its place in the NCCL launch order common to all ranks."""
         if not self.Test():
-            yield Message(self, self._channel.look)
+            yield Message(self, self._channel.check_errors)

@@ -153,7 +153,7 @@ class Connection:
         """
         channel = self._channel
         try:
-            yield from until(trial.is_over, channel.look)
+            yield from until(trial.is_over, channel.check_errors)
             problem = trial.problem
             if (yield from highest(channel, SETUP_TAG, [bool(problem)]))[0]:
                 return Outcome(None, _summary((yield from texts_of_all(channel, SETUP_TAG, problem))), token)

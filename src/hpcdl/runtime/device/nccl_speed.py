@@ -62,16 +62,16 @@ def speeds_if_slower(
     if (yield from highest(channel, tag, [routes is None]))[0] or routes is None:
         return None
 
-    def look() -> None:
+    def check_errors() -> None:
         """Raise if the watchdog or NCCL has found an error."""
-        channel.look()
+        channel.check_errors()
         communicator.check()
 
     def nanoseconds(exchange: Callable[[], Steps]) -> Generator[Any, None, int]:
         """Run one exchange to its end on the GPU, and return the slowest rank's time."""
         began = now()
         yield from on_communication_stream(exchange(), device)
-        yield from until(device.record(stream).query, look)
+        yield from until(device.record(stream).query, check_errors)
         return (yield from highest(channel, tag, [now() - began]))[0]  # which also starts the next one together
 
     times: tuple[list[int], list[int]] = [], []

@@ -40,13 +40,13 @@ def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector
     start = 0 if out is x else whole_lines(x.nbytes)
     channel.pinned.reserve(device, 1)
     while (piece := channel.pinned.take(start + out.nbytes, urgent=True)) is None:
-        yield from until(channel.pinned.is_idle, channel.look)
+        yield from until(channel.pinned.is_idle, channel.check_errors)
     copies = piece.host[: x.nbytes], piece.host[start:]
     memories: list[Any] = [x.device, out.device]
     for buffer, (lo, hi) in downloads:
         memories[buffer].download(lo, hi, copies[buffer][lo:hi])
     if downloads:
-        yield from until(device.record(stream).query, channel.look)
+        yield from until(device.record(stream).query, channel.check_errors)
     scratch = programs.take_scratch(channel.spare, script.scratch_bytes)
     yield from programs.run(programs.program_of(script), channel.port, (*copies, scratch), tag, channel.waiting)
     for buffer, (lo, hi) in uploads:

@@ -28,25 +28,25 @@ class Turn:
         with self.device.on(stream := self.device.communication_stream()):
             self._ready.wait(stream)
 
-    def until_due(self, look: Callable[[], object]) -> Steps:
+    def until_due(self, check_errors: Callable[[], object]) -> Steps:
         """Queue for the CUDA stream that collectives share, and wait until this one is first or its input is ready.
 
-        Using the stream sooner would stall earlier collectives. `look` is polled meanwhile, and raises on a failure.
-        The caller must leave the queue by `claim.leave`.
+        Using the stream sooner would stall earlier collectives. `check_errors` is polled meanwhile, and raises on a
+        failure. The caller must leave the queue by `claim.leave`.
         """
         if self.caller != self.device.communication_stream():
             self.claim.enter()
-            yield from until(self.claim.is_due, look)
+            yield from until(self.claim.is_due, check_errors)
 
-    def take(self, steps: Steps, look: Callable[[], object]) -> Steps:
+    def take(self, steps: Steps, check_errors: Callable[[], object]) -> Steps:
         """Run a collective's generator on the CUDA stream that collectives share, after the caller's earlier kernels.
 
         Then make the caller's stream wait for its kernels if the call is stream-ordered, and otherwise wait on the
-        host. `look` is polled while waiting, and raises if the call has failed.
+        host. `check_errors` is polled while waiting, and raises if the call has failed.
         """
         device, stream = self.device, self.device.communication_stream()
         try:
-            yield from self.until_due(look)
+            yield from self.until_due(check_errors)
             if self.caller != stream:
                 self.begin()
             yield from on_communication_stream(steps, device)
@@ -58,7 +58,7 @@ class Turn:
         finally:
             self.claim.leave()
             steps.close()
-        yield from until(ended.query, look)
+        yield from until(ended.query, check_errors)
 
 
 def on_communication_stream(steps: Steps, device: Device) -> Steps:

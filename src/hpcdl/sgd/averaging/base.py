@@ -10,7 +10,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.sgd.models import check_shards, shards_state, whole_tensors_of
@@ -68,12 +68,12 @@ class Averaging:
         self.model, self.comm, self.every, self.algorithm = model, comm, every, algorithm
         self.rank, self.size = self._own.rank, self._own.size
         self.steps = 0
-        with together(self._own.wire, ValueError):
+        with raise_on_all_ranks(self._own.wire, ValueError):
             if type(every) is not int or every < 1:
                 raise ValueError(f"every must be a positive number of steps, got {every!r}")
             self._check()
         named = "a function" if callable(algorithm) else algorithm  # which may not be picklable
-        alike(self._own.wire, type(self).__name__, settings | {"every": every, "algorithm": named})
+        require_equal(self._own.wire, type(self).__name__, settings | {"every": every, "algorithm": named})
         require_same_parts(self._own.wire, whole_tensors_of(model).items())
         self._share_start()
         self._names: set[str] = set()
@@ -184,7 +184,7 @@ class CompressedAveraging(Averaging):
     ) -> None:
         from hpcdl.comm.channel import channel
 
-        with together(channel(comm).wire, ValueError):
+        with raise_on_all_ranks(channel(comm).wire, ValueError):
             self.compression = UpdateCompression.of(compress, wire_dtype, settings.get("algorithm"))
         self._wire: Wire | None = None
         super().__init__(model, comm, compression=self.compression and self.compression.settings(), **settings)

@@ -190,7 +190,7 @@ class Gossip(CompressedAveraging):
 
         def look() -> bool:
             # What it has sent ahead of its end may still be on its way.
-            self._own.look()
+            self._own.check_errors()
             if time.monotonic() > suspicious and self._own.has_ended(partner):
                 raise RankEndedError(
                     f"rank {partner} has ended its program, and will not average with rank {self.rank} after "

@@ -79,13 +79,13 @@ class DiLoCo(Averaging):
         wire_dtype: torch.dtype | None = None,
         algorithm: str = "auto",
     ) -> None:
-        from hpcdl.comm.errors import together
+        from hpcdl.comm.errors import raise_on_all_ranks
         from hpcdl.sgd.diloco.background import background_of
 
         self._background = background_of(comm)
         self._background.drain()
         aside = self._background.comm
-        with together(aside, ValueError):
+        with raise_on_all_ranks(aside, ValueError):
             _check(every, fragments, delay, outer_lr, outer_momentum, mixing)
             self.compression = UpdateCompression.of(compress, wire_dtype)
         self.fragments, self.delay = defaults.fragments_and_delay(every, fragments, delay)

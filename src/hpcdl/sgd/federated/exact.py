@@ -12,7 +12,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.errors import FaultyRankError, HpcdlError
 from hpcdl.sgd.averaging.base import tensors_of
 from hpcdl.sgd.federated.clients import Numbers, play
@@ -58,7 +58,7 @@ class ExactFederatedAveraging(FederatedAveraging):
 
         self._ranks = MPI.COMM_SELF if among else comm or MPI.COMM_WORLD
         super().__init__(model, clients, loss, self._ranks, **options)
-        alike(self._wire, "audit", str(audit))
+        require_equal(self._wire, "audit", str(audit))
         if not 0 <= audit <= 1:
             raise ValueError(f"audit must be a fraction from 0 to 1, such as 0.01, got {audit}")
         if len(clients) > MOST_TERMS:
@@ -104,7 +104,7 @@ class ExactFederatedAveraging(FederatedAveraging):
         return sum(each[0] for each in self.outcomes.values()), sum(each[1] for each in self.outcomes.values())
 
     def _together(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._among else together(self._wire, HpcdlError)
+        return nullcontext() if self._among else raise_on_all_ranks(self._wire, HpcdlError)
 
     def _named(self, work: Work, client: int) -> AbstractContextManager[None]:
         return nullcontext() if self._among else super()._named(work, client)

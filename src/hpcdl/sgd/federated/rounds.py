@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpcdl.arrays.device import HOST
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
@@ -109,12 +109,12 @@ class FederatedAveraging:
         from hpcdl.comm.channel import channel
 
         own = channel(comm)
-        with together(own.wire, ValueError):
+        with raise_on_all_ranks(own.wire, ValueError):
             _check(clients, fraction, local_epochs, batch_size, drop_out)
             require_unwrapped(model)
             self.compression = compression = UpdateCompression.of(compress, wire_dtype, algorithm)
         settings = (fraction, local_epochs, batch_size, drop_out, drop_last, seed, algorithm, [*map(len, clients)])
-        alike(own.wire, "FederatedAveraging", (*settings, compression.settings()) if compression else settings)
+        require_equal(own.wire, "FederatedAveraging", (*settings, compression.settings()) if compression else settings)
         self.model, self.clients, self._loss, self._optimizer = model, clients, loss, optimizer
         self.fraction, self.local_epochs, self.batch_size, self.drop_out = fraction, local_epochs, batch_size, drop_out
         self.seed, self.pace, self._learning = seed, pace or Pace(), learning
@@ -208,7 +208,7 @@ class FederatedAveraging:
         # The loss, the weight, and with compression each client's weight.
         sums = torch.zeros(2 + len(self.clients) * bool(uploads), dtype=torch.float64, device=HOST.name)
         mine = uploads.begin([*work.sizes]) if uploads else play(work.sizes, self.size)[self.rank]
-        with together(self._wire, HpcdlError), self.around(mine):
+        with raise_on_all_ranks(self._wire, HpcdlError), self.around(mine):
             for client in mine:
                 with self._client(work, client):
                     loss, weight = work.train(client)

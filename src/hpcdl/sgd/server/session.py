@@ -11,7 +11,7 @@ import torch
 from mpi4py import MPI
 from torch import nn
 
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import waiting
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.server.first import First
@@ -46,7 +46,7 @@ class Session:
         serving: Serving,
     ) -> None:
         rank, workers = comm.rank, range(serving.servers, comm.size)
-        with together(comm, ValueError):
+        with raise_on_all_ranks(comm, ValueError):
             serving.check(comm.size)
             compression = UpdateCompression.of(serving.compress, serving.wire_dtype)
             self._flat = flat = Flat(model, whole=serving.whole_parameters or compression is not None)
@@ -54,11 +54,13 @@ class Session:
         rest = [each for each in model.parameters() if not each.requires_grad] + list(model.buffers())
         rest = [each for each in rest if each.layout == torch.strided]
         sizes = f"{len(flat.values)} parameters of {flat.values.dtype}"
-        alike(comm, "model", f"{sizes} and {sum(each.nbytes for each in rest)} bytes of other tensors", ValueError)
-        alike(comm, "compression and shards", (compression and compression.settings(), slices), ValueError)
+        require_equal(
+            comm, "model", f"{sizes} and {sum(each.nbytes for each in rest)} bytes of other tensors", ValueError
+        )
+        require_equal(comm, "compression and shards", (compression and compression.settings(), slices), ValueError)
         for each in (flat.values, *rest):
             broadcast(each, comm)
-        with together(comm, ValueError):
+        with raise_on_all_ranks(comm, ValueError):
             if rank not in workers:
                 shard = Shard(Pieces(flat, slices[rank]), optimizer, serving, compression)
         self._survives = has_ulfm()

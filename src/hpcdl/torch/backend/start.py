@@ -15,7 +15,7 @@ from torch import distributed as dist
 
 from hpcdl.comm.launch import right_launcher, under_launcher
 from hpcdl.comm.waits import waiting_for, watched
-from hpcdl.diagnostics.ends import take_others_along
+from hpcdl.diagnostics.ends import install_abort_hook
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, world_name
 from hpcdl.logs import warn
@@ -71,7 +71,7 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
         comm = MPI.COMM_WORLD.Create_group(chosen, crc32(wanted.group_id.encode()) % 32768)
     chosen.Free()
     if whole:
-        take_others_along()
+        install_abort_hook()
     group = ProcessGroupHpcdl(comm, given.algorithm, timeout_s, wanted.store)
     if whole and comm.rank == 0 and len(group.channel.nodes) > 1 and not world_name() and interface.mpi_variables():
         warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.checkpoint.dtensors import is_spread
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.kinds import core
@@ -46,7 +46,7 @@ class DTensorTable:
         every = dict(wire.allgather((dist.get_rank() if self.tensors else None, set(self.tensors))))
         if not any(every.values()):
             return False
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             for key, tensor in self.tensors.items():
                 if missing := [rank for rank in _ranks_of(tensor) if key not in every.get(rank, ())]:
                     raise CheckpointError(
@@ -54,7 +54,7 @@ class DTensorTable:
                         "pass it on all of them, or pass its to_local()"
                     )
             own = _dtensors_of(model)
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             for key, tensor in sorted(self.tensors.items()):  # in one order, as some need a collective call
                 self._entries[key] = {"values": _shard(tensor), **_layout(tensor, own)}
         return True

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import FROZEN, CheckpointError
@@ -34,7 +34,7 @@ class FrozenWeights:
     def __init__(self, wire: MPI.Intracomm, model: nn.Module, state: dict[str, Any], *, is_sharded: bool) -> None:
         """`state` is this rank's state dict of the model, or its shards."""
         self._wire, self._is_sharded = wire, is_sharded
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             names = _frozen_names(model, state)
         self.names: list[str] = wire.bcast(names)
         self._own = {name: state[name] for name in self.names if name in state}
@@ -47,15 +47,15 @@ class FrozenWeights:
     def save(self, path: Path) -> dict[str, Any]:
         """Link an earlier checkpoint's file into this one, or else write it. Return the manifest's entries."""
         wire, first = self._wire, self._wire.rank == 0
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             mine = digest(mapped(self._own, _with_start)) if first or self._is_sharded else b""
         self.digest = hashlib.sha256(b"".join(wire.allgather(mine))).hexdigest()
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             entry = self._linked(path) if first else None
         if wire.bcast(entry is not None):
             return {FROZEN: entry} if first else {}
         shards = ShardWriter(wire, {"model": self._own} if self._is_sharded else {}, FROZEN)
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             content = shards.states or {"model": self._own}
             written = {FROZEN: files.write_tensors(path / FROZEN, content)} if first else {}
         return written | shards.collect_model(path)

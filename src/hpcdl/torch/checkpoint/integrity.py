@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.checkpoint.files import COMMON, FROZEN, GATHERED, CheckpointError, rank_file, read_manifest, verify
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ class Damaged(CheckpointError):
 
 def manifest_of(wire: MPI.Intracomm, path: Path) -> dict[str, Any]:
     """Return the manifest that rank 0 reads (a collective call). Raise Damaged if it is corrupt."""
-    with together(wire, Damaged):
+    with raise_on_all_ranks(wire, Damaged):
         manifest = read_manifest(path) if wire.rank == 0 else None
     shared: dict[str, Any] = wire.bcast(manifest)
     return shared
@@ -33,7 +33,7 @@ def verify_files(wire: MPI.Intracomm, path: Path, files: dict[str, Any], *, agai
 
     A file that this process has verified, and that has not been changed since, is read only if `again`.
     """
-    with together(wire, Damaged):
+    with raise_on_all_ranks(wire, Damaged):
         for name in _share(wire, files):
             verify_file(path / name, files[name], again=again)
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, spread
@@ -208,12 +208,12 @@ def fill(tensors: Sequence[SavedTensor], path: Path, wire: MPI.Intracomm) -> Non
     wanted = np.array([bool(each.destinations) for each in common], np.uint8)
     with waiting(wire, "Allreduce"):
         wire.Allreduce(MPI.IN_PLACE, wanted, MPI.BOR)
-    with together(wire, CheckpointError):  # before anything is overwritten
+    with raise_on_all_ranks(wire, CheckpointError):  # before anything is overwritten
         for name in {extent.file for each in own for extent in _needed(each)}:
             if not (path / name).is_file():
                 raise CheckpointError(f"{path / name} is not visible to all ranks that need it")
     buffer = np.empty(files.CHUNK_BYTES, np.uint8)
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         errors: list[Exception] = []
         for each in (each for each, is_wanted in zip(common, wanted, strict=True) if is_wanted):
             chunks = _broadcast(each, path, buffer, wire, errors)

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from hpcdl.arrays.device import HOST
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import waiting
 from hpcdl.compat.checkpoint_kinds import kinds_from_version_1
 from hpcdl.logs import warn
@@ -110,8 +110,8 @@ def read_newest(folder: str | Path, per_rank: bool | None, comm: MPI.Comm | None
     from hpcdl.comm.channel import channel  # starts MPI
 
     wire, folder = channel(comm).wire, Path(folder)
-    alike(wire, "per_rank", per_rank, CheckpointError)
-    with together(wire, CheckpointError):
+    require_equal(wire, "per_rank", per_rank, CheckpointError)
+    with raise_on_all_ranks(wire, CheckpointError):
         is_named = wire.rank == 0 and names_checkpoint(folder)
     if wire.bcast(is_named):
         return _named(wire, folder, per_rank)
@@ -129,16 +129,16 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
     wire, saved = channel(comm).wire, content.parts
     # The model is the last to change, as it alone cannot refuse its state any more.
     order = ("optimizer", "scheduler", "scaler", "model")
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         wanted = named_parts({name: parts.get(name) for name in order})
     if own := [name for name in wanted if name in content.lacking]:
         _refuse(wire, f"{content.path}: each rank has saved its own {' and '.join(own)}: start as many ranks")
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         if content.version == 1:
             saved = saved | {"kinds": kinds_from_version_1(saved.get("kinds", {}), wanted)}
         states, spread = fitted(content.path, saved, wanted)
     if TABLE in saved:
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             needed = {name: states[name] for name in (*wanted, "sampler", "extra") if name in states}
             states |= with_dtensors(needed, saved[TABLE], wanted["model"], wire.size)
     if any(wire.allgather(bool(spread))):
@@ -146,19 +146,19 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
     try:
         for name, part in wanted.items():
             with _overwriting(wanted, states, wire) if name == "model" else nullcontext():
-                with together(wire, CheckpointError):
+                with raise_on_all_ranks(wire, CheckpointError):
                     if is_sharded(part):
                         part.load_sharded_state_dict(states[name])
                     else:
                         states[name] = with_destinations(states[name], part)
                 fill(content.lazy, content.path, wire)
-                with together(wire, CheckpointError):
+                with raise_on_all_ranks(wire, CheckpointError):
                     if not is_sharded(part):
                         load_state(part, states[name])
     finally:
         for each in content.lazy:
             each.destinations.clear()
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         if "random" in states:
             restore_random(states["random"], wanted["model"])
     return Checkpoint(content.step, states.get("sampler"), states.get("extra"), content.path)
@@ -168,9 +168,9 @@ def _load_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, torch.Tensor
     """Fill the tensors that torch.distributed.checkpoint has saved."""
     from hpcdl.torch.checkpoint.index import Reader  # imports torch.distributed.checkpoint, which takes a second
 
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         reader = Reader(path / SHARDED)
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         with_torch(spread, path, wire.size, reader)
 
 
@@ -189,7 +189,7 @@ def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intrac
 
 def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     """Read this checkpoint, and no other in its place."""
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         problem = None
         if wire.rank == 0 and not (path / MANIFEST).is_file():
             what = f"was never completed: it has no {MANIFEST}" if path.exists() else "does not exist"
@@ -202,7 +202,7 @@ def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     except Damaged as error:
         raise CheckpointError(f"{error}; name its folder to load the newest intact checkpoint") from error
     # Nothing can be removed from a folder that cannot be listed.
-    with together(wire, CheckpointError), suppress(PermissionError):
+    with raise_on_all_ranks(wire, CheckpointError), suppress(PermissionError):
         if wire.rank == 0:
             note_named(path, saves=False)
     return content
@@ -210,7 +210,7 @@ def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
 
 def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[Content | None, list[str]]:
     """The newest checkpoint that is whole, and a line on each newer one that is not."""
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         numbers, complete = numbers_in(folder), complete_in(folder) if wire.rank == 0 else []
     found, complete = wire.allgather(numbers), wire.bcast(complete)
     witness = next((rank for rank, numbers in enumerate(found) if numbers), None)
@@ -251,7 +251,7 @@ def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     per_rank = ranks == wire.size if per_rank is None else per_rank
     has_file = rank_file(wire.rank) in files and (per_rank or first)
     verify_files(wire, path, files if per_rank else replicated_files(files), again=True)
-    with together(wire, Damaged):
+    with raise_on_all_ranks(wire, Damaged):
         parts = with_shards(open_tensors(path / SHARED)) if first else {}
         if first and not isinstance(parts.get("model"), dict):
             raise CheckpointError(f"{path / SHARED} holds no model")
@@ -265,7 +265,7 @@ def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     fill(lazy, path, wire)
     packed = [gathered[rank].numpy() if rank in gathered else None for rank in range(wire.size)] if first else None
     mine = wire.scatter(packed)
-    with together(wire, Damaged):
+    with raise_on_all_ranks(wire, Damaged):
         if mine is not None:
             own = torch.load(io.BytesIO(mine), map_location=HOST.name, weights_only=True)
     root = {name: own.get(name) for name in ("sampler", "extra")} if first else {}
@@ -297,12 +297,12 @@ def broadcast_state(wire: MPI.Intracomm, state: dict[str, Any]) -> dict[str, Any
     from mpi4py.util import pkl5  # starts MPI
 
     file = io.BytesIO()
-    with together(wire, Damaged):
+    with raise_on_all_ranks(wire, Damaged):
         if wire.rank == 0 and wire.size > 1:
             torch.save(state, file)
     with waiting(wire, "bcast"):
         content = pkl5.Intracomm(wire).bcast(np.frombuffer(file.getbuffer(), np.uint8))
-    with together(wire, Damaged), torch.serialization.safe_globals([SavedTensor, Extent]):
+    with raise_on_all_ranks(wire, Damaged), torch.serialization.safe_globals([SavedTensor, Extent]):
         if wire.rank:
             state = torch.load(io.BytesIO(content), map_location=HOST.name, weights_only=True)
     return state

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import CheckpointError
@@ -38,11 +38,11 @@ class PendingCheckpoint:
         self._job: Future[Entries] | None = None
         self._lock, self._error, self._is_complete = ExitStack(), "", False
         self._deletes = first = wire.rank == 0  # one rank on each disk: the one that creates the directory there
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             self._visible = numbers_in(folder)
         number = 1 + max(wire.allgather(max(self._visible, default=0)))
         prune(wire, folder, keep, self._visible)
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             if first:
                 number = begin(folder, number)
                 self._lock.enter_context(writing(numbered(folder, number)))
@@ -81,7 +81,7 @@ class PendingCheckpoint:
 
     def create_on_other_disks(self, *, needs_one_disk: bool) -> None:
         """Create the directory where a rank does not see rank 0's (a collective call)."""
-        with together(self._wire, CheckpointError):
+        with raise_on_all_ranks(self._wire, CheckpointError):
             if self._wire.rank and not self.path.exists():
                 if needs_one_disk:
                     raise CheckpointError(f"{self.path} is not seen by all ranks, as a sharded model needs it")
@@ -109,10 +109,10 @@ class PendingCheckpoint:
 
     def _complete(self) -> None:
         wire, path = self._wire, self.path
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             self.written |= self._job.result() if self._job else {}
         entries = {name: entry for each in wire.gather(self.written) or () for name, entry in each.items()}
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             if wire.rank == 0:
                 files.write_manifest(path, {**self.manifest, "files": entries})
         # The next save reads it back, but by then it would be the only one.

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync
 from hpcdl.torch.checkpoint.folder import complete_in, folder_of, is_abandoned, numbered, numbers_in
 from hpcdl.torch.checkpoint.integrity import is_intact
@@ -57,11 +57,11 @@ def prune(
     `in_background` leaves it to a thread to free the disk space, and the next call waits for that.
     """
     first = wire.rank == 0
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         finish_removals()
         counted = _counted(folder) if first else []
     surplus = _surplus(wire, folder, wire.bcast(counted), keep, new)
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         for number in visible if first else ():
             if number in surplus or is_abandoned(numbered(folder, number)):
                 is_older = new is not None and number < new  # no save takes such a number again
@@ -69,7 +69,7 @@ def prune(
         # Where rank 0 has seen nothing it may have moved to another node, and the others' files are all that is left.
         remaining = numbers_in(folder) if first and (visible or new is not None) else None
     remaining = wire.bcast(remaining)
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         for number in set(visible) - set(remaining) if remaining is not None and not first else ():
             path = numbered(folder, number)  # on this node's own disk, if it is still there
             if is_abandoned(path) or (new is not None and (path / MANIFEST).is_file() and not _is_protected(path)):

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_spread, with_torch
@@ -123,11 +123,11 @@ def _begin(
 
     wire, table = channel(comm).wire, DTensorTable()
     first, model = wire.rank == 0, given["model"]
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         step, keep, given = _whole("step", step, 0), _whole("keep", keep, 1), named_parts(given)
-    alike(wire, "step and keep", (step, keep), CheckpointError)
-    alike(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
-    with together(wire, CheckpointError):
+    require_equal(wire, "step and keep", (step, keep), CheckpointError)
+    require_equal(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
+    with raise_on_all_ranks(wire, CheckpointError):
         mine = {name: plain(value, name, table.reference) for name, value in mine.items()}
         parts, compared, spread = _states(given, first, table)
     apart = _apart(wire, compared | mine) if wire.size > 1 else []
@@ -142,13 +142,13 @@ def _begin(
     sharded: dict[str, Any] = {name: part for name, part in given.items() if is_sharded(part)}
     if table.prepare(model, wire):
         sharded[TABLE] = table
-    with together(wire, CheckpointError) if sharded else nullcontext():
+    with raise_on_all_ranks(wire, CheckpointError) if sharded else nullcontext():
         sharded = {name: plain(part.sharded_state_dict(), name) for name, part in sharded.items()}
     frozen = _take_frozen(wire, model, parts, sharded) if share_frozen and "model" not in apart else None
     shards = ShardWriter(wire, sharded, None if background else SHARED)  # collecting a model takes messages
     own_state = {name: part for name, part in (compared | parts).items() if name in apart and not first}
     own_state |= {name: value for name, value in mine.items() if name in apart or first}
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         own_state["random"] = random_states(model)
         packed = None if first else _packed(own_state)
     contents: dict[str, Any] = {rank_file(wire.rank): own_state} if packed is None else {}
@@ -166,7 +166,7 @@ def _begin(
             pending.manifest["frozen"] = frozen.digest
         if spread:
             pending.written |= _write_spread(wire, pending.path, spread)
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             if background:
                 snapshot = Snapshot(model)
                 shards.detach(snapshot.of)
@@ -189,7 +189,7 @@ def _take_frozen(
 
 def _folder(wire: MPI.Intracomm, path: Path) -> Path:
     """Return the folder to write into: the path, or the folder of the checkpoint that it names."""
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         if is_named := wire.rank == 0 and is_checkpoint(path):
             note_named(path, saves=True)
     return folder_of(path) if wire.bcast(is_named) else path
@@ -226,11 +226,11 @@ def _packed(state: dict[str, Any]) -> bytearray | None:
 
 def _write_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, Tensor]) -> dict[str, Any]:
     """Write the tensors of `fully_shard`. Return the manifest's entries for this rank's share of their files."""
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         with_torch(spread, path, wire.size)
         names = sorted(os.listdir(path / SHARDED)) if wire.rank == 0 else []
     names = wire.bcast(names)
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         if wire.rank == 0:
             files.sync(path / SHARDED)
         return {f"{SHARDED}/{name}": files.entry_of(path / SHARDED / name) for name in names[wire.rank :: wire.size]}
@@ -281,7 +281,7 @@ def _state(name: str, part: Any, spread: dict[str, Tensor], table: DTensorTable)
 
 def _apart(wire: MPI.Intracomm, states: dict[str, Any]) -> list[str]:
     """The names of those that are not the same on all ranks."""
-    with together(wire, CheckpointError):
+    with raise_on_all_ranks(wire, CheckpointError):
         digests = {name: digest(state) for name, state in states.items()}
     every = wire.allgather(digests)
     names = sorted(set().union(*every))

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from hpcdl.arrays.device import HOST
 from hpcdl.arrays.torch import lent
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import SHARED, CheckpointError, shard_file
@@ -90,12 +90,12 @@ class ShardWriter:
         self._model_file = model_file if "model" in parts else None
         if not parts:
             return
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             mine = {name: mapped(part, self._offer) for name, part in parts.items()}
         every = wire.gather(mine)
         self._files: list[list[int]] = [[] for _ in every or ()]
         self._file_bytes = [0] * len(self._files)
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             if every:
                 self.states = self._united(every, ())
         self._to_write = wire.scatter(self._files)
@@ -121,12 +121,12 @@ class ShardWriter:
         if not (name := self._model_file):
             return {}
         wire, entries = self._wire, {}
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             extents = self._placeholders(path / name) if wire.rank == 0 else []
         offers = wire.bcast([offer for _, offer in self._to_collect])
         private = wire.Dup()  # collectives that are under way have receives posted on the wire
         chunks = self._chunks(private, offers)
-        with together(wire, CheckpointError):
+        with raise_on_all_ranks(wire, CheckpointError):
             try:
                 if wire.rank == 0:
                     with files.naming(path / name), open(path / name, "r+b") as file:

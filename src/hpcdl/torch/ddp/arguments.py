@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from hpcdl.arrays.device import device_of
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.launch import under_launcher
 from hpcdl.errors import HpcdlError
 from hpcdl.torch.objects import Named
@@ -29,7 +29,7 @@ def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], 
 
     _check_launch()
     wire = channel(comm).wire
-    with together(wire):
+    with raise_on_all_ranks(wire):
         _check_unknown(unknown)
         _check_values(options)
         _check_ignored(module, options["ignore"])
@@ -37,8 +37,10 @@ def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], 
         if options["same_result"]:
             _check_same_result(module, options)
     scaler = options["scaler"]
-    alike(wire, "scaler", "none" if scaler is None else "an enabled one" if scaler.is_enabled() else "a disabled one")
-    alike(wire, "broadcast_buffers", bool(options["broadcast_buffers"]))
+    require_equal(
+        wire, "scaler", "none" if scaler is None else "an enabled one" if scaler.is_enabled() else "a disabled one"
+    )
+    require_equal(wire, "broadcast_buffers", bool(options["broadcast_buffers"]))
 
 
 def ignored(module: nn.Module, ignore: tuple[str, ...]) -> frozenset[str]:

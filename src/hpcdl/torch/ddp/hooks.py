@@ -39,7 +39,7 @@ class AllReduce:
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
     ) -> None:
-        self.wire_dtype = wire_dtype if wire_dtype and has_a_wire(comm) else None
+        self.wire_dtype = wire_dtype if wire_dtype and spans_nodes(comm) else None
         self.algorithm, self.asked_dtype = algorithm, wire_dtype
         self._comm, self._average, self.op = comm, average, "mean" if average else "sum"
 
@@ -205,7 +205,7 @@ def lanes(comm: Any) -> tuple[MPI.Intracomm, ...]:
     return inside, own.other("between lanes", lambda: comm.Split(inside.rank, comm.rank))
 
 
-def has_a_wire(comm: MPI.Intracomm) -> bool:
+def spans_nodes(comm: MPI.Intracomm) -> bool:
     """Are there several nodes?"""
     from hpcdl.comm.channel import channel
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
 import hpcdl
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.passes import StepReducer
 from hpcdl.torch.ddp.sparse import needs_sparse
@@ -70,15 +70,15 @@ def DistributedOptimizer(  # the name that people know
     from hpcdl.comm.channel import channel
 
     wire, passes = channel(comm).wire, backward_passes_per_step
-    with together(wire):
+    with raise_on_all_ranks(wire):
         if op not in ("mean", "sum"):
             raise ValueError(f"op must be 'mean' or 'sum', got {op!r}")
         if passes is not None and (type(passes) is not int or passes < 1):
             raise ValueError(f"backward_passes_per_step must be a positive integer, got {passes!r}")
         if bucket_cap_mb is not None and not bucket_cap_mb >= 0:
             raise ValueError(f"bucket_cap_mb must be 0 or more, got {bucket_cap_mb}")
-    alike(wire, "op", op)
-    alike(wire, "overlap", bool(overlap))
+    require_equal(wire, "op", op)
+    require_equal(wire, "overlap", bool(overlap))
     options: dict[str, Any] = {"bucket_cap_mb": bucket_cap_mb, "algorithm": algorithm}
     options |= {
         "compare_parameters": compare_parameters,

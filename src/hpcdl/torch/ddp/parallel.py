@@ -22,7 +22,7 @@ from hpcdl.torch.ddp.agreement import Report
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.exact import ExactReducer
-from hpcdl.torch.ddp.hooks import CommHook, GradBucket, has_a_wire
+from hpcdl.torch.ddp.hooks import CommHook, GradBucket, spans_nodes
 from hpcdl.torch.ddp.join import Join, OptimizerStates
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.state import use_plain_keys, with_inner_versions
@@ -331,4 +331,4 @@ def overlap_options(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str,
     if wanted != "auto":
         return options | {"overlap": options["overlap"] and threads}
     # Within a node a reduction is computation too: without a core for it, overlap costs more than it hides.
-    return options | {"overlap": has_a_wire(comm) or (threads and options["spare_core"]), "overlap_on_gpu": threads}
+    return options | {"overlap": spans_nodes(comm) or (threads and options["spare_core"]), "overlap_on_gpu": threads}

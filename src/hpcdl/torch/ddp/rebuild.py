@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcdl.comm.errors import alike
+from hpcdl.comm.errors import require_equal
 from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.agreement import Report, Verdict
@@ -50,5 +50,5 @@ def divide(reducer: BucketReducer, changes: Changes, changed: Named) -> tuple[Na
     kept = [each for each in reducer.buckets if all((slot.name, id(slot.parameter)) in right for slot in each.slots)]
     placed = {id(slot.parameter) for bucket in kept for slot in bucket.slots}
     rest = [(name, each) for name, each in named if each.requires_grad and id(each) not in placed]
-    alike(reducer.meeting, "trainable parameters", ([each.index for each in kept], [name for name, _ in rest]))
+    require_equal(reducer.meeting, "trainable parameters", ([each.index for each in kept], [name for name, _ in rest]))
     return rest, kept

@@ -17,7 +17,7 @@ from hpcdl.torch.ddp import late, overflow, rebuild, unused
 from hpcdl.torch.ddp.agreement import FRESH, Report, Verdict
 from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, default_caps, fill
 from hpcdl.torch.ddp.gpu_host import check_host
-from hpcdl.torch.ddp.hooks import AllReduce, CommHook, has_a_wire
+from hpcdl.torch.ddp.hooks import AllReduce, CommHook, spans_nodes
 from hpcdl.torch.ddp.overlap import Overlap
 from hpcdl.torch.ddp.points import Points
 from hpcdl.torch.ddp.sparse import SparseGradients
@@ -53,7 +53,7 @@ class Reducer(overflow.ScaledReducer):
         meeting, self.comm = own_communicator(comm), own_communicator(comm, "gradients")
         self.average, self.overlap = average, overlap
         self.bucket_cap_mb, self._first_bucket_mb = bucket_cap_mb, first_bucket_mb
-        self._between_nodes, self._spare_core = has_a_wire(self.comm), spare_core
+        self._between_nodes, self._spare_core = spans_nodes(self.comm), spare_core
         self._overlaps_on_gpu = overlap_on_gpu
 
         self.sparse, self.tied = SparseGradients(), TiedEmbeddings()

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.errors import FaultyRankError, HpcdlError
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Everybody:
 
     def part(self, error: HpcdlError | None) -> None:
         """Raise any rank's error on all ranks."""
-        with together(self._comm, FaultyRankError):
+        with raise_on_all_ranks(self._comm, FaultyRankError):
             if error:
                 raise error
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.exact.among import host_vector
 from hpcdl.torch.exact.gradients import FIELDS, ExactGradients
 from hpcdl.torch.exact.model_state import Summary
@@ -106,7 +106,7 @@ class StageGradients(ExactGradients):
         said = host_vector([*self._guard.summary(), *self._sums.largest()])
         self._among.reduce(said, "max")
         told = said.tolist()
-        with together(self._everybody):
+        with raise_on_all_ranks(self._everybody):
             is_checked = self._check_state(Summary(*told[:FIELDS]), count)
         if not all(self._everybody.allgather(is_checked)):
             self._repeats = True

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.comm.errors import any_problem, together
+from hpcdl.comm.errors import any_problem, raise_on_all_ranks
 from hpcdl.errors import MismatchError, RankEndedError, in_step
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.memory import keep_freed_memory
@@ -130,7 +130,7 @@ class Coordinator:
         if is_stale:
             self.access.after_step(before)
         if has_failed:
-            with together(self._wire):
+            with raise_on_all_ranks(self._wire):
                 if failure:
                     raise failure
 
@@ -235,7 +235,7 @@ class Coordinator:
         """Reduce the gradients into the shards. The ranks must meet again before any changes its gradients."""
         if self.gradients and self.is_at(Stage.LOCAL):
             if self.shards.keeps_gradients:  # this loop needs them reduced ahead of the step, and will do so again
-                with together(self._wire):
+                with raise_on_all_ranks(self._wire):
                     for block in self.parameters.blocks:
                         block.keep_no_gradients()
                 self.shards.keeps_gradients = False

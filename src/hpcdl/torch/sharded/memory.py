@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -87,14 +87,14 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, gradien
     stride, announced = pages * PAGE, ""
     total = stride * (1 + gradients * len(node))
     with ExitStack() as closing:
-        with together(wire, OSError):
+        with raise_on_all_ranks(wire, OSError):
             if not local:
                 file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
                 closing.callback(os.close, file)
                 os.ftruncate(file, total)
                 announced = announced_by(file)
         announced = wire.allgather(announced)[node[0]]
-        with together(wire, OSError):
+        with raise_on_all_ranks(wire, OSError):
             if local:
                 file = opened(announced)
                 closing.callback(os.close, file)
@@ -102,6 +102,6 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, gradien
             first, last = (pages * each // len(node) for each in (local, local + 1))
             if last > first:
                 os.posix_fallocate(file, first * PAGE, (last - first) * PAGE)
-        with together(wire, OSError):
+        with raise_on_all_ranks(wire, OSError):
             memory = NodeMemory(file, total, stride)
     return memory

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.buffers import Buffers
@@ -93,7 +93,7 @@ class ShardedOptimizer(Optimizer):
         from hpcdl.comm.channel import channel  # starts MPI
 
         self._comm, self._wire = comm, channel(comm).wire
-        with together(self._wire):
+        with raise_on_all_ranks(self._wire):
             wrapped.check(optimizer)
             if model is not None and not isinstance(model, nn.Module):
                 raise TypeError(f"model must be a torch.nn.Module or None, got {type(model).__name__}")
@@ -109,7 +109,9 @@ class ShardedOptimizer(Optimizer):
         options |= {"master_weights": master_weights, "broadcast_buffers": broadcast_buffers, "reduced": reduced}
         options |= {"wire_dtype": str(wire_dtype), "independent": independent}
         options |= {"overlap": overlap, "bucket_cap_mb": bucket_cap_mb}
-        alike(self._wire, "arguments", {"optimizer": type(optimizer).__name__, "model": model is not None, **options})
+        require_equal(
+            self._wire, "arguments", {"optimizer": type(optimizer).__name__, "model": model is not None, **options}
+        )
 
         self._model, buffers = model, None
         if model is not None and not reduced:
@@ -351,7 +353,7 @@ class ShardedOptimizer(Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group, whose parameters get rank 0's values (a collective call)."""
-        with together(self._wire):
+        with raise_on_all_ranks(self._wire):
             type(self.optimizer).add_param_group(self.optimizer, param_group)
         with self._ranks.call("add_param_group()"):
             pass  # the meeting finds the new parameters
@@ -388,9 +390,9 @@ class ShardedOptimizer(Optimizer):
         for hook in hooks_at(self, "pre", "load_state_dict"):
             state_dict = hook(self, state_dict) or state_dict
         with self._ranks.call("load_state_dict()"):
-            with together(self._wire):
+            with raise_on_all_ranks(self._wire):
                 self._ranks.state.check(state_dict)
-            with together(self._wire):
+            with raise_on_all_ranks(self._wire):
                 self._ranks.access.forget()
                 self._ranks.state.load(state_dict, own_kernels=False)
                 self._ranks.state.settle()
@@ -406,7 +408,7 @@ class ShardedOptimizer(Optimizer):
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Say which parts of a saved state this rank needs, for `load_checkpoint` (a collective call)."""
         with self._ranks.call("load_checkpoint()"):
-            with together(self._wire):
+            with raise_on_all_ranks(self._wire):
                 self._ranks.state.check(state)
                 self._ranks.access.forget()
                 self._ranks.state.load(state, own_kernels=True)

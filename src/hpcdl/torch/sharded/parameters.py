@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.arrays.torch import is_dtensor
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
 from hpcdl.torch.objects import as_bytes, broadcast_parameters
@@ -75,7 +75,7 @@ class Parameters:
 
     def add(self, new: Sequence[Entry]) -> None:
         """Give these parameters rank 0's values (a collective call)."""
-        with together(self.channel.wire):
+        with raise_on_all_ranks(self.channel.wire):
             _check(new, list(self.entries.values()))
         broadcast_parameters([(each.name, each.parameter) for each in new], self.comm)
         self.entries |= {each.parameter: each for each in new}
@@ -125,7 +125,7 @@ class Parameters:
         # The gradients take the place of the ranks' own copies of the parameters, once those are gone.
         heap.release_freed_memory()
         hpcdl.barrier(self.comm)
-        with together(own.wire, OSError):
+        with raise_on_all_ranks(own.wire, OSError):
             block.reserve_gradients()
         return block
 

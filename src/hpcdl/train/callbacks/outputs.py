@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
 from hpcdl.train.callbacks.base import Callback
@@ -185,7 +185,7 @@ class KeepBest(Output):
 
 def _of_rank_0(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     """Run an action on the folder on rank 0. Return its result, or raise OutputError, on all ranks."""
-    with together(comm, OutputError):
+    with raise_on_all_ranks(comm, OutputError):
         mine = action() if comm.rank == 0 else None
     found: T = watched(comm).bcast(mine)
     return found

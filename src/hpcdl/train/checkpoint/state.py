@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from hpcdl.comm.errors import alike, any_problem, together
+from hpcdl.comm.errors import any_problem, raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import watched
 from hpcdl.logs import logger, warn
 from hpcdl.torch.checkpoint import (
@@ -159,14 +159,14 @@ def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
         raise CheckpointError(problem)
     if not resumes:
         return
-    with warnings.catch_warnings(record=True) as passed_over, together(comm, CheckpointError):
+    with warnings.catch_warnings(record=True) as passed_over, raise_on_all_ranks(comm, CheckpointError):
         warnings.simplefilter("always")
         try:
             checkpoint = run.resume(folder)
         except CheckpointError as error:
             raise CheckpointError(f"--resume: {error}") from error
     name = checkpoint and checkpoint.path.name
-    alike(comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
+    require_equal(comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
     for warning in passed_over:
         if warning.category is callback_states.RankStateWarning:
             warn(str(warning.message))
@@ -311,7 +311,7 @@ def accepted(content: Content, run: RunState) -> Content:
     oldest = content.version == 1 and "kinds" not in parts
     if oldest and "sampler" not in parts:  # it did not record that this is the same on all ranks
         parts = parts | broadcast_state(watched(run.comm), content.root)
-    with together(run.comm, CheckpointError):
+    with raise_on_all_ranks(run.comm, CheckpointError):
         saved, whose = parts.get("sampler"), f"{path} is of"
         keys = saved.keys() if isinstance(saved, dict) else set()
         if oldest and "accumulation" in keys:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import nn
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError, load_content, read_newest
@@ -50,12 +50,12 @@ def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
 
     Raise CheckpointError, on all ranks, if there is none or it is of another model.
     """
-    with together(comm, CheckpointError):
+    with raise_on_all_ranks(comm, CheckpointError):
         is_output = comm.rank == 0 and any((path / name).exists() for name in (ADAPTER, CONFIG, WEIGHTS))
         if comm.rank == 0 and not path.is_dir():
             raise CheckpointError(f"--from {path}: there is no such folder")
     if watched(comm).bcast(is_output):
-        with together(comm, CheckpointError):
+        with raise_on_all_ranks(comm, CheckpointError):
             try:
                 _load_output(path, unwrapped(model))
             except Exception as error:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
 from hpcdl.torch import DistributedDataParallel
@@ -51,7 +51,7 @@ def check_output(directory: str | Path, comm: Ranks, model: nn.Module | None = N
 
     Raise OutputError on all ranks if `root` cannot write there, or if the model has state that cannot be saved.
     """
-    with together(comm, OutputError):  # type: ignore[arg-type]
+    with raise_on_all_ranks(comm, OutputError):  # type: ignore[arg-type]
         if comm.rank == root:
             if not os.fspath(directory):
                 raise ValueError("output must be a folder's name, got an empty string")
@@ -90,7 +90,7 @@ def save_output(
     if state is None and any(hasattr(each, "full_tensor") for each in model.parameters()):
         shards = model.state_dict()
         state = Streamed(shards, ((name, _whole(each)) for name, each in shards.items()))
-    with together(comm, OutputError):  # type: ignore[arg-type]
+    with raise_on_all_ranks(comm, OutputError):  # type: ignore[arg-type]
         try:
             if comm.rank == root:
                 _write(Path(directory), model, state, getattr(task, "save", None))

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from hpcdl.compress import Method
-from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.layouts.base import Layout
 from hpcdl.train.strategies.base import Strategy
@@ -26,7 +26,7 @@ class ShardedLayout(Layout):
     @property
     def wants_overlap(self) -> bool:
         """Whether the exchanges are to overlap computation. By default they do between nodes."""
-        return has_a_wire(self.comm) if self.overlap == "auto" else self.overlap in ("on", True)
+        return spans_nodes(self.comm) if self.overlap == "auto" else self.overlap in ("on", True)
 
     def scatter_by(self, algorithm: Any, wire_dtype: str | None, method: Method | None) -> None:
         """Before `setup`: average the gradients into the shards in this way. ConfigError if it cannot."""

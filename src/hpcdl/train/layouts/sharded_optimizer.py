@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from hpcdl.arrays.device import Device
 from hpcdl.logs import logger
 from hpcdl.torch.ddp.buckets import LEAST_BYTES
-from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.torch.gradients import Gradients, Reduced
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.sharded import ShardedOptimizer
@@ -58,7 +58,7 @@ class ShardedOptimizerLayout(ShardedLayout):
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Shard it."""
-        options: dict[str, Any] = {"reduced": True, "overlap": self.wants_overlap and has_a_wire(self.comm)}
+        options: dict[str, Any] = {"reduced": True, "overlap": self.wants_overlap and spans_nodes(self.comm)}
         self._kept: dict[str, Any] = {}
         if self.scatters:
             self._kept = self._buckets()
@@ -86,7 +86,7 @@ class ShardedOptimizerLayout(ShardedLayout):
             return {"overlap": overlap, "bucket_cap_mb": cap}
         if self.overlap == "auto" and not saved.get("overlap", "bucket_cap_mb" in saved):  # releases saved neither
             overlap = False
-            if has_a_wire(self.comm):
+            if spans_nodes(self.comm):
                 logger.info("the run began without overlap, and continues so: --overlap on changes only its rounding")
         return {"overlap": overlap, "bucket_cap_mb": saved["bucket_cap_mb"] if "overlap" in saved else None}
 

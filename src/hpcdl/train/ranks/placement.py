@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.arrays.device import HOST, Device, TorchDevice, choose_device
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
 from hpcdl.torch.random_states import gpus_of
@@ -42,7 +42,7 @@ def open_device(name: str | torch.device | None, comm: MPI.Intracomm, local_rank
     """
     name = HOST.name if name is None else str(name)
     local_rank = hpcdl.local_rank(comm) if local_rank is None else local_rank
-    with together(comm, ValueError):
+    with raise_on_all_ranks(comm, ValueError):
         try:
             device = choose_device(name, local_rank)
         except ValueError as error:
@@ -55,7 +55,7 @@ def open_device(name: str | torch.device | None, comm: MPI.Intracomm, local_rank
             f"with device {AUTO}, rank {on_host.index(False)} has a GPU and rank {on_host.index(True)} has none "
             f"({sum(on_host)} of {comm.size} ranks have none): give every rank a GPU, or use device cpu"
         )
-    with together(comm, ValueError):  # a GPU in exclusive mode, say, refuses a second rank
+    with raise_on_all_ranks(comm, ValueError):  # a GPU in exclusive mode, say, refuses a second rank
         device.use()
     return device
 
@@ -111,7 +111,7 @@ def place_model(model: nn.Module, name: str | torch.device | None, device: Devic
     gpus = gpus_of(model)
     if name is None:
         return gpus[0] if gpus else HOST
-    with together(comm, ValueError):
+    with raise_on_all_ranks(comm, ValueError):
         if gpus and not device.is_host and str(name) in (AUTO, device.type):
             device = gpus[0]
             device.use()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.launch import master
 from hpcdl.torch import backend
 
@@ -21,7 +21,7 @@ def start_process_group(comm: MPI.Intracomm | None, algorithm: Any, user: str = 
     comm = comm or MPI.COMM_WORLD
     rank = dist.get_rank() if dist.is_initialized() else MPI.COMM_WORLD.rank
     size = dist.get_world_size() if dist.is_initialized() else MPI.COMM_WORLD.size
-    with together(comm):
+    with raise_on_all_ranks(comm):
         if (rank, size) != (comm.rank, comm.size):
             raise ValueError(
                 f"{user} runs on torch's default process group, where this is rank {rank} of {size}, but it was "

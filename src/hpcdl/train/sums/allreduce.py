@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.torch.ddp.buckets import FIXED_MB
-from hpcdl.torch.ddp.hooks import AllReduce, has_a_wire
+from hpcdl.torch.ddp.hooks import AllReduce, spans_nodes
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch
@@ -74,7 +74,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         """The all-reduce and its buckets, in words."""
         reducer = self.reducer
         buckets = f"buckets of {reducer.bucket_cap_mb or FIXED_MB:g} MiB"
-        if reducer.bucket_cap_mb is None and has_a_wire(self.comm):
+        if reducer.bucket_cap_mb is None and spans_nodes(self.comm):
             buckets = f"{len(reducer.buckets)} bucket{'s' * (len(reducer.buckets) != 1)}"
         return f"all-reduce {self.reduction}, {buckets}, overlap {'on' if reducer.overlap else 'off'}"
 

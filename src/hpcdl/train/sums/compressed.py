@@ -9,12 +9,12 @@ from typing import Any, cast
 
 import torch
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.compress import Compression, Method
 from hpcdl.compress.catalogue import defaults, storable
 from hpcdl.logs import logger
 from hpcdl.torch.ddp.buckets import FIXED_MB
-from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums import compression_rules as rules
@@ -51,7 +51,7 @@ class Compressed:
         )
         self._looked = {"error": nan, "plain_s": nan}
         """The error of the epoch's first compressed gradient, and the seconds of its exact sum."""
-        if strategy.run.device.is_host and not has_a_wire(strategy.comm):
+        if strategy.run.device.is_host and not spans_nodes(strategy.comm):
             logger.info(IN_MEMORY)
 
     def __str__(self) -> str:
@@ -117,7 +117,7 @@ class Compressed:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from them (a collective call)."""
         self._looked = state["looked"]
-        with together(self._strategy.comm):
+        with raise_on_all_ranks(self._strategy.comm):
             self.compression.load_state_dict(state["compression"])
 
 

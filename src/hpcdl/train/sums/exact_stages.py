@@ -12,7 +12,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
 from hpcdl.torch.exact.staged import StageGradients
 from hpcdl.torch.exact.sums import dense
@@ -56,7 +56,7 @@ class ExactStageSums(StageSums):
         self.layout.pipeline.stage = stage  # the same layers, in the module whose calls the sums may repeat
         replicas = self.layout.replicas_comm
         self._sum_algorithm = allreduce_to_build(self.config, replicas)
-        with together(self.comm):
+        with raise_on_all_ranks(self.comm):
             self.exact = StageGradients(
                 stage,
                 replicas,

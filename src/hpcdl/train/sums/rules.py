@@ -8,7 +8,7 @@ import torch
 
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.logs import logger
-from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.torch.optim.scaler import GradScaler
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def gradient_rounding(config: TrainConfig, comm: MPI.Intracomm) -> UpdateCompres
     It has no residuals, so it adds nothing to a checkpoint. None on one node, and if --wire-dtype has decided.
     """
     dtype = gradient_dtype(config)
-    if not dtype or getattr(config.mode_options, "wire_dtype", None) or not has_a_wire(comm):
+    if not dtype or getattr(config.mode_options, "wire_dtype", None) or not spans_nodes(comm):
         return None
     rounding = UpdateCompression(wire_dtype=torch_dtype(dtype))
     rounding.keeps_residuals = False

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.layouts.pipeline import calls
 from hpcdl.train.layouts.pipeline.layout import PipelineLayout, seeded
@@ -124,6 +124,6 @@ class StageSums(Sums[GlobalBatch]):
         saved, before = replicated.get("algorithm", RELEASED), layout.algorithm
         if not resumed_algorithm(layout.mode.algorithm, before, saved, layout.use, "all-reduce"):
             layout.use(before)  # one of the groups may have accepted it
-        with together(self.comm):
+        with raise_on_all_ranks(self.comm):
             if per_rank and self.compression:
                 self.compression.load_state_dict(per_rank["compression"])

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
 from hpcdl.torch.sharded.agreement import checksum_of_state
@@ -109,7 +109,7 @@ class StateAccess:
             if number not in own:  # another rank has looked it up
                 view[entry.parameter] = {}
         due = [each for each in view.whole if referenced or each not in kept]
-        with together(self._wire):
+        with raise_on_all_ranks(self._wire):
             for entry in due:
                 self._state.check_entry(entry, view.whole[entry])
         for entry in entries if view.has_removals else ():

@@ -17,7 +17,7 @@ from torch import nn
 
 from hpcdl.arrays.device import Device
 from hpcdl.comm.channel import channel
-from hpcdl.comm.errors import together
+from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.comm.waits import watched
 from hpcdl.compress import UpdateCompression
@@ -127,7 +127,7 @@ class PipelineLayout(Layout):
         asked = [name for name in given if name in ("bucket_cap_mb", "overlap", "shard")]
         for name in asked if self.strategy.data_size == 1 else ():
             logger.info("%s applies among replicas, and these ranks are only one", flag(name))
-        with together(self.comm):  # one stage may not fit on its GPU
+        with raise_on_all_ranks(self.comm):  # one stage may not fit on its GPU
             self.pipeline = Pipeline(
                 whole,
                 self.mesh,
@@ -152,7 +152,7 @@ class PipelineLayout(Layout):
 
     def make_loss(self) -> Loss:
         """Refuse a loss that a pipeline cannot run, and check its weights by forward passes through all stages."""
-        with together(self.comm, ValueError):
+        with raise_on_all_ranks(self.comm, ValueError):
             self._on_last_stage(self._try_loss)
             if not self.pipeline.last:
                 self._try_loss(None)
@@ -207,7 +207,7 @@ class PipelineLayout(Layout):
         options: dict[str, Any] = {"independent": independence(self.config)}
         if self.strategy.is_reproducible:  # the unsharded run has no master weights
             options["master_weights"] = False
-        with together(self.comm, ValueError):
+        with raise_on_all_ranks(self.comm, ValueError):
             try:
                 self.sharded_optimizer = ShardedStageOptimizer(optimizer, self.strategy.module, replicas, **options)
             except TypeError as error:
@@ -297,7 +297,7 @@ class PipelineLayout(Layout):
 
     def load_state(self, per_rank: dict[str, Any] | None) -> None:
         """Release b8bc976 saved each rank's optimiser as its own: on other stages its state starts anew."""
-        with together(self.comm):
+        with raise_on_all_ranks(self.comm):
             if per_rank and per_rank.get("shape") == [*self.mesh.shape]:
                 load_stage_optimizer(self.strategy.learner.optimizer, per_rank["optimizer"])
 

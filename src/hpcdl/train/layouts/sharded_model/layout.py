@@ -23,7 +23,7 @@ from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
 from hpcdl.logs import logger
 from hpcdl.torch import backend
-from hpcdl.torch.ddp.hooks import has_a_wire
+from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.torch.ddp.parallel import overlap_options
 from hpcdl.torch.ddp.reducer import own_communicator
 from hpcdl.torch.gradients import Gradients
@@ -95,7 +95,7 @@ class ShardedModelLayout(ShardedLayout):
         self.summary = f"model sharded in {blocks} block{'s' * (blocks != 1)}"
         if self._method:
             self.summary += f", gradients compressed by {self._method.name}"
-            if device.is_host and not has_a_wire(self.comm):
+            if device.is_host and not spans_nodes(self.comm):
                 logger.info(IN_MEMORY)
         if self._overlaps():
             self.sharded.prefetch()
@@ -139,7 +139,7 @@ class ShardedModelLayout(ShardedLayout):
         if isinstance(method, QSGD):
             self._quantised = QuantisedReduceScatter(Wire(own_communicator(self.comm, "gradients"), algorithm), method)
             return self._quantised
-        if method or (name and has_a_wire(self.comm)):
+        if method or (name and spans_nodes(self.comm)):
             dtype = method.dtype if isinstance(method, Half) else getattr(torch, str(name))
             wire = Wire(own_communicator(self.comm, "gradients"), algorithm, dtype)
             return NarrowReduceScatter(wire)

@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 import hpcdl
 from hpcdl.arrays.device import Device
-from hpcdl.comm.errors import alike, together
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checkpoint.lazy import mapped
@@ -55,10 +55,10 @@ class ShardedModel:
     """
 
     def __init__(self, model: nn.Module, mesh: DeviceMesh, device: Device, comm: MPI.Intracomm) -> None:
-        with together(comm, ValueError):
+        with raise_on_all_ranks(comm, ValueError):
             check_shardable(model)
         kinds = {name: f"{each.dtype} {tuple(each.shape)}" for name, each in model.named_parameters()}
-        alike(comm, "parameters", kinds, ValueError)
+        require_equal(comm, "parameters", kinds, ValueError)
         self.model, self.comm, self.blocks = model, comm, blocks_of(model)
         self.replicated = replicated_in(model, self.blocks.values())
         self._root: Any = _Root(model)
@@ -86,7 +86,7 @@ class ShardedModel:
             if unit is not model:
                 module.register_forward_hook(lambda module, inputs, output: mapped(output, _without_base))
                 writable = WritableInputs(module)
-            with together(comm, ValueError):
+            with raise_on_all_ranks(comm, ValueError):
                 fully_shard(module, mesh=mesh, reshard_after_forward=unit is not model, ignored_params=replicated)
             if unit is not model:
                 writable.enclose()
