@@ -72,7 +72,7 @@ from hpcdl.diagnostics.ends import install_abort_hook
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
 from hpcdl.preemption import preemption
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "HpcdlError",

@@ -41,7 +41,7 @@ if WRITES and comm.rank == 0:
     Path("release").write_text(str(1 + sum(map(bool, novelties))))
 comm.Barrier()
 RELEASE = int(Path("release").read_text())
-"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6, 4 is 73688df and 5 is 45e7756."""
+"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6, 4 is 73688df, 5 is 45e7756 or later."""
 FIRST = RELEASE == 1
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
 FORGET = {1: "._forget", 2: "._forget", 3: ".saving.remove_before"}.get(RELEASE, ".pending.prune")

@@ -23,6 +23,7 @@ RELEASES = [
     "b33d3a6",
     "73688df",
     "45e7756",
+    "216d903",
 ]
 CONFLICTS = {
     "8368694": [
@@ -42,7 +43,7 @@ TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)
 
 
 @pytest.mark.parametrize(
-    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:3]), *RELEASES[3:]]
+    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:4]), *RELEASES[4:]]
 )
 @pytest.mark.usefixtures("forked")
 def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
@@ -63,6 +64,7 @@ def test_the_first_argument_has_the_names_of_both_releases(keyword: str) -> None
 
 
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="216d903")  # it stores the formats of 45e7756
 @pytest.mark.parametrize("release", RELEASES)
 def test_data_stored_by_a_release_loads_and_leads_to_the_same_numbers(release: str, tmp_path: Path) -> None:
     def run(tree: Path, *arguments: str, **variables: str) -> None:
