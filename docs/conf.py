@@ -59,7 +59,7 @@ def add_help(app: Sphinx, page: str, source: list[str]) -> None:
     """Put what `hpcdl COMMAND --help` prints behind the page on the commands, and docstrings behind the others."""
     from reference import PAGES, details, options_details
 
-    source[0] += "".join(details(each) for each in PAGES if page == f"docs/reference/{each.removeprefix('hpcdl.')}")
+    source[0] += "".join(details(each) for each in PAGES if page == f"docs/reference/api/{each.removeprefix('hpcdl.')}")
     if page == "docs/reference/train-options":
         source[0] += options_details()
     if page != "docs/reference/commands":

@@ -1,4 +1,4 @@
-"""The tables of docs/reference, from the docstrings: `make reference` writes them, and a test holds them true."""
+"""Write docs/reference/api and the pages on the options from the source. `make reference` runs it."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ HERE = Path(__file__).resolve().with_name("reference")
 PAGES = {
     "hpcdl": "Which collectives can I call on NumPy, torch and CuPy arrays?",
     "hpcdl.torch": "What is there for a PyTorch loop of my own?",
-    "hpcdl.train": "What do I call to [train a task from Python](../how-to/train-from-python.md)?",
-    "hpcdl.compress": "Which classes [compress gradients](../how-to/compression.md)?",
-    "hpcdl.sgd": "Which classes implement the [other modes of training](../how-to/beyond-synchronous.md)?",
-    "hpcdl.survive": "What do I call to [continue without failed ranks](../how-to/fault-tolerance.md)?",
-    "hpcdl.collectives": "What do I use to [write, prove and time an algorithm](../how-to/write-your-own.md)?",
-    "hpcdl.data": "How does [a loop of my own](../how-to/large-batches.md) split its batches among the ranks?",
-    "hpcdl.tasks": "How do I load the images that [the tutorial](../tutorial/first-training.md) trains on?",
-    "hpcdl.testing": "How do I start a program on ranks from a test, beside [the pytest plugin](pytest-plugin.md)?",
+    "hpcdl.train": "What do I call to [train a task from Python](../../how-to/train-from-python.md)?",
+    "hpcdl.compress": "Which classes [compress gradients](../../how-to/compression.md)?",
+    "hpcdl.sgd": "Which classes implement the [other modes of training](../../how-to/beyond-synchronous.md)?",
+    "hpcdl.survive": "What do I call to [continue without failed ranks](../../how-to/fault-tolerance.md)?",
+    "hpcdl.collectives": "What do I use to [write, prove and time an algorithm](../../how-to/write-your-own.md)?",
+    "hpcdl.data": "How does [a loop of my own](../../how-to/large-batches.md) split its batches among the ranks?",
+    "hpcdl.tasks": "How do I load the images that [the tutorial](../../tutorial/first-training.md) trains on?",
+    "hpcdl.testing": "How do I start a program on ranks from a test, beside [the pytest plugin](../pytest-plugin.md)?",
 }
 MORE = {
     "hpcdl": ("runtime.plan.Plan", "runtime.plan.Work", "tuning.choice.Explanation"),
@@ -206,6 +206,6 @@ def combinations_page() -> str:
 if __name__ == "__main__":
     mpi4py.rc.initialize = False
     for each in PAGES:
-        (HERE / f"{each.removeprefix('hpcdl.')}.md").write_text(page(each), encoding="utf-8")
+        (HERE / "api" / f"{each.removeprefix('hpcdl.')}.md").write_text(page(each), encoding="utf-8")
     (HERE / "train-options.md").write_text(options_page(), encoding="utf-8")
     (HERE / "combinations.md").write_text(combinations_page(), encoding="utf-8")

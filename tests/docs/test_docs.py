@@ -55,7 +55,7 @@ def test_the_site_is_whole_and_needs_no_network(site: Path) -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("module", ["", "torch", "train", "compress", "sgd", "survive", "collectives", "testing"])
 def test_the_reference_has_all_that_is_public_with_a_word_on_each(site: Path, module: str) -> None:
-    html = (site / "docs" / "reference" / f"{module or 'hpcdl'}.html").read_text()
+    html = (site / "docs" / "reference" / "api" / f"{module or 'hpcdl'}.html").read_text()
     modules = {"collectives", "backend"}  # with pages of their own
     for name in {*import_module(f"hpcdl.{module}".strip(".")).__all__} - modules:
         entry = rf'id="hpcdl\.(?:[\w.]+\.)?{name}">(?:(?!</dl>).)*?</dt>\s*<dd><p[^>]*>.+?</p>'
@@ -84,23 +84,23 @@ def test_no_line_is_cut_off_from_a_phone_to_a_wide_screen(site: Path) -> None:
         for width in (360, 800, 1100, 1200, 1400, 1920):
             screen = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
             browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
-            for page in ("README", "docs/reference/torch"):
+            for page in ("README", "docs/reference/api/torch"):
                 browser.get((site / f"{page}.html").as_uri())
                 assert browser.execute_script(right) <= width, page
 
 
 @pytest.mark.thorough
 def test_the_tables_of_the_reference_are_those_of_the_docstrings(tmp_path: Path) -> None:
-    (tmp_path / "reference").mkdir()
+    (tmp_path / "reference" / "api").mkdir(parents=True)
     subprocess.run([sys.executable, shutil.copy(DOCS / "reference.py", tmp_path)], check=True, timeout=HANG_S)
-    for page in (tmp_path / "reference").iterdir():
-        assert (DOCS / "reference" / page.name).read_text() == page.read_text(), "make reference"
+    for page in (tmp_path / "reference").rglob("*.md"):
+        assert (DOCS / page.relative_to(tmp_path)).read_text() == page.read_text(), "make reference"
 
 
 def test_every_page_lies_in_a_section_and_is_in_the_index() -> None:
     linked = set(LINK.findall((DOCS / "index.md").read_text()))
     for page in {*DOCS.rglob("*.md")} - {DOCS / "index.md", *DOCS.glob("decisions/*")}:
-        assert page.parent.name in ("tutorial", "how-to", "reference", "explanation"), page
+        assert page.relative_to(DOCS).parts[0] in ("tutorial", "how-to", "reference", "explanation"), page
         assert str(page.relative_to(DOCS)) in linked, page
 
 
