@@ -36,9 +36,9 @@ def shares(n: int, epoch: int, *, seed: int, batch: int, rank: int, size: int, p
     """
     order = np.random.default_rng([seed, epoch]).permutation(n)
     for start in range(0, n, batch):
-        together = order[start : start + batch]
-        mine = part(-(-len(together) // piece), rank, size)
-        yield Share(together[mine.start * piece : mine.stop * piece], len(together))
+        global_batch = order[start : start + batch]
+        local = part(-(-len(global_batch) // piece), rank, size)
+        yield Share(global_batch[local.start * piece : local.stop * piece], len(global_batch))
 
 
 def part(n: int, rank: int, size: int) -> slice:

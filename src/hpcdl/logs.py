@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("hpcdl")
 logger.addHandler(logging.NullHandler())
 
-WORDS = {logging.INFO: "note: ", logging.WARNING: "warning: "}
+LEVEL_PREFIXES = {logging.INFO: "note: ", logging.WARNING: "warning: "}
 
 
 def configure(comm: MPI.Comm) -> None:
@@ -26,7 +26,7 @@ def configure(comm: MPI.Comm) -> None:
     a library leaves it to them.
     """
     handler = _Handler()
-    handler.setFormatter(_Lines(comm))
+    handler.setFormatter(_RankFormatter(comm))
     logging.captureWarnings(True)
     for each in logger, logging.getLogger("py.warnings"):
         for earlier in [one for one in each.handlers if isinstance(one, _Handler)]:
@@ -50,18 +50,18 @@ class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # it has a typ
     """To standard error."""
 
 
-class _Lines(logging.Formatter):
+class _RankFormatter(logging.Formatter):
     """Each line of a message with the speaker ahead."""
 
     def __init__(self, comm: MPI.Comm) -> None:
         super().__init__()
-        self._speaker = speaker(comm)
+        self._prefix = speaker(comm)
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record).strip()
         if record.name != "py.warnings":  # which say themselves what they are
-            text = f"hpcdl: {WORDS.get(record.levelno, '')}{text}"
-        return "\n".join(f"{self._speaker}{line}" for line in text.splitlines())
+            text = f"hpcdl: {LEVEL_PREFIXES.get(record.levelno, '')}{text}"
+        return "\n".join(f"{self._prefix}{line}" for line in text.splitlines())
 
 
 def warn(text: str, kind: type[RuntimeWarning] = RuntimeWarning) -> None:

@@ -22,15 +22,15 @@ class Refused(Exception):
     """The command cannot begin; all ranks that run it raise this alike."""
 
 
-def begin(comm: MPI.Comm) -> None:
+def init_command(comm: MPI.Comm) -> None:
     """Have the ranks' log on standard error, and say there if they outnumber the cores.
 
     Raise Refused if the launcher has started ranks that do not know of each other.
     """
     from mpi4py import MPI
 
-    if comm != MPI.COMM_SELF and (alone := started_alone(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])):
-        raise Refused(alone)
+    if comm != MPI.COMM_SELF and (problem := started_alone(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])):
+        raise Refused(problem)
     configure(comm)
     if hint := crowding(comm):
         logger.info(hint)
@@ -38,14 +38,14 @@ def begin(comm: MPI.Comm) -> None:
 
 def refuse_if(comm: MPI.Comm, problem: str | None) -> None:
     """Refuse if any rank has a problem."""
-    if found := verdict.any_problem(comm, problem):
-        raise Refused(found)
+    if message := verdict.any_problem(comm, problem):
+        raise Refused(message)
 
 
-def same(comm: MPI.Comm, arguments: argparse.Namespace, *but: str) -> None:
+def require_same_arguments(comm: MPI.Comm, arguments: argparse.Namespace, *exempt: str) -> None:
     """Refuse arguments that differ between ranks, but for those that may."""
     for name, value in vars(arguments).items():
-        if name not in ("run", *but):
+        if name not in ("run", *exempt):
             verdict.require_equal(comm, f"--{name.replace('_', '-')}", value, Refused)
 
 
@@ -65,8 +65,8 @@ def unwritable(*files: str | None) -> str | None:
 def rest(comm: MPI.Comm) -> None:
     """Wait for all, and leave the core to who still works, which may be on the same one."""
     with waiting(comm, "Ibarrier"):
-        done = comm.Ibarrier()
-        while not done.Test():
+        request = comm.Ibarrier()
+        while not request.Test():
             time.sleep(0.001)
 
 
@@ -88,5 +88,5 @@ def versions() -> dict[str, str]:
 
     import hpcdl
 
-    own = {"mpi4py": mpi4py.__version__, "hpcdl": hpcdl.__version__}
-    return {"Python": platform.python_version(), "NumPy": np.__version__, **own}
+    packages = {"mpi4py": mpi4py.__version__, "hpcdl": hpcdl.__version__}
+    return {"Python": platform.python_version(), "NumPy": np.__version__, **packages}

@@ -13,9 +13,9 @@ from hpcdl.cli.agreed import Refused, complain
 from hpcdl.cli.launch import terminal
 from hpcdl.textfiles import read_text
 
-DRAWN = ("loss", "test_loss", "accuracy")
+PLOTTED = ("loss", "test_loss", "accuracy")
 WIDTH, HEIGHT = 72, 12
-AGAIN = "*"
+OVERLAP_MARK = "*"
 """Where several curves meet."""
 START = '{"kind": "start"'
 LARGEST = 1e300
@@ -38,61 +38,63 @@ def run(arguments: argparse.Namespace) -> int:
     """Draw one picture for each quantity."""
     if len(arguments.runs) > len(ascii_lowercase):
         raise Refused(f"at most {len(ascii_lowercase)} runs can be compared, got {len(arguments.runs)}")
-    runs = {letter: epochs(Path(folder)) for letter, folder in zip(ascii_lowercase, arguments.runs, strict=False)}
+    runs = {letter: read_epochs(Path(folder)) for letter, folder in zip(ascii_lowercase, arguments.runs, strict=False)}
     size = terminal()
-    for name in DRAWN:
+    for name in PLOTTED:
         curves = {
             letter: {epoch: values[name] for epoch, values in run.items() if name in values}
             for letter, run in runs.items()
         }
         if any(curves.values()):
-            print(*picture(name, curves, min(size.columns if size else WIDTH, 2 * WIDTH)), sep="\n", end="\n\n")
+            print(*text_plot(name, curves, min(size.columns if size else WIDTH, 2 * WIDTH)), sep="\n", end="\n\n")
     print(*(f"{letter}  {folder}" for letter, folder in zip(runs, arguments.runs, strict=True)), sep="\n", flush=True)
     return 0
 
 
-def epochs(path: Path) -> dict[int, dict[str, float]]:
+def read_epochs(path: Path) -> dict[int, dict[str, float]]:
     """What a log, or the one in a folder, says of each epoch that was not taken back by a later start."""
-    found: dict[int, tuple[int, dict[str, float]]] = {}
-    for values in entries(path):
+    by_epoch: dict[int, tuple[int, dict[str, float]]] = {}
+    for values in read_entries(path):
         if values["kind"] == "start":
-            found = {epoch: (step, each) for epoch, (step, each) in found.items() if step <= values["step"]}
+            by_epoch = {epoch: (step, each) for epoch, (step, each) in by_epoch.items() if step <= values["step"]}
         else:
-            finite = [name for name in DRAWN if type(values.get(name)) in (float, int) and abs(values[name]) < LARGEST]
-            found[values["epoch"]] = values["step"], {name: values[name] for name in finite}
-    if not found:
+            finite = [
+                name for name in PLOTTED if type(values.get(name)) in (float, int) and abs(values[name]) < LARGEST
+            ]
+            by_epoch[values["epoch"]] = values["step"], {name: values[name] for name in finite}
+    if not by_epoch:
         raise Refused(f"{path}: no epoch has ended yet")
-    return {epoch: each for epoch, (_, each) in found.items()}
+    return {epoch: each for epoch, (_, each) in by_epoch.items()}
 
 
-def entries(path: Path) -> Iterator[dict[str, Any]]:
+def read_entries(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the start and epoch lines of a log. Raises Refused if it cannot be read or is another program's."""
     file = min(path.glob("log.jsonl*"), default=path / "log.jsonl") if path.is_dir() else path
     try:
         lines = read_text(file).split("\n")
     except OSError as error:
-        how = "hpcdl train --log-dir writes one"
-        raise Refused(f"{path} has no log that can be read: {error.strerror}; {how}") from None
+        hint = "hpcdl train --log-dir writes one"
+        raise Refused(f"{path} has no log that can be read: {error.strerror}; {hint}") from None
     except ValueError as error:
         raise Refused(str(error)) from None
-    parsed = {number: parse(line) for number, line in enumerate(lines, 1) if line.strip()}
-    ours = {number: each for number, each in parsed.items() if isinstance(each, dict) and "kind" in each}
-    if parsed and not ours:
+    parsed = {number: parse_line(line) for number, line in enumerate(lines, 1) if line.strip()}
+    records = {number: each for number, each in parsed.items() if isinstance(each, dict) and "kind" in each}
+    if parsed and not records:
         raise Refused(f'{file} is not a log of hpcdl train, whose lines are JSON objects with a "kind"')
     # A killed training leaves half a line, at the end or before the next start.
-    skipped = [n for n in [*parsed][:-1] if n not in ours and ours.get(n + 1, {}).get("kind") != "start"]
+    skipped = [n for n in [*parsed][:-1] if n not in records and records.get(n + 1, {}).get("kind") != "start"]
     if skipped:
         complain(None, f"note: {len(skipped)} lines of {file} cannot be read and are skipped, first line {skipped[0]}")
-    for number, values in ours.items():
+    for number, values in records.items():
         if values["kind"] in ("start", "epoch"):
-            for name, least in (("step", 0), ("epoch", 1))[: 1 + (values["kind"] == "epoch")]:
-                if type(values.get(name)) is not int or values[name] < least:
-                    what = f'"{name}" must be an integer of at least {least}, got {values.get(name)!r}'
-                    raise Refused(f"{file} is not a log of hpcdl train: in line {number} {what}")
+            for name, minimum in (("step", 0), ("epoch", 1))[: 1 + (values["kind"] == "epoch")]:
+                if type(values.get(name)) is not int or values[name] < minimum:
+                    problem = f'"{name}" must be an integer of at least {minimum}, got {values.get(name)!r}'
+                    raise Refused(f"{file} is not a log of hpcdl train: in line {number} {problem}")
             yield values
 
 
-def parse(line: str) -> Any:
+def parse_line(line: str) -> Any:
     """Return a line's JSON value, or None. A resumed training appends its start to a line that was cut off."""
     for text in (line.lstrip("\N{BYTE ORDER MARK}"), line[max(0, line.rfind(START)) :]):
         try:
@@ -102,19 +104,24 @@ def parse(line: str) -> Any:
     return None
 
 
-def picture(name: str, curves: Mapping[str, Curve], width: int) -> list[str]:
+def text_plot(name: str, curves: Mapping[str, Curve], width: int) -> list[str]:
     """The curves as lines of text, with the name above them."""
     values = [value for curve in curves.values() for value in curve.values()]
-    low, high, last = min(values), max(values), max(epoch for curve in curves.values() for epoch in curve)
-    marks = [f"{mark:.4g}" for mark in (high, low)]
-    left = max(map(len, marks))
-    width = max(10, width - left - 3)
+    low, high, last_epoch = min(values), max(values), max(epoch for curve in curves.values() for epoch in curve)
+    labels = [f"{mark:.4g}" for mark in (high, low)]
+    label_width = max(map(len, labels))
+    width = max(10, width - label_width - 3)
     rows = [[" "] * width for _ in range(HEIGHT)]
     for letter, curve in curves.items():
         for epoch, value in curve.items():
-            column = round((epoch - 1) / max(1, last - 1) * (width - 1))
+            column = round((epoch - 1) / max(1, last_epoch - 1) * (width - 1))
             row = rows[round((high - value) / ((high - low) or 1) * (HEIGHT - 1))]
-            row[column] = letter if row[column] == " " else AGAIN
-    margins = [marks[0], *[""] * (HEIGHT - 2), marks[1]]
-    lines = [f"{margin:>{left}} | {''.join(row)}".rstrip() for margin, row in zip(margins, rows, strict=True)]
-    return [name, *lines, f"{'':{left}} +{'-' * (width + 1)}", f"{'':{left}}   1{f'epoch {last}':>{width - 1}}"]
+            row[column] = letter if row[column] == " " else OVERLAP_MARK
+    margins = [labels[0], *[""] * (HEIGHT - 2), labels[1]]
+    lines = [f"{margin:>{label_width}} | {''.join(row)}".rstrip() for margin, row in zip(margins, rows, strict=True)]
+    return [
+        name,
+        *lines,
+        f"{'':{label_width}} +{'-' * (width + 1)}",
+        f"{'':{label_width}}   1{f'epoch {last_epoch}':>{width - 1}}",
+    ]

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, unwritable
+from hpcdl.cli.agreed import Refused, complain, init_command, refuse_if, unwritable
 from hpcdl.cli.train.launch import load
 from hpcdl.cli.train.parser import help_of
 from hpcdl.cli.train.resolve import OURS, Request, provisional
@@ -28,7 +28,17 @@ if TYPE_CHECKING:
 USAGE = "hpcdl evaluate [TASK] --from PATH [OPTIONS]"
 ABOUT = """Print a task's metrics on its test set: mpiexec -n 4 hpcdl evaluate task.py --from trained.
 Pass the task's own options as to hpcdl train. Each rank holds the whole model."""
-SHARED = ("config", "device", "precision", "eval_batch_size", "batch_size", "micro_batch", "workers", "threads", "seed")
+TRAIN_OPTIONS = (
+    "config",
+    "device",
+    "precision",
+    "eval_batch_size",
+    "batch_size",
+    "micro_batch",
+    "workers",
+    "threads",
+    "seed",
+)
 """The options of hpcdl train that an evaluation depends on."""
 SUFFIXES = (".jsonl", ".pt")
 
@@ -39,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     texts = {
         "--from PATH": "an --output folder, a --checkpoint folder for its newest checkpoint, or one checkpoint",
         "--predictions FILE": "write the outputs of the task's predict() in sample order, to a .jsonl or .pt file",
-        **{f"{flag(name)} {OPTIONS[name].rule.metavar}": help_of(OPTIONS[name]) for name in SHARED},
+        **{f"{flag(name)} {OPTIONS[name].rule.metavar}": help_of(OPTIONS[name]) for name in TRAIN_OPTIONS},
     }
     for words, text in texts.items():
         name, metavar = words.split()
@@ -70,7 +80,7 @@ def run(arguments: argparse.Namespace) -> int:
     from mpi4py import MPI
 
     comm, line, file = MPI.COMM_WORLD, arguments.line, arguments.predictions
-    begin(comm)
+    init_command(comm)
     require_equal(comm, "--predictions", file, Refused)
     refuse_if(comm, unwritable(file) if comm.rank == 0 else None)
     with raise_on_all_ranks(comm, Refused):
@@ -101,7 +111,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _only_for_training(line: CommandLine, request: Request) -> str | None:
     """Refuse the flags that would have no effect. A configuration file may be that of the training."""
     names = [name.removeprefix(OURS) for name in line.flags if name not in request.task_options]
-    unused = [flag(name) for name in names if name in request.given and name not in SHARED]
+    unused = [flag(name) for name in names if name in request.given and name not in TRAIN_OPTIONS]
     return f"hpcdl evaluate does not take {listed(unused)}, which only training needs" if unused else None
 
 
@@ -147,7 +157,7 @@ def _evaluate(
         print(f"hpcdl evaluate: ranks {comm.size}, {loaded}, device {device.name}, {config.precision}")
         print(f"task {task.name} ({task.summary})", flush=True)
 
-    def keep(output: Any, samples: int) -> None:
+    def keep_predictions(output: Any, samples: int) -> None:
         if outputs is not None and comm.rank == 0:
             outputs.append((output, samples))
 
@@ -160,7 +170,7 @@ def _evaluate(
         within=partial(autocast, config.precision, model),
         move=(lambda data: data) if device.is_host else partial(moved, device=device),
         workers=config.workers,
-        on_predictions=None if outputs is None else keep,
+        on_predictions=None if outputs is None else keep_predictions,
     )
 
 

@@ -37,8 +37,8 @@ def run(arguments: argparse.Namespace) -> int:
         cluster.check_topology(arguments.topology, arguments.nodes)
         if not classify().rank:
             shapes, table = cluster.described(arguments)
-            every = [explained(collective, nbytes, shape, dtype, kind, table) for shape in shapes]
-            print("\n\n".join(map(str, every)), flush=True)
+            explanations = [explained(collective, nbytes, shape, dtype, kind, table) for shape in shapes]
+            print("\n\n".join(map(str, explanations)), flush=True)
         return 0
     for name in cluster.LINKS:
         if getattr(arguments, name) is not None:

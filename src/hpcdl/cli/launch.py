@@ -24,7 +24,7 @@ def terminal() -> os.terminal_size | None:
         if not launchers:
             return os.get_terminal_size(sys.stdout.fileno())
     for pid in launchers:
-        with suppress(OSError), open(f"/proc/{pid}/fd/1", "wb", opener=_quietly) as output:
+        with suppress(OSError), open(f"/proc/{pid}/fd/1", "wb", opener=_open_without_side_effects) as output:
             return os.get_terminal_size(output.fileno())
     return None
 
@@ -47,7 +47,7 @@ def progress(steps: int, *, on: bool) -> Iterator[Callable[[str], object]]:
         yield lambda text: bar.update(task, description=text, advance=1)
 
 
-def _quietly(path: str, flags: int) -> int:
+def _open_without_side_effects(path: str, flags: int) -> int:
     # Neither may the terminal become ours, nor may a pipe that nobody reads hold us, nor a log be emptied.
     return os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK)
 

@@ -26,7 +26,7 @@ _CGROUPS = {
 """For cgroup v2 and v1: the mount, the limit's file, and the fields of memory.stat that cannot be reclaimed."""
 
 
-class Room(NamedTuple):
+class Allowance(NamedTuple):
     """Free memory under one limit."""
 
     nbytes: float
@@ -38,7 +38,9 @@ class Room(NamedTuple):
 def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | None = None) -> None:
     """Raise Refused unless this process, or each rank of `comm`, can allocate so many bytes (a collective call)."""
     ranks = watched(comm).allgather(platform.node()).count(platform.node()) if comm else 1
-    free, limit = min((room.nbytes / (ranks if room.shared else 1), room.limit) for room in rooms())
+    free, limit = min(
+        (allowance.nbytes / (ranks if allowance.shared else 1), allowance.limit) for allowance in allowances()
+    )
     problem = None
     if nbytes > free:
         each = f" on each of {ranks} ranks of a host" if ranks > 1 else ""
@@ -49,35 +51,37 @@ def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | No
         raise Refused(problem)
 
 
-def rooms() -> Iterator[Room]:
+def allowances() -> Iterator[Allowance]:
     """Yield what the machine, each enclosing cgroup (a container, a SLURM job) and ulimit still allow."""
-    machine = _fields(ROOT / "proc/meminfo")
+    machine = _read_fields(ROOT / "proc/meminfo")
     if "MemAvailable" in machine:
-        yield Room(1024 * (machine["MemAvailable"] + machine.get("SwapFree", 0)), "this machine", shared=True)
+        yield Allowance(1024 * (machine["MemAvailable"] + machine.get("SwapFree", 0)), "this machine", shared=True)
     else:
-        yield Room(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), "this machine", shared=True)
-    for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", _text(ROOT / "proc/self/cgroup"), re.MULTILINE):
+        yield Allowance(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), "this machine", shared=True)
+    for controllers, path in re.findall(
+        r"^\d+:([^:]*):/(.*)$", _read_or_empty(ROOT / "proc/self/cgroup"), re.MULTILINE
+    ):
         for mount, file, used in (_CGROUPS[name] for name in controllers.split(",") if name in _CGROUPS):
             for folder in (ROOT / mount / each for each in (Path(path), *Path(path).parents)):
-                if (limit := _text(folder / file).strip()).isdecimal():
-                    stat = _fields(folder / "memory.stat")
-                    yield Room(int(limit) - sum(stat.get(name, 0) for name in used), "the cgroup", shared=True)
-    process = _fields(ROOT / "proc/self/status")
+                if (limit := _read_or_empty(folder / file).strip()).isdecimal():
+                    stat = _read_fields(folder / "memory.stat")
+                    yield Allowance(int(limit) - sum(stat.get(name, 0) for name in used), "the cgroup", shared=True)
+    process = _read_fields(ROOT / "proc/self/status")
     for flag, kind, field in (("-v", resource.RLIMIT_AS, "VmSize"), ("-d", resource.RLIMIT_DATA, "VmData")):
-        most, _ = resource.getrlimit(kind)
-        free = math.inf if most == resource.RLIM_INFINITY else most - 1024 * process.get(field, 0)
-        yield Room(free, f"ulimit {flag}", shared=False)
+        soft_limit, _ = resource.getrlimit(kind)
+        free = math.inf if soft_limit == resource.RLIM_INFINITY else soft_limit - 1024 * process.get(field, 0)
+        yield Allowance(free, f"ulimit {flag}", shared=False)
 
 
-def _text(file: Path) -> str:
+def _read_or_empty(file: Path) -> str:
     try:
         return file.read_text(errors="replace")
     except OSError:
         return ""
 
 
-def _fields(file: Path) -> dict[str, int]:
-    return {name: int(value) for name, value in re.findall(r"^(\w+):?\s+(\d+)", _text(file), re.MULTILINE)}
+def _read_fields(file: Path) -> dict[str, int]:
+    return {name: int(value) for name, value in re.findall(r"^(\w+):?\s+(\d+)", _read_or_empty(file), re.MULTILINE)}
 
 
 def _gib(nbytes: float) -> str:

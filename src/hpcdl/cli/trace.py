@@ -48,55 +48,55 @@ def run(arguments: argparse.Namespace) -> int:
 def summarise(trace: Trace) -> Row:
     """Where the time went, times in microseconds."""
     events, names, left_out, shares, saved_bytes = trace
-    complete, late = meetings(events), Lateness(max(1, len(names) - 1))
+    complete, lateness = complete_operations(events), Lateness(max(1, len(names) - 1))
     for parts in complete:
-        late.add(parts)
+        lateness.add(parts)
     begin, end = min((each.start for each in events), default=0), max((each.end for each in events), default=0)
-    blocking, beside = defaultdict[int, list[Event]](list), defaultdict[int, list[Event]](list)
+    blocking, in_background = defaultdict[int, list[Event]](list), defaultdict[int, list[Event]](list)
     for each in events:
-        (beside if each.beside else blocking)[each.rank].append(each)
+        (in_background if each.in_background else blocking)[each.rank].append(each)
     rows = []
     for rank in sorted(names):
         # A call that was started counts as blocking from when the rank stopped for it.
         stops = [(each, each.start) for each in blocking[rank]] + [
-            (each, each.end - each.exposed) for each in beside[rank]
+            (each, each.end - each.exposed) for each in in_background[rank]
         ]
-        inside, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
+        exposed, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
         waiting = length((stop, each.start + each.waited) for each, stop in stops if stop < each.start + each.waited)
         rows.append(
             {
                 "rank": rank,
                 "name": names[rank],
                 "waiting_us": waiting,
-                "moving_us": inside - waiting,
-                "outside_us": end - begin - inside,
-                "exposed_us": inside,
+                "moving_us": exposed - waiting,
+                "outside_us": end - begin - exposed,
+                "exposed_us": exposed,
                 "hidden_us": hidden,
-                "beside_us": length((each.start, each.end) for each in beside[rank]),
-                "came_last": late.times[rank],
-                "others_waited_us": late.blame(rank),
+                "beside_us": length((each.start, each.end) for each in in_background[rank]),
+                "came_last": lateness.times[rank],
+                "others_waited_us": lateness.blame(rank),
             }
         )
     return {
         "span_us": end - begin,
         "ranks": rows,
-        "collectives": kinds(events),
+        "collectives": totals_by_kind(events),
         "operations": len(complete),
-        "slowest": late.slowest(rows),
+        "slowest": lateness.slowest(rows),
         "left_out": left_out,
         "shares": [*shares],
         "saved_bytes": saved_bytes,
     }
 
 
-def meetings(events: Sequence[Event]) -> list[list[Event]]:
+def complete_operations(events: Sequence[Event]) -> list[list[Event]]:
     """The operations of several ranks that all members of the communicator have a part in."""
     members: defaultdict[str, set[int]] = defaultdict(set)
-    found: defaultdict[tuple[object, ...], list[Event]] = defaultdict(list)
+    operations: defaultdict[tuple[object, ...], list[Event]] = defaultdict(list)
     for each in events:
         members[each.comm].add(each.rank)
-        found[each.comm, each.operation].append(each)
-    return [parts for parts in found.values() if len(parts) == len(members[parts[0].comm]) > 1]
+        operations[each.comm, each.operation].append(each)
+    return [parts for parts in operations.values() if len(parts) == len(members[parts[0].comm]) > 1]
 
 
 class Lateness:
@@ -119,8 +119,8 @@ class Lateness:
     def blame(self, rank: int, at: str | None = None) -> float:
         """How long the others waited for a rank, on average; two operations at a time are waited for once."""
         waiting: defaultdict[int, list[Span]] = defaultdict(list)
-        for (late, place), found in self._waits.items():
-            for other, span in found if late == rank and at in (None, place) else ():
+        for (late_rank, place), waits in self._waits.items():
+            for other, span in waits if late_rank == rank and at in (None, place) else ():
                 waiting[other].append(span)
         return sum(map(length, waiting.values())) / self.others
 
@@ -134,55 +134,55 @@ class Lateness:
         return {**row, "at": at, "at_others_waited_us": places[at]}
 
 
-def kinds(events: Sequence[Event]) -> list[Row]:
+def totals_by_kind(events: Sequence[Event]) -> list[Row]:
     """By collective, algorithm and class of sizes, the most time first; calls of all ranks together."""
-    found: defaultdict[tuple[str, str, int], list[Event]] = defaultdict(list)
+    by_kind: defaultdict[tuple[str, str, int], list[Event]] = defaultdict(list)
     for each in events:
-        found[each.kind].append(each)
+        by_kind[each.kind].append(each)
     rows = [
         {
             "collective": name,
             "algorithm": algorithm,
             "up_to_bytes": size,
-            "calls": len(mine),
-            "total_us": sum(each.end - each.start for each in mine),
-            "waiting_us": sum(each.waited for each in mine),
+            "calls": len(calls),
+            "total_us": sum(each.end - each.start for each in calls),
+            "waiting_us": sum(each.waited for each in calls),
             "size": f"up to {show_bytes(size)}",
-            "bytes": sum(each.nbytes for each in mine),
-            "median_us": median(each.end - each.start for each in mine),
-            "worst_us": max(each.end - each.start for each in mine),
+            "bytes": sum(each.nbytes for each in calls),
+            "median_us": median(each.end - each.start for each in calls),
+            "worst_us": max(each.end - each.start for each in calls),
         }
-        for (name, algorithm, size), mine in found.items()
+        for (name, algorithm, size), calls in by_kind.items()
     ]
     return sorted(rows, key=lambda row: -row["total_us"])
 
 
 # ---- printing --------------------------------------------------------------------------------------------------------
 
-RANKS = [
+RANK_HEADINGS = [
     ("", "in collectives:", "in collectives:", "outside", "came", "the others"),
     ("", "waiting", "moving data", "of them", "last", "waited for it"),
 ]
-KINDS = [("collective", "algorithm", "of size", "calls", "total", "waiting")]
+KIND_HEADINGS = [("collective", "algorithm", "of size", "calls", "total", "waiting")]
 
 
 def table(file: str, report: Row) -> str:
     """For people."""
-    span, ranks, found = report["span_us"] or 1.0, report["ranks"], report["collectives"]
-    cells: list[tuple[object, ...]] = [*RANKS]
+    span, ranks, kinds = report["span_us"] or 1.0, report["ranks"], report["collectives"]
+    cells: list[tuple[object, ...]] = [*RANK_HEADINGS]
     # Of many ranks those that the others wait for.
-    shown = sorted(ranks, key=lambda row: -row["others_waited_us"])[:MOST_LINES]
-    for row in sorted(shown, key=lambda row: int(row["rank"])):
-        parts = [f"{us(row[name])} {row[name] / span:>5.1%}" for name in ("waiting_us", "moving_us", "outside_us")]
-        cells.append((row["name"], *parts, row["came_last"], us(row["others_waited_us"])))
-    many = f"{len(ranks)} rank{'s' * (len(ranks) > 1)}"
-    lines = [f"{file}: {many}, {us(span)} from the first operation's beginning to the last one's end", ""]
-    lines += [*columns(cells), *more(ranks, "ranks"), ""]
-    cells = [*KINDS]
-    for row in found[:MOST_LINES]:
-        times = [us(row["total_us"]), us(row["waiting_us"])]
+    worst_ranks = sorted(ranks, key=lambda row: -row["others_waited_us"])[:MOST_LINES]
+    for row in sorted(worst_ranks, key=lambda row: int(row["rank"])):
+        parts = [f"{show_us(row[name])} {row[name] / span:>5.1%}" for name in ("waiting_us", "moving_us", "outside_us")]
+        cells.append((row["name"], *parts, row["came_last"], show_us(row["others_waited_us"])))
+    rank_count = f"{len(ranks)} rank{'s' * (len(ranks) > 1)}"
+    lines = [f"{file}: {rank_count}, {show_us(span)} from the first operation's beginning to the last one's end", ""]
+    lines += [*columns(cells), *omitted_note(ranks, "ranks"), ""]
+    cells = [*KIND_HEADINGS]
+    for row in kinds[:MOST_LINES]:
+        times = [show_us(row["total_us"]), show_us(row["waiting_us"])]
         cells.append((row["collective"], row["algorithm"] or "-", row["size"], row["calls"], *times))
-    lines += [*columns(cells, left=3), *more(found, "kinds of call")]
+    lines += [*columns(cells, left=3), *omitted_note(kinds, "kinds of call")]
     lines += ["calls and times are those of all ranks together", "", communication(report), slowest(report)]
     lines += report["shares"]
     if report["saved_bytes"]:
@@ -192,12 +192,12 @@ def table(file: str, report: Row) -> str:
     return "\n".join(lines)
 
 
-def us(time_us: float) -> str:
+def show_us(time_us: float) -> str:
     """With a unit."""
     return show_seconds(time_us / 1e6)
 
 
-def more(rows: Sequence[Row], what: str) -> list[str]:
+def omitted_note(rows: Sequence[Row], what: str) -> list[str]:
     """How many are not shown."""
     return [f"... and {len(rows) - MOST_LINES} {what} more: see --json"] if len(rows) > MOST_LINES else []
 
@@ -207,7 +207,8 @@ def communication(report: Mapping[str, Any]) -> str:
     exposed, hidden = (fmean(row[name] for row in report["ranks"]) for name in ("exposed_us", "hidden_us"))
     share = exposed / (report["span_us"] or 1.0)
     return (
-        f"communication of a rank: {us(exposed)} exposed ({share:.1%} of the time), {us(hidden)} hidden by computation"
+        f"communication of a rank: {show_us(exposed)} exposed ({share:.1%} of the time), "
+        f"{show_us(hidden)} hidden by computation"
     )
 
 
@@ -218,6 +219,6 @@ def slowest(report: Mapping[str, Any]) -> str:
         return "no rank was waited for"
     return (
         f"the slowest is {worst['name']}: it came last to {worst['came_last']} of {operations} operations, and the "
-        f"others waited {us(worst['others_waited_us'])} for it on average, of that "
-        f"{us(worst['at_others_waited_us'])} at {worst['at']}"
+        f"others waited {show_us(worst['others_waited_us'])} for it on average, of that "
+        f"{show_us(worst['at_others_waited_us'])} at {worst['at']}"
     )

@@ -24,7 +24,7 @@ class Event:
     end: float
     waited: float
     """At its beginning, for the other ranks to come."""
-    beside: bool
+    in_background: bool
     """Did something else go on meanwhile: was it only started, or is it another thread's?"""
     kind: tuple[str, str, int]
     """The collective, the algorithm, and the class of its size."""
@@ -58,45 +58,49 @@ def load(file: Path) -> Trace:
     except ValueError as error:
         raise Refused(str(error)) from error
     try:
-        found = trace_of(_entries(text, file))
+        trace = trace_of(_entries(text, file))
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise Refused(f"{file} is not a trace written by HPCDL_TRACE=FILE: {in_a_line(error)}") from error
-    if not found.events:
+    if not trace.events:
         raise Refused(f"{file} holds no operations: the program has called no collective, or ended before the first")
-    return found
+    return trace
 
 
 def _entries(text: str, file: Path) -> list[Any]:
     try:
-        found = json.loads(text)
+        entries = json.loads(text)
     except json.JSONDecodeError as error:
         # The tracer writes an event a line, so of a copy that was cut off only the last line is lost.
-        whole, _, last = text.rstrip().rpartition("\n")
-        if error.pos < len(whole) or not re.match(r"\s*\[\s*\{", whole):
+        complete_lines, _, last_line = text.rstrip().rpartition("\n")
+        if error.pos < len(complete_lines) or not re.match(r"\s*\[\s*\{", complete_lines):
             raise
-        last = last.rstrip(",")
-        found = json.loads(f"{whole}{last if last.endswith('}}') else ''}".rstrip().rstrip(",") + "]")
-        complain(None, f"note: {file} is cut off; its first {len(found)} events are summarised")
-    found = (found.get("traceEvents") or None) if isinstance(found, dict) else found
-    if not isinstance(found, list):
+        last_line = last_line.rstrip(",")
+        entries = json.loads(
+            f"{complete_lines}{last_line if last_line.endswith('}}') else ''}".rstrip().rstrip(",") + "]"
+        )
+        complain(None, f"note: {file} is cut off; its first {len(entries)} events are summarised")
+    entries = (entries.get("traceEvents") or None) if isinstance(entries, dict) else entries
+    if not isinstance(entries, list):
         raise ValueError("it holds no list of events")
-    return found
+    return entries
 
 
 def trace_of(entries: list[Any]) -> Trace:
     """Collect hpcdl's entries; those of other programs, as in a merged trace, are skipped."""
-    threads: dict[int, int] = {}
-    timed = [each for each in entries if each["ph"] == "X"]
-    ours = [each for each in timed if each.get("cat") == "collective"] or [each for each in timed if "cat" not in each]
-    if timed and not ours:
-        raise ValueError(f"none of its {len(timed)} events is a collective of hpcdl")
-    events = [_event(each, threads) for each in ours]
-    about = [each for each in entries if each["ph"] == "M" and type(each["pid"]) is int]
+    main_threads: dict[int, int] = {}
+    spans = [each for each in entries if each["ph"] == "X"]
+    collectives = [each for each in spans if each.get("cat") == "collective"] or [
+        each for each in spans if "cat" not in each
+    ]
+    if spans and not collectives:
+        raise ValueError(f"none of its {len(spans)} events is a collective of hpcdl")
+    events = [_event(each, main_threads) for each in collectives]
+    metadata = [each for each in entries if each["ph"] == "M" and type(each["pid"]) is int]
     names = {each.rank: f"rank {each.rank}" for each in events}
-    for each in about:
-        if each["name"] == "process_name" and (each["pid"] in names or len(ours) == len(timed)):
+    for each in metadata:
+        if each["name"] == "process_name" and (each["pid"] in names or len(collectives) == len(spans)):
             names[each["pid"]] = str(each["args"]["name"])
-    left_out = {each["pid"]: each["args"]["events"] for each in about if each["name"] == "hpcdl_left_out"}
+    left_out = {each["pid"]: each["args"]["events"] for each in metadata if each["name"] == "hpcdl_left_out"}
     changes = (str(each["name"]) for each in entries if each["ph"] == "i" and each.get("cat") == "shares")
     saved: dict[object, int] = {}  # each rank's counter only grows
     for each in entries:
@@ -105,24 +109,24 @@ def trace_of(entries: list[Any]) -> Trace:
     return Trace(events, names, left_out, [*dict.fromkeys(changes)], sum(saved.values()))
 
 
-def _event(found: dict[str, Any], threads: dict[int, int]) -> Event:
+def _event(entry: dict[str, Any], main_threads: dict[int, int]) -> Event:
     """Of one line; a rank's first thread is the one whose time counts as the rank's."""
-    about, rank, start, length, thread = (found[name] for name in ("args", "pid", "ts", "dur", "tid"))
+    args, rank, start, length, thread = (entry[name] for name in ("args", "pid", "ts", "dur", "tid"))
     if type(rank) is not int or not (abs(start) < LONGEST_US and 0 <= length < LONGEST_US):
         raise ValueError(f"pid must be a rank and ts and dur times, got {rank!r}, {start!r} and {length!r}")
-    bits = max(10, (about["bytes"] - 1).bit_length())
+    bits = max(10, (args["bytes"] - 1).bit_length())
     size = 1 << bits + (10 - bits) % 4  # a class ends with 1 KiB, 16 KiB, 256 KiB ...
-    name = str(found["name"])
+    name = str(entry["name"])
     return Event(
         rank=rank,
         start=start,
         end=start + length,
-        waited=max(0, min(length, about.get("waited_us", 0))),
-        beside=bool(about.get("started")) or thread != threads.setdefault(rank, thread),
-        kind=(name, str(about["algorithm"]), size),
-        comm=str(about["comm"]),
-        operation=(name, int(about["number"]), int(about.get("run", 0))),
-        at=str(about["at"]),
-        nbytes=about["bytes"],
-        exposed=max(0, min(length, about.get("exposed_us", 0))),
+        waited=max(0, min(length, args.get("waited_us", 0))),
+        in_background=bool(args.get("started")) or thread != main_threads.setdefault(rank, thread),
+        kind=(name, str(args["algorithm"]), size),
+        comm=str(args["comm"]),
+        operation=(name, int(args["number"]), int(args.get("run", 0))),
+        at=str(args["at"]),
+        nbytes=args["bytes"],
+        exposed=max(0, min(length, args.get("exposed_us", 0))),
     )

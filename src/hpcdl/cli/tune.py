@@ -16,10 +16,10 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import HALVES, TYPES
 from hpcdl.cli import cluster
-from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, rest, same, versions
+from hpcdl.cli.agreed import Refused, complain, init_command, refuse_if, require_same_arguments, rest, versions
 from hpcdl.cli.arguments import SIZES, duration, parse_bytes
 from hpcdl.cli.bench import check_sizes, sizes
-from hpcdl.cli.bench.compete import Asked, Row, compete_at
+from hpcdl.cli.bench.compete import BenchOptions, Row, compete_at
 from hpcdl.cli.bench.gpu import (
     ON_GPU,
     Gpu,
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 FACTOR = 4
 
-HOPELESS = 3
+MAX_SLOWDOWN = 3
 """What takes so many times as long as the fastest is measured once: it is not taken, whatever its time."""
 
 # Messages and bytes cannot be told apart by short arrays alone: the links are measured up to 1 MiB at least.
@@ -100,70 +100,72 @@ def run(arguments: argparse.Namespace) -> int:
 
     comm, dtype, budget, end = MPI.COMM_WORLD, arguments.dtype, arguments.budget, time.monotonic() + arguments.budget
     file = Path(arguments.output) if arguments.output else tuning.default_path()
-    old = prepare(comm, arguments, file)
+    old_table = prepare(comm, arguments, file)
     hpcdl.zeros(1, dtype, comm)  # whether memory can be shared is known only once it was tried
-    own = channel(comm)
-    shape = own.shape
+    world_channel = channel(comm)
+    shape = world_channel.shape
     cluster.check_topology(arguments.topology, [shape.sizes])
-    asked_for = HOST if arguments.buffers in (None, "both") else (arguments.buffers,)
-    able = [kind for kind in HOST if kind in asked_for and (kind == "private" or shape.memory)]
-    say = print if comm.rank == 0 else lambda *_, **__: None
+    requested_kinds = HOST if arguments.buffers in (None, "both") else (arguments.buffers,)
+    kinds = [kind for kind in HOST if kind in requested_kinds and (kind == "private" or shape.memory)]
+    log = print if comm.rank == 0 else lambda *_, **__: None
     gpu = gpu_to_tune(comm, arguments)
 
-    say(f"hpcdl tune: {shape}, {dtype}, {tuning.mpi()}")
+    log(f"hpcdl tune: {shape}, {dtype}, {tuning.mpi()}")
     by_nccl = gpu is not None and uses_nccl(comm, gpu, dtype)  # the rules are for auto, so they are timed on its route
     tries_ipc = gpu is not None and not by_nccl and can_try_ipc(comm, gpu, shape)
     if gpu:
-        say(f"device: {describe(comm, gpu)}\nmessages: {'NCCL' if by_nccl else message_path(comm, gpu)}")
+        log(f"device: {describe(comm, gpu)}\nmessages: {'NCCL' if by_nccl else message_path(comm, gpu)}")
         with switched(comm, True):
-            able += ["device", "ipc"] if tries_ipc and uses_ipc(comm, gpu, dtype) else ["device"]
-    say()
-    say(COLUMNS.format("array", "bytes", "fastest", "time", "MPI_Allreduce", "ratio"), flush=True)
-    measured: dict[str, dict[str, list[tuple[int, float]]]] = {kind: {} for kind in able}
+            kinds += ["device", "ipc"] if tries_ipc and uses_ipc(comm, gpu, dtype) else ["device"]
+    log()
+    log(COLUMNS.format("array", "bytes", "fastest", "time", "MPI_Allreduce", "ratio"), flush=True)
+    measured: dict[str, dict[str, list[tuple[int, float]]]] = {kind: {} for kind in kinds}
     wrong: dict[str, str] = {}
-    steps = list(product(sizes(arguments.min, arguments.max, FACTOR), able))
+    steps = list(product(sizes(arguments.min, arguments.max, FACTOR), kinds))
     with progress(1 + len(steps), on=comm.rank == 0) as advance:
         advance("the links")
-        fitted = fit_links(comm, own, dtype, arguments.max, budget / 10)
+        fitted = fit_links(comm, world_channel, dtype, arguments.max, budget / 10)
         for number, (nbytes, kind) in enumerate(steps):
-            left = watched(comm).bcast(end - time.monotonic())
-            if left <= 0 and number >= len(able):
-                say(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--time {budget:g}s)")
+            remaining_s = watched(comm).bcast(end - time.monotonic())
+            if remaining_s <= 0 and number >= len(kinds):
+                log(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--time {budget:g}s)")
                 break
             advance(f"{kind} arrays of {show_bytes(nbytes)}")
-            on_gpu, seconds = None if kind in HOST else gpu, left / (len(steps) - number)
+            on_gpu, seconds = None if kind in HOST else gpu, remaining_s / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
             names = tuple(
                 name
                 for name in names
                 if entry_of(name).writer is not Writer.RADIX or rides("allreduce", nbytes, shape, dtype, kind)
             )
-            asked = Asked(names, dtype, buffers=kind, seconds=seconds, hopeless=HOPELESS)
+            options = BenchOptions(names, dtype, buffers=kind, seconds=seconds, hopeless=MAX_SLOWDOWN)
             with switched(comm, kind == "ipc"), routes.switched(comm, by_nccl):
-                rows = compete_on_device(comm, asked, nbytes, on_gpu) if on_gpu else compete_at(comm, asked, nbytes)
+                rows = compete_on_device(comm, options, nbytes, on_gpu) if on_gpu else compete_at(comm, options, nbytes)
             for name in (each["algorithm"] for each in rows if each["wrong"] and each["algorithm"] != "native"):
                 wrong.setdefault(kind, f"{name} gave a wrong result on {kind} arrays of {show_bytes(nbytes)}")
             times = seconds_of(rows)
             for name, seconds in times.items():
                 measured[kind].setdefault(name, []).append((nbytes, seconds))
-            say(row(kind, nbytes, times), flush=True)
+            log(format_row(kind, nbytes, times), flush=True)
 
     ipc = {shape.sizes: tuning.Ipc(judge_ipc(measured, wrong), gpu.model)} if gpu and tries_ipc else {}
     by_ipc = measured.pop("ipc", {})
     if ipc and ipc[shape.sizes].verdict == "faster":  # the rule is for the path that calls will take
         measured["device"] = by_ipc
     rules = [
-        tuning.Rule("allreduce", shape.sizes, dtype, kind, tuning.sizes_of(found), found)
-        for kind, found in measured.items()
+        tuning.Rule("allreduce", shape.sizes, dtype, kind, tuning.sizes_of(timings), timings)
+        for kind, timings in measured.items()
         if kind not in wrong
     ]
     if comm.rank == 0:
-        made = {"date": time.strftime("%Y-%m-%d"), "host": platform.node(), "mpi": tuning.mpi(), **versions()}
-        tuning.save(tuning.merged(old, tuning.Table(fitted, rules, made, str(file), ipc, arguments.topology)), file)
-    say("\n" + "\n".join([*summary(rules, fitted), *map(str, ipc.values())]))
-    say(f"\nwritten to {file}", flush=True)
+        provenance = {"date": time.strftime("%Y-%m-%d"), "host": platform.node(), "mpi": tuning.mpi(), **versions()}
+        tuning.save(
+            tuning.merged(old_table, tuning.Table(fitted, rules, provenance, str(file), ipc, arguments.topology)), file
+        )
+    log("\n" + "\n".join([*summary(rules, fitted), *map(str, ipc.values())]))
+    log(f"\nwritten to {file}", flush=True)
     if tuning.path() != file:
-        say(f"set HPCDL_TUNING={file} to use it", flush=True)
+        log(f"set HPCDL_TUNING={file} to use it", flush=True)
     for line in wrong.values():
         complain(comm, f"{line}; run hpcdl selftest for details")
     return 1 if wrong else 0
@@ -190,7 +192,7 @@ def usable_gpu(comm: MPI.Intracomm, arguments: argparse.Namespace, allowed: tupl
     if any(watched(comm).allgather(is_emulated(gpu.model))) and not watched(comm).bcast(arguments.output):
         raise Refused("the times of an emulated GPU do not go into your own table: name another with --output")
     check_sizes(comm, arguments, PINNED_ARRAYS)
-    check_device_memory(comm, gpu, arguments.max, device_arrays(Asked([])))
+    check_device_memory(comm, gpu, arguments.max, device_arrays(BenchOptions([])))
     return gpu
 
 
@@ -210,25 +212,25 @@ def judge_ipc(measured: Mapping[str, tuning.Measured], wrong: Mapping[str, str])
 
 def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, file: Path) -> tuning.Table | None:
     """Refuse what can be wrong before anything is measured, on all ranks alike; what the file has so far."""
-    begin(comm)
-    same(comm, arguments, "output")
+    init_command(comm)
+    require_same_arguments(comm, arguments, "output")
     check_sizes(comm, arguments, arrays=3 if has_native(arguments.dtype) else 1)
     if comm.size == 1:
         raise Refused("one rank has nothing to tune: run it as mpiexec -n 4 hpcdl tune")
-    old, problem = None, None
+    old_table, problem = None, None
     if comm.rank == 0:
         try:
             file.parent.mkdir(parents=True, exist_ok=True)
             if not os.access(file.parent, os.W_OK):
                 problem = f"the folder {file.parent} cannot be written to"
             if file.exists():
-                old = tuning.read(file)
+                old_table = tuning.read(file)
         except OSError as error:
             problem = f"{file} cannot be written: {error.strerror or error}"
         except ValueError as error:
             problem = f"{error}: remove it, or name another file"
     refuse_if(comm, problem)
-    return old
+    return old_table
 
 
 def has_native(dtype: str) -> bool:
@@ -238,62 +240,68 @@ def has_native(dtype: str) -> bool:
 
 def seconds_of(rows: Sequence[Row]) -> dict[str, float]:
     """What each algorithm takes at one size, in the median; the same on all ranks."""
-    return {row["algorithm"]: row["time_us"] / 1e6 for row in rows}
+    return {format_row["algorithm"]: format_row["time_us"] / 1e6 for format_row in rows}
 
 
-def fit_links(comm: MPI.Intracomm, own: Channel, dtype: str, largest: int, seconds: float) -> dict[str, Link]:
+def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: int, seconds: float) -> dict[str, Link]:
     """What messages cost inside the largest node and between nodes, and what memory does in that node: on rank 0."""
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
 
-    steps = [nbytes for nbytes in LINK_BYTES if nbytes <= max(largest, LINK_LEAST)]
-    asked = Asked(["shared"], dtype, form="plan", seconds=seconds / 4 / len(steps))
-    node = cast("MPI.Intracomm", watched(comm).Split(own.nodes.index(own.node), comm.rank))
+    message_sizes = [nbytes for nbytes in LINK_BYTES if nbytes <= max(largest, LINK_LEAST)]
+    options = BenchOptions(["shared"], dtype, form="plan", seconds=seconds / 4 / len(message_sizes))
+    node = cast("MPI.Intracomm", watched(comm).Split(world_channel.nodes.index(world_channel.node), comm.rank))
     leaders = cast("MPI.Intracomm", watched(comm).Split(0 if node.rank == 0 else MPI.UNDEFINED, comm.rank))
-    mine: dict[str, Link] = {}
+    node_links: dict[str, Link] = {}
     if node.size > 1:
-        mine["inside"] = tuning.fit(sampled(node, asked._replace(algorithms=messages(node.size)), steps))
+        node_links["inside"] = tuning.fit(
+            sample_costs(node, options._replace(algorithms=modelled_algorithms(node.size)), message_sizes)
+        )
         if serves("shared", "allreduce", channel(node).shape, "private"):
-            mine["memory"] = tuning.fit(chain(*(sampled(node, asked._replace(buffers=kind), steps) for kind in HOST)))
-    found: list[tuple[int, dict[str, Link]]] = watched(comm).gather((node.size, mine)) or [(node.size, mine)]
-    fitted = max(found, key=lambda sized: sized[0])[1]
+            node_links["memory"] = tuning.fit(
+                chain(*(sample_costs(node, options._replace(buffers=kind), message_sizes) for kind in HOST))
+            )
+    all_links: list[tuple[int, dict[str, Link]]] = watched(comm).gather((node.size, node_links)) or [
+        (node.size, node_links)
+    ]
+    fitted = max(all_links, key=lambda sized: sized[0])[1]
     if leaders != MPI.COMM_NULL:
         if leaders.size > 1:
-            asked = asked._replace(algorithms=messages(leaders.size))
-            fitted["between"] = tuning.fit(sampled(leaders, asked, steps))
+            options = options._replace(algorithms=modelled_algorithms(leaders.size))
+            fitted["between"] = tuning.fit(sample_costs(leaders, options, message_sizes))
         leaders.Free()
     rest(comm)  # who has no part in it
     node.Free()
     return fitted
 
 
-def messages(size: int) -> list[str]:
+def modelled_algorithms(size: int) -> list[str]:
     """The algorithms whose messages the model describes."""
-    able = candidates("allreduce", Shape((size,), memory=False), "private")
-    return [name for name in able if entry_of(name).auto is not Auto.BY_RULE]
+    names = candidates("allreduce", Shape((size,), memory=False), "private")
+    return [name for name in names if entry_of(name).auto is not Auto.BY_RULE]
 
 
-def sampled(comm: MPI.Intracomm, asked: Asked, steps: Sequence[int]) -> list[tuple[Cost, float]]:
+def sample_costs(comm: MPI.Intracomm, options: BenchOptions, message_sizes: Sequence[int]) -> list[tuple[Cost, float]]:
     """Of each algorithm at each size the cost on paper, and the seconds that it took."""
     samples = []
-    for nbytes in steps:
-        for name, spent in seconds_of(compete_at(comm, asked, nbytes)).items():
+    for nbytes in message_sizes:
+        for name, seconds in seconds_of(compete_at(comm, options, nbytes)).items():
             shared = entry_of(name).writer is Writer.SHARED
-            alone = shared_cost(comm.size, nbytes, asked.buffers) if shared else find(name).cost(comm.size, nbytes)
-            samples.append((alone, spent))
+            cost = shared_cost(comm.size, nbytes, options.buffers) if shared else find(name).cost(comm.size, nbytes)
+            samples.append((cost, seconds))
     return samples
 
 
 COLUMNS = "{:>7}  {:>9}  {:<21}  {:>9}  {:>13}  {:>6}"
 
 
-def row(kind: str, nbytes: int, times: Mapping[str, float]) -> str:
+def format_row(kind: str, nbytes: int, times: Mapping[str, float]) -> str:
     """The fastest at one size, beside MPI's own."""
     best = min((name for name in times if name != "native"), key=times.__getitem__)
     native = times.get("native")
-    beside = (show_seconds(native), f"{times[best] / native:.2f}") if native else ("-", "-")
-    return COLUMNS.format(kind, show_bytes(nbytes), best, show_seconds(times[best]), *beside).rstrip()
+    comparison = (show_seconds(native), f"{times[best] / native:.2f}") if native else ("-", "-")
+    return COLUMNS.format(kind, show_bytes(nbytes), best, show_seconds(times[best]), *comparison).rstrip()
 
 
 def summary(rules: Sequence[tuning.Rule], fitted: Mapping[str, Link]) -> Iterator[str]:

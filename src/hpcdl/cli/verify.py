@@ -50,20 +50,20 @@ def run(arguments: argparse.Namespace) -> int:
         remedy = "use fewer ranks or a smaller --n"
         raise Refused(f"verify takes at most {MOST_ELEMENTS:,} elements on all ranks, got {elements:,}: {remedy}")
     try:
-        make = radix_schedule if algorithm == "radix" else partial(schedule, algorithm)
-        asked = make(ranks, arguments.n, **options_of(arguments))
-        check_size(asked)
-        verify(asked)
+        make_schedule = radix_schedule if algorithm == "radix" else partial(schedule, algorithm)
+        requested = make_schedule(ranks, arguments.n, **options_of(arguments))
+        check_size(requested)
+        verify(requested)
     except ScheduleError as error:
         complain(None, str(error))
         return 1
     except ValueError as error:
         raise Refused(str(error)) from error
     name = algorithm if isinstance(algorithm, str) else find(algorithm).name
-    holds = "every rank counted once, the same bits on all ranks"
+    properties = "every rank counted once, the same bits on all ranks"
     if arguments.collective in SCANS:
-        holds = f"every rank counted once on each later rank{' and on itself' * (arguments.collective == 'scan')}"
-    print(f"{name} on {ranks} ranks is right: no deadlock, {holds}")
+        properties = f"every rank counted once on each later rank{' and on itself' * (arguments.collective == 'scan')}"
+    print(f"{name} on {ranks} ranks is right: no deadlock, {properties}")
     return 0
 
 
@@ -87,38 +87,42 @@ def run_compiled(arguments: argparse.Namespace) -> int:
     if arguments.root and collective not in ROOTED:
         raise Refused(f"--root requires a collective with a root: {', '.join(ROOTED)}")
     try:
-        played = prove_algorithm(algorithm, collective, numbered(sizes), arguments.n, arguments.root)
+        proved_forms = prove_algorithm(algorithm, collective, numbered(sizes), arguments.n, arguments.root)
     except (ProofError, ScheduleError) as error:
         complain(None, str(error))
         return 1
     except (ValueError, TypeError) as error:
         raise Refused(str(error)) from error
     name = algorithm if isinstance(algorithm, str) else find(algorithm).name
-    found = "every term once and in order, no data race, no deadlock"
+    properties = "every term once and in order, no data race, no deadlock"
     if collective in WITH_COUNTS:
         print(f"a call of {collective} on host arrays is not proved: it can take a fast path that runs no script")
-        print(f"the scripts of {name} on {ranks} ranks, which its plans and GPU arrays run, have {found}")
+        print(f"the scripts of {name} on {ranks} ranks, which its plans and GPU arrays run, have {properties}")
     elif name == "auto" and has_other_choice():
         print("auto is not proved here: a tuning table or HPCDL_TOPOLOGY changes its choice, so name the algorithm")
-        print(f"the scripts of its built-in choice on {ranks} ranks have {found}")
+        print(f"the scripts of its built-in choice on {ranks} ranks have {properties}")
     else:
-        print(f"{name} on {ranks} ranks is compiled right: {found}")
-    print(*(f"{count:4} x {form}" for form, count in played.items()), sep="\n")
+        print(f"{name} on {ranks} ranks is compiled right: {properties}")
+    print(*(f"{count:4} x {form}" for form, count in proved_forms.items()), sep="\n")
     return 0
 
 
-def check_size(asked: Schedule) -> None:
+def check_size(requested: Schedule) -> None:
     """Refuse a schedule with too many messages, or whose proof does not fit into memory."""
-    what, size = f"{asked.algorithm.name} on {asked.size:,} ranks", asked.size
-    if asked.algorithm.own:  # its cost is found by running it on every rank; some of them give an estimate
-        some = asked.group[:: max(1, size // 4)]
-        messages = size * sum(len(steps) for rank in some for steps in asked.rounds(rank)) // (2 * len(some))
+    what, size = f"{requested.algorithm.name} on {requested.size:,} ranks", requested.size
+    if requested.algorithm.own:  # its cost is found by running it on every rank; some of them give an estimate
+        sampled_ranks = requested.group[:: max(1, size // 4)]
+        messages = (
+            size
+            * sum(len(steps) for rank in sampled_ranks for steps in requested.rounds(rank))
+            // (2 * len(sampled_ranks))
+        )
     else:
         messages = (
             size
-            * asked.algorithm.cost(size, 1).messages
-            // (1 if asked.algorithm.whole or asked.collective == "allreduce" else 2)
+            * requested.algorithm.cost(size, 1).messages
+            // (1 if requested.algorithm.whole or requested.collective == "allreduce" else 2)
         )
     if messages > MOST_MESSAGES:
         raise Refused(f"verify takes at most {MOST_MESSAGES:,} messages, but {what} sends about {messages:,}")
-    check_memory(f"the proof of {what}", 100 * size * asked.n + 200 * messages, "use fewer ranks or a smaller --n")
+    check_memory(f"the proof of {what}", 100 * size * requested.n + 200 * messages, "use fewer ranks or a smaller --n")

@@ -71,16 +71,16 @@ def unsupported() -> str:
 
 def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generator[MPI.Request, None, list[str]]:
     """Every rank's text (so many bytes of it), by rank."""
-    mine, rows = np.array([text.encode()], f"S{nbytes}"), np.zeros(wire.size, f"S{nbytes}")
-    yield keep_alive(wire.Iallgather(mine.view(np.uint8), rows.view(np.uint8)))
+    own_text, rows = np.array([text.encode()], f"S{nbytes}"), np.zeros(wire.size, f"S{nbytes}")
+    yield keep_alive(wire.Iallgather(own_text.view(np.uint8), rows.view(np.uint8)))
     return [row.decode(errors="replace") for row in rows.tolist()]
 
 
 def first_problem(wire: MPI.Intracomm, problem: str) -> Generator[MPI.Request, None, str]:
     """The problem of the lowest rank that has one, or "". Also a barrier."""
-    anybody = np.array([bool(problem)], np.int32)
-    yield keep_alive(wire.Iallreduce(MPI.IN_PLACE, anybody, MPI.MAX), anybody)
-    return next(filter(None, (yield from exchange(wire, problem)))) if anybody[0] else ""
+    any_failed = np.array([bool(problem)], np.int32)
+    yield keep_alive(wire.Iallreduce(MPI.IN_PLACE, any_failed, MPI.MAX), any_failed)
+    return next(filter(None, (yield from exchange(wire, problem)))) if any_failed[0] else ""
 
 
 def allocate(
@@ -91,75 +91,75 @@ def allocate(
     All ranks get one, or all get the reason why one of them could not, which may be a `problem` known ahead.
     """
     part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
-    file, memory, problem = -1, None, problem or unsupported()
+    descriptor, memory, problem = -1, None, problem or unsupported()
     try:
-        announced = ""
+        announcement = ""
         if wire.rank == ranks[0] and not problem:
             try:
-                file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-                os.ftruncate(file, part * len(ranks))
-                announced = announced_by(file)
+                descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+                os.ftruncate(descriptor, part * len(ranks))
+                announcement = announced_by(descriptor)
             except OSError as error:
                 problem = f"rank {wire.rank}: /dev/shm: {error}"
-        rows = yield from exchange(wire, announced, ANNOUNCED_BYTES)
+        announcements = yield from exchange(wire, announcement, ANNOUNCED_BYTES)
         try:
-            if rows[ranks[0]] and not problem:
-                if file < 0:
-                    file = opened(rows[ranks[0]])
+            if announcements[ranks[0]] and not problem:
+                if descriptor < 0:
+                    descriptor = opened(announcements[ranks[0]])
                 # Linux puts a page on the NUMA node of whoever allocates it, so nobody touches another rank's part yet.
                 start = ranks.index(wire.rank) * part
-                os.posix_fallocate(file, start, part)
-                memory = mapped(file, part * len(ranks))
-                _map_at(memory.address + start, part, file, start, mmap.MAP_POPULATE)
+                os.posix_fallocate(descriptor, start, part)
+                memory = mapped(descriptor, part * len(ranks))
+                _map_at(memory.address + start, part, descriptor, start, mmap.MAP_POPULATE)
         except OSError as error:
             problem = f"rank {wire.rank}: {part * len(ranks):,} bytes in /dev/shm: {error}"
         # Also the barrier behind which the file may be closed.
         problem = yield from first_problem(wire, problem)
     finally:
-        if file >= 0:
-            os.close(file)
+        if descriptor >= 0:
+            os.close(descriptor)
     if problem or memory is None:
         return problem
-    memory.ranks, memory.part, memory.token = ranks, part, json.loads(rows[0])[3]
+    memory.ranks, memory.part, memory.token = ranks, part, json.loads(announcements[0])[3]
     memory.places = {rank: number * part for number, rank in enumerate(ranks)}
     return memory
 
 
-def mapped(file: int, nbytes: int) -> Memory:
+def mapped(descriptor: int, nbytes: int) -> Memory:
     """Map a file over an anonymous mapping. Python's own mmap of a file would keep a descriptor as long as it lives.
 
     Pages enter the page tables when they are used: of other ranks' arrays, a rank needs only the slice that it sums.
     """
     memory = Memory(-1, nbytes, flags=mmap.MAP_PRIVATE)
     memory.address = np.frombuffer(memory, np.uint8).__array_interface__["data"][0]
-    _map_at(memory.address, nbytes, file, 0, 0)
+    _map_at(memory.address, nbytes, descriptor, 0, 0)
     return memory
 
 
-def _map_at(address: int, nbytes: int, file: int, offset: int, flags: int) -> None:
+def _map_at(address: int, nbytes: int, descriptor: int, offset: int, flags: int) -> None:
     access = mmap.PROT_READ | mmap.PROT_WRITE
-    if _mmap(address, nbytes, access, flags | mmap.MAP_SHARED | MAP_FIXED, file, offset) != address:
+    if _mmap(address, nbytes, access, flags | mmap.MAP_SHARED | MAP_FIXED, descriptor, offset) != address:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def announced_by(file: int) -> str:
+def announced_by(descriptor: int) -> str:
     """By which other ranks of the node open this rank's file; and a number that is no other memory's."""
-    return json.dumps([os.getpid(), file, os.fstat(file).st_ino, secrets.randbits(62)])
+    return json.dumps([os.getpid(), descriptor, os.fstat(descriptor).st_ino, secrets.randbits(62)])
 
 
-def opened(announced: str) -> int:
+def opened(announcement: str) -> int:
     """That file, for this process."""
-    process, number, inode, _ = json.loads(announced)
+    pid, remote_descriptor, inode, _ = json.loads(announcement)
     try:
-        file = os.open(f"/proc/{process}/fd/{number}", os.O_RDWR | os.O_CLOEXEC)
+        descriptor = os.open(f"/proc/{pid}/fd/{remote_descriptor}", os.O_RDWR | os.O_CLOEXEC)
     except PermissionError as error:
         raise OSError(
             f"{error}; if each rank has its own user namespace, start a node's ranks in one `apptainer instance`"
         ) from error
-    if os.fstat(file).st_ino != inode:
-        os.close(file)
-        raise OSError(f"/proc/{process} is another process here")
-    return file
+    if os.fstat(descriptor).st_ino != inode:
+        os.close(descriptor)
+        raise OSError(f"/proc/{pid} is another process here")
+    return descriptor
 
 
 # ---- users' arrays in such memory

@@ -18,10 +18,10 @@ import numpy as np
 
 import hpcdl
 from hpcdl.arrays.host import INTEGERS
-from hpcdl.cli.agreed import Refused, begin, complain, refuse_if, same, unwritable, versions
-from hpcdl.cli.arguments import OWN, count, duration, named, parse_bytes
+from hpcdl.cli.agreed import Refused, complain, init_command, refuse_if, require_same_arguments, unwritable, versions
+from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, duration, named, parse_bytes
 from hpcdl.cli.bench import routes
-from hpcdl.cli.bench.compete import Asked, Row, compete_at
+from hpcdl.cli.bench.compete import BenchOptions, Row, compete_at
 from hpcdl.cli.bench.gpu import ON_GPU, Gpu, check_device_memory, describe, find_gpu, libraries
 from hpcdl.cli.bench.measure import LEAST_ROUNDS, MOST_ROUNDS, UFUNCS
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, begin_on_device, compete_on_device, device_arrays, usual_algorithms
@@ -75,7 +75,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=names,
         metavar="NAMES",
         help=f"what to time ({ON_HOST}, between nodes without shared; on GPUs "
-        f"ring,halving,binary_blocks,auto,native,nccl), {OWN}; native is mpi4py's own Allreduce, called directly",
+        f"ring,halving,binary_blocks,auto,native,nccl), {CUSTOM_ALGORITHM}; "
+        "native is mpi4py's own Allreduce, called directly",
     )
     option("--dtype", choices=TYPES, default="float32", help="(%(default)s)")
     option("--op", choices=tuple(UFUNCS), default="sum", help="(%(default)s)")
@@ -117,16 +118,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def names(text: str) -> list[str]:
     """Names with commas between them."""
-    found = [name.strip() for name in text.split(",")]
-    if not all(map(named, found)):
+    parsed = [name.strip() for name in text.split(",")]
+    if not all(map(named, parsed)):
         raise argparse.ArgumentTypeError(f"expected names such as ring,shared,native, got {text!r}")
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(parsed))
 
 
 def bounds(text: str) -> tuple[int, int]:
     """Parse MIN:MAX, two whole numbers from 1, or one number for both."""
-    least, _, most = text.partition(":")
-    low, high = count(least), count(most or least)
+    low_text, _, high_text = text.partition(":")
+    low, high = count(low_text), count(high_text or low_text)
     if low > high:
         raise argparse.ArgumentTypeError(f"MIN must not exceed MAX, got {text}")
     if low > MOST_ITERATIONS:
@@ -148,79 +149,81 @@ def run(arguments: argparse.Namespace) -> int:
 
     from hpcdl.comm.channel import channel
 
-    comm, form = MPI.COMM_WORLD, arguments.format
-    begin(comm)
+    comm, output_format = MPI.COMM_WORLD, arguments.format
+    init_command(comm)
     has_one_node = len(channel(comm).nodes) == 1
     on_host = [name for name in names(ON_HOST) if has_one_node or name != "shared"]
     by_routes = arguments.routes
     arguments.buffers = arguments.buffers or ("device" if by_routes else "both" if arguments.overlap else "private")
-    given, on_gpu = arguments.algorithms or (["auto"] if by_routes else None), arguments.buffers in ON_GPU
-    arguments.algorithms = given or (usual_algorithms(comm.size, arguments.dtype) if on_gpu else on_host)
-    asked = Asked(**{name: getattr(arguments, name) for name in Asked._fields if name in arguments})
-    gpu = prepare(comm, arguments, asked)
+    requested, on_gpu = arguments.algorithms or (["auto"] if by_routes else None), arguments.buffers in ON_GPU
+    arguments.algorithms = requested or (usual_algorithms(comm.size, arguments.dtype) if on_gpu else on_host)
+    options = BenchOptions(**{name: getattr(arguments, name) for name in BenchOptions._fields if name in arguments})
+    gpu = prepare(comm, arguments, options)
     header = surroundings(comm) | {
-        "type": asked.dtype,
-        "redop": asked.op,
-        "form": "overlap" if arguments.overlap else asked.form,
-        "rounds": f"{asked.iterations[0]} to {asked.iterations[1]}, for about {asked.seconds:g} s a size",
-        **({} if asked.in_place else {"place": "out of place"}),
+        "type": options.dtype,
+        "redop": options.op,
+        "form": "overlap" if arguments.overlap else options.form,
+        "rounds": f"{options.iterations[0]} to {options.iterations[1]}, for about {options.seconds:g} s a size",
+        **({} if options.in_place else {"place": "out of place"}),
     }
     if by_routes:
-        return run_routes(comm, arguments, asked, header)
+        return run_routes(comm, arguments, options, header)
     cores_of_ranks = binding(comm)
     with ExitStack() as stack:
-        peer = stack.enter_context(gloo(comm, asked.op, asked.dtype)) if arguments.peer else None
+        peer = stack.enter_context(gloo(comm, options.op, options.dtype)) if arguments.peer else None
         compete = partial(compete_at, peer=peer, floor_cores=header["cores"] if arguments.floor else None)
         if gpu:
             # Ranks must agree, and one may have been given the very list that is the others' default.
-            about, nccl = begin_on_device(comm, gpu, asked, stack, needs_nccl=any(watched(comm).allgather(bool(given))))
-            header, compete = header | about, partial(compete_on_device, gpu=gpu, peer=nccl)
-            if form == "csv":  # which has no header
-                for topic, text in about.items():
+            gpu_header, nccl = begin_on_device(
+                comm, gpu, options, stack, needs_nccl=any(watched(comm).allgather(bool(requested)))
+            )
+            header, compete = header | gpu_header, partial(compete_on_device, gpu=gpu, peer=nccl)
+            if output_format == "csv":  # which has no header
+                for topic, text in gpu_header.items():
                     complain(comm, f"{topic}: {text}")
-        speaks, name = comm.rank == 0, arguments.output
-        file = stack.enter_context(open(name, "w", encoding="utf-8")) if speaks and name else None
+        is_root, name = comm.rank == 0, arguments.output
+        file = stack.enter_context(open(name, "w", encoding="utf-8")) if is_root and name else None
 
-        def say(text: str) -> None:
-            if speaks:
+        def emit(text: str) -> None:
+            if is_root:
                 print(text, file=file, flush=True)
 
-        if form == "table":
-            say("\n".join(f"# {name}: {value}" for name, value in header.items()))
+        if output_format == "table":
+            emit("\n".join(f"# {name}: {value}" for name, value in header.items()))
         rows: list[Row] = []
         steps = sizes_to_time(arguments)
-        with progress(len(steps), on=speaks) as advance:
+        with progress(len(steps), on=is_root) as advance:
             for nbytes in steps:
                 advance(show_bytes(nbytes))
-                found = (overlap_at if arguments.overlap else compete)(comm, asked, nbytes)
-                if form != "json":
-                    say("\n".join(lines(found, form, titles=not rows)))
-                rows += found
-        if form == "json":
-            say(as_json(header | {"binding": cores_of_ranks}, rows))
-    if arguments.plot and speaks:
+                new_rows = (overlap_at if arguments.overlap else compete)(comm, options, nbytes)
+                if output_format != "json":
+                    emit("\n".join(lines(new_rows, output_format, titles=not rows)))
+                rows += new_rows
+        if output_format == "json":
+            emit(as_json(header | {"binding": cores_of_ranks}, rows))
+    if arguments.plot and is_root:
         plot(header, rows, arguments.plot)
-    return verdict(comm, rows)
+    return exit_status(comm, rows)
 
 
-def run_routes(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked, header: Row) -> int:
+def run_routes(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOptions, header: Row) -> int:
     """Do the work of --routes."""
-    gpus, problems = routes.gpus_of(comm, asked)
-    rows, missing = routes.measure_routes(comm, asked, gpus, sizes_to_time(arguments))
+    gpus, problems = routes.gpus_of(comm, options)
+    rows, missing = routes.measure_routes(comm, options, gpus, sizes_to_time(arguments))
     header["gpu"] = "; ".join([*(describe(comm, gpu) for gpu in gpus), *problems])
     header |= {route: f"not timed: {reason}" for route, reason in missing.items()}
     if arguments.format == "table":
-        said = [*(f"# {name}: {value}" for name, value in header.items()), *routes.table(rows)]
+        output = [*(f"# {name}: {value}" for name, value in header.items()), *routes.table(rows)]
     else:
-        said = [as_json(header, rows)] if arguments.format == "json" else [*lines(rows, "csv", titles=True)]
+        output = [as_json(header, rows)] if arguments.format == "json" else [*lines(rows, "csv", titles=True)]
     if comm.rank == 0 and arguments.output:
-        Path(arguments.output).write_text("\n".join(said) + "\n", encoding="utf-8")
+        Path(arguments.output).write_text("\n".join(output) + "\n", encoding="utf-8")
     elif comm.rank == 0:
-        print("\n".join(said), flush=True)
-    return verdict(comm, rows)
+        print("\n".join(output), flush=True)
+    return exit_status(comm, rows)
 
 
-def verdict(comm: MPI.Intracomm, rows: list[Row]) -> int:
+def exit_status(comm: MPI.Intracomm, rows: list[Row]) -> int:
     """Return the exit status, and name the first wrong result."""
     wrong = [f"{row['wrong']} elements of {label(row)} at {show_bytes(row['size'])}" for row in rows if row["wrong"]]
     if wrong:
@@ -228,39 +231,39 @@ def verdict(comm: MPI.Intracomm, rows: list[Row]) -> int:
     return 1 if wrong else 0
 
 
-def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked) -> Gpu | None:
+def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOptions) -> Gpu | None:
     """Refuse what can be wrong before anything is measured, on all ranks alike. Return the GPU, if one is asked for."""
-    same(comm, arguments, "output", "plot")
-    others = bool(arguments.peer or arguments.floor) + (arguments.floor and not asked.in_place)
-    on_gpu = asked.buffers in ON_GPU
-    check_sizes(comm, arguments, PINNED_ARRAYS if on_gpu else 1 if arguments.overlap else asked.arrays + others)
+    require_same_arguments(comm, arguments, "output", "plot")
+    extra_arrays = bool(arguments.peer or arguments.floor) + (arguments.floor and not options.in_place)
+    on_gpu = options.buffers in ON_GPU
+    check_sizes(comm, arguments, PINNED_ARRAYS if on_gpu else 1 if arguments.overlap else options.arrays + extra_arrays)
     if on_gpu and (arguments.overlap or arguments.floor or arguments.peer):
         raise Refused(
-            f"--overlap, --floor and --peer measure host memory: leave them out with --buffers {asked.buffers}"
+            f"--overlap, --floor and --peer measure host memory: leave them out with --buffers {options.buffers}"
         )
     if arguments.routes:
-        if not on_gpu or arguments.plot or asked.form != "plan" or {"native", "nccl"} & {*asked.algorithms}:
+        if not on_gpu or arguments.plot or options.form != "plan" or {"native", "nccl"} & {*options.algorithms}:
             raise Refused(
                 "--routes times plans of hpcdl's schedules on GPU arrays, beside NCCL's all-reduce: leave out --plot, "
                 "--form call, host --buffers, and the algorithms native and nccl"
             )
         if comm.size < 2:
             raise Refused("--routes needs at least 2 ranks: run it as mpiexec -n 2 hpcdl bench --routes")
-    if "nccl" in asked.algorithms and not on_gpu:
+    if "nccl" in options.algorithms and not on_gpu:
         raise Refused("--algorithms nccl needs arrays on GPUs: add --buffers device")
     if arguments.overlap and (arguments.floor or arguments.peer or arguments.plot):
         raise Refused("--overlap cannot be combined with --floor, --peer or --plot")
-    if not asked.in_place and (arguments.overlap or arguments.peer):
+    if not options.in_place and (arguments.overlap or arguments.peer):
         raise Refused("--overlap and --peer time calls in place: leave out --out-of-place")
     if arguments.floor and (hosts := len(set(watched(comm).allgather(platform.node())))) > 1:
         raise Refused(f"--floor measures one node's memory, but these ranks are on {hosts} nodes")
     if arguments.factor < 2:
         raise Refused(f"--factor must be at least 2, got {arguments.factor}")
-    gpu = find_gpu(comm, libraries(asked.buffers), asked.dtype) if on_gpu else None
+    gpu = find_gpu(comm, libraries(options.buffers), options.dtype) if on_gpu else None
     if gpu:
-        check_device_memory(comm, gpu, arguments.max, device_arrays(asked) + 2 * arguments.routes)
+        check_device_memory(comm, gpu, arguments.max, device_arrays(options) + 2 * arguments.routes)
     for name in (name for name in arguments.algorithms if name != "nccl"):
-        x = gpu.empty(1, asked.dtype) if gpu and name != "native" else np.zeros(1, asked.dtype)
+        x = gpu.empty(1, options.dtype) if gpu and name != "native" else np.zeros(1, options.dtype)
         try:
             # The library says itself which names there are and what each can serve.
             hpcdl.allreduce(x, comm, op=arguments.op, algorithm=named(name))
@@ -275,10 +278,10 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, asked: Asked) ->
 
 def check_sizes(comm: MPI.Intracomm, arguments: argparse.Namespace, arrays: int) -> None:
     """Refuse sizes that do not go up, and a largest one of which so many arrays do not fit into memory."""
-    smallest, largest, item = arguments.min, arguments.max, np.dtype(arguments.dtype).itemsize
-    if not item <= smallest <= largest:
+    smallest, largest, itemsize = arguments.min, arguments.max, np.dtype(arguments.dtype).itemsize
+    if not itemsize <= smallest <= largest:
         given = f"--min {show_bytes(smallest)} --max {show_bytes(largest)}"
-        raise Refused(f"{given}: --min must be between one {arguments.dtype} ({item} B) and --max")
+        raise Refused(f"{given}: --min must be between one {arguments.dtype} ({itemsize} B) and --max")
     scratch = 0.5 if comm.size > 1 else 0  # the first round of halving receives half an array
     check_memory(f"--max of {largest:,} bytes", largest * (arrays + scratch), "lower --max", comm)
 
@@ -293,18 +296,18 @@ def sizes(smallest: int, largest: int, factor: int) -> Iterator[int]:
 
 def sizes_to_time(arguments: argparse.Namespace) -> list[int]:
     """Return the sizes. On GPUs the last but one has an odd length, whose shares begin at unaligned addresses."""
-    found, item = [*sizes(arguments.min, arguments.max, arguments.factor)], np.dtype(arguments.dtype).itemsize
-    odd = found[-1] // item * item - item
-    if arguments.buffers in ON_GPU and found[1:] and odd // item % 2 and odd > found[-2]:
-        found.insert(-1, odd)
-    return found
+    all_sizes, itemsize = [*sizes(arguments.min, arguments.max, arguments.factor)], np.dtype(arguments.dtype).itemsize
+    odd = all_sizes[-1] // itemsize * itemsize - itemsize
+    if arguments.buffers in ON_GPU and all_sizes[1:] and odd // itemsize % 2 and odd > all_sizes[-2]:
+        all_sizes.insert(-1, odd)
+    return all_sizes
 
 
 def surroundings(comm: MPI.Intracomm) -> Row:
     """When and where this is, and on what software."""
     from mpi4py import MPI
 
-    every = watched(comm).allgather((platform.node(), own_cores()))
+    placements = watched(comm).allgather((platform.node(), allowed_cores()))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     return {
         "date": time.strftime("%Y-%m-%d %H:%M"),
@@ -313,23 +316,23 @@ def surroundings(comm: MPI.Intracomm) -> Row:
         "versions": versions(),
         "machine": platform.machine(),
         "ranks": comm.size,
-        "ranks_per_host": dict(Counter(host for host, _ in every)),
-        "cores": len({(host, core) for host, cores in every for core in cores}),
-        "cores_per_rank": min(len(cores) for _, cores in every),
+        "ranks_per_host": dict(Counter(host for host, _ in placements)),
+        "cores": len({(host, core) for host, cores in placements for core in cores}),
+        "cores_per_rank": min(len(cores) for _, cores in placements),
     }
 
 
-def own_cores() -> set[int]:
+def allowed_cores() -> set[int]:
     """Return the cores that this process may run on."""
     return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set(range(os.cpu_count() or 1))
 
 
 def binding(comm: MPI.Intracomm) -> str | dict[str, str]:
     """Describe which cores each rank may run on."""
-    every = watched(comm).allgather(ranges(own_cores()))
-    if len(set(every)) == 1:
-        return f"every rank on {every[0]}"
-    return {f"rank {rank} on": cores for rank, cores in enumerate(every)}
+    cores_by_rank = watched(comm).allgather(ranges(allowed_cores()))
+    if len(set(cores_by_rank)) == 1:
+        return f"every rank on {cores_by_rank[0]}"
+    return {f"rank {rank} on": cores for rank, cores in enumerate(cores_by_rank)}
 
 
 def ranges(numbers: Iterable[int]) -> str:

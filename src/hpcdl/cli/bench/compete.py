@@ -26,7 +26,7 @@ Row: TypeAlias = dict[str, Any]
 """What was found of one algorithm on one kind of buffers at one size."""
 
 
-class Asked(NamedTuple):
+class BenchOptions(NamedTuple):
     """What is to be timed."""
 
     algorithms: Sequence[str]
@@ -69,57 +69,59 @@ WORK, BARRIERS = Name("work"), Name("barriers")
 
 
 def compete_at(
-    comm: MPI.Intracomm, asked: Asked, nbytes: int, peer: Peer | None = None, floor_cores: int | None = None
+    comm: MPI.Intracomm, options: BenchOptions, nbytes: int, peer: Peer | None = None, floor_cores: int | None = None
 ) -> list[Row]:
     """Time everybody at one size, in turns; with a peer that too, and with the node's number of cores the floor."""
-    contents = Contents(comm, nbytes, asked.dtype, asked.op)
+    contents = Contents(comm, nbytes, options.dtype, options.op)
     with ExitStack() as plans:
-        every = competitors(comm, asked, contents, plans)
+        entries = competitors(comm, options, contents, plans)
         if peer or floor_cores:
             x = new_array(comm, contents)
         if peer:
-            every[Name("gloo")] = contents.competitor(peer(x), x)
+            entries[Name("gloo")] = contents.competitor(peer(x), x)
         if floor_cores:
             # Where cores are few, the wall clock would include the other ranks' turns, which `floor` counts itself.
             clock = perf_counter if comm.size <= floor_cores else thread_time
-            out = x if asked.in_place else new_array(comm, contents)
-            work = contents.competitor(partial(add_and_copy, asked.op, x, out, comm.size), x)
-            every[WORK] = Competitor(work.call, work.prepare, clock=clock)
-            every[BARRIERS] = Competitor(partial(two_barriers, comm))
-        times = timed(comm, every, asked.seconds, contents.exact_calls(), asked.hopeless, asked.iterations)
+            out = x if options.in_place else new_array(comm, contents)
+            work = contents.competitor(partial(add_and_copy, options.op, x, out, comm.size), x)
+            entries[WORK] = Competitor(work.call, work.prepare, clock=clock)
+            entries[BARRIERS] = Competitor(partial(two_barriers, comm))
+        times = timed(comm, entries, options.seconds, contents.exact_calls(), options.hopeless, options.iterations)
     if floor_cores:
         times[Name("floor")] = floor(times.pop(WORK), times.pop(BARRIERS), comm.size, floor_cores)
     return rows(contents, times)
 
 
-def competitors(comm: MPI.Intracomm, asked: Asked, contents: Contents, plans: ExitStack) -> dict[Name, Competitor]:
+def competitors(
+    comm: MPI.Intracomm, options: BenchOptions, contents: Contents, plans: ExitStack
+) -> dict[Name, Competitor]:
     """All of them; what they bind is freed with the plans."""
     from mpi4py import MPI
 
-    found: dict[Name, Competitor] = {}
-    for kind in asked.kinds:
+    entries: dict[Name, Competitor] = {}
+    for kind in options.kinds:
         x = new_array(comm, contents, kind)
-        out = None if asked.in_place else new_array(comm, contents, kind)
-        for algorithm in asked.algorithms:
+        out = None if options.in_place else new_array(comm, contents, kind)
+        for algorithm in options.algorithms:
             if algorithm != "native":
-                found[Name(algorithm, kind)] = contents.competitor(
-                    our_call(comm, asked, algorithm, x, out, plans), x, out
+                entries[Name(algorithm, kind)] = contents.competitor(
+                    our_call(comm, options, algorithm, x, out, plans), x, out
                 )
-    if "native" in asked.algorithms:
-        x, out, op = new_array(comm, contents), new_array(comm, contents), getattr(MPI, asked.op.upper())
-        found[NATIVE] = contents.competitor(partial(comm.Allreduce, MPI.IN_PLACE, x, op), x)
-        found[OUT_OF_PLACE] = contents.competitor(partial(comm.Allreduce, x, out, op), x, out)
-    return found
+    if "native" in options.algorithms:
+        x, out, op = new_array(comm, contents), new_array(comm, contents), getattr(MPI, options.op.upper())
+        entries[NATIVE] = contents.competitor(partial(comm.Allreduce, MPI.IN_PLACE, x, op), x)
+        entries[OUT_OF_PLACE] = contents.competitor(partial(comm.Allreduce, x, out, op), x, out)
+    return entries
 
 
 def our_call(
-    comm: MPI.Intracomm, asked: Asked, algorithm: str, x: Array, out: Array, plans: ExitStack
+    comm: MPI.Intracomm, options: BenchOptions, algorithm: str, x: Array, out: Array, plans: ExitStack
 ) -> Callable[[], object]:
     """Return hpcdl's all-reduce of x as a plain call, or as a plan that is freed with `plans`."""
-    options = {"op": asked.op, "algorithm": named(algorithm)} | ({} if out is None else {"out": out})
-    if asked.form == "plan":
-        return plans.enter_context(hpcdl.plan_allreduce(x, comm, **options))
-    return partial(hpcdl.allreduce, x, comm, **options)
+    keywords = {"op": options.op, "algorithm": named(algorithm)} | ({} if out is None else {"out": out})
+    if options.form == "plan":
+        return plans.enter_context(hpcdl.plan_allreduce(x, comm, **keywords))
+    return partial(hpcdl.allreduce, x, comm, **keywords)
 
 
 def new_array(comm: MPI.Intracomm, contents: Contents, kind: str = "private") -> NumPyArray:
@@ -135,30 +137,30 @@ def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
     times, native = dict(times), None
     if key := next((name for name in times if name.algorithm == NATIVE.algorithm), None):
         both = times[key], times.pop(OUT_OF_PLACE._replace(buffers=key.buffers))
-        best = min(both, key=lambda found: median(found.seconds))
-        native = times[key] = Timed(best.seconds, max(found.wrong for found in both))
-    return [row(contents, name, found, native) for name, found in times.items()]
+        best = min(both, key=lambda timing: median(timing.seconds))
+        native = times[key] = Timed(best.seconds, max(timing.wrong for timing in both))
+    return [row(contents, name, timing, native) for name, timing in times.items()]
 
 
-def row(contents: Contents, name: Name, found: Timed, native: Timed | None) -> Row:
+def row(contents: Contents, name: Name, timing: Timed, native: Timed | None) -> Row:
     """Of one; the ratio is the median of the rounds' ratios: two times of one round have met the same noise."""
     nbytes = contents.count * contents.dtype.itemsize
-    middle, p10, p90 = np.percentile(found.seconds, (50, 10, 90)).tolist()
-    bandwidth = nbytes / middle / 1e9
+    median_s, p10, p90 = np.percentile(timing.seconds, (50, 10, 90)).tolist()
+    bandwidth = nbytes / median_s / 1e9
     return {
         "size": nbytes,
         "count": contents.count,
         "type": contents.dtype.name,
         "redop": contents.op,
         **name._asdict(),
-        "time_us": rounded(1e6 * middle),
+        "time_us": rounded(1e6 * median_s),
         "p10_us": rounded(1e6 * p10),
         "p90_us": rounded(1e6 * p90),
         "algbw_gb_s": rounded(bandwidth),
         "busbw_gb_s": rounded(bandwidth * 2 * (contents.size - 1) / contents.size),
-        "wrong": found.wrong,
-        "ratio": native and rounded(float(np.median(np.divide(found.seconds, native.seconds)))),
-        "rounds_us": [rounded(1e6 * value) for value in found.seconds],
+        "wrong": timing.wrong,
+        "ratio": native and rounded(float(np.median(np.divide(timing.seconds, native.seconds)))),
+        "rounds_us": [rounded(1e6 * value) for value in timing.seconds],
     }
 
 

@@ -37,5 +37,10 @@ def add_and_copy(op: str, x: NumPyArray, out: NumPyArray, size: int) -> None:
 
 def floor(work: Timed, barriers: Timed, size: int, cores: int) -> Timed:
     """The least time of an all-reduce in memory: each rank's work, on so many cores for all, and two barriers."""
-    share = size / min(size, cores)
-    return Timed([share * mine + both for mine, both in zip(work.seconds, barriers.seconds, strict=True)])
+    ranks_per_core = size / min(size, cores)
+    return Timed(
+        [
+            ranks_per_core * work_s + barriers_s
+            for work_s, barriers_s in zip(work.seconds, barriers.seconds, strict=True)
+        ]
+    )

@@ -66,11 +66,11 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
     """Take a GPU by local rank, through the first library that works on all ranks. Else raise Refused on all."""
     from hpcdl.comm.channel import channel
 
-    own, problems = channel(comm), []
+    world_channel, problems = channel(comm), []
     for library in allowed:
         gpu, problem = None, None
         try:
-            gpu = (_by_cupy if library == "cupy" else _by_torch)(own.node.index(own.rank), dtype)
+            gpu = (_by_cupy if library == "cupy" else _by_torch)(world_channel.node.index(world_channel.rank), dtype)
         except Exception as error:  # each library and driver has its own
             problem = in_a_line(error)
         problem = any_problem(comm, problem)
@@ -84,18 +84,18 @@ def _by_cupy(local_rank: int, dtype: str) -> Gpu:
     import cupy
 
     runtime = cupy.cuda.runtime
-    card = cupy.cuda.Device(_index(local_rank, runtime.getDeviceCount()))
+    card = cupy.cuda.Device(_device_index(local_rank, runtime.getDeviceCount()))
     card.use()
     model = runtime.getDeviceProperties(card.id)["name"].decode(errors="replace")
     identity = str(card.id) if is_emulated(model) else card.pci_bus_id
-    device = _tried(cupy.asarray(np.ones(1, dtype)))
+    device = _checked_device(cupy.asarray(np.ones(1, dtype)))
     return Gpu("cupy", cupy.__version__, model, identity, card.mem_info[0], device, cupy.empty)
 
 
 def _by_torch(local_rank: int, dtype: str) -> Gpu:
     import torch
 
-    index = _index(local_rank, torch.cuda.device_count() if torch.cuda.is_available() else 0)
+    index = _device_index(local_rank, torch.cuda.device_count() if torch.cuda.is_available() else 0)
     torch.cuda.set_device(index)
     card = torch.cuda.get_device_properties(index)
     if is_emulated(card.name):
@@ -106,16 +106,16 @@ def _by_torch(local_rank: int, dtype: str) -> Gpu:
     def empty(count: int, dtype: str) -> Array:
         return torch.empty(count, dtype=getattr(torch, dtype), device=f"cuda:{index}")
 
-    return Gpu("torch", torch.__version__, card.name, identity, free, _tried(empty(1, dtype).fill_(1)), empty)
+    return Gpu("torch", torch.__version__, card.name, identity, free, _checked_device(empty(1, dtype).fill_(1)), empty)
 
 
-def _index(local_rank: int, count: int) -> int:
+def _device_index(local_rank: int, count: int) -> int:
     if not count:
         raise RuntimeError("no GPU found")
     return local_rank % count
 
 
-def _tried(one: Array) -> Device:
+def _checked_device(one: Array) -> Device:
     """Return the array's device after a kernel has run there: a library may see a GPU that it has no code for."""
     if not (one + one).item():
         raise RuntimeError("1 + 1 is 0 on the GPU")
@@ -150,8 +150,8 @@ def describe(comm: MPI.Intracomm, gpu: Gpu) -> str:
 def message_path(comm: MPI.Intracomm, gpu: Gpu) -> str:
     """Say how device memory gets into MPI's messages, and why (a collective call)."""
     aware, reason = awareness(gpu.device.is_rocm)
-    mine = f"{'device pointers' if aware else 'staged through pinned host memory'} ({reason})"
-    return "; on other ranks ".join(dict.fromkeys(watched(comm).allgather(mine)))
+    description = f"{'device pointers' if aware else 'staged through pinned host memory'} ({reason})"
+    return "; on other ranks ".join(dict.fromkeys(watched(comm).allgather(description)))
 
 
 def uses_nccl(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:

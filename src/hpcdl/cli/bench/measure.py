@@ -65,15 +65,15 @@ def timed(
     What takes `hopeless` times as long as the quickest is measured once. `rounds` bounds their number.
     """
     began, (fewest, most_rounds) = perf_counter(), rounds
-    once = measure(comm, competitors, rounds=1, repeat=1, warm_up=1)
+    pilot = measure(comm, competitors, rounds=1, repeat=1, warm_up=1)
     round_s = max(watched(comm).allgather(perf_counter() - began)) / 2
-    quickest = min(found.seconds[0] for found in once.values())
-    able = {key: each for key, each in competitors.items() if once[key].seconds[0] <= hopeless * quickest}
-    block_s, most = min(BLOCK_S, seconds / fewest / len(able)), min(most_calls, MOST_CALLS)
-    repeat = {key: int(max(1, min(most, block_s / max(once[key].seconds[0], 1e-9)))) for key in able}
-    round_s += sum((calls - 1) * once[key].seconds[0] for key, calls in repeat.items())
-    times = measure(comm, able, int(max(fewest, min(most_rounds, seconds / round_s))), repeat, warm_up=1)
-    return once | {key: Timed(found.seconds, max(found.wrong, once[key].wrong)) for key, found in times.items()}
+    fastest_s = min(timing.seconds[0] for timing in pilot.values())
+    contenders = {key: each for key, each in competitors.items() if pilot[key].seconds[0] <= hopeless * fastest_s}
+    block_s, max_repeat = min(BLOCK_S, seconds / fewest / len(contenders)), min(most_calls, MOST_CALLS)
+    repeat = {key: int(max(1, min(max_repeat, block_s / max(pilot[key].seconds[0], 1e-9)))) for key in contenders}
+    round_s += sum((calls - 1) * pilot[key].seconds[0] for key, calls in repeat.items())
+    times = measure(comm, contenders, int(max(fewest, min(most_rounds, seconds / round_s))), repeat, warm_up=1)
+    return pilot | {key: Timed(timing.seconds, max(timing.wrong, pilot[key].wrong)) for key, timing in times.items()}
 
 
 def measure(
@@ -121,19 +121,19 @@ def drawn(dtype: str, op: str, rank: int, size: int) -> NumPyArray:
 
     None is 0, which memory holds that nobody has written to. bfloat16 is float32 here, which NumPy has.
     """
-    place = np.arange(PERIOD)
+    index = np.arange(PERIOD)
     small = np.random.default_rng(rank).integers(1, LARGEST, PERIOD, endpoint=True)
     values: NumPyArray = small
     if dtype == "bool":  # of nearly every element one rank decides
-        rare = (place + rank) % (size + 1) == 0
+        rare = (index + rank) % (size + 1) == 0
         values = ~rare if op in ("min", "prod") else rare
     elif op in ("min", "max"):
-        extreme = 100 + place % 20 if op == "max" else 1 + place % 50
-        values = np.where(place % size == rank, extreme, 60 + small)
+        extreme = 100 + index % 20 if op == "max" else 1 + index % 50
+        values = np.where(index % size == rank, extreme, 60 + small)
     elif op == "prod":
         values = np.array([1, 1j, -1, -1j])[small % 4] if dtype.startswith("complex") else 1 - 2 * (small % 2)
     elif dtype.startswith("complex"):
-        values = small + 1j * (place % 3)
+        values = small + 1j * (index % 3)
     return values.astype("float32" if dtype == "bfloat16" else dtype)
 
 
@@ -175,18 +175,18 @@ class Contents:
         if self.op != "sum" or self.dtype.kind not in "fc" or self.size == 1:
             return math.inf  # integers wrap alike everywhere; 1s, minima and maxima stay as they are
         float_type = np.finfo(self.dtype)
-        doubles = self.size & (self.size - 1) == 0  # then only the exponent grows
-        bits = float_type.maxexp - 1 if doubles else float_type.nmant + 1
+        is_power_of_two = self.size & (self.size - 1) == 0  # then only the exponent grows
+        bits = float_type.maxexp - 1 if is_power_of_two else float_type.nmant + 1
         return max(1, int((bits - math.log2(LARGEST)) / math.log2(self.size)))
 
     def competitor(self, call: Callable[[], object], x: NumPyArray, out: NumPyArray | None = None) -> Competitor:
         """A call on x, in place or with its result in out, whose every result is checked."""
-        mine, result = self.drawn(self.rank), x if out is None else out
+        pattern, result = self.drawn(self.rank), x if out is None else out
 
         def prepare() -> None:
-            for lo in range(0, x.size, len(mine)):
-                piece = x[lo : lo + len(mine)]
-                piece[:] = mine[: len(piece)]
+            for lo in range(0, x.size, len(pattern)):
+                piece = x[lo : lo + len(pattern)]
+                piece[:] = pattern[: len(piece)]
             if out is not None:
                 out.fill(0)  # which no result is
 

@@ -34,21 +34,21 @@ class Nccl(NamedTuple):
 @contextmanager
 def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> Iterator[Nccl]:
     """Connect the ranks by NCCL. Raise Refused with the reason on all ranks if that cannot be done."""
-    if (most := max(sharing(comm, gpu).values())) > 1:
-        raise Refused(f"{most} ranks share a GPU, which NCCL refuses; start one rank for each GPU")
+    if (ranks_per_gpu := max(sharing(comm, gpu).values())) > 1:
+        raise Refused(f"{ranks_per_gpu} ranks share a GPU, which NCCL refuses; start one rank for each GPU")
     if dtype not in TYPES:
         raise Refused(f"NCCL has no {dtype}")
     if gpu.library == "torch" and not in_place:
         raise Refused("torch.distributed has no all-reduce out of place")
     with ExitStack() as stack:
-        found = (_by_cupy if gpu.library == "cupy" else _by_torch)(comm, gpu, op, dtype, stack)
+        communicator = (_by_cupy if gpu.library == "cupy" else _by_torch)(comm, gpu, op, dtype, stack)
         x = gpu.empty(1, dtype)
-        _agreed(comm, found.bind(x, x))
-        _agreed(comm, gpu.device.synchronize)
-        yield found
+        _run_or_refuse(comm, communicator.bind(x, x))
+        _run_or_refuse(comm, gpu.device.synchronize)
+        yield communicator
 
 
-def _agreed(comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
+def _run_or_refuse(comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
     """Return what a step gives, or raise Refused on all ranks if it fails on any."""
     result, problem = None, None
     try:
@@ -59,7 +59,7 @@ def _agreed(comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
     return cast("Result", result)
 
 
-def _cupys_module() -> Any:
+def _import_cupy_nccl() -> Any:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # several lines on each rank, if libnccl is missing
         from cupy.cuda import nccl
@@ -67,35 +67,37 @@ def _cupys_module() -> Any:
 
 
 def _by_cupy(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStack) -> Nccl:
-    api = _agreed(comm, _cupys_module)
+    api = _run_or_refuse(comm, _import_cupy_nccl)
     missing = f"CuPy cannot load NCCL; use --buffers torch, or {how_to_install()}"
     refuse_if(comm, None if api.available else missing)
-    unique_id = watched(comm).bcast(_agreed(comm, lambda: api.get_unique_id() if comm.rank == 0 else None))
+    unique_id = watched(comm).bcast(_run_or_refuse(comm, lambda: api.get_unique_id() if comm.rank == 0 else None))
 
     def connect() -> Any:
         group = api.NcclCommunicator(comm.size, unique_id, comm.rank)
         stack.callback(group.destroy)  # also if another rank has failed
         return group
 
-    group = _agreed(comm, connect)
-    kind, how = (getattr(api, f"NCCL_{name.upper()}") for name in (dtype, op))
+    group = _run_or_refuse(comm, connect)
+    datatype, reduce_op = (getattr(api, f"NCCL_{name.upper()}") for name in (dtype, op))
 
     def bind(x: Array, out: Array) -> Callable[[], object]:
-        return partial(group.allReduce, x.data.ptr, out.data.ptr, x.size, kind, how, gpu.device.current_stream().ptr)
+        return partial(
+            group.allReduce, x.data.ptr, out.data.ptr, x.size, datatype, reduce_op, gpu.device.current_stream().ptr
+        )
 
     code = api.get_version()
-    major, rest = divmod(code, 10000 if code >= 20900 else 1000)  # the minor number has two digits from 2.9 on
-    return Nccl(f"{major}.{rest // 100}.{rest % 100}, through CuPy", bind)
+    major, remainder = divmod(code, 10000 if code >= 20900 else 1000)  # the minor number has two digits from 2.9 on
+    return Nccl(f"{major}.{remainder // 100}.{remainder % 100}, through CuPy", bind)
 
 
 def _by_torch(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStack) -> Nccl:
     import torch
     from torch import distributed
 
-    there = distributed.is_available() and distributed.is_nccl_available()
-    refuse_if(comm, None if there else f"torch {torch.__version__} was built without NCCL")
+    has_nccl = distributed.is_available() and distributed.is_nccl_available()
+    refuse_if(comm, None if has_nccl else f"torch {torch.__version__} was built without NCCL")
     group = process_group(comm, "nccl", device_id=torch.device(gpu.device.name))
-    _agreed(comm, partial(stack.enter_context, group))
-    how = getattr(distributed.ReduceOp, TORCH_OPS[op])
+    _run_or_refuse(comm, partial(stack.enter_context, group))
+    reduce_op = getattr(distributed.ReduceOp, TORCH_OPS[op])
     version = ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]
-    return Nccl(f"{version}, through torch.distributed", lambda x, _: partial(distributed.all_reduce, x, how))
+    return Nccl(f"{version}, through torch.distributed", lambda x, _: partial(distributed.all_reduce, x, reduce_op))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import hpcdl
 from hpcdl.arrays.vector import family
 from hpcdl.cli.agreed import Refused
-from hpcdl.cli.bench.compete import NATIVE, OUT_OF_PLACE, Asked, Name, Row, our_call, rows
+from hpcdl.cli.bench.compete import NATIVE, OUT_OF_PLACE, BenchOptions, Name, Row, our_call, rows
 from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PINNED_ARRAYS = 4
 """The host memory to allow for: two mirrors, which the libraries round up to a power of two."""
 
-OTHERS = ("native", "nccl")
+BASELINES = ("native", "nccl")
 
 MOST_RANKS_IN_FLOAT16 = 16
 """NCCL rounds every partial sum to float16. On more ranks, only the first call's sums are exact."""
@@ -36,31 +36,31 @@ def usual_algorithms(size: int, dtype: str) -> list[str]:
     return ["ring", halving, "binary_blocks", "auto", *(["native"] if dtype != "float16" else []), "nccl"]
 
 
-def device_arrays(asked: Asked) -> float:
+def device_arrays(options: BenchOptions) -> float:
     """Return how many arrays of the measured size a GPU must hold: input, output, and each plan's scratch."""
-    plans = len(set(asked.algorithms) - set(OTHERS)) if asked.form == "plan" else 0
+    plans = len(set(options.algorithms) - set(BASELINES)) if options.form == "plan" else 0
     return 2 + max(1, plans / 2)
 
 
 def begin_on_device(
-    comm: MPI.Intracomm, gpu: Gpu, asked: Asked, stack: ExitStack, *, needs_nccl: bool
+    comm: MPI.Intracomm, gpu: Gpu, options: BenchOptions, stack: ExitStack, *, needs_nccl: bool
 ) -> tuple[Row, Nccl | None]:
     """Connect NCCL if it is asked for and can be had. Return the lines for the header, and NCCL."""
     from hpcdl.runtime.device import routes
 
     header, peer = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}, None
-    hpcdl.allreduce(gpu.empty(1, asked.dtype), comm)  # which tries NCCL
+    hpcdl.allreduce(gpu.empty(1, options.dtype), comm)  # which tries NCCL
     header["auto"] = routes.describe(comm, gpu.device)
     if watched(comm).bcast(routes.describe(comm, gpu.device, "ring")).startswith("by NCCL"):
         header["path"] = header["auto"]
-    elif uses_ipc(comm, gpu, asked.dtype):
+    elif uses_ipc(comm, gpu, options.dtype):
         header["path"] = f"CUDA IPC inside a node; else {header['path']}"
-    if "native" in asked.algorithms:
+    if "native" in options.algorithms:
         staged = "staged: copy to pinned host memory, MPI_Allreduce, copy back"
         header["native"] = "MPI_Allreduce on device pointers" if _all_aware(comm, gpu) else staged
-    if "nccl" in asked.algorithms:
+    if "nccl" in options.algorithms:
         try:
-            peer = stack.enter_context(nccl(comm, gpu, asked.op, asked.dtype, asked.in_place))
+            peer = stack.enter_context(nccl(comm, gpu, options.op, options.dtype, options.in_place))
             header["nccl"] = peer.about
         except Refused as reason:
             if needs_nccl:
@@ -85,31 +85,33 @@ class Mirrored:
         self.download = partial(memory.download, 0, nbytes, pinned)
 
 
-def compete_on_device(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, peer: Nccl | None = None) -> list[Row]:
+def compete_on_device(
+    comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, peer: Nccl | None = None
+) -> list[Row]:
     """Time all competitors at one size, in turns, on the same device arrays."""
     from hpcdl.runtime.device import routes
 
     routes.stay_quiet()
-    contents = Contents(comm, nbytes, asked.dtype, asked.op)
+    contents = Contents(comm, nbytes, options.dtype, options.op)
     x, second = Mirrored(gpu, contents), Mirrored(gpu, contents)
-    out, checked = x if asked.in_place else second, partial(competitor, gpu, contents, x)
-    every: dict[Name, Competitor] = {}
+    out, checked_competitor = x if options.in_place else second, partial(competitor, gpu, contents, x)
+    competitors: dict[Name, Competitor] = {}
     with ExitStack() as plans:
-        for algorithm in asked.algorithms:
-            if algorithm not in OTHERS:
-                call = our_call(comm, asked, algorithm, x.array, None if out is x else out.array, plans)
-                every[Name(algorithm, "device")] = checked(out, call)
-        if "native" in asked.algorithms:
+        for algorithm in options.algorithms:
+            if algorithm not in BASELINES:
+                call = our_call(comm, options, algorithm, x.array, None if out is x else out.array, plans)
+                competitors[Name(algorithm, "device")] = checked_competitor(out, call)
+        if "native" in options.algorithms:
             aware = _all_aware(comm, gpu)
             for name, target in ((NATIVE, x), (OUT_OF_PLACE, second)):
-                call = _native(comm, gpu, asked.op, x, target, aware=aware)
-                every[name._replace(buffers="device" if aware else "staged")] = checked(target, call)
+                call = _native(comm, gpu, options.op, x, target, aware=aware)
+                competitors[name._replace(buffers="device" if aware else "staged")] = checked_competitor(target, call)
         most_calls = contents.exact_calls()
         if peer:
-            every[Name("nccl", "device")] = checked(out, peer.bind(x.array, out.array))
-            if asked.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16:
+            competitors[Name("nccl", "device")] = checked_competitor(out, peer.bind(x.array, out.array))
+            if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16:
                 most_calls = 1
-        times = timed(comm, every, asked.seconds, most_calls, asked.hopeless, asked.iterations)
+        times = timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)
     return rows(contents, times)
 
 
@@ -139,9 +141,9 @@ def _native(comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, 
     """Return MPI's own all-reduce: on device pointers, or else with the copies that a program would have to make."""
     from mpi4py import MPI
 
-    how, kind = getattr(MPI, op.upper()), MPI.Datatype.fromcode(x.host.dtype.char)
-    source, target = ([each.pointer if aware else each.host, x.host.size, kind] for each in (x, out))
-    reduce = partial(comm.Allreduce, MPI.IN_PLACE if out is x else source, target, how)
+    reduce_op, datatype = getattr(MPI, op.upper()), MPI.Datatype.fromcode(x.host.dtype.char)
+    source, target = ([each.pointer if aware else each.host, x.host.size, datatype] for each in (x, out))
+    reduce = partial(comm.Allreduce, MPI.IN_PLACE if out is x else source, target, reduce_op)
 
     def staged() -> None:
         x.download()

@@ -33,13 +33,13 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
 
     os.environ.pop("HPCDL_REPLACE_GLOO", None)  # the competitor must be the real one
     host, store = reachable(comm), None
-    meet = distributed.TCPStore  # type: ignore[attr-defined]
+    make_store = distributed.TCPStore  # type: ignore[attr-defined]
     if comm.rank == 0:
         descriptor, port = listening_descriptor(host)
-        store = meet(host, port, comm.size, True, wait_for_workers=False, master_listen_fd=descriptor)
+        store = make_store(host, port, comm.size, True, wait_for_workers=False, master_listen_fd=descriptor)
     port = watched(comm).bcast(store and store.port)
     watched(comm).Barrier()  # as in master(): the broadcast must have left rank 0 before it waits in torch
-    store = store or meet(host, port, comm.size, False)
+    store = store or make_store(host, port, comm.size, False)
     distributed.init_process_group(backend, store=store, rank=comm.rank, world_size=comm.size, **options)
     try:
         yield
@@ -60,10 +60,10 @@ def gloo(comm: MPI.Intracomm, op: str = "sum", dtype: str = "float32") -> Iterat
     except ImportError as error:
         problem = f"--peer gloo needs PyTorch: pip install 'hpcdl[torch]' ({error})"
     refuse_if(comm, problem)
-    how = getattr(distributed.ReduceOp, TORCH_OPS[op])
+    reduce_op = getattr(distributed.ReduceOp, TORCH_OPS[op])
 
     def peer(x: NumPyArray) -> Callable[[], object]:
-        return partial(distributed.all_reduce, torch.from_numpy(x), how)
+        return partial(distributed.all_reduce, torch.from_numpy(x), reduce_op)
 
     with process_group(comm, "gloo"):
         try:

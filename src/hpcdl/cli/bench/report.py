@@ -40,8 +40,8 @@ def label(row: Row) -> str:
 
 def as_json(header: Row, rows: Sequence[Row]) -> str:
     """Return the header and all rows, with the time of every round."""
-    same = {"type": header["type"], "redop": header["redop"], "place": header.get("place", "in place")}
-    results = ",\n  ".join(json.dumps(row | same) for row in rows)
+    common = {"type": header["type"], "redop": header["redop"], "place": header.get("place", "in place")}
+    results = ",\n  ".join(json.dumps(row | common) for row in rows)
     return f'{{"header": {json.dumps(header | {"times": TIMES})},\n "results": [\n  {results}\n ]}}'
 
 
@@ -49,10 +49,12 @@ def plot(header: Row, rows: Sequence[Row], file: str) -> None:
     """Draw time and bus bandwidth against the size as SVG, one line for each algorithm."""
     sizes = list(dict.fromkeys(row["size"] for row in rows))
     heading = f"{header['type']} {header['redop']}, {header['ranks']} ranks, {header['mpi']}"
-    with panels(file, 2, sizes, f"{heading}\n{header['gpu']}" if "gpu" in header else heading) as two:
-        for panel, field, title in zip(two, ("time_us", "busbw_gb_s"), ("time (us)", "busbw (GB/s)"), strict=True):
+    with panels(file, 2, sizes, f"{heading}\n{header['gpu']}" if "gpu" in header else heading) as axes:
+        for panel, field, title in zip(axes, ("time_us", "busbw_gb_s"), ("time (us)", "busbw (GB/s)"), strict=True):
             panel.set(ylabel=title, yscale="log" if any(row[field] for row in rows) else "linear")  # one rank: no bus
             for name in dict.fromkeys(label(row) for row in rows):
-                mine = [row for row in rows if label(row) == name]
+                series = [row for row in rows if label(row) == name]
                 style = {"native": "--", "floor": ":"}.get(name.partition("@")[0], "-")
-                panel.plot([row["size"] for row in mine], [row[field] for row in mine], style, marker=".", label=name)
+                panel.plot(
+                    [row["size"] for row in series], [row[field] for row in series], style, marker=".", label=name
+                )

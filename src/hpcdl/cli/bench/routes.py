@@ -14,7 +14,7 @@ from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import OPS, TYPES
 from hpcdl.cli.agreed import Refused, in_a_line, rest
 from hpcdl.cli.arguments import named
-from hpcdl.cli.bench.compete import Asked, Name, Row, rows
+from hpcdl.cli.bench.compete import BenchOptions, Name, Row, rows
 from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
 from hpcdl.cli.bench.measure import Contents, timed
 from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
@@ -34,12 +34,12 @@ BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
 """NCCL's own all-reduce: through hpcdl, and called directly."""
 
 
-def gpus_of(comm: MPI.Intracomm, asked: Asked) -> tuple[list[Gpu], list[str]]:
+def gpus_of(comm: MPI.Intracomm, options: BenchOptions) -> tuple[list[Gpu], list[str]]:
     """Return this rank's GPU through each library that works on all ranks, and why the others do not."""
     gpus, problems = [], []
-    for library in libraries(asked.buffers):
+    for library in libraries(options.buffers):
         try:
-            gpus.append(find_gpu(comm, (library,), asked.dtype))
+            gpus.append(find_gpu(comm, (library,), options.dtype))
         except Refused as reason:
             problems.append(str(reason).partition("): ")[0] + ")")
     return gpus, problems
@@ -61,13 +61,13 @@ def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
     from hpcdl.runtime.device import ipc, routes
 
     routes.stay_quiet()
-    before = settings.CUDA_AWARE
-    settings.CUDA_AWARE = False if route == routes.STAGED else before
+    previous = settings.CUDA_AWARE
+    settings.CUDA_AWARE = False if route == routes.STAGED else previous
     try:
         with routes.switched(comm, route == routes.NCCL), ipc.switched(comm, route == routes.IPC):
             yield
     finally:
-        settings.CUDA_AWARE = before
+        settings.CUDA_AWARE = previous
 
 
 def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:
@@ -80,9 +80,9 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
             plan: Plan = hpcdl.plan_allreduce(x, comm, **options)  # type: ignore[arg-type]
         except ValueError as refusal:  # on all ranks, as under HPCDL_NCCL=require
             return in_a_line(refusal)
-        by_nccl = routes.nccl_problem(channel(comm), gpu.device)
+        nccl_problem = routes.nccl_problem(channel(comm), gpu.device)
     reasons = {
-        routes.NCCL: routes.remedy(by_nccl or "the ranks differ"),
+        routes.NCCL: routes.remedy(nccl_problem or "the ranks differ"),
         routes.POINTERS: awareness(gpu.device.is_rocm).reason,
         routes.IPC: "it serves CuPy arrays inside a node, if it passes its check",
     }
@@ -93,64 +93,85 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
     return plan
 
 
-def compete_on_routes(comm: MPI.Intracomm, asked: Asked, nbytes: int, gpu: Gpu, missing: dict[str, str]) -> list[Row]:
+def compete_on_routes(
+    comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, missing: dict[str, str]
+) -> list[Row]:
     """Time all routes at one size, in turns. `missing` gets the reason for each that cannot be had."""
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
 
-    contents = Contents(comm, nbytes, asked.dtype, asked.op)
+    contents = Contents(comm, nbytes, options.dtype, options.op)
     x = Mirrored(gpu, contents)
-    out = x if asked.in_place else Mirrored(gpu, contents)
-    options = {"op": asked.op, "out": None if out is x else out.array}
+    out = x if options.in_place else Mirrored(gpu, contents)
+    keywords = {"op": options.op, "out": None if out is x else out.array}
     launches: dict[Name, Callable[[], object]] = {}
     with ExitStack() as plans:
-        for algorithm in asked.algorithms:
+        for algorithm in options.algorithms:
             for route in ROUTES:
-                plan = plan_on(comm, gpu, route, x.array, algorithm=named(algorithm), **options)
+                plan = plan_on(comm, gpu, route, x.array, algorithm=named(algorithm), **keywords)
                 if isinstance(plan, str):
                     missing[route] = plan
                 else:
                     launches[Name(algorithm, route)] = plans.enter_context(plan)
-        if any(name.buffers == "NCCL" for name in launches) and asked.dtype in TYPES:
-            planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **options)  # type: ignore[arg-type]
+        if any(name.buffers == "NCCL" for name in launches) and options.dtype in TYPES:
+            planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **keywords)  # type: ignore[arg-type]
             launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
-            own, stream = channel(comm).nccl.outcome.communicator, gpu.device.handle(gpu.device.current_stream())
-            plans.enter_context(own.unattended(f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce", gpu.device))
-            arguments = x.address, out.address, contents.count, TYPES[asked.dtype], OPS[asked.op], own.handle, stream
-            launches[Name("nccl", DIRECTLY)] = partial(own.api.all_reduce, *arguments)
-        every = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
-        most_calls = 1 if asked.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16 else contents.exact_calls()
-        return rows(contents, timed(comm, every, asked.seconds, most_calls, asked.hopeless, asked.iterations))
+            communicator, stream = (
+                channel(comm).nccl.outcome.communicator,
+                gpu.device.handle(gpu.device.current_stream()),
+            )
+            plans.enter_context(
+                communicator.unattended(f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce", gpu.device)
+            )
+            arguments = (
+                x.address,
+                out.address,
+                contents.count,
+                TYPES[options.dtype],
+                OPS[options.op],
+                communicator.handle,
+                stream,
+            )
+            launches[Name("nccl", DIRECTLY)] = partial(communicator.api.all_reduce, *arguments)
+        competitors = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
+        most_calls = 1 if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16 else contents.exact_calls()
+        return rows(
+            contents, timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)
+        )
 
 
 def measure_routes(
-    comm: MPI.Intracomm, asked: Asked, gpus: Sequence[Gpu], sizes: Sequence[int]
+    comm: MPI.Intracomm, options: BenchOptions, gpus: Sequence[Gpu], sizes: Sequence[int]
 ) -> tuple[list[Row], dict[str, str]]:
     """Return on all ranks the rows of every group, library and size, and why each route without a row has none."""
-    found, missing = list[Row](), dict[str, str]()
+    all_rows, missing = list[Row](), dict[str, str]()
     for title, ranks in groups_of(comm).items():
-        group, mine = watched(comm).Split(comm.rank not in ranks), list[Row]()
+        group, group_rows = watched(comm).Split(comm.rank not in ranks), list[Row]()
         for gpu in gpus if comm.rank in ranks else ():
             for nbytes in sizes:
-                timings = compete_on_routes(group, asked, nbytes, gpu, missing)  # type: ignore[arg-type]
-                mine += [{"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library} for row in timings]
+                timings = compete_on_routes(group, options, nbytes, gpu, missing)  # type: ignore[arg-type]
+                group_rows += [
+                    {"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library} for row in timings
+                ]
         group.Free()
         rest(comm)
-        more, missing = watched(comm).bcast((mine, missing), ranks[0])
-        found += more
-    return found, {route: why for route, why in missing.items() if all(row["route"] != route for row in found)}
+        new_rows, missing = watched(comm).bcast((group_rows, missing), ranks[0])
+        all_rows += new_rows
+    return all_rows, {
+        route: reason for route, reason in missing.items() if all(row["route"] != route for row in all_rows)
+    }
 
 
-def table(found: Sequence[Row]) -> list[str]:
+def table(results: Sequence[Row]) -> list[str]:
     """Return the bus bandwidths with a column for each route. A wrong result stands in place of its figure."""
     cells = [("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)]
-    for (ranks, library, size), alike in groupby(found, lambda row: (row["ranks"], row["buffers"], row["size"])):
+    for (ranks, library, size), same_case in groupby(results, lambda row: (row["ranks"], row["buffers"], row["size"])):
         figures = {
-            (row["algorithm"], row["route"]): "WRONG" if row["wrong"] else shown(row["busbw_gb_s"]) for row in alike
+            (row["algorithm"], row["route"]): "WRONG" if row["wrong"] else shown(row["busbw_gb_s"]) for row in same_case
         }
-        nccls = [figures.get(("nccl", route), "-") for route in (BY_NAME, DIRECTLY)]
+        nccl_cells = [figures.get(("nccl", route), "-") for route in (BY_NAME, DIRECTLY)]
         for algorithm in dict.fromkeys(algorithm for algorithm, _ in figures if algorithm != "nccl"):
-            ours = (figures.get((algorithm, route), "-") for route in ROUTES)
-            cells.append((ranks, library, show_bytes(size), algorithm, *ours, *nccls))
+            route_cells = (figures.get((algorithm, route), "-") for route in ROUTES)
+            cells.append((ranks, library, show_bytes(size), algorithm, *route_cells, *nccl_cells))
     return ["# bus bandwidth in GB/s", *columns(cells)]

@@ -76,12 +76,12 @@ def write(
 def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[list[Row], list[str]]]:
     """After each size, yield all rows so far and the notes on what is missing."""
     from hpcdl.cli.bench import routes
-    from hpcdl.cli.bench.compete import Asked
+    from hpcdl.cli.bench.compete import BenchOptions
     from hpcdl.cli.bench.gpu import describe
     from hpcdl.tuning.units import show_bytes
 
     child.tell("starting the libraries on the GPUs")
-    asked = Asked(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
+    asked = BenchOptions(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
     gpus, _ = routes.gpus_of(comm, asked)
     notes, rows, seconds_a_byte = [describe(comm, gpu) for gpu in gpus], list["Row"](), 0.0
     order = [(ranks, gpu.library) for ranks in routes.groups_of(comm) for gpu in gpus]

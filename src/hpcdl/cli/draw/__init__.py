@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdl.cli.agreed import Refused
-from hpcdl.cli.arguments import OWN, count, named, parse_nodes, whole
+from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, named, parse_nodes, whole
 from hpcdl.collectives import COLLECTIVES, Schedule, radix_schedule, schedule
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.draw import MOST_RANKS, drawn, evenly, page_data, svg, text
@@ -38,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) -> None:
     """Add the arguments that name a schedule. `also` are further collectives."""
     option = parser.add_argument
-    option("algorithm", type=named, metavar="ALGORITHM", help=f"such as ring or by_node:folded, {OWN}")
+    option("algorithm", type=named, metavar="ALGORITHM", help=f"such as ring or by_node:folded, {CUSTOM_ALGORITHM}")
     option("ranks", type=count, metavar="RANKS", help="how many")
     option("--n", type=whole, metavar="N", help="the vector's elements (a few for each rank)")
     option("--nodes", type=parse_nodes, metavar="NxN|N+N", help="8x2: 8 nodes of 2 ranks; 3+1: one of 3, one of 1")
@@ -48,8 +48,8 @@ def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) ->
 
 def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
     """What `schedule` takes by name. ValueError where there is no schedule."""
-    if why := NO_SCHEDULE.get(arguments.algorithm):
-        raise ValueError(f"{arguments.algorithm} has no schedule of messages: {why}")
+    if reason := NO_SCHEDULE.get(arguments.algorithm):
+        raise ValueError(f"{arguments.algorithm} has no schedule of messages: {reason}")
     if arguments.root and arguments.collective not in ("reduce", "broadcast"):
         raise ValueError("--root requires --collective reduce or broadcast")
     if arguments.nodes and len(arguments.nodes) > arguments.ranks:
@@ -65,41 +65,41 @@ def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
 def run(arguments: argparse.Namespace) -> int:
     """Print or write it."""
     try:
-        asked = asked_for(arguments)
+        requested = requested_schedule(arguments)
         if arguments.svg:
-            arguments.svg.write_text(svg(drawn(asked)), encoding="utf-8")
+            arguments.svg.write_text(svg(drawn(requested)), encoding="utf-8")
         if arguments.html:
-            arguments.html.write_text(page(asked), encoding="utf-8")
+            arguments.html.write_text(page(requested), encoding="utf-8")
     except OSError as error:
         raise Refused(f"{error.filename} cannot be written: {error.strerror}") from error
     except ValueError as error:
         raise Refused(f"{error} (see hpcdl draw --help)") from error
     if not (arguments.svg or arguments.html):
-        print(text(drawn(asked), width=shutil.get_terminal_size().columns), end="", flush=True)
+        print(text(drawn(requested), width=shutil.get_terminal_size().columns), end="", flush=True)
     return 0
 
 
-def asked_for(arguments: argparse.Namespace) -> Schedule:
+def requested_schedule(arguments: argparse.Namespace) -> Schedule:
     """The schedule to draw. ValueError if there is none such, or if it is of too many ranks."""
-    size, given = arguments.ranks, options_of(arguments)
+    size, options = arguments.ranks, options_of(arguments)
     if size > MOST_RANKS:
         raise ValueError(f"{size} ranks side by side would be unreadable: draw at most {MOST_RANKS}")
     for name in (arguments.algorithm, arguments.collective):
         if arguments.html and name in ("radix", *SCANS):
             raise ValueError(f"the page does not have {name}: draw it as text, or with --svg")
     if arguments.algorithm == "radix":
-        return radix_schedule(size, size if arguments.n is None else arguments.n, **given)
+        return radix_schedule(size, size if arguments.n is None else arguments.n, **options)
     if arguments.n is None:
-        return evenly(arguments.algorithm, size, **given)
-    return schedule(arguments.algorithm, size, arguments.n, **given)
+        return evenly(arguments.algorithm, size, **options)
+    return schedule(arguments.algorithm, size, arguments.n, **options)
 
 
-def page(asked: Schedule, most: int = MOST_RANKS) -> str:
+def page(requested: Schedule, most: int = MOST_RANKS) -> str:
     """The page, with all algorithms on up to `most` ranks in it, that opens on what was asked for."""
-    here = files("hpcdl.cli.draw")
+    package = files("hpcdl.cli.draw")
     template, *scripts = (
-        here.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "page.js", "picture.js")
+        package.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "page.js", "picture.js")
     )
     # "<" ends a script that stands in a page, or begins a comment, wherever it comes.
-    data = json.dumps(page_data(asked, most), separators=(",", ":")).replace("<", "\\u003c")
+    data = json.dumps(page_data(requested, most), separators=(",", ":")).replace("<", "\\u003c")
     return template.replace("__DATA__", data).replace("__SCRIPT__", "\n".join(scripts))

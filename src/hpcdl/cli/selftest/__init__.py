@@ -17,7 +17,7 @@ import numpy as np
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import TYPES
-from hpcdl.cli.agreed import Refused, begin, same
+from hpcdl.cli.agreed import Refused, init_command, require_same_arguments
 from hpcdl.cli.arguments import duration
 from hpcdl.cli.bench import names, surroundings
 from hpcdl.cli.launch import progress
@@ -99,8 +99,8 @@ def run(arguments: argparse.Namespace) -> int:
     # Who is missing is said before a case that hangs ends the job.
     if settings.STALL_S > 0:
         settings.STALL_S = min(settings.STALL_S, arguments.limit / 2)
-    begin(comm)
-    same(comm, arguments)
+    init_command(comm)
+    require_same_arguments(comm, arguments)
     if long := [word for word in words if word.isdecimal() and len(word) > MOST_DIGITS]:
         raise Refused(f"--only: a length must have at most {MOST_DIGITS} digits, got {long[0]}")
     here = what_is_here(comm, words)

@@ -12,7 +12,16 @@ from typing import NamedTuple
 
 from hpcdl.cli import cluster
 from hpcdl.cli.agreed import Refused, unwritable
-from hpcdl.cli.arguments import OWN, SIZES, list_of, number, number_from_0, parse_bytes, parse_seconds, seed
+from hpcdl.cli.arguments import (
+    CUSTOM_ALGORITHM,
+    SIZES,
+    list_of,
+    number,
+    number_from_0,
+    parse_bytes,
+    parse_seconds,
+    seed,
+)
 from hpcdl.cli.plots import cannot_plot, panels
 from hpcdl.cli.simulate import timers, training
 from hpcdl.collectives import CALM, ScheduleError, TooManyMessages, Trouble
@@ -31,7 +40,7 @@ MOST_PANELS = 64
 TRAINING = ("gpus", "gpus_per_node", "batch", "speed", "bucket", "first_bucket", "bits")
 COLLECTIVES = ("bytes", "csv", "plot", "late", "slow", "slow_link", "latency_jitter", "seed", "simgrid")
 """The options that are only for --model, and those that are only for single all-reduces."""
-ONLY_ON_THE_CLOCK = ("slow", "slow_link", "latency_jitter")
+NEED_FLAT_NETWORK = ("slow", "slow_link", "latency_jitter")
 """The trouble that only our own simulation has, which knows no topology."""
 
 
@@ -46,7 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     option("--bytes", type=list_of(parse_bytes), metavar="SIZE,SIZE",
            help=f"how long the arrays are (64KiB,25MiB,100MiB): {SIZES}")  # fmt: skip
     option("--algorithms", "--algorithm", type=list_of(str), default=[], metavar="NAMES",
-           help=f"show only these, such as ring,tree; {OWN}, beside the others")  # fmt: skip
+           help=f"show only these, such as ring,tree; {CUSTOM_ALGORITHM}, beside the others")  # fmt: skip
     option("--csv", metavar="FILE", help="write the rows there, too")
     option("--plot", metavar="FILE.svg", help=f"draw time against size, for up to {MOST_PANELS} clusters (matplotlib)")
     option("--simgrid", action="store_true", default=None,
@@ -54,10 +63,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
            "native, SimGrid's copy of Open MPI's all-reduce (needs smpirun)")  # fmt: skip
     cluster.add_arguments(parser)
     option = parser.add_argument_group("stragglers and slow links").add_argument
-    option("--late", type=late, action="append", default=[], metavar="RANK:TIME", help="a rank that begins late")
-    option("--slow", type=slow, action="append", default=[], metavar="RANK:TIMES",
+    option("--late", type=parse_late, action="append", default=[], metavar="RANK:TIME", help="a rank that begins late")
+    option("--slow", type=parse_slow, action="append", default=[], metavar="RANK:TIMES",
            help="a rank whose messages and sums take TIMES times as long")  # fmt: skip
-    option("--slow-link", type=slow_link, action="append", default=[], metavar="RANK-RANK:TIMES",
+    option("--slow-link", type=parse_slow_link, action="append", default=[], metavar="RANK-RANK:TIMES",
            help="two ranks between which a message takes TIMES times as long")  # fmt: skip
     option("--latency-jitter", type=number_from_0, metavar="FRACTION",
            help="lengthen each latency by an exponentially distributed fraction with this mean (0)")  # fmt: skip
@@ -66,7 +75,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_old_flags(parser)
 
 
-def late(text: str) -> tuple[int, float]:
+def parse_late(text: str) -> tuple[int, float]:
     """A rank and a time: 3:10ms."""
     rank, _, delay = text.partition(":")
     if not rank.isdecimal():
@@ -74,7 +83,7 @@ def late(text: str) -> tuple[int, float]:
     return int(rank), parse_seconds(delay)
 
 
-def slow(text: str) -> tuple[int, float]:
+def parse_slow(text: str) -> tuple[int, float]:
     """A rank and a factor from 1 upwards: 3:2."""
     rank, _, factor = text.partition(":")
     if not rank.isdecimal() or not 1 <= number(factor) < math.inf:
@@ -82,7 +91,7 @@ def slow(text: str) -> tuple[int, float]:
     return int(rank), float(factor)
 
 
-def slow_link(text: str) -> tuple[int, int, float]:
+def parse_slow_link(text: str) -> tuple[int, int, float]:
     """Two ranks and a factor from 1 upwards: 3-4:2."""
     match = re.fullmatch(r"(\d+)-(\d+):(.+)", text)
     if not match or match[1] == match[2] or not 1 <= number(match[3]) < math.inf:
@@ -125,16 +134,16 @@ def run(arguments: argparse.Namespace) -> int:
 def check(arguments: argparse.Namespace) -> None:
     """Refuse options that would have no effect, and files that cannot be written."""
     unused: Sequence[str] = TRAINING
-    why = "requires --model"
+    reason = "requires --model"
     if arguments.headline:
         unused = ("model", "nodes", "algorithms", "topology", *cluster.LINKS, *TRAINING, *COLLECTIVES)
-        why = "has no effect on --headline, whose runs have their own models and clusters"
+        reason = "has no effect on --headline, whose runs have their own models and clusters"
     elif arguments.model is not None:
-        unused, why = COLLECTIVES, "cannot be combined with --model"
+        unused, reason = COLLECTIVES, "cannot be combined with --model"
     for name in unused:
         if getattr(arguments, name) not in (None, []):
-            raise Refused(f"--{name.replace('_', '-')} {why}")
-    for name in ONLY_ON_THE_CLOCK if arguments.simgrid or arguments.topology else ():
+            raise Refused(f"--{name.replace('_', '-')} {reason}")
+    for name in NEED_FLAT_NETWORK if arguments.simgrid or arguments.topology else ():
         if getattr(arguments, name) not in (None, []):
             raise Refused(f"--{name.replace('_', '-')} cannot be combined with --simgrid or --topology")
     if arguments.late and arguments.topology and not arguments.simgrid:
@@ -153,21 +162,21 @@ def check(arguments: argparse.Namespace) -> None:
 
 def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
     """Write the files that were asked for, and yield a table for each cluster."""
-    ranks, apart = (tuple(arguments.late), tuple(arguments.slow)), tuple(arguments.slow_link)
+    stragglers, slow_links = (tuple(arguments.late), tuple(arguments.slow)), tuple(arguments.slow_link)
     jitter = (arguments.latency_jitter, arguments.seed or 0) if arguments.latency_jitter else ()
-    trouble = Trouble(*ranks, apart, *jitter)
+    trouble = Trouble(*stragglers, slow_links, *jitter)
     arguments.nodes = arguments.nodes or CLUSTERS
     shapes, table = cluster.described(arguments)
 
-    def at(sizes: Sequence[int]) -> dict[Shape, list[Row]]:
+    def predict_all(sizes: Sequence[int]) -> dict[Shape, list[Row]]:
         return {shape: list(rows(shape, sizes, arguments, table, trouble)) for shape in shapes}
 
-    found = at(list(dict.fromkeys(arguments.bytes or BYTES)))
+    rows_by_shape = predict_all(list(dict.fromkeys(arguments.bytes or BYTES)))
     if arguments.csv:
         with open(arguments.csv, "w", newline="", encoding="utf-8") as file:
-            csv.writer(file, lineterminator="\n").writerows([Row._fields, *chain(*found.values())])
+            csv.writer(file, lineterminator="\n").writerows([Row._fields, *chain(*rows_by_shape.values())])
     if arguments.plot:
-        plot(at(PLOTTED), arguments.plot)
+        plot(predict_all(PLOTTED), arguments.plot)
     links = table.links if table else BUILT_IN
     star = "what auto takes" if trouble == CALM else "the quickest"
     yield f"{cluster.show_links(links.inside, links.between)}. * is {star}."
@@ -175,11 +184,11 @@ def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
         yield f"Simulated by SimGrid on {links.topology or SWITCH}. native is its copy of Open MPI's all-reduce."
     elif links.topology and trouble == CALM:
         yield f"Predicted for {links.topology}."
-    for shape, mine in found.items():
-        yield from ("", str(shape), *report(mine))
+    for shape, shape_rows in rows_by_shape.items():
+        yield from ("", str(shape), *report(shape_rows))
         if trouble == CALM:
-            taken = changes(shape, arguments.kind, table)
-            yield "auto: " + ", ".join(f"{name} from {show_bytes(n)}" for n, name in taken)
+            choices = changes(shape, arguments.kind, table)
+            yield "auto: " + ", ".join(f"{name} from {show_bytes(n)}" for n, name in choices)
 
 
 def rows(
@@ -187,28 +196,28 @@ def rows(
 ) -> Iterator[Row]:
     """Every all-reduce at every size."""
     kind, links = arguments.kind, table.links if table else BUILT_IN
-    where = shape.size, "+".join(map(str, shape.sizes))
+    cluster_columns = shape.size, "+".join(map(str, shape.sizes))
     seconds: dict[str, list[float]] = {}
     notes: dict[str, str] = {}
-    usual, wanted = candidates("allreduce", shape, kind), arguments.algorithms
+    defaults, requested = candidates("allreduce", shape, kind), arguments.algorithms
     if arguments.simgrid:
-        usual = (*(choose_for("allreduce", n, shape, kind=kind, table=table) for n in sizes), "native")
+        defaults = (*(choose_for("allreduce", n, shape, kind=kind, table=table) for n in sizes), "native")
         timer = timers.in_simgrid(shape, kind, links, trouble)
     else:
-        usual = usual if trouble == CALM else tuple(name for name in usual if name != "radix")
+        defaults = defaults if trouble == CALM else tuple(name for name in defaults if name != "radix")
         timer = timers.by_model(shape, kind, links, trouble)
-    for name in dict.fromkeys((*usual, *wanted) if all(".py:" in each for each in wanted) else wanted):
+    for name in dict.fromkeys((*defaults, *requested) if all(".py:" in each for each in requested) else requested):
         try:
             seconds[name] = [*map(timer(name), sizes)]
         except (TooManyMessages, ScheduleError, timers.NotSimulated) as error:
             notes[name] = str(error)
-    for at, n in enumerate(sizes):
-        times = {name: each[at] for name, each in seconds.items()}
+    for index, n in enumerate(sizes):
+        times = {name: each[index] for name, each in seconds.items()}
         best = min(times, key=times.__getitem__, default="")
         if trouble == CALM:
             best = choose_for("allreduce", n, shape, kind=kind, table=table)
         for name in (*seconds, *notes):
-            yield Row(*where, name, n, times.get(name), int(name == best), notes.get(name, ""))
+            yield Row(*cluster_columns, name, n, times.get(name), int(name == best), notes.get(name, ""))
 
 
 def report(rows: Sequence[Row]) -> list[str]:
@@ -216,19 +225,21 @@ def report(rows: Sequence[Row]) -> list[str]:
     sizes = list(dict.fromkeys(row.bytes for row in rows))
     lines = [["", *(f"{show_bytes(n)} " for n in sizes)]]
     for name in dict.fromkeys(row.algorithm for row in rows if not row.note):
-        mine = [row for row in rows if row.algorithm == name]
-        lines.append([name, *(f"{show_seconds(row.seconds or 0)}{'*' if row.taken else ' '}" for row in mine)])
+        algorithm_rows = [row for row in rows if row.algorithm == name]
+        lines.append(
+            [name, *(f"{show_seconds(row.seconds or 0)}{'*' if row.taken else ' '}" for row in algorithm_rows)]
+        )
     notes = dict.fromkeys(f"{row.algorithm}  not simulated: {row.note}" for row in rows if row.note)
     return [*columns(lines), *notes]
 
 
-def plot(found: Mapping[Shape, Sequence[Row]], file: str) -> None:
+def plot(rows_by_shape: Mapping[Shape, Sequence[Row]], file: str) -> None:
     """Draw time against size as SVG, with a panel for each cluster and one style for each algorithm."""
-    names = list(dict.fromkeys(row.algorithm for row in chain(*found.values())))
-    with panels(file, len(found), PLOTTED) as axes:
-        for panel, (shape, mine) in zip(axes, found.items(), strict=True):
-            panel.set(ylabel="time (s)", yscale="log" if any(row.seconds for row in mine) else "linear")
+    names = list(dict.fromkeys(row.algorithm for row in chain(*rows_by_shape.values())))
+    with panels(file, len(rows_by_shape), PLOTTED) as axes:
+        for panel, (shape, shape_rows) in zip(axes, rows_by_shape.items(), strict=True):
+            panel.set(ylabel="time (s)", yscale="log" if any(row.seconds for row in shape_rows) else "linear")
             panel.set_title(str(shape), fontsize=10)
             for index, name in enumerate(names):
-                if times := [row.seconds for row in mine if row.algorithm == name and not row.note]:
+                if times := [row.seconds for row in shape_rows if row.algorithm == name and not row.note]:
                     panel.plot(PLOTTED, times, ("-", "--", ":")[index // 10 % 3], color=f"C{index % 10}", label=name)

@@ -28,10 +28,10 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
             return lambda nbytes: predict(name, "allreduce", nbytes, shape, kind, links)
         if name in ("shared", "radix"):
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
-        near, played = inside(name, shape, kind, links), clock(named(name), shape.sizes, trouble)
+        node_link, simulation = inside(name, shape, kind, links), clock(named(name), shape.sizes, trouble)
         if trouble == CALM and links.topology:  # the clock has checked the schedule and its size
-            return lambda nbytes: predicted(named(name), nbytes, shape.sizes, near, links.between, links.topology)
-        return lambda nbytes: played.time(nbytes, near, links.between)
+            return lambda nbytes: predicted(named(name), nbytes, shape.sizes, node_link, links.between, links.topology)
+        return lambda nbytes: simulation.time(nbytes, node_link, links.between)
 
     return timer
 
@@ -55,15 +55,17 @@ def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer
             else:
                 n = -(-nbytes // simgrid.ITEMSIZE)
                 build = radix_schedule if name == "radix" else partial(schedule, named(name))
-                whole = build(shape.size, n, nodes=shape.sizes)
-                if whole.algorithm.own:
-                    proved(whole.algorithm, whole.size, whole.collective)
-                replay = simgrid.replay_of(whole, cluster._replace(inside=inside(name, shape, kind, links)), late)
+                full_schedule = build(shape.size, n, nodes=shape.sizes)
+                if full_schedule.algorithm.own:
+                    proved(full_schedule.algorithm, full_schedule.size, full_schedule.collective)
+                replay = simgrid.replay_of(
+                    full_schedule, cluster._replace(inside=inside(name, shape, kind, links)), late
+                )
             try:
                 return simgrid.seconds(replay)
             except simgrid.SimGridError as error:
-                known = "SimGrid's copy of Open MPI aborts on some numbers of ranks: " if name == "native" else ""
-                raise NotSimulated(f"{known}{error}") from error
+                hint = "SimGrid's copy of Open MPI aborts on some numbers of ranks: " if name == "native" else ""
+                raise NotSimulated(f"{hint}{error}") from error
 
         return seconds
 

@@ -48,16 +48,16 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     model, (speed, source), batch = find_model(arguments.model), speed_of(arguments), arguments.batch or BATCH
     if batch > MOST_BATCH:
         raise Refused(f"--batch must be at most {MOST_BATCH:g}, got {batch}")
-    told = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
-    fusion = Fusion(*(usual if value is None else value for value, usual in zip(told, USUAL, strict=True)))
+    given = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
+    fusion = Fusion(*(default if value is None else value for value, default in zip(given, USUAL, strict=True)))
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
     for sizes in clusters:
         allreduce, gpus = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology), sum(sizes)
         step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
         times = map(show_seconds, (step.communication, step.step - step.alone))
-        taken = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
+        algorithms = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
         rates = f"{step.efficiency:.1%}", f"{gpus * batch / step.step:,.0f}"
-        rows.append((str(gpus), show_seconds(step.step), *rates, *times, taken))  # type: ignore[arg-type]
+        rows.append((str(gpus), show_seconds(step.step), *rates, *times, algorithms))  # type: ignore[arg-type]
     yield f"{model.name}: {model.parameters:,} parameters, {model.work / 1e9:.2f} G multiply-adds forward"
     yield f"One GPU alone: {speed:g} samples/s ({source}), {show_seconds(step.alone)} for a batch of {batch}"
     yield f"{cluster.show_links(inside, between)}; sums at {cluster.show_rate(inside.gamma)}"
@@ -103,11 +103,11 @@ def allreduce_on(
     sizes: tuple[int, ...], inside: Link, between: Link, names: list[str], topology: Topology | None = None
 ) -> Callable[[int], tuple[float, str]]:
     """Return a function from bytes to the seconds and name of the quickest all-reduce, of these if any are named."""
-    own = {name: clock(named(name), sizes) for name in names if callable(named(name))}
+    custom_clocks = {name: clock(named(name), sizes) for name in names if callable(named(name))}
 
     def seconds(name: str, nbytes: int) -> float:
-        if name in own and topology is None:
-            return own[name].time(nbytes, inside, between)
+        if name in custom_clocks and topology is None:
+            return custom_clocks[name].time(nbytes, inside, between)
         return predicted(named(name), nbytes, sizes, inside, between, topology)
 
     @cache
@@ -123,8 +123,10 @@ def headline() -> Iterator[str]:
     """Yield each run's published figures before the predicted ones, and what these rest on."""
     rows, notes = [("published / predicted", "model", "devices", "minutes", "images/s", "efficiency")], [""]
     for run in RUNS:
-        both = zip((run.minutes, run.images, run.efficiency), predict(run), (".3g", ",.0f", ".1%"), strict=True)
-        minutes, images, efficiency = (f"{theirs:{form}} / {ours:{form}}" * bool(theirs) for theirs, ours, form in both)
+        figures = zip((run.minutes, run.images, run.efficiency), predict(run), (".3g", ",.0f", ".1%"), strict=True)
+        minutes, images, efficiency = (
+            f"{published:{form}} / {prediction:{form}}" * bool(published) for published, prediction, form in figures
+        )
         rows.append((run.who, run.model, f"{run.devices} {run.device}", minutes, images, efficiency))
         against = f"; efficiency is against {run.against}" if run.against > 1 else ""
         notes.append(

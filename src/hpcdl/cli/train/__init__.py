@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from hpcdl.cli.agreed import Refused, begin, complain
+from hpcdl.cli.agreed import Refused, complain, init_command
 from hpcdl.cli.train.interrupt import ctrl_c_saves
 from hpcdl.cli.train.launch import agreed_request, build, load
 from hpcdl.cli.train.parser import add_arguments
@@ -51,7 +51,7 @@ def run(arguments: argparse.Namespace) -> int:
     old_flags.translate(line, lambda: comm.size)
     if has_parent() and isinstance((early := provisional(line)).config.mode, SurviveConfig):
         return join(comm, line, early)
-    begin(comm)
+    init_command(comm)
     request, task = load(comm, line, agreed_request(comm, line))
     if isinstance(request.config.mode, SurviveConfig):
         return run_surviving(comm, request, task)
@@ -65,27 +65,27 @@ def run(arguments: argparse.Namespace) -> int:
         raise
 
 
-def _fit(comm: MPI.Intracomm, request: Request, built: Run) -> int:
+def _fit(comm: MPI.Intracomm, request: Request, training: Run) -> int:
     try:
-        with ctrl_c_saves(built.config.checkpoint is not None):
-            if built.strategy.fails_alone:
-                return fit_alone(built)
-            result = built.fit()
+        with ctrl_c_saves(training.config.checkpoint is not None):
+            if training.strategy.fails_alone:
+                return fit_alone(training)
+            result = training.fit()
     except (FaultyRankError, ConfigError) as error:  # the same on all ranks
         complain(comm, str(error))
         status = 1
     except RuntimeError as error:
-        if "device" in str(error) and not built.device.is_host:
-            logger.warning(MIXED_DEVICES, built.device)
+        if "device" in str(error) and not training.device.is_host:
+            logger.warning(MIXED_DEVICES, training.device)
         raise
     else:
         status = result.status
     if request.compare and status == 0 and comm.size > 1:
         from hpcdl.cli.train.compare import compare
 
-        compare(built)
+        compare(training)
     _destroy_process_group(comm)
-    if built.is_interrupted:
+    if training.is_interrupted:
         for each in SIGNALS:  # a second signal must not kill the ranks while they end
             signal.signal(each, signal.SIG_IGN)
     return status

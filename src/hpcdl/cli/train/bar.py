@@ -51,11 +51,11 @@ class Recent:
     def figures(self) -> dict[str, float]:
         """Return the loss and the speed, as far as they are known."""
         (began, first), (ended, last) = self._samples[0], self._samples[-1]
-        found = {"samples_per_s": (last - first) / (ended - began)} if ended > began else {}
+        known = {"samples_per_s": (last - first) / (ended - began)} if ended > began else {}
         if self._losses:
             total, counted = map(sum, zip(*self._losses, strict=True))
-            found["loss"] = total / counted
-        return found
+            known["loss"] = total / counted
+        return known
 
     def time_left(self, run: RunState) -> str:
         """Return "0:01:20 left" at the pace so far, with evaluations and checkpoints; "" if that is unknown."""
@@ -96,23 +96,23 @@ def progress_bar(
 
     console = Console(force_terminal=True, width=width, soft_wrap=True)
 
-    def send() -> None:
+    def flush() -> None:
         console.file.write(SEND_LINE * by_lines)
         console.file.flush()
 
     def update(done: float | None, words: Sequence[tuple[str, int]]) -> None:
         text = "  ".join(fitting(words, width - 1))
-        room = min(WIDEST_BAR, width - len(text) - 3)
-        bar = [ProgressBar(1.0, done, room)] if done is not None and room >= NARROWEST_BAR else []
+        bar_width = min(WIDEST_BAR, width - len(text) - 3)
+        bar = [ProgressBar(1.0, done, bar_width)] if done is not None and bar_width >= NARROWEST_BAR else []
         line = Table.grid(padding=(0, 2))
         line.add_row(*bar, text)
         live.update(line, refresh=True)
-        send()
+        flush()
 
     def erase(record: logging.LogRecord) -> bool:
         """Make room for a line of the log. It stays on standard error, which may be a file."""
         console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
-        send()
+        flush()
         return True
 
     loggers = logger, logging.getLogger("py.warnings")
@@ -126,4 +126,4 @@ def progress_bar(
             for each in loggers:
                 each.removeFilter(erase)
             live.stop()
-            send()
+            flush()

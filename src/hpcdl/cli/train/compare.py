@@ -39,9 +39,9 @@ def compare(run: Run, remark: str = "") -> bool:
         return False
     if run.is_main:
         last = run.history[-1] if run.history else {}
-        learnt = f"test accuracy {last['accuracy']:.1%}; " if "accuracy" in last else ""
+        accuracy = f"test accuracy {last['accuracy']:.1%}; " if "accuracy" in last else ""
         print(
-            f"{learnt}{ranks} ranks{remark} trained {alone_s / together_s:.1f} times as fast as one alone: "
+            f"{accuracy}{ranks} ranks{remark} trained {alone_s / together_s:.1f} times as fast as one alone: "
             f"{batch.samples / together_s:.0f} samples/s, not {batch.samples / alone_s:.0f}",
             flush=True,
         )
@@ -83,8 +83,8 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
 
     together, alone, end = list[float](), list[float](), perf_counter() + DURATION_S
     while True:
-        goes_on, turn_s = group.gather((len(alone) <= TURN or perf_counter() < end, sum(alone[-TURN:])))[0]
-        if not goes_on:
+        continues, turn_s = group.gather((len(alone) <= TURN or perf_counter() < end, sum(alone[-TURN:])))[0]
+        if not continues:
             return min(together), min(alone)
         together += [timed(lambda: strategy.step(batch)) for _ in range(TURN)]
         alone += [timed(step_alone if group.rank == 0 else lambda: None) for _ in range(TURN)]
@@ -113,10 +113,10 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
         precision=run.config.precision,
     )
 
-    deal = ExactGradients(model, MPI.COMM_SELF).parts if strategy.batches.loading.on_demand else iter
+    iterate = ExactGradients(model, MPI.COMM_SELF).parts if strategy.batches.loading.on_demand else iter
 
     def step() -> None:
         learner.optimizer.zero_grad()
-        learner.update(sum(learner.backward(data, 1 / len(parts)) for data in deal(parts)))
+        learner.update(sum(learner.backward(data, 1 / len(parts)) for data in iterate(parts)))
 
     return step

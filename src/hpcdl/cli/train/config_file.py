@@ -34,13 +34,13 @@ def read_config(file: str) -> dict[str, Any]:
     if isinstance(document.get("task"), dict):
         pairs = [each for each in pairs if each[0] != "task"]
         pairs += [(TASK + key, value) for key, value in document["task"].items()]
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for key, value in pairs:
-        if (name := key.replace("-", "_")) in found:
+        if (name := key.replace("-", "_")) in values:
             raise ConfigError(f"{file} sets {name} twice, with dashes and with underscores", "config")
-        found[name] = value
-    if "config" in found:
+        values[name] = value
+    if "config" in values:
         raise ConfigError(f"{file} cannot include another file: put the task's own config into [task]", "config")
-    if not isinstance(found.get("task", ""), str):
-        raise ConfigError(f"{file}: task must be a file name or a table, got {found['task']!r}", "config")
-    return found
+    if not isinstance(values.get("task", ""), str):
+        raise ConfigError(f"{file}: task must be a file name or a table, got {values['task']!r}", "config")
+    return values

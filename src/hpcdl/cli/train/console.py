@@ -40,11 +40,11 @@ FORMATS = {
     "compressing": ".1%",
 }
 """How figures are shown; a task's own metrics have four digits."""
-LOGGED = ("number", "skipped", "samples", "ranks", "messages", "reduction_s", "plain_s")
+LOG_ONLY = ("number", "skipped", "samples", "ranks", "messages", "reduction_s", "plain_s")
 """The figures that are only logged."""
 DISPENSABLE = ("samples/s", "lr", "grad norm", "ratio", "error", "residual", "communication", "compressing", "batch")
 """The columns that a narrow terminal loses, from the last."""
-OF_EPOCHS = ("batch", "communication", "ratio", "compressing")
+EPOCH_ONLY = ("batch", "communication", "ratio", "compressing")
 """The figures that a step's line leaves to the table."""
 SILENCE_S = 60.0
 """Without a bar, a step's line is printed unasked if nothing was for this long."""
@@ -59,7 +59,7 @@ class Console(Callback):
 
     def __init__(self, *, by_steps: bool = False) -> None:
         self._by_steps = by_steps
-        self._open = ExitStack()
+        self._exit_stack = ExitStack()
         self._bar: Callable[[float | None, Sequence[tuple[str, int]]], None] | None = None
         self._recent: Recent | None = None
         self._width: int | None = None
@@ -77,7 +77,7 @@ class Console(Callback):
                 print(fill(line, self._width, subsequent_indent="  ") if self._width else line, flush=True)
             if self._width and can_show_bar():
                 by_lines = MPI.get_vendor()[0] == "Open MPI"
-                self._bar = self._open.enter_context(progress_bar(self._width, by_lines=by_lines))
+                self._bar = self._exit_stack.enter_context(progress_bar(self._width, by_lines=by_lines))
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Advance the bar."""
@@ -101,9 +101,11 @@ class Console(Callback):
     def on_log(self, run: RunState, figures: Figures) -> None:
         """Print a line if that was asked for, or if a long epoch leaves a log without news."""
         if run.is_main and (self._by_steps or (not self._bar and perf_counter() - self._printed_at > SILENCE_S)):
-            left = self._recent.time_left(run) if self._recent and not self._bar else ""
+            time_left = self._recent.time_left(run) if self._recent and not self._bar else ""
             first = {name: figures[name] for name in ("loss", "lr") if name in figures}
-            self._print_step(run, first | {name: each for name, each in figures.items() if name not in OF_EPOCHS}, left)
+            self._print_step(
+                run, first | {name: each for name, each in figures.items() if name not in EPOCH_ONLY}, time_left
+            )
 
     def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
         """Print an evaluation that --eval-every has asked for."""
@@ -134,7 +136,7 @@ class Console(Callback):
 
     def on_end(self, run: RunState, result: Result) -> None:
         """Print the summary, and why the run has failed or stopped."""
-        self._open.close()
+        self._exit_stack.close()
         if not run.is_main:
             return
         if run.is_interrupted:
@@ -156,7 +158,7 @@ class Console(Callback):
 
     def close(self, error: BaseException | None) -> None:
         """Remove the bar."""
-        self._open.close()
+        self._exit_stack.close()
 
     def _print_step(self, run: RunState, figures: Mapping[str, Any], left: str = "") -> None:
         """Print figures in one line, after the number of the step."""
@@ -167,14 +169,14 @@ class Console(Callback):
 
 def cells(figures: Mapping[str, Any]) -> dict[str, str]:
     """Return the figures that are shown, formatted, by their headings."""
-    found = {}
+    formatted = {}
     for name, value in figures.items():
-        if name not in LOGGED:
-            known = isinstance(value, int) or math.isfinite(value)
+        if name not in LOG_ONLY:
+            is_finite = isinstance(value, int) or math.isfinite(value)
             form = "" if isinstance(value, int) else FORMATS.get(name, ".4g")
             form = ".3g" if name == "samples_per_s" and value < 100 else form
-            found[name.replace("_per_", "/").replace("_", " ")] = format(value, form) if known else "-"
-    return found
+            formatted[name.replace("_per_", "/").replace("_", " ")] = format(value, form) if is_finite else "-"
+    return formatted
 
 
 def _out_of(number: int, limit: int | None) -> str:
@@ -187,7 +189,7 @@ def header(run: RunState) -> str:
 
     strategy, config = run.strategy, run.config
     library = " ".join(MPI.Get_library_version().replace("Version:", "").split("\n")[0].split(",")[0].split())
-    cut = f" in micro-batches of {strategy.micro_batch}" if strategy.micro_batch else ""
+    micro_batches = f" in micro-batches of {strategy.micro_batch}" if strategy.micro_batch else ""
     mode, pace = config.options().get("mode"), config.make_pace()
     summary = ": ".join(filter(None, [mode and f"mode {mode}", strategy.summary]))
     functions = " ".join(f"{name}()" for name in run.task.functions)
@@ -201,18 +203,18 @@ def header(run: RunState) -> str:
             config.precision,
         ],
         [
-            f"batch {run.growth.first}{cut}",
+            f"batch {run.growth.first}{micro_batches}",
             run.optimizer_summary,
             "the task's scheduler" if run.task.scheduler and run.learner.scheduler else "",
             f"seed {config.seed}",
             str(pace) if pace.step_s else "",
         ],
-        [library, _sums(run)],
+        [library, _describe_sums(run)],
     ]
     return "\n".join(", ".join(filter(None, words)) for words in lines)
 
 
-def _sums(run: RunState) -> str:
+def _describe_sums(run: RunState) -> str:
     """Say what adds up the ranks' numbers, and on GPUs how they travel."""
     from hpcdl.runtime.device import routes
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 FROZEN_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
 
 
-def _is_ours(functions: Mapping[str, Any], name: str) -> bool:
+def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
     """Whether a task has this function of finetune, as a user's copy that replaces another one does."""
     code = getattr(functions.get(name), "__code__", None)
     return code is not None and Path(code.co_filename).resolve() == BUILT_IN / "finetune.py"
@@ -31,7 +31,11 @@ def implied_options(
     functions: Mapping[str, Any], given: Mapping[str, Any], config: TrainConfig, comm: MPI.Intracomm, evaluates: bool
 ) -> dict[str, Any]:
     """Return values for the options that the user has not given; none for another task (a collective call)."""
-    has_model, has_data, implied = _is_ours(functions, "model"), _is_ours(functions, "data"), dict[str, Any]()
+    has_model, has_data, implied = (
+        _is_from_finetune(functions, "model"),
+        _is_from_finetune(functions, "data"),
+        dict[str, Any](),
+    )
     if not (has_model or has_data):
         return {}
     from hpcdl.tasks import finetune, pretrained
@@ -49,19 +53,19 @@ def implied_options(
             if "lora_alpha" not in saved and given.get("lora_alpha") not in (None, alpha):
                 raise Refused(f"--resume: the run began without --lora-alpha, so it has {alpha}: leave that out")
         elif has_model and given.get("lora") and config.precision in FROZEN_DTYPES:
-            is_narrow = pretrained.half_dtype(given.get("model", finetune.MODEL))
-            implied |= {"frozen_dtype": FROZEN_DTYPES[config.precision]} if is_narrow else {}
+            is_half = pretrained.half_dtype(given.get("model", finetune.MODEL))
+            implied |= {"frozen_dtype": FROZEN_DTYPES[config.precision]} if is_half else {}
     return {name: value for name, value in implied.items() if name not in given}
 
 
 def finished(task: Task, evaluates: bool) -> Task:
     """Return the task as the command uses it; any other than finetune as it is."""
-    if not _is_ours(task.functions, "data"):
+    if not _is_from_finetune(task.functions, "data"):
         return task
     # Options in which a later run may differ from the one that wrote a checkpoint.
-    validation, free = task.options["validation"], ["show"]
-    free += ["validation", "frozen_dtype", "legacy", *["data"] * bool(validation)] if evaluates else []
-    task = replace(task, options={name: value for name, value in task.options.items() if name not in free})
+    validation, unchecked = task.options["validation"], ["show"]
+    unchecked += ["validation", "frozen_dtype", "legacy", *["data"] * bool(validation)] if evaluates else []
+    task = replace(task, options={name: value for name, value in task.options.items() if name not in unchecked})
     if evaluates and not validation and task.test is None:
         logger.info("--data is too short to have a test set, so all of it is scored")
         return replace(task, test=task.train)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from hpcdl.train.progress import StepResult
     from hpcdl.train.task.definition import Task
 
-WHOLE = "PYTHONDEVMODE=1 shows the whole traceback"
+TRACEBACK_HINT = "PYTHONDEVMODE=1 shows the whole traceback"
 PATIENCE_S, TURN_S, TURNS = 3.0, 0.2, 25
 """How long a rank that has failed waits for the others to fail too. Later ranks wait longer, so that one reports."""
 
@@ -38,60 +38,63 @@ class FirstStep(Callback):
 
     def __init__(self, comm: MPI.Intracomm, task: Task) -> None:
         self._comm, self._task = comm, task
-        self._is_over = bool(sys.flags.dev_mode)
-        self._notes: list[logging.LogRecord] = []
+        self._is_inactive = bool(sys.flags.dev_mode)
+        self._deferred_notes: list[logging.LogRecord] = []
 
     def __enter__(self) -> FirstStep:
         with waiting(self._comm, "Dup"):
-            self._failed = self._comm.Dup()  # the ranks that have not failed may be in a collective of `comm`
-        logger.addFilter(self._hold)
+            self._error_comm = self._comm.Dup()  # the ranks that have not failed may be in a collective of `comm`
+        logger.addFilter(self._defer_note)
         return self
 
     def on_setup(self, run: RunState) -> None:
         """Keep out where a rank may fail alone, or does not hear of the first step. Refuse a sure mistake first."""
         strategy = run.strategy
         if strategy.fails_alone or isinstance(run.config.mode, ServedConfig):
-            is_suspect = self._comm.rank == 0 and strategy.loss.failed_check and not self._is_over
+            is_suspect = self._comm.rank == 0 and strategy.loss.failed_check and not self._is_inactive
             error = recurring_error(self._task, strategy.model, strategy.batches) if is_suspect else None
             if text := watched(self._comm).bcast(error and explain(error, self._task)):
-                raise Refused(f"{text}\n{WHOLE}")
+                raise Refused(f"{text}\n{TRACEBACK_HINT}")
         if strategy.fails_alone or not strategy.runs_callbacks:
-            self._end()
+            self._deactivate()
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """From now on an error has its traceback."""
-        if not self._is_over:
-            self._end()
+        if not self._is_inactive:
+            self._deactivate()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        logger.removeFilter(self._hold)
+        logger.removeFilter(self._defer_note)
         try:
-            if error and not self._is_over and (text := explain(error, self._task)):
-                raise Refused(self._agreed(f"{text}\n{WHOLE}")) from error
+            if error and not self._is_inactive and (text := explain(error, self._task)):
+                raise Refused(self._agree_or_abort(f"{text}\n{TRACEBACK_HINT}")) from error
         finally:
-            self._failed.Free()
+            self._error_comm.Free()
 
-    def _hold(self, record: logging.LogRecord) -> bool:
+    def _defer_note(self, record: logging.LogRecord) -> bool:
         """Keep back the start-up check's note of an error, which the first step will most likely raise again."""
-        is_held = not self._is_over and hasattr(record, "may_recur")
-        self._notes += [record] * is_held
-        return not is_held
+        is_deferred = not self._is_inactive and hasattr(record, "may_recur")
+        self._deferred_notes += [record] * is_deferred
+        return not is_deferred
 
-    def _end(self) -> None:
-        self._is_over = True
-        while self._notes:
-            logger.handle(self._notes.pop(0))
+    def _deactivate(self) -> None:
+        self._is_inactive = True
+        while self._deferred_notes:
+            logger.handle(self._deferred_notes.pop(0))
 
-    def _agreed(self, text: str) -> str:
+    def _agree_or_abort(self, text: str) -> str:
         """Return the message once all ranks have failed. If they do not, end the job."""
         comm = self._comm
-        all_failed, limit = self._failed.Ibarrier(), time.monotonic() + PATIENCE_S + TURN_S * min(comm.rank, TURNS)
+        all_failed, deadline = (
+            self._error_comm.Ibarrier(),
+            time.monotonic() + PATIENCE_S + TURN_S * min(comm.rank, TURNS),
+        )
         while not all_failed.Test():
-            if time.monotonic() > limit:
+            if time.monotonic() > deadline:
                 complain(None, f"{speaker(comm)}{text}")
                 wait_until_read()
                 comm.Abort(2)
             time.sleep(0.001)
-        return any_problem(self._failed, text) or text
+        return any_problem(self._error_comm, text) or text

@@ -19,18 +19,18 @@ ECHO_S = 1.0
 @contextmanager
 def ctrl_c_saves(has_checkpoints: bool) -> Iterator[None]:
     """Inside, Ctrl-C means what SIGTERM means while the run catches that. A second one is a KeyboardInterrupt."""
-    is_usual = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if not (has_checkpoints and is_usual and threading.current_thread() is threading.main_thread()):
+    has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if not (has_checkpoints and has_default_handler and threading.current_thread() is threading.main_thread()):
         yield
         return
-    rank_pid, asked_at = os.getpid(), list[float]()
+    rank_pid, first_press_at = os.getpid(), list[float]()
 
     def on_ctrl_c(number: int, frame: FrameType | None) -> None:
         if os.getpid() != rank_pid:  # a DataLoader's worker, whose batches the rank needs until it has saved
             return
-        if not asked_at and ask_to_stop(number):
-            asked_at.append(monotonic())
-        elif not asked_at or monotonic() - asked_at[0] > ECHO_S:
+        if not first_press_at and ask_to_stop(number):
+            first_press_at.append(monotonic())
+        elif not first_press_at or monotonic() - first_press_at[0] > ECHO_S:
             raise KeyboardInterrupt
 
     signal.signal(signal.SIGINT, on_ctrl_c)

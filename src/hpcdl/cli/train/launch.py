@@ -84,7 +84,7 @@ def load(
             functions = load_functions(path)
             request = _resolve(line, functions, early.config.mode)
         _require_same(comm, request.given, "")
-        if _environment(request.config) == _environment(early.config):
+        if _process_settings(request.config) == _process_settings(early.config):
             break
         early = request
     if request.forwarded and resumes_released(request.config, comm):  # which kept its own options from the task
@@ -110,17 +110,17 @@ def _resolve(line: CommandLine, functions: Mapping[str, Any], mode: ModeConfig) 
         return resolve(line, task_options(functions))
     from hpcdl.train.strategies.base import Strategy
 
-    if not issubclass(kind := mode.source_class, Strategy):
+    if not issubclass(strategy_class := mode.source_class, Strategy):
         raise ConfigError(f"--mode {mode.source} must be a subclass of hpcdl.train.Strategy")
-    request = resolve(line, task_options({**functions, "strategy": kind}))
-    values, of_task = request.task_options, task_options(functions)
-    own = {name: values[name] for name in parameters_of("strategy", kind) if name in values}
-    request.task_options = {name: value for name, value in values.items() if name in of_task}
-    request.config = replace(request.config, mode=replace(mode, options=own))
+    request = resolve(line, task_options({**functions, "strategy": strategy_class}))
+    values, task_names = request.task_options, task_options(functions)
+    strategy_options = {name: values[name] for name in parameters_of("strategy", strategy_class) if name in values}
+    request.task_options = {name: value for name, value in values.items() if name in task_names}
+    request.config = replace(request.config, mode=replace(mode, options=strategy_options))
     return request
 
 
-def _environment(config: TrainConfig) -> tuple[Any, ...]:
+def _process_settings(config: TrainConfig) -> tuple[Any, ...]:
     return config.seed, config.device, config.threads, isinstance(config.mode_options, SameResultConfig)
 
 
@@ -149,11 +149,13 @@ def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> s
     return device.name
 
 
-def _require_same(comm: MPI.Intracomm, values: Mapping[str, Any], kind: str) -> None:
-    every = watched(comm).allgather({name: str(value) for name, value in values.items() if name not in MAY_DIFFER})
-    for name in sorted({name for each in every for name in each}):
-        if any(each.get(name) != every[0].get(name) for each in every):
-            require_equal(comm, f"{kind}{flag(name)}", every[comm.rank].get(name), Refused)
+def _require_same(comm: MPI.Intracomm, values: Mapping[str, Any], prefix: str) -> None:
+    values_by_rank = watched(comm).allgather(
+        {name: str(value) for name, value in values.items() if name not in MAY_DIFFER}
+    )
+    for name in sorted({name for each in values_by_rank for name in each}):
+        if any(each.get(name) != values_by_rank[0].get(name) for each in values_by_rank):
+            require_equal(comm, f"{prefix}{flag(name)}", values_by_rank[comm.rank].get(name), Refused)
 
 
 def build(

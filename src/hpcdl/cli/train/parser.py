@@ -65,9 +65,9 @@ def groups() -> Iterator[tuple[str, dict[str, str], list[Option]]]:
     yield "length of the run, optimiser and learning rate", {}, [*options_of(Recipe)]
     for title in dict.fromkeys(each.group for each in options_of(TrainConfig)):
         yield title, {}, [each for each in options_of(TrainConfig) if each.group == title]
-    every = [*SELECTORS, *(OPTIONS[name] for name in OWNERS)]
-    compression = [each for each in every if each.name.startswith(PREFIX[:-1]) or each.name == "exchange"]
-    yield "modes", _summaries(MODES), [each for each in every if each not in compression]
+    mode_options = [*SELECTORS, *(OPTIONS[name] for name in OWNERS)]
+    compression = [each for each in mode_options if each.name.startswith(PREFIX[:-1]) or each.name == "exchange"]
+    yield "modes", _summaries(MODES), [each for each in mode_options if each not in compression]
     yield "compression", _summaries(COMPRESSIONS), compression
     yield "simulated stragglers", {}, [*options_of(PaceConfig)]
 
@@ -82,8 +82,8 @@ def help_of(option: Option) -> str:
     default = ", ".join(f"{owner} {value}" for owner, value in defaults.items())
     if len(set(defaults.values())) == 1:
         default = _default(option)
-    only = f"with {requirement(option.name)}: " if option.name in OWNERS else ""
-    return f"{only}{option.help}{f' (default: {default})' if default and '(default' not in option.help else ''}"
+    condition = f"with {requirement(option.name)}: " if option.name in OWNERS else ""
+    return f"{condition}{option.help}{f' (default: {default})' if default and '(default' not in option.help else ''}"
 
 
 def _default(option: Option) -> str:
@@ -124,8 +124,8 @@ def _parse(
     words = old_flags.without_policies(sys.argv[1:] if args is None else args)
     try:
         line = split([word for word in words if word not in HELP])
-        if asked := set(words) & set(HELP):
-            print(parser.format_help() if "--help-all" in asked else _short_help(), end="", flush=True)
+        if help_flags := set(words) & set(HELP):
+            print(parser.format_help() if "--help-all" in help_flags else _short_help(), end="", flush=True)
             print(_task_help(line), end="")
             parser.exit()
         old_flags.respell(line)

@@ -49,7 +49,7 @@ class Request:
 
 def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     """Return what a command line asks of a task with these options. Raise ConfigError for anything wrong."""
-    flags = _negations_resolved(line.flags, options)
+    flags = _resolve_negations(line.flags, options)
     yielded = {name: flags.pop(name) for name in YIELDING if name in flags and name in options}
     notes = [
         f"{flag(name)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + name)}" for name in yielded
@@ -57,39 +57,41 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     file, values = _from_file(flags)
     in_file = values.pop("task", None)
     task = line.task or in_file
-    theirs, ours, unprefixed = dict[str, Any](), dict[str, Any](), set[str]()
+    task_values, hpcdl_values, unprefixed = dict[str, Any](), dict[str, Any](), set[str]()
     for source in (values, flags):
         for key, value in sorted(source.items(), key=lambda item: "." in item[0]):
             name = key.removeprefix(OURS)
             if name in OPTIONS:
-                ours[name] = value
+                hpcdl_values[name] = value
                 unprefixed |= {name} if key == name else set()
             else:
-                theirs[key.removeprefix(TASK)] = value
-    explicit = set(theirs) | set(yielded)
-    theirs |= yielded
+                task_values[key.removeprefix(TASK)] = value
+    explicit = set(task_values) | set(yielded)
+    task_values |= yielded
     try:
-        shared = [name for name in ours if name in options and name in unprefixed and name not in explicit]
-        config, given = _without_what_only_the_task_takes(ours, theirs, shared, notes)
+        shared = [name for name in hpcdl_values if name in options and name in unprefixed and name not in explicit]
+        config, given = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
         for name in shared:
-            if name in ours and name != "device":  # which the task gets anyway
-                _share(options[name], ours[name], theirs, notes)
-        check_names(options, theirs, task or "the task digits", OPTIONS)
-        typed = {name: options[name].convert(each) for name, each in theirs.items()}
+            if name in hpcdl_values and name != "device":  # which the task gets anyway
+                _forward_to_task(options[name], hpcdl_values[name], task_values, notes)
+        check_names(options, task_values, task or "the task digits", OPTIONS)
+        typed = {name: options[name].convert(each) for name, each in task_values.items()}
         notes += [
             f"{flag(name)} {typed[name]} goes to the task as a word; its default is {options[name].default!r}"
-            for name, each in theirs.items()
+            for name, each in task_values.items()
             if options[name].is_word(each)
         ]
         forwarded = {
-            name for name in shared if name in ours and name in theirs and options[name].default is not REQUIRED
+            name
+            for name in shared
+            if name in hpcdl_values and name in task_values and options[name].default is not REQUIRED
         }
         return Request(task, config, given, typed, notes, forwarded)
     except ConfigError as error:
-        raise _located(error, file, values, line) from None
+        raise _with_file_name(error, file, values, line) from None
 
 
-def _located(error: ConfigError, file: str | None, values: Mapping[str, Any], line: CommandLine) -> ConfigError:
+def _with_file_name(error: ConfigError, file: str | None, values: Mapping[str, Any], line: CommandLine) -> ConfigError:
     """Return the error with the name of the configuration file, if an option at fault comes from there."""
     in_file = {key.rpartition(".")[2] for key in values} - {key.rpartition(".")[2] for key in line.flags}
     return ConfigError(f"{file}: {error}", *error.options) if in_file.intersection(error.options) else error
@@ -100,7 +102,7 @@ def provisional(line: CommandLine) -> Request:
 
     A wrong flag may turn out to be that of a user's task, so it is left out. With a built-in task it is refused.
     """
-    flags = _negations_resolved(line.flags, {})
+    flags = _resolve_negations(line.flags, {})
     try:
         file, values = _from_file(flags)
     except ConfigError:
@@ -108,22 +110,22 @@ def provisional(line: CommandLine) -> Request:
             raise
         file, values = None, {}
     task = line.task or values.get("task")
-    ours = {key.removeprefix(OURS): value for key, value in (values | flags).items()}
-    ours = {name: value for name, value in ours.items() if name in OPTIONS and name != "config"}
+    hpcdl_values = {key.removeprefix(OURS): value for key, value in (values | flags).items()}
+    hpcdl_values = {name: value for name, value in hpcdl_values.items() if name in OPTIONS and name != "config"}
     while True:
         try:
-            return Request(task, *configure(ours))
+            return Request(task, *configure(hpcdl_values))
         except ConfigError as error:
             if task in (None, *BUILT_IN):
-                raise _located(error, file, values, line) from None
-            wrong = next((name for name in error.options if name in ours), None)
-            ours = {name: value for name, value in ours.items() if wrong and name != wrong}
-            ours |= {"device": "cpu"} if wrong == "device" else {}
+                raise _with_file_name(error, file, values, line) from None
+            invalid = next((name for name in error.options if name in hpcdl_values), None)
+            hpcdl_values = {name: value for name, value in hpcdl_values.items() if invalid and name != invalid}
+            hpcdl_values |= {"device": "cpu"} if invalid == "device" else {}
 
 
-def configure(ours: Mapping[str, Any]) -> tuple[TrainConfig, dict[str, Any]]:
+def configure(hpcdl_values: Mapping[str, Any]) -> tuple[TrainConfig, dict[str, Any]]:
     """Return the configuration that hpcdl's own flags and keys describe, and their typed values."""
-    given = {name: typed_value(OPTIONS[name], value) for name, value in ours.items()}
+    given = {name: typed_value(OPTIONS[name], value) for name, value in hpcdl_values.items()}
     config = from_options({name: value for name, value in given.items() if name != "compare"})
     if given.get("compare"):
         check_combinations(config.options() | {"compare": True})
@@ -137,9 +139,9 @@ def _from_file(flags: dict[str, Words]) -> tuple[str | None, dict[str, Any]]:
     return file, read_config(file) if file else {}
 
 
-def _negations_resolved(flags: Mapping[str, Words], options: Mapping[str, TaskOption]) -> dict[str, Words]:
+def _resolve_negations(flags: Mapping[str, Words], options: Mapping[str, TaskOption]) -> dict[str, Words]:
     """Return the flags with --no-x as --x false."""
-    found = {}
+    resolved = {}
     for name, words in flags.items():
         positive = name.removeprefix("no_")
         is_switch = positive in OPTIONS and OPTIONS[positive].rule is SWITCH
@@ -147,42 +149,44 @@ def _negations_resolved(flags: Mapping[str, Words], options: Mapping[str, TaskOp
             options[positive].annotation is bool or type(options[positive].default) is bool
         )
         negated = name != positive and name not in options and is_switch and not words
-        found[positive if negated else name] = Words(["false"]) if negated else words
-    return found
+        resolved[positive if negated else name] = Words(["false"]) if negated else words
+    return resolved
 
 
-def _without_what_only_the_task_takes(
-    ours: dict[str, Any], theirs: dict[str, Any], shared: list[str], notes: list[str]
+def _configure_with_fallback(
+    hpcdl_values: dict[str, Any], task_values: dict[str, Any], shared: list[str], notes: list[str]
 ) -> tuple[TrainConfig, dict[str, Any]]:
     """Configure, and move to `theirs` each of the shared options that hpcdl refuses, such as --split 0.8."""
-    for key in [each for each in shared if _was_refused(each, ours)]:
-        theirs[key] = ours.pop(key)
+    for key in [each for each in shared if _was_refused(each, hpcdl_values)]:
+        task_values[key] = hpcdl_values.pop(key)
         notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + key)}")
     while True:
         try:
-            return configure(ours | ({"device": "cpu"} if "device" in theirs and "device" in shared else {}))
+            return configure(
+                hpcdl_values | ({"device": "cpu"} if "device" in task_values and "device" in shared else {})
+            )
         except ConfigError as error:
-            name = next((each for each in error.options if each in shared and each in ours), None)
+            name = next((each for each in error.options if each in shared and each in hpcdl_values), None)
             if name is None or name in FORWARDED:
                 raise
-            theirs[name] = ours.pop(name)
+            task_values[name] = hpcdl_values.pop(name)
             notes.append(f"{flag(name)} goes to the task alone (for hpcdl, {error})")
 
 
-def _was_refused(name: str, ours: Mapping[str, Any]) -> bool:
+def _was_refused(name: str, hpcdl_values: Mapping[str, Any]) -> bool:
     """Whether earlier releases refused this use of the option, so that it went to a task with such an argument."""
-    words = {key: " ".join(each) if isinstance(each, Words) else each for key, each in ours.items()}
+    words = {key: " ".join(each) if isinstance(each, Words) else each for key, each in hpcdl_values.items()}
     if name == "min_lr":
         return words.get("schedule") in DECAYS
     return isinstance(word := words[name], str) and OPTIONS[name].spelt(word) != word
 
 
-def _share(option: TaskOption, value: Any, theirs: dict[str, Any], notes: list[str]) -> None:
+def _forward_to_task(option: TaskOption, value: Any, task_values: dict[str, Any], notes: list[str]) -> None:
     """Give the task an option that hpcdl has taken too, if it means the same to both; else leave a note."""
     if option.name in FORWARDED:
         with suppress(ConfigError):
             option.convert(value)
-            theirs[option.name] = value
+            task_values[option.name] = value
             return
     notes.append(
         f"{flag(option.name)} goes to hpcdl, not to the argument of the task's {option.functions[0]}(): set that by "
@@ -194,7 +198,7 @@ def typed_value(option: Option, value: Any) -> Any:
     """Return words, or a file's value, in the type of one of hpcdl's options. Raise ConfigError if they are wrong."""
     try:
         if option.rule is FAULTS:
-            typed: Any = tuple(map(_fault, value if isinstance(value, Words | list) and value else [value]))
+            typed: Any = tuple(map(_parse_fault, value if isinstance(value, Words | list) and value else [value]))
         elif option.rule.allows is SECONDS.allows and isinstance(value, Words | str):
             (text,) = value if isinstance(value, Words) else (value,)
             typed = 0.0 if number(text) == 0 else parse_seconds(text)
@@ -216,7 +220,7 @@ def typed_value(option: Option, value: Any) -> Any:
     return typed
 
 
-def _fault(text: object) -> Fault:
+def _parse_fault(text: object) -> Fault:
     rank, message, *rest = text.split(":") if isinstance(text, str) and ":" in text else ("", "")
     if not (rank.isdecimal() and message.isdecimal() and len(rest) <= 3):
         raise ValueError

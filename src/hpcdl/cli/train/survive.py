@@ -33,17 +33,17 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
     """Train as one of the first ranks of a run with --survive. This ends the process, unless it raises Refused."""
     from hpcdl.cli.train.first_step import FirstStep  # imports torch
 
-    made: list[AmongSurvivors] = []
+    strategies: list[AmongSurvivors] = []
 
     def make_strategy(config: Any) -> AmongSurvivors:
-        made.append(config.mode.strategy_class()(task, config, comm))
-        return made[0]
+        strategies.append(config.mode.strategy_class()(task, config, comm))
+        return strategies[0]
 
     try:
         with FirstStep(comm, task) as first_step:
             run = build(comm, request, task, make_strategy, watchers=[first_step])
     except Refused:
-        for strategy in made:
+        for strategy in strategies:
             strategy.survivors.close()
         raise
     return fit_alone(run, request.compare)
@@ -52,7 +52,7 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
 def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
     """Train in place of a failed rank, in a process that the others have started with their command line."""
 
-    def act() -> NoReturn:
+    def train() -> NoReturn:
         from hpcdl.survive import Survivors
 
         survivors = Survivors.join(faults=early.given.get("fault", ()))
@@ -61,22 +61,22 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
 
         state = handed_over(survivors)
         request, task = load(comm, line, early, threads=state["threads"])
-        kind = request.config.mode.strategy_class()
-        run = build(comm, request, task, lambda config: kind(task, config, survivors, handed=state))
+        strategy_class = request.config.mode.strategy_class()
+        run = build(comm, request, task, lambda config: strategy_class(task, config, survivors, handed=state))
         _fit_and_leave(run, request.compare)
 
-    return _alone(act)
+    return _exit_alone_on_error(train)
 
 
 def fit_alone(run: Run, compares: bool = False) -> int:
     """Train to the end, and end this process without waiting for the others."""
-    return _alone(partial(_fit_and_leave, run, compares))
+    return _exit_alone_on_error(partial(_fit_and_leave, run, compares))
 
 
-def _alone(act: Callable[[], NoReturn]) -> int:
+def _exit_alone_on_error(train: Callable[[], NoReturn]) -> int:
     """Let an exception end only this rank: hpcdl.cli.main would end them all."""
     try:
-        act()
+        train()
     except BaseException as error:
         sys.excepthook(type(error), error, error.__traceback__)
     return 1  # not reached: that hook is hpcdl.survive's

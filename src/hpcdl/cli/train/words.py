@@ -45,7 +45,7 @@ class CommandLine:
 
 def split(words: Sequence[str]) -> CommandLine:
     """Return the task and the flags; of a repeated flag the last counts. Raise ValueError for a stray word."""
-    lone: list[str] = []
+    positional: list[str] = []
     groups: list[tuple[str, list[str]]] = []
     closed = set[int]()
     for word in words:
@@ -54,23 +54,23 @@ def split(words: Sequence[str]) -> CommandLine:
             if equals:
                 closed.add(len(groups))
             groups.append((name.replace("-", "_"), [value] if equals else []))
-        elif groups and len(groups) - 1 not in closed and _belongs(*groups[-1], word):
+        elif groups and len(groups) - 1 not in closed and _accepts_value(*groups[-1], word):
             groups[-1][1].append(word)
         else:
-            lone.append(word)
-    if not lone:
-        lone = _take_task([group for at, group in enumerate(groups) if at not in closed])
-    if strays := [word for word in lone if word.startswith("-")] or lone[1:]:
+            positional.append(word)
+    if not positional:
+        positional = _take_task([group for index, group in enumerate(groups) if index not in closed])
+    if strays := [word for word in positional if word.startswith("-")] or positional[1:]:
         hint = f"; {USE_LAUNCHER}" if re.fullmatch(r"-(np?|N)\d*", strays[0]) else ""
         raise ValueError(f"unrecognised argument {strays[0]}{hint}")
-    line = CommandLine(lone[0] if lone else None)
+    line = CommandLine(positional[0] if positional else None)
     for name, values in groups:
         before = line.flags.get(name, ()) if name == "fault" else ()
         line.flags[name] = Words([*before, *values])
     return line
 
 
-def _belongs(name: str, values: list[str], word: str) -> bool:
+def _accepts_value(name: str, values: list[str], word: str) -> bool:
     """Whether a word can be the next value of a flag."""
     if name not in OPTIONS:
         return True
@@ -81,10 +81,10 @@ def _belongs(name: str, values: list[str], word: str) -> bool:
 
 def _take_task(groups: list[tuple[str, list[str]]]) -> list[str]:
     """Remove and return the task where it follows a flag that may be the task's: after its value, or else directly."""
-    for least in (2, 1):
+    for min_values in (2, 1):
         for name, values in groups:
-            if len(values) >= least and (name not in OPTIONS or name in YIELDING):
-                may_be_built_in = least == 2 or (name in OPTIONS and OPTIONS[name].rule is SWITCH)
+            if len(values) >= min_values and (name not in OPTIONS or name in YIELDING):
+                may_be_built_in = min_values == 2 or (name in OPTIONS and OPTIONS[name].rule is SWITCH)
                 if values[-1].endswith(".py") or (may_be_built_in and values[-1] in BUILT_IN):
                     return [values.pop()]
     return []
