@@ -202,7 +202,8 @@ def by_call(entries: Sequence[Entry]) -> Iterator[str]:
 def other_calls(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the rows of the map that are not in the picture."""
     if found := [*by_call(of(entries, "map", "fresh"))]:
-        yield from ("## Other calls", *found, "A row `a/b` compares two calls of hpcdl.")
+        yield from ("## Other calls", *found)
+        yield "A row `a/b` compares two calls of hpcdl: `fresh/kept` is a new view at each call against one array."
 
 
 def with_counts(entries: Sequence[Entry]) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import sub
@@ -354,6 +355,7 @@ PUBLISHED = ("shared", "private", "memory", "overlap", "training", "hooks", "bac
 """The sets of the page in results/. What the others measure, speed.md has."""
 LONG = (ratio_tables, backend_tables)
 """That page leaves these tables to standard.json."""
+IN_SUMMARY = "The ratios are in the first table, and the times in [standard.json](standard.json)."
 
 SCOPE = (
     "This page is about one node: named algorithms on long arrays, memory, overlap and training steps. For `auto`, "
@@ -391,10 +393,12 @@ def write(outcomes: Outcomes, remarks: str, *, short: bool = False) -> str:
         effort = dict.fromkeys(outcome.header["rounds"] for outcome in some if "rounds" in outcome.header)
         text = f"{section.text} Rounds: {'; '.join(effort)}." if effort else section.text
         lines += [f"## {section.title}", "", wrapped(text), "", *failures(mine)]
-        lines += [*section.tables(some), ""] if some and not (short and section.tables in LONG) else []
-        lines += [*links, ""] if (links := [*plot_links(some)]) else []
+        if some and short and section.tables in LONG:
+            lines += [IN_SUMMARY, ""]
+        elif some:
+            lines += [*section.tables(some), "", *plot_links(some), ""]
     lines += ["## Notes", "", remarks.strip()]
-    return "\n".join(lines).replace("\n\n\n", "\n\n").rstrip() + "\n"
+    return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)).rstrip() + "\n"
 
 
 def updated_page(page: str, outcomes: Outcomes) -> str:

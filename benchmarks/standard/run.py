@@ -218,15 +218,20 @@ def machine() -> str:
     return f"{cores} cores{model}, {memory} GiB of memory, {platform.system()} on {platform.machine()}"
 
 
-def report(outcomes: Sequence[Outcome], folder: Path) -> str:
-    """Write standard.md, standard.json and the pictures into the folder, and return the text."""
-    plots = folder / "plots"
+def draw_plots(outcomes: Sequence[Outcome], plots: Path) -> None:
+    """Replace the pictures in the folder `plots` by those of these outcomes."""
     plots.mkdir(exist_ok=True)
     for file in plots.glob("*.svg"):
         file.unlink()
     for outcome in outcomes:
         if outcome.plotted:
             plot(outcome.header, outcome.rows, str(plots / f"{outcome.name}.svg"))
+
+
+def report(outcomes: Sequence[Outcome], folder: Path) -> str:
+    """Write standard.md and standard.json into the folder, and return the text. The published page has no plots."""
+    if folder != RESULTS:
+        draw_plots(outcomes, folder / "plots")
     text = write(outcomes, (HERE / "template.md").read_text(), short=folder == RESULTS)
     (folder / "standard.md").write_text(text)
     (folder / "standard.json").write_text(data(outcomes))

@@ -102,9 +102,9 @@ def test_the_published_page_leaves_long_tables_to_the_data_and_short_calls_to_th
     steps = {"size": 8, "model": "mlp", "algorithm": "local", "repeats_us": [[5.0, 6.0], [7.0]]}
     outcomes = [outcome(*both), outcome(*both, kind="small", variant="plan multiple")]
     whole, short = (results.write(outcomes, "", short=each) for each in (False, True))
-    for text in ("| 2 | 1 MiB | 10.0 us | 0.40 |", "## Short messages"):
+    for text in ("| 2 | 1 MiB | 10.0 us | 0.40 |", "## Short messages", "(plots/private-mpich-2.svg)"):
         assert text in whole and text not in short
-    assert "| `ring` on private arrays / MPI | MPICH | 0.40 " in short and "(plots/private-mpich-2.svg)" in short
+    assert "| `ring` on private arrays / MPI | MPICH | 0.40 " in short
     cases = json.loads(results.data([outcomes[0], outcome(steps, kind="training")]))
     found = [(each["set"], each["algorithm"], each["time_us"]) for each in cases]
     assert found == [("private", "native", 10), ("private", "ring", 5), ("training", "local", 6)]
