@@ -2,6 +2,7 @@
 
 It stands outside the package, whose import would give every program that imports torch NumPy and an excepthook. It
 wraps private functions of torch, so it must work when any of them has changed: a program on gloo then runs on gloo.
+docs/reference/imports.md lists the wrappers for users.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, wraps
+from importlib.util import find_spec
 from inspect import signature
 from typing import Any
 
@@ -19,7 +21,7 @@ NAME, REPLACE_GLOO = "hpcdl", "HPCDL_REPLACE_GLOO"
 
 
 def register() -> None:
-    """Let torch.distributed know of the backend. Loads nothing, and never raises: that would break `import torch`."""
+    """Register the backend with torch.distributed. Loads nothing, and never raises: that would break `import torch`."""
     with suppress(Exception):
         from torch import distributed
 
@@ -44,7 +46,8 @@ def _register(distributed: Any) -> None:
         c10d._new_process_group_helper = _in_place_of_gloo(c10d._new_process_group_helper)
     except Exception as error:
         distributed.init_process_group = _with_note(distributed.init_process_group, error)
-    sys.meta_path.insert(0, _LightningGuard())
+    if find_spec("lightning") or find_spec("lightning_fabric"):
+        sys.meta_path.insert(0, _LightningGuard())
 
 
 def _with_mpi_defaults(rendezvous: Any) -> Any:

@@ -66,11 +66,10 @@ from hpcdl.api import (
     waitall,
     zeros,
 )
-from hpcdl.comm.workers import disable_mpi_in_workers
-from hpcdl.compat.imports import install_finder, old_names
-from hpcdl.diagnostics.ends import install_abort_hook
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
 from hpcdl.preemption import preemption
+from hpcdl.startup import install_hooks
 
 __version__ = "0.6.0"
 
@@ -144,7 +143,5 @@ __all__ = [
     "zeros",
 ]
 
-install_abort_hook()
-disable_mpi_in_workers()
-install_finder()
+install_hooks()
 __getattr__ = old_names(__name__)

@@ -17,7 +17,7 @@ SOURCE = ROOT / "src" / "hpcdl"
 LEVELS = [
     *("errors", "durations", "switches", "settings", "logs", "textfiles", "data"),
     *("collectives", "kernel", "arrays", "diagnostics", "tuning", "simulate", "comm", "runtime"),
-    *("api", "preemption", "__init__", "testing", "survive", "launch", "run"),
+    *("api", "preemption", "startup", "__init__", "testing", "survive", "launch", "run"),
     *("torch", "torch.optim", "torch.backend", "torch.checkpoint", "torch.exact", "torch.ddp", "torch.learner"),
     *("torch.sharded", "torch.__init__", "horovod", "compress", "torch.pipeline", "sgd"),
     *("tasks", "train", "cli", "__main__"),

@@ -17,6 +17,8 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).with_name("stand_ins")))  # torch's plugin looks whether Lightning is installed
+
 import torch
 import torch.distributed as dist
 from torch.distributed import init_process_group

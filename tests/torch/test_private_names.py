@@ -21,11 +21,16 @@ STABLE = re.compile(
 NOT_TORCH = {
     *("_asdict", "_fields", "_make", "_replace", "_exit", "_getframe", "_current_frames", "_target"),  # Python's
     "_no_split_modules",  # of Transformers
+    "_strategy_flag",  # of Lightning
     *("_synchronizer", "_loaded_at"),  # what hpcdl sets on torch's objects
 }
 ABOUT_TORCH = re.compile(r"^\s*(from|import) (hpcdl\.)?torch\b|sys\.modules\S*\"torch", re.MULTILINE)
-EXCEPTIONS = {"arrays/torch.py": {"_C", "_increment_version"}}
-"""It lies below hpcdl.torch, and falls back to the public function, which is slower."""
+EXCEPTIONS = {
+    # It is below hpcdl.torch, and falls back to the public function, which is slower.
+    "arrays/torch.py": {"_C", "_increment_version"},
+    # torch's plugin imports nothing of hpcdl. tests/programs/test_torchrun.py breaks the functions that it wraps.
+    "../hpcdl_backend.py": {"_FR_SELF_RECORDING_BACKENDS", "_new_process_group_helper", "_set_pg_timeout"},
+}
 
 
 def is_self(node: ast.AST) -> bool:
@@ -69,6 +74,7 @@ def misplaced(sources: dict[str, str]) -> dict[str, set[str]]:
 
 def test_unstable_private_names_of_torch_stand_in_one_place() -> None:
     texts = {path.relative_to(SOURCE).as_posix(): path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py")}
+    texts |= {f"../{path.name}": path.read_text(encoding="utf-8") for path in SOURCE.parent.glob("*.py")}
     assert misplaced(texts) == EXCEPTIONS
 
 

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Sequence
+from functools import wraps
 from multiprocessing import forkserver, spawn
 from typing import Any
 
@@ -19,11 +20,20 @@ class _WithoutMPI:
 
 
 def disable_mpi_in_workers() -> None:
-    """Not by MPI4PY_RC_INITIALIZE, which would also reach the programs that a rank starts."""
-    if under_launcher():
-        prepared = spawn.get_preparation_data
-        spawn.get_preparation_data = lambda name: prepared(name) | {"hpcdl": _WithoutMPI()}
-        _guard_forkserver()
+    """Under an MPI launcher, keep the workers of multiprocessing from initialising MPI.
+
+    MPI4PY_RC_INITIALIZE would do that too, but would also reach the programs that a rank starts.
+    """
+    if not under_launcher():
+        return
+    original = spawn.get_preparation_data
+
+    @wraps(original)
+    def get_preparation_data(name: str) -> dict[str, Any]:
+        return original(name) | {"hpcdl": _WithoutMPI()}
+
+    spawn.get_preparation_data = get_preparation_data
+    _guard_forkserver()
 
 
 def _guard_forkserver() -> None:
@@ -37,6 +47,7 @@ def _guard_forkserver() -> None:
         names = [name for name in module_names if name not in ("__main__", "hpcdl")]
         return ["hpcdl", *names] if names or "hpcdl" in module_names else []
 
+    @wraps(forkserver.set_forkserver_preload)
     def set_preload(module_names: Sequence[str], **options: Any) -> None:
         server.set_forkserver_preload(guarded(module_names), **options)
 

@@ -14,7 +14,7 @@ from hpcdl.compat.moved import ALL, MODULES, NAMES, PACKAGES, RENAMED
 
 
 def install_finder() -> None:
-    """Make the old paths importable. `hpcdl/__init__.py` calls this."""
+    """Make the old paths importable. `import hpcdl` calls this."""
     sys.meta_path.insert(0, _Finder())
     # Importing this one in the usual way would bind it in its package, and hide the function `collectives.clock`.
     sys.modules["hpcdl.collectives.clock"] = import_module(f"hpcdl.{MODULES['collectives.clock']}")

@@ -1,0 +1,1 @@
+"""Makes Lightning appear installed to without_mpiexec.py."""
