@@ -76,12 +76,26 @@ class Client:
         _run((ask(index, peer) for index, peer in enumerate(peers)), began + deadline_s)
         return answers
 
+    def connect_all(self, peers: Sequence[Peer], question: str) -> list[tuple[Peer, socket.socket]]:
+        """Ask each rank a question whose connection stays open. Return the ranks that answer, with the connections."""
+        deadline = time.monotonic() + DEADLINE_S
+        message = encode({"ask": question, "host": self.host})
+        usable = self._usable_addresses(peers, deadline - DEADLINE_S / 2)
+        kept: list[tuple[Peer, socket.socket]] = []
+        _run((self._exchange(peer, usable[host_of(peer)], message, DEADLINE_S, kept) for peer in peers), deadline)
+        return kept
+
+    def addresses_of(self, peer: Peer) -> list[str]:
+        """Return the address at which a rank's host has answered, or else those to try."""
+        host = host_of(peer)
+        return [self._address[host]] if host in self._address else self._routes(host)
+
     def _usable_addresses(self, peers: Sequence[Peer], deadline: float) -> dict[Host, list[str]]:
         """Return each host's addresses, without those that time out. These probes send nothing."""
         by_host: dict[Host, list[Peer]] = {}
         for peer in peers:
             by_host.setdefault(host_of(peer), []).append(peer)
-        usable = {host: [self._address[host]] if host in self._address else self._routes(host) for host in by_host}
+        usable = {host: self.addresses_of(ranks[0]) for host, ranks in by_host.items()}
 
         def probe(host: Host, address: str) -> Task:
             try:
@@ -101,7 +115,14 @@ class Client:
         preferred = [address for address in host[1:] if (address in LOOPBACK) == (host == self.host)]
         return preferred or [*host[1:]]
 
-    def _exchange(self, peer: Peer, addresses: Iterable[str], message: bytes, wait_s: float) -> Task:
+    def _exchange(
+        self,
+        peer: Peer,
+        addresses: Iterable[str],
+        message: bytes,
+        wait_s: float,
+        kept: list[tuple[Peer, socket.socket]] | None = None,
+    ) -> Task:
         known = peer.token in self._reached
         for address in addresses:
             try:
@@ -111,10 +132,12 @@ class Client:
                         answer = yield from _send_and_receive(connection, peer.token.encode() + message, wait_s)
                     except TimeoutError:
                         return SILENT
-                if answer["from"] == peer.rank:
-                    self._address[host_of(peer)] = address
-                    self._reached.add(peer.token)
-                    return answer
+                    if answer["from"] == peer.rank:
+                        self._address[host_of(peer)] = address
+                        self._reached.add(peer.token)
+                        if kept is not None:
+                            kept.append((peer, connection.dup()))
+                        return answer
             except ConnectionRefusedError:  # not a reset: a busy server closes slow connections too
                 if known:
                     return GONE

@@ -3,6 +3,9 @@
 A rank that ends sends its counts to its NOTIFIED successors on each communicator. A rank that waits checks its nearest
 predecessor that has sent none. It takes that one for dead only if a notice would have arrived: it is one of those
 successors, connections from that host get through, and the other successors have no notice either.
+
+Where no MPI launcher ends the job, each rank also holds a lifeline to those predecessors, and so need not wait to learn
+of a death.
 """
 
 from __future__ import annotations
@@ -10,8 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from hpcdl import settings
 from hpcdl.diagnostics.client import GONE, Client, Host, host_of
 from hpcdl.diagnostics.counts import Counted, Final, name_of
+from hpcdl.diagnostics.ends import ends_job
+from hpcdl.diagnostics.lifelines import Lifelines
 from hpcdl.diagnostics.server import Answer, Peer
 
 NOTIFIED = 64
@@ -41,6 +47,12 @@ class Exits:
         self.is_exiting = False
         self.lost: set[int] = set()
         """The ranks of the job that are known to have died."""
+        self.disconnected: set[int] = set()
+        """Those whose lifeline has closed. Unless they have sent a notice, it is unknown how far they have come."""
+        self.any_absent = False
+        """Whether any rank is known to have ended. While none is, a call needs to test nothing else."""
+        self.lifelines = Lifelines(client, self._on_disconnection)
+        self._world: Counted | None = None
         self.suspects = False
         """Set when a rank has refused its first connection, so that the second follows soon."""
         self._successors: dict[str, Peer] = {}
@@ -58,10 +70,31 @@ class Exits:
         for oldest in [*self.freed][:-FREED]:
             self.freed.pop(oldest, None)
 
-    def greet(self, channel: Counted, reach: int = 1) -> None:
-        """Contact `reach` neighbours on each side once, which shows them that no firewall stands between."""
+    def hold_lifelines(self, world: Counted) -> None:
+        """Connect to this rank's predecessors among all ranks of the job."""
+        self._world = world
+        self.lifelines.connect([world.peers[rank] for rank in neighbours(world, world.rank, -1)])
+
+    def _on_disconnection(self, peers: list[Peer]) -> None:
+        """Note that these processes have ended. The first survivor after a dead rank informs the distant ranks."""
+        assert self._world is not None
+        self.note_ends(disconnected=[peer.rank for peer in peers])
+        everybody, died = self._world.peers, self.disconnected - {*self.notices}
+        if died and len(everybody) > NOTIFIED + 1 and (self.rank - 1) % len(everybody) in self.disconnected:
+            others = [peer for peer in everybody if peer.rank != self.rank and peer.rank not in self.disconnected]
+            self._client.ask_all(others, "disconnected", ranks=[*died])
+
+    def note_ends(self, *, lost: Iterable[int] = (), disconnected: Iterable[int] = ()) -> None:
+        """Add ranks of the job to the sets of these names."""
+        self.lost.update(lost)
+        self.disconnected.update(disconnected)
+        if self.notices or self.lost or self.disconnected:
+            self.any_absent = True
+
+    def greet(self, channel: Counted) -> None:
+        """Contact both neighbours once, which shows them that no firewall stands between."""
         size = len(channel.peers)
-        ranks = {(channel.rank + step) % size for step in range(-reach, reach + 1)} - {channel.rank}
+        ranks = {(channel.rank + step) % size for step in (-1, 1)} - {channel.rank}
         if new := [channel.peers[rank] for rank in ranks if channel.peers[rank].token not in self._greeted]:
             self._greeted.update(peer.token for peer in new)
             self._client.ask_all(new, "time")
@@ -86,14 +119,27 @@ class Exits:
 
     def absent(self, channel: Counted, ranks: Iterable[int]) -> str:
         """Say which of these ranks is known to have ended or died; return an empty string if none is."""
-        for rank in ranks if self.notices or self.lost else ():
-            if (of_job := channel.peers[rank].rank) in self.notices or of_job in self.lost:
-                return f"{name_of(channel, rank)} {ENDED_PROGRAM if of_job in self.notices else DIED}"
+        if not self.any_absent:
+            return ""
+        for rank in ranks:
+            of_job = channel.peers[rank].rank
+            if of_job in self.notices:
+                return f"{name_of(channel, rank)} {ENDED_PROGRAM}"
+            if of_job in self.lost or of_job in self.disconnected:
+                return f"{name_of(channel, rank)} {DIED}"
         return ""
+
+    def absent_member(self, channel: Counted) -> str:
+        """Say which member's end keeps a new collective from completing; return an empty string if none does."""
+        # Without the check, a rank may complete a call and exit before another has entered it.
+        if ends_job() or not (self.lost or settings.CHECK):
+            return ""
+        return self.absent(channel, range(len(channel.peers)))
 
     def take(self, notices: dict[str, Answer]) -> None:
         """Keep notices that have arrived."""
         self.notices.update({int(rank): counts for rank, counts in notices.items()})
+        self.note_ends()
 
     def inquire(self, channel: Counted, rank: int) -> Answer | str:
         """Ask a rank how far it has come on the communicator."""
@@ -122,12 +168,13 @@ class Exits:
         self._refusals[peer.token] = self._refusals.get(peer.token, 0) + 1 if answer == GONE else 0
         self.suspects |= self._refusals[peer.token] == 1
         # At the first refusal its notice may still be on its way.
-        if self._refusals[peer.token] < 2 or host_of(peer) not in self.callers:
+        is_refusing = self._refusals[peer.token] >= 2 and host_of(peer) in self.callers
+        if not is_refusing and peer.rank not in self.disconnected:
             return False
         others = [channel.peers[each] for each in neighbours(channel, rank, 1) if each != channel.rank]
         for heard in self._client.ask_all(others, "notice", of=peer.rank):
             if isinstance(heard, dict):
                 self.take(heard["notices"])
         if has_died := peer.rank not in self.notices:
-            self.lost.add(peer.rank)
+            self.note_ends(lost=[peer.rank])
         return has_died

@@ -56,10 +56,15 @@ def decode(line: bytes | bytearray) -> Answer:
 class Server:
     """Answers the questions of those who know its token. Without a free port it is silent, and `port` is 0."""
 
-    def __init__(self, answer: Callable[[Answer], Answer], addresses: Sequence[str]) -> None:
-        """Listen on these addresses, with one port."""
+    def __init__(
+        self,
+        answer: Callable[[Answer], Answer],
+        addresses: Sequence[str],
+        keep: Callable[[socket.socket], object] = socket.socket.close,
+    ) -> None:
+        """Listen on these addresses, with one port. `keep` takes over each connection that asks to be a lifeline."""
         self.token = secrets.token_hex(8)
-        self._answer, self._pid = answer, os.getpid()
+        self._answer, self._keep, self._pid = answer, keep, os.getpid()
         bound = bind_all(addresses)
         self.port, self._addresses = port_of(bound), {*addresses}
         self._sockets: list[socket.socket] = []
@@ -132,6 +137,8 @@ class Server:
             connection.settimeout(READ_S)
             with connection.makefile("rb") as file:
                 question = decode(file.readline(MOST_BYTES))
+            if question["ask"] == "lifeline":
+                self._keep(connection.dup())
             connection.sendall(encode(self._answer(question)))
 
 

@@ -83,8 +83,10 @@ class Watch:
         self._telling: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop, self._reporting = threading.Event(), threading.Lock()
         listening = self.addresses if several else self.addresses[:1]
-        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening)
+        lifelines = self.exits.lifelines
+        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening, lifelines.keep)
         os.register_at_fork(after_in_child=self._forget)
+        os.register_at_fork(after_in_child=lifelines.close_in_child)
         # A daemon: a rank that ends must not wait for it.
         threading.Thread(target=self._look, name="hpcdl watch", daemon=True).start()
 
@@ -124,7 +126,7 @@ class Watch:
                     "final": final if final and final.is_destroyed else None,
                 }
             case "fail" if channel := self._channel(question["comm"]):
-                self.exits.lost.update(question["reason"].get("died", ()))
+                self.exits.note_ends(lost=question["reason"].get("died", ()))
                 deadlock.fail(channel, question["reason"])
             case "survey" if channel := self._channel(question["operation"][0]):
                 return {"lines": self.surveys.shared(channel, tuple(question["operation"]), question["level"])}
@@ -137,6 +139,8 @@ class Watch:
                 return {"is": self.exits.is_exiting}
             case "left":
                 self.exits.take(question["notices"])
+            case "disconnected":
+                self.exits.note_ends(disconnected=question["ranks"])
             case "notice":
                 rank, notices = question["of"], self.exits.notices
                 return {"notices": {rank: notices[rank]} if rank in notices else {}}
@@ -359,13 +363,6 @@ def retire(channel: Counted, *, is_destroyed: bool = False) -> None:
     """Note that this rank makes no more calls on the communicator, as it frees it or destroys its process group."""
     if _watch is not None and len(channel.peers) > 1:
         _watch.exits.retire(channel.key, channel.final(is_destroyed=is_destroyed))
-
-
-def greet_neighbours() -> None:
-    """Contact the neighbouring ranks now, not at the first tick. Only a rank that has answered can be found dead."""
-    if _watch is not None:
-        for channel in copied(_watch.channels):
-            _watch.exits.greet(channel, NOTIFIED // 2)
 
 
 def flush() -> None:

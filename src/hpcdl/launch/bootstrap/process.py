@@ -92,10 +92,10 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
         watched(MPI.COMM_WORLD).Barrier()  # after this, all ranks have opened the files that the guard removes
         _name, _pid = name, os.getpid()
         hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
-        from hpcdl.diagnostics.watch import greet_neighbours  # which would have started MPI
+        from hpcdl.diagnostics.watch import watch  # which would have started MPI
 
         watched(MPI.COMM_WORLD).Barrier()  # now all watchdogs listen
-        greet_neighbours()  # a rank that has never answered cannot be found dead
+        watch().exits.hold_lifelines(counts_of(MPI.COMM_WORLD))
     if server is not None:
         with suppress(OSError):  # another rank has died just now
             os.write(server, pmi_server.STARTED)
