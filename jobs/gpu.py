@@ -1,45 +1,23 @@
-"""Which rank takes which GPU, and a sum over all of them: sbatch --gpus-per-node=2 run.sbatch gpu.py"""
+"""Run examples/gpu.py, for job files that name this file, also from a copy of this folder."""
 
-import os
+import runpy
 import sys
-
-from mpi4py import MPI
+from importlib import metadata
+from pathlib import Path
 
 import hpcdl
 
 
-def main() -> None:
-    """Take a device, say which, and add up a tensor on it."""
-    try:
-        import torch
-    except ImportError as error:
-        sys.exit(f"gpu.py: no torch ({error}): pip install 'hpcdl[torch]', or load your cluster's module of it")
-    comm, local = MPI.COMM_WORLD, hpcdl.local_rank()
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    # SLURM counts the GPUs that a rank sees; the rank numbers those from 0.
-    wanted = local % len(visible.split(",")) if visible else local
-    there = torch.cuda.device_count()
-    device = torch.device("cuda", local % there) if there else torch.device("cpu")
-    if there:
-        torch.cuda.set_device(device)
-
-    who = f"rank {comm.rank} on {MPI.Get_processor_name()}"
-    takes = f"takes {device}" if there else f"would take cuda:{wanted}"
-    lines = comm.gather(f"{who}: local rank {local}, CUDA_VISIBLE_DEVICES {visible}, {takes}")
-    none = comm.allreduce(not there, MPI.LOR)
-    if lines:
-        print("\n".join(lines))
-        if none:
-            print("note: torch finds no GPU on some node, so its ranks use the CPU")
-
-    x = torch.full((1 << 20,), comm.rank + 1.0, device=device)
-    hpcdl.allreduce(x)
-    wrong = (x != comm.size * (comm.size + 1) / 2).any().item()
-    if comm.allreduce(wrong, MPI.LOR):
-        sys.exit(f"gpu.py: rank {comm.rank}: the sum is wrong" if wrong else 1)
-    if comm.rank == 0:
-        print(f"The sum of {comm.size} tensors is right on every rank.")
+def find_example() -> Path:
+    """Return the example in this file's clone, else in the clone that hpcdl runs from, else as pip has installed it."""
+    for clone in (Path(__file__).resolve().parents[1], Path(hpcdl.__file__).parents[2]):
+        if (clone / "examples/gpu.py").exists():
+            return clone / "examples/gpu.py"
+    for file in metadata.files("hpcdl") or ():
+        if file.match("share/hpcdl/gpu.py"):
+            return Path(file.locate())
+    sys.exit(f"gpu.py: the example is not installed; copy hpcdl's examples/gpu.py over {__file__}")
 
 
 if __name__ == "__main__":
-    main()
+    runpy.run_path(str(find_example()), run_name="__main__")

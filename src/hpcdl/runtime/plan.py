@@ -81,6 +81,11 @@ class Plan(OldPlanMembers):
         """The channel on which the plan runs."""
         return self._ground
 
+    @property
+    def route(self) -> str:
+        """How this rank's GPU arrays travel: "NCCL", "CUDA IPC", "device pointers" or "staged"; "" if none do."""
+        return self.about.route if self.about else ""
+
     def steps(self, stream: Any = None, script: Callable[[], Steps] | None = None) -> Steps:
         """Run the plan once, as a generator that yields each request to wait for and returns the result.
 
