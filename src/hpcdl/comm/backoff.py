@@ -1,47 +1,124 @@
-"""How long a waiting rank may sleep: the longer nothing has moved, the longer."""
+"""The waiting policy: what every wait does between two polls.
+
+MPI moves data only while it is called, so a sleeping rank also delays its peers. Progress outranks idle time:
+
+- Under an MPI launcher hpcdl's calls stand in for MPI's. A waiting rank stays awake, as the program's own messages and
+  one-sided operations may need it. If it shares its core with other ranks, it takes only the shortest naps.
+- In place of gloo, under torchrun, a wait sleeps for a small share of its length at a time.
+- In both cases no waiting rank sleeps while a transfer is under way in its process.
+- A background thread naps, because its rank needs the core to compute.
+"""
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
 
+from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.pump import pump
+from hpcdl.diagnostics.ends import ends_job
 
-AWAKE_S = 0.01
-"""A shorter wait is left to its caller's own polling. """
+PATIENCE_S = 2e-3
+"""For this long after progress a wait only yields the core: what it overslept would delay every round."""
+CONTENDED_PATIENCE_S = 3e-4
+"""The same where ranks compete for a core. A rank that yields is ready to run, so the system would leave two that wait
+on one core and two that compute on the other."""
+SPIN_S = 2.5e-4
+"""A long wait that stays awake yields only this often. Beside a busy process each yield costs a time slice."""
+SHORTEST_NAP_S, LONGEST_NAP_S = 5e-5, 0.025
+SHARE = 1 / 60
+"""An idle nap takes this share of the wait so far, so it adds less than 2 % to the wait."""
 OVERSLEPT_S = 6e-5
 """What Linux adds to a sleep."""
-SHARE, LONGEST_NAP_S = 1 / 60, 0.025
-"""A nap takes this share of the wait so far. So it adds less than 2 % to the wait."""
+LOCAL_SIZES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE", "LOCAL_WORLD_SIZE")
+
+_awake_until = 0.0
+
+
+def note_transfer() -> None:
+    """Keep all waits of this process awake. Call it at each poll of a message whose peer is known to have arrived."""
+    global _awake_until
+    _awake_until = time.monotonic() + 2 * LONGEST_NAP_S
+
+
+@cache
+def is_oversubscribed() -> bool:
+    """Return whether the launcher has started more ranks on this node than it has cores."""
+    cores = set(allowed_cores())
+    with suppress(OSError, AttributeError):
+        cores |= os.sched_getaffinity(os.getppid())  # the launcher may have bound this rank to one of its cores
+    sizes = [os.environ.get(name, "") for name in LOCAL_SIZES]
+    return any(size.isdecimal() and int(size) > len(cores) for size in sizes)
 
 
 class Backoff:
-    """The naps of one wait."""
+    """The pauses of one wait."""
 
-    _moved_at = _busy_until = 0.0
-    _bursts = 0
+    background_ns = 0
+    """For how long all background threads have napped so far."""
+    is_long = False
+    """Whether the wait has outlasted its patience. Its polls should then return at once."""
+
+    _quiet_since = _yielded_at = 0.0
+    _nap_s = SHORTEST_NAP_S
+
+    def __init__(self, sleep: Callable[[float], object] | None = None, *, shares_core: bool = False) -> None:
+        """`shares_core` is for a second thread, whose rank may be computing even if it waits for that thread."""
+        self._sleep, self._shares_core = sleep, shares_core
+        self._bursts = pump.bursts
 
     def reset(self) -> None:
-        """Note that something has moved."""
-        self._moved_at = 0.0
+        """Note that the last poll has made progress."""
+        self._quiet_since, self._nap_s, self.is_long = 0.0, SHORTEST_NAP_S, False
 
-    def nap_s(self, *, has_pumped: bool = False) -> float:
-        """Return how long to sleep after a poll in which nothing moved, or 0 if it is too early for a long nap."""
+    def pause(self, moved: bool = False, *, is_contended: bool = False) -> None:
+        """Pass the time until the next poll of a wait that blocks its rank. Return at once if the last has `moved`.
+
+        `is_contended` says that another process has been seen to take the core.
+        """
+        if moved:
+            self.reset()
+            return
         now_s = time.monotonic()
-        self._moved_at = self._moved_at or now_s
-        if (quiet_s := now_s - self._moved_at) < AWAKE_S:
-            return 0.0
-        nap_s = min(SHARE * quiet_s - OVERSLEPT_S, LONGEST_NAP_S)
-        # A long message moves only while MPI is called, and no request shows it. Its other end may be napping too.
-        if not has_pumped:
-            pump()
-        if pump.bursts != self._bursts:
-            self._bursts, self._busy_until = pump.bursts, time.monotonic() + 2 * nap_s
-        return 0.0 if now_s < self._busy_until else nap_s
-
-    def pause(self) -> None:
-        """Nap, or else yield the core: the awaited rank may need it."""
-        if nap_s := self.nap_s():
-            time.sleep(nap_s)
-        else:
+        self._quiet_since = self._quiet_since or now_s
+        if not self.is_long:
+            patience_s = CONTENDED_PATIENCE_S if is_contended and is_oversubscribed() else PATIENCE_S
+            self.is_long = now_s - self._quiet_since >= patience_s
             os.sched_yield()
+            return
+        pump()
+        shares_core, idle_s = self._shares_core or is_oversubscribed(), self._idle_nap_s(now_s)
+        if now_s >= _awake_until and (shares_core or not ends_job()):
+            self._nap(max(SHORTEST_NAP_S, idle_s))
+        elif shares_core or now_s - self._yielded_at >= SPIN_S:
+            os.sched_yield()
+            self._yielded_at = time.monotonic()
+
+    def pause_in_background(self, moved: bool, longest_s: float) -> None:
+        """Like `pause`, for a thread that has just pumped MPI: nap twice as long each time, up to `longest_s`.
+
+        With 0 the rank waits for this thread.
+        """
+        if moved or not longest_s:
+            self.pause(moved)
+            return
+        now_s = time.monotonic()
+        self._quiet_since = self._quiet_since or now_s
+        self._nap(nap_s := max(self._nap_s, self._idle_nap_s(now_s)))
+        self._nap_s = min(2 * self._nap_s, longest_s)
+        Backoff.background_ns += int(nap_s * 1e9)
+
+    def _idle_nap_s(self, now_s: float) -> float:
+        """Return the length of an idle wait's nap, or 0 if a peer may need this rank."""
+        if pump.bursts != self._bursts:  # the only sign of the program's own messages
+            self._bursts = pump.bursts
+            note_transfer()
+        if ends_job() or now_s < _awake_until:
+            return 0.0
+        return min(SHARE * (now_s - self._quiet_since) - OVERSLEPT_S, LONGEST_NAP_S)
+
+    def _nap(self, seconds: float) -> None:
+        (self._sleep or time.sleep)(seconds)

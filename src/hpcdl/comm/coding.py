@@ -13,7 +13,8 @@ from time import process_time_ns, thread_time_ns
 from mpi4py import MPI
 
 from hpcdl import settings
-from hpcdl.comm.progress import Pace, engine
+from hpcdl.comm.backoff import Backoff
+from hpcdl.comm.progress import engine
 from hpcdl.diagnostics.record import traffic
 from hpcdl.kernel import address, pack, unpack
 from hpcdl.tuning.coding import CodingSwitch
@@ -61,7 +62,7 @@ class Coder:
 
     def received(self, nbytes: int, took_ns: int) -> None:
         """Let the switch time the link by `nbytes` that have arrived in `took_ns`."""
-        had_core_ns = process_time_ns() + Pace.napped_ns
+        had_core_ns = process_time_ns() + Backoff.background_ns
         spare_ns, self._had_core_ns = min(took_ns, had_core_ns - self._had_core_ns), had_core_ns
         if not engine.is_computing():  # or the time would be that of the computation
             self._switch.received(max(1, took_ns) / nbytes, spare_ns / nbytes)

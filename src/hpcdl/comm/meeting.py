@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import zlib
 from collections.abc import Callable
 from functools import cache, partial
@@ -11,7 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy as np
 from mpi4py import MPI
 
-from hpcdl.comm.backoff import Backoff
+from hpcdl.comm.backoff import Backoff, note_transfer
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import NUMBER, About, Operation
 from hpcdl.kernel import Port, Program, Routine, Run, Transfer
@@ -23,13 +22,6 @@ Started: TypeAlias = "Run | Transfer"
 LOOKS = 12
 """How often to poll before yielding the core between polls. With a core for every rank more polls gain nothing; where
 ranks share cores, with each other or with anything else, they hold up the ranks that they wait for."""
-
-PATIENCE_S, NAP_S = 3e-4, 5e-5
-"""How long to yield before sleeping between polls. A rank that yields is ready to run, so where ranks outnumber cores
-the system leaves two that wait on one core and two that compute on the other."""
-
-NAPS = 20
-"""After this many sleeps a rank tests again whether its core is contended. If not, it polls until `Backoff` applies."""
 
 KERNEL_WAIT_NS = 150_000
 """How long the kernel waits before signal handlers get a turn: longer than another rank needs for a chunk."""
@@ -46,24 +38,28 @@ class Awaited(Protocol):
 class Message:
     """An MPI request that is polled, so that Ctrl-C gets through. `check_errors` raises the watchdog's error."""
 
-    def __init__(self, request: Any, check_errors: Callable[[], object]) -> None:
-        self._request, self._check_errors = request, check_errors
+    def __init__(self, request: Any, check_errors: Callable[[], object], *, is_transfer: bool = True) -> None:
+        """Without `is_transfer` the request only waits for other ranks to arrive, so its wait may be idle."""
+        self._request, self._check_errors, self._is_transfer = request, check_errors, is_transfer
 
     def Test(self) -> bool:
         """Return whether the request is complete. If it is not, raise any error that the watchdog has reported."""
         if self._request.Test():
             return True
         self._check_errors()
+        if self._is_transfer:
+            note_transfer()
         return False
 
     def Wait(self) -> None:
         """Poll until the request is complete. MPI's own Wait would block Ctrl-C and the watchdog's errors."""
-        polls, test, backoff = 0, self._request.Test, Backoff()
-        while not test():
-            polls += 1
-            if polls > LOOKS:
-                self._check_errors()
-                backoff.pause()
+        test = self._request.Test
+        for _ in range(LOOKS):
+            if test():
+                return
+        backoff = Backoff()
+        while not self.Test():
+            backoff.pause()
 
 
 class Queued:
@@ -80,32 +76,21 @@ class Queued:
 
     def Test(self, patience_ns: int = 0) -> bool:
         """Advance the call until nothing has moved for `patience_ns`, and return whether it has ended."""
-        self.moved = self._port.advance(self._started, patience_ns)
-        if self._started.state != PENDING:
+        started = self._started
+        self.moved = self._port.advance(started, patience_ns)
+        if started.state != PENDING:
             return True
         self._poke()
+        if started.met_ns and getattr(started, "listening", False):  # all ranks have arrived, and MPI moves the data
+            note_transfer()
         return False
 
     def Wait(self) -> None:
-        """Advance the call until it has ended. Sleep between polls if it stalls for long, or others need the core."""
-        port, started, idle_ns, naps = self._port, self._started, 0, 0
-        backoff, nap_s = Backoff(), 0.0
-        while True:
-            if port.advance(started, 0 if naps or nap_s else KERNEL_WAIT_NS):
-                idle_ns = naps = 0
-                backoff.reset()
-            if started.state != PENDING:
-                return
-            self._poke()
-            listening = getattr(started, "listening", False)
-            idle_ns += KERNEL_WAIT_NS
-            if nap_s := backoff.nap_s():
-                time.sleep(nap_s)
-            elif naps:
-                naps -= 1
-                time.sleep(NAP_S)
-            elif not listening and idle_ns > PATIENCE_S * 1e9 and port.is_crowded():
-                naps = NAPS
+        """Advance the call until it has ended."""
+        backoff = Backoff()
+        while not self.Test(0 if backoff.is_long else KERNEL_WAIT_NS):
+            in_memory = not getattr(self._started, "listening", False)
+            backoff.pause(self.moved, is_contended=in_memory and self._port.is_crowded())
 
 
 @cache

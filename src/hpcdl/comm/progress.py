@@ -6,7 +6,6 @@ It sleeps while there are no calls, and makes no MPI call while none is neglecte
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections import deque
@@ -20,7 +19,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from mpi4py import MPI
 
 from hpcdl.arrays.device import leave_device_unchosen
-from hpcdl.comm.backoff import Backoff
+from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
@@ -38,14 +37,12 @@ POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
 BACKLOG_NS, BACKLOG_POLLED_NS = 400_000_000, 8_000_000
 """Once a call has been in flight for this long, a poll keeps the thread away only briefly: it fills at most a socket's
 buffer, and 4 MiB last 35 ms at 1 Gbit/s."""
-FIRST_NAP_S, LAST_NAP_S = 5e-5, 2e-3
+FIRST_NAP_S, LAST_NAP_S = SHORTEST_NAP_S, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""
 STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
 """For this long after a poll or `give_way` the caller is taken to compute, and the thread interrupts it this often."""
 NAP_BYTES = 4 << 20
 """No nap is longer than the link needs for this much, which is what a long call keeps in flight."""
-PATIENT_S = 2e-3
-"""For so long after a move, a thread that the rank waits for only yields: what it overslept would delay each round."""
 WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands at each turn would take time in the square of their number."""
 
@@ -137,18 +134,18 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
     """
     if background.nap_s is not None:
-        pace = Pace()
+        pauses = Backoff()
         while nap_s := background.nap_s():
             is_busy = pump()
             if awaited.Test():
                 return True
-            pace(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
+            pauses.pause_in_background(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
     backoff = None
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
         engine.attended, backoff = True, backoff or Backoff()
-        backoff.reset() if drive_all(me) or getattr(awaited, "moved", False) else backoff.pause()
+        backoff.pause(drive_all(me) or getattr(awaited, "moved", False))
     awaited.Wait()
     return True
 
@@ -159,36 +156,6 @@ class _Background(threading.local):
 
 
 background = _Background()
-
-
-class Pace:
-    """How a thread spends the time between two looks at MPI while the rank's main thread may want the core."""
-
-    napped_ns = 0
-    """For how long all threads have napped so far."""
-
-    def __init__(self, nap: Callable[[float], object] = time.sleep) -> None:
-        self._sleep, self._nap_s, self._moved_at = nap, FIRST_NAP_S, time.monotonic()
-        self._backoff = Backoff()
-
-    def __call__(self, moved: bool, longest_s: float) -> None:
-        """Go on at once after a move, else nap: doubling up to `longest_s`, then by `Backoff`. 0 yields at first."""
-        if moved:
-            self._nap_s, self._moved_at = FIRST_NAP_S, time.monotonic()
-            self._backoff.reset()
-            return
-        quiet_s, long_s = time.monotonic() - self._moved_at, self._backoff.nap_s(has_pumped=True)
-        if longest_s:
-            self._nap(max(self._nap_s, long_s))
-            self._nap_s = min(2 * self._nap_s, longest_s)
-        elif quiet_s < PATIENT_S:
-            os.sched_yield()
-        else:
-            self._nap(long_s or FIRST_NAP_S)
-
-    def _nap(self, seconds: float) -> None:
-        self._sleep(seconds)
-        Pace.napped_ns += int(seconds * 1e9)
 
 
 class Engine:
@@ -321,12 +288,13 @@ class Engine:
         return now() < self.computing_ns + POLLED_NS
 
     def _drive(self) -> None:
-        pace, was_urgent = Pace(self._nap), False
+        backoff, was_urgent = Backoff(self._nap, shares_core=True), False
         while self._has_work():
             moved, is_urgent = turn(), self._is_urgent()
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
             if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
-                pace(moved or is_urgent > was_urgent, 0 if is_urgent else min(LAST_NAP_S, link_s))
+                longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)
+                backoff.pause_in_background(moved or is_urgent > was_urgent, longest_s)
             else:
                 self._nap(min(STAND_IN_NAP_S, link_s))
             was_urgent = is_urgent
@@ -393,7 +361,7 @@ class Polled:
 def until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
     """The steps of waiting for a condition, which whoever drives them polls."""
     if not condition():
-        yield Message(Polled(condition), check_errors)
+        yield Message(Polled(condition), check_errors, is_transfer=False)
 
 
 def without_blocking(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:

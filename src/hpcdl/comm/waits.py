@@ -68,7 +68,8 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
         senders = array("i", [1])
         if collective and (call in SLEEPING or not ends.ends_job()):
             mine = array("i", [has_data])
-            Message(keep_alive(comm.Iallreduce(mine, senders), mine, senders), counts.check_errors).Wait()
+            request = keep_alive(comm.Iallreduce(mine, senders), mine, senders)
+            Message(request, counts.check_errors, is_transfer=False).Wait()
         yield senders[0] > 0
     finally:
         operation[record.ENDED] = record.now()

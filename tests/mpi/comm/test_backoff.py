@@ -1,6 +1,6 @@
-"""A long wait sleeps, for a small share of its length at a time."""
+"""A wait sleeps only where no other rank can need it. The clock is replaced, and the time asleep is added up."""
 
-import time
+import threading
 from types import SimpleNamespace
 
 import numpy as np
@@ -9,40 +9,125 @@ from pretended import on_nodes
 
 import hpcdl
 from hpcdl.comm import backoff
+from hpcdl.comm.waits import watched
 
 pytestmark = pytest.mark.ranks(2)
 
-
-def test_naps_are_few_add_under_two_percent_and_stop_while_mpi_moves_data(monkeypatch):
-    now, naps, wait = 1.0, 0, backoff.Backoff()
-    monkeypatch.setattr(backoff, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(backoff, "pump", pump := SimpleNamespace(bursts=0))
-    while now < 6:
-        nap_s = wait.nap_s(has_pumped=True)
-        assert nap_s == 0 or nap_s + 60e-6 < 0.02 * (now - 1)
-        now, naps = now + nap_s + 60e-6, naps + 1
-    assert naps < 1000
-    pump.bursts += 1
-    assert wait.nap_s(has_pumped=True) == 0
-    now += 1
-    assert wait.nap_s(has_pumped=True) > 0
-    wait.reset()
-    assert wait.nap_s(has_pumped=True) == 0
+POLL_S = 1e-4
 
 
+class Clock:
+    """Advances at each pause of the main thread, by a poll's time and by its nap."""
+
+    def __init__(self, monkeypatch, *, launcher, oversubscribed=False):
+        self.now, self.naps = 1.0, []
+        monkeypatch.setattr(backoff, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep))
+        monkeypatch.setattr(backoff, "ends_job", lambda: launcher)
+        monkeypatch.setattr(backoff, "is_oversubscribed", lambda: oversubscribed)
+        monkeypatch.setattr(backoff, "_awake_until", 0.0)
+        monkeypatch.setattr(backoff, "pump", Pump())
+
+    def sleep(self, seconds):
+        if threading.current_thread() is threading.main_thread():
+            self.naps.append(seconds)
+            self.now += seconds + backoff.OVERSLEPT_S
+
+    def run(self, seconds, pause):
+        """Poll for that long, and return the naps."""
+        self.naps, until = [], self.now + seconds
+        while self.now < until:
+            self.now += POLL_S
+            pause()
+        return self.naps
+
+
+class Pump:
+    bursts = 0
+
+    def __call__(self):
+        return False
+
+
+def test_under_an_mpi_launcher_a_wait_never_sleeps(monkeypatch):
+    wait = backoff.Backoff()
+    assert Clock(monkeypatch, launcher=True).run(2, lambda: wait.pause(is_contended=True)) == []
+
+
+@pytest.mark.parametrize("shared_with", ["ranks", "its main thread"])
+def test_under_an_mpi_launcher_a_shared_core_gets_only_the_shortest_naps(monkeypatch, shared_with):
+    clock = Clock(monkeypatch, launcher=True, oversubscribed=shared_with == "ranks")
+    wait = backoff.Backoff(shares_core=shared_with != "ranks")
+    assert set(clock.run(2, wait.pause)) == {backoff.SHORTEST_NAP_S}
+    assert clock.run(1, lambda: (backoff.note_transfer(), wait.pause())) == []
+
+
+def test_in_place_of_gloo_an_idle_wait_takes_little_of_a_core_and_adds_little_to_itself(monkeypatch):
+    clock, wait = Clock(monkeypatch, launcher=False), backoff.Backoff()
+    assert sum(clock.run(1, wait.pause)) > 0.93 and max(clock.naps) < 0.02
+    assert sum(clock.run(4, wait.pause)) > 0.99 * 4 and max(clock.naps) == backoff.LONGEST_NAP_S
+    wait.pause(True)
+    assert clock.run(backoff.PATIENCE_S, wait.pause) == []
+
+
+@pytest.mark.parametrize("sign", ["a peer has arrived", "MPI is busy"])
+def test_no_wait_of_the_process_sleeps_during_a_transfer(monkeypatch, sign):
+    def poll():
+        if sign == "MPI is busy":
+            backoff.pump.bursts += 1
+        else:
+            backoff.note_transfer()
+        wait.pause()
+
+    clock, wait = Clock(monkeypatch, launcher=False), backoff.Backoff()
+    clock.run(2, wait.pause)
+    assert clock.run(1, poll) == []
+    assert sum(clock.run(1, wait.pause)) > 0.9
+
+
+@pytest.mark.parametrize("launcher", [True, False])
+def test_a_background_thread_naps_beyond_its_limit_only_when_idle_in_place_of_gloo(monkeypatch, launcher):
+    def poll():
+        wait.pause_in_background(False, 2e-3)
+
+    clock, wait = Clock(monkeypatch, launcher=launcher), backoff.Backoff()
+    assert clock.run(2, poll)[:3] == [5e-5, 1e-4, 2e-4]
+    assert max(clock.naps) == (2e-3 if launcher else backoff.LONGEST_NAP_S)
+    assert set(clock.run(1, lambda: (backoff.note_transfer(), poll()))) == {2e-3}
+
+
+@pytest.mark.parametrize(("ranks", "expected"), [("2", False), ("3", True), ("", False)])
+def test_a_rank_that_is_bound_to_one_core_counts_its_launchers(monkeypatch, ranks, expected):
+    monkeypatch.setattr(backoff, "allowed_cores", lambda: {0})
+    environ = {"OMPI_COMM_WORLD_LOCAL_SIZE": ranks}
+    system = SimpleNamespace(environ=environ, getppid=lambda: 1, sched_getaffinity=lambda _: {0, 1})
+    monkeypatch.setattr(backoff, "os", system)
+    assert backoff.is_oversubscribed.__wrapped__() == expected
+
+
+@pytest.mark.parametrize("launcher", [True, False])
 @pytest.mark.parametrize("nodes", ["2", "1+1"])
-def test_blocking_calls_sleep(comm, monkeypatch, nodes):
-    """Rank 1 comes once rank 0 has taken a long nap."""
-    x, sleep, awaited = np.ones(9), time.sleep, []
+def test_every_kind_of_call_follows_the_policy(comm, monkeypatch, nodes, launcher):
+    """Rank 1 comes once rank 0 has waited for 2 s of the replaced clock."""
+    x, pause, until = np.ones(9), backoff.Backoff.pause, []
 
-    def nap(seconds):
-        if seconds > 3e-4 and awaited:
-            comm.send(awaited.pop(), 1)
-        sleep(seconds)
+    def pause_and_tick(*arguments, **keywords):
+        if until and threading.current_thread() is threading.main_thread():
+            clock.now += 0.1
+            if clock.now > until[0]:
+                slept.append(sum(clock.naps))
+                comm.send(until.pop(), 1)
+        pause(*arguments, **keywords)
 
-    monkeypatch.setattr(time, "sleep", nap)
-    with on_nodes(comm, nodes) as on, hpcdl.plan_allreduce(x, on) as plan:
-        for call in plan, lambda: hpcdl.barrier(on), lambda: hpcdl.allreduce(x, on), lambda: hpcdl.allgatherv(x, on):
-            comm.recv(source=0) if comm.rank else awaited.append(True)
+    def two_in_flight():
+        hpcdl.waitall([hpcdl.ibarrier(on), hpcdl.ibarrier(on)])
+
+    with on_nodes(comm, nodes) as on, hpcdl.plan_allreduce(x, on) as plan, monkeypatch.context() as patch:
+        calls = plan, lambda: hpcdl.barrier(on), lambda: hpcdl.allgatherv(x, on), two_in_flight, watched(on).Barrier
+        clock, slept = Clock(patch, launcher=launcher), []
+        patch.setattr(backoff.Backoff, "pause", pause_and_tick)
+        for call in calls:
+            clock.naps = []
+            comm.recv(source=0) if comm.rank else until.append(clock.now + 2)
             call()
-    assert (x == 4).all()
+    assert comm.rank or [seconds > 0.1 for seconds in slept] == [not launcher] * len(calls)
+    assert comm.rank or not (launcher and any(slept))

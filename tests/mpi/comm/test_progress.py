@@ -218,7 +218,7 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
         text = Path(f"/proc/self/task/{progress.engine._thread.native_id}/status").read_text()
         return [line for line in text.splitlines() if field in line]
 
-    def nap(seconds):
+    def pause(*_, **__):
         """Rank 0 waits: for 0.3 s its call is old enough for the thread, and then the others come."""
         if threading.current_thread() is threading.main_thread():
             patch.undo()
@@ -226,15 +226,14 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
             time.sleep(0.3)
             progress.NEGLECTED_NS = 10**18
             comm.Barrier()
-        sleep(seconds)
 
-    drivers, drive_all, sleep = [], progress.drive_all, time.sleep
+    drivers, drive_all = [], progress.drive_all
     hpcdl.ibarrier(comm).wait()
     until(lambda: progress.engine._asleep)  # it may have helped with the set-up, and be in its last turn
     monkeypatch.setattr(progress, "drive_all", lambda *but: drivers.append(threading.get_ident()) or drive_all(*but))
     monkeypatch.setattr(progress, "NEGLECTED_NS", 10**18)
     with monkeypatch.context() as patch:
-        comm.Barrier() if comm.rank else patch.setattr(time, "sleep", nap)
+        comm.Barrier() if comm.rank else patch.setattr(progress.Backoff, "pause", pause)
         hpcdl.iallreduce(np.ones(3), comm).wait()
     assert progress.engine._thread.ident not in drivers
     until(lambda: progress.engine._asleep)

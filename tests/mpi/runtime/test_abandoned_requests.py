@@ -135,7 +135,7 @@ def test_an_interrupted_monitored_barrier_leaves_no_receive_posted(
     if comm.rank == rank:
         with monkeypatch.context() as patch:
             patch.setattr(world.channel, "wire", Recording(world.channel.wire))
-            patch.setattr(monitored, "Pause", lambda: interrupt)
+            patch.setattr(monitored.Backoff, "pause", interrupt)
             with pytest.raises(Interrupted):
                 monitored_barrier()
     elif comm.rank == 0:

@@ -11,6 +11,7 @@ import numpy as np
 from mpi4py import MPI
 from torch import distributed as dist
 
+from hpcdl.comm.backoff import Backoff
 from hpcdl.comm.channel import PLAIN
 from hpcdl.comm.pending import keep_alive
 from hpcdl.diagnostics import watch
@@ -18,7 +19,6 @@ from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import RankEndedError
 from hpcdl.torch.backend.named import NamedGroup
-from hpcdl.torch.backend.progress import Pause
 
 CAME, VERDICT = PLAIN + 2, PLAIN + 3
 TEXT_BYTES = 1024
@@ -137,9 +137,9 @@ def _wait_for(group: Any, ranks: Collection[int], there: Callable[[], bool], lim
 
 
 def _wait(there: Callable[[], bool], limit_s: float) -> bool:
-    pause, until = Pause(), time.monotonic() + limit_s
+    backoff, until = Backoff(), time.monotonic() + limit_s
     while not there():
         if time.monotonic() > until:
             return False
-        pause(False)
+        backoff.pause()
     return True

@@ -8,7 +8,6 @@ So two groups in flight never wait for each other, whatever the order in which a
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections import deque
@@ -21,7 +20,7 @@ from torch.distributed import DistBackendError
 
 from hpcdl.arrays.device import Device
 from hpcdl.comm.backoff import Backoff
-from hpcdl.comm.meeting import KERNEL_WAIT_NS, NAP_S, PATIENCE_S, Awaited, Queued
+from hpcdl.comm.meeting import KERNEL_WAIT_NS, Awaited, Queued
 from hpcdl.comm.progress import drive_all, engine, in_flight
 from hpcdl.diagnostics.counts import Counted
 from hpcdl.diagnostics.messages import PendingMessage
@@ -300,7 +299,7 @@ class Lane:
 
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
         """Drive the lane until the task is complete. Return False if `limit_s` passes first."""
-        pause: Pause | None = None
+        backoff = Backoff()
         need(task.operation)
         until = None if limit_s is None else time.monotonic() + limit_s
         self.waiting += 1
@@ -308,14 +307,13 @@ class Lane:
             while not task.done:
                 before = self.moves
                 # A turn in Python takes as long as a short call. The engine's thread has other lanes to drive.
-                self.advance(0 if engine.is_current() or (pause and pause.nap_s) else KERNEL_WAIT_NS)
+                self.advance(0 if engine.is_current() or backoff.is_long else KERNEL_WAIT_NS)
                 if task.done:
                     break
                 if until is not None and time.monotonic() > until:
                     return False
-                pause = pause or Pause()
                 # In a callback on the engine's thread, nothing else drives the other lanes.
-                pause((engine.is_current() and drive_all(self)) or self.moves != before)
+                backoff.pause((engine.is_current() and drive_all(self)) or self.moves != before)
         finally:
             self.waiting -= 1
             self._leave_if_empty()
@@ -381,25 +379,3 @@ class Lane:
                 self._abandon(task)
                 task.close()
                 task.finish(DistBackendError(self.health.broken))
-
-
-class Pause:
-    """The pause between two polls without progress: yield the core at first, then sleep."""
-
-    def __init__(self) -> None:
-        self._patient_until, self._backoff = 0.0, Backoff()
-        self.nap_s = 0.0
-        """The last long nap, or 0 while the wait is young."""
-
-    def __call__(self, moved: bool) -> None:
-        if moved:
-            self._patient_until = self.nap_s = 0.0
-            self._backoff.reset()
-            return
-        now_s = time.monotonic()
-        self._patient_until = self._patient_until or now_s + PATIENCE_S
-        if now_s < self._patient_until:
-            os.sched_yield()
-        else:
-            self.nap_s = self._backoff.nap_s()
-            time.sleep(self.nap_s or NAP_S)
