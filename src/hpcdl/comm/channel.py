@@ -356,7 +356,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the communicator, so it must not call")
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, got {comm!r}")
-    known = (None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)) or _attach_channel(comm, blocking=waits)
+    known = (None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)) or attach_channel(comm, blocking=waits)
     if waits and known.opening is not None:
         known.wait_until_open()
     if known.interrupted:
@@ -366,7 +366,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     return known  # type: ignore[no-any-return]
 
 
-def _attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
+def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     """Create a communicator's channel and store it as its attribute, unless another thread has. Return the channel."""
     with _first:
         if _keyval == MPI.KEYVAL_INVALID:
