@@ -15,10 +15,10 @@ from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import new_like, shape_of
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import PRIVATE
+from hpcdl.comm.meeting import PRIVATE, Started
 from hpcdl.diagnostics.record import ABOUT, Operation
 from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, storage_of
-from hpcdl.runtime.call import plan_bound, start_bound, steps_of
+from hpcdl.runtime.call import plan_bound, rejoin, start_bound, steps_of
 from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
 from hpcdl.runtime.counts.exchanged import Arguments, Pieces, steps
@@ -200,11 +200,13 @@ def exchange(
     sent: Sequence[Any],
     received: Sequence[Any],
     joined: tuple[Array, Array] | None = None,
+    check: Started | None = None,
 ) -> Steps:
     """Run the steps of an all-to-all of byte buffers: one in `sent` and `received` for each rank, empty ones included.
 
     All ranks must name the same `call`, and all raise ValueError if a receive buffer is not as long as its message. On
     a device the bytes are in `joined`, one array for each direction, and the buffers only give the lengths.
+    `check` is that of the kernel's exchange, if this rank has begun with one that has moved nothing.
     """
 
     def bind_transfer() -> Bound:
@@ -218,7 +220,10 @@ def exchange(
         return compiled_for(channel, signature), (b"", b"", None, *sent, *received), PRIVATE, None, None
 
     lengths = _Lengths(channel, tuple(map(len, sent)))
-    yield from steps_of(channel, operation, partial(lengths.bind, call))
+    if check is None:
+        yield from steps_of(channel, operation, partial(lengths.bind, call))
+    else:
+        yield from rejoin(channel, operation, "", lengths.bind(call), check)
     counts_in_bytes = lengths.counts()
     yield from steps_of(channel, operation, bind_transfer)
     operation[ABOUT] = replace(operation[ABOUT], call=call)
