@@ -87,7 +87,8 @@ def read_entries(path: Path) -> Iterator[dict[str, Any]]:
         complain(None, f"note: {len(skipped)} lines of {file} cannot be read and are skipped, first line {skipped[0]}")
     for number, values in records.items():
         if values["kind"] in ("start", "epoch"):
-            for name, minimum in (("step", 0), ("epoch", 1))[: 1 + (values["kind"] == "epoch")]:
+            minima = {"step": 0, "epoch": 1} if values["kind"] == "epoch" else {"step": 0}
+            for name, minimum in minima.items():
                 if type(values.get(name)) is not int or values[name] < minimum:
                     problem = f'"{name}" must be an integer of at least {minimum}, got {values.get(name)!r}'
                     raise Refused(f"{file} is not a log of hpcdl train: in line {number} {problem}")
@@ -107,7 +108,9 @@ def parse_line(line: str) -> Any:
 def text_plot(name: str, curves: Mapping[str, Curve], width: int) -> list[str]:
     """The curves as lines of text, with the name above them."""
     values = [value for curve in curves.values() for value in curve.values()]
-    low, high, last_epoch = min(values), max(values), max(epoch for curve in curves.values() for epoch in curve)
+    low = min(values)
+    high = max(values)
+    last_epoch = max(epoch for curve in curves.values() for epoch in curve)
     labels = [f"{mark:.4g}" for mark in (high, low)]
     label_width = max(map(len, labels))
     width = max(10, width - label_width - 3)

@@ -45,7 +45,8 @@ SUFFIXES = (".jsonl", ".pt")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the options. Parsing gives `line`, as for hpcdl train."""
-    parser.usage, parser.description = USAGE, ABOUT
+    parser.usage = USAGE
+    parser.description = ABOUT
     texts = {
         "--from PATH": "an --output folder, a --checkpoint folder for its newest checkpoint, or one checkpoint",
         "--predictions FILE": "write the outputs of the task's predict() in sample order, to a .jsonl or .pt file",
@@ -71,7 +72,9 @@ def _parse(
         parser.error("--from must name one checkpoint, or the --checkpoint or --output folder of a run")
     if file is not None and (len(file) != 1 or Path(file[0]).suffix not in SUFFIXES):
         parser.error(f"--predictions must name one {listed(SUFFIXES)} file, got {' '.join(file)!r}")
-    arguments.line, arguments.source, arguments.predictions = line, Path(source[0]), file and file[0]
+    arguments.line = line
+    arguments.source = Path(source[0])
+    arguments.predictions = file and file[0]
     return arguments, []
 
 
@@ -79,7 +82,9 @@ def run(arguments: argparse.Namespace) -> int:
     """Evaluate on all ranks, and return the exit status, which is the same on all of them."""
     from mpi4py import MPI
 
-    comm, line, file = MPI.COMM_WORLD, arguments.line, arguments.predictions
+    comm = MPI.COMM_WORLD
+    line = arguments.line
+    file = arguments.predictions
     init_command(comm)
     require_equal(comm, "--predictions", file, Refused)
     refuse_if(comm, unwritable(file) if comm.rank == 0 else None)
@@ -131,7 +136,8 @@ def _evaluate(
     from hpcdl.train.task.checks import check_task
     from hpcdl.train.task.definition import told
 
-    config, group = request.config, CommGroup(comm)
+    config = request.config
+    group = CommGroup(comm)
     try:
         device = open_device(config.device, comm)
         torch.manual_seed(config.seed)  # as in training: an adapter's folder lacks the frozen weights
@@ -143,7 +149,8 @@ def _evaluate(
         logger.addFilter(_mute)  # the training batches only show how the loss is weighted
         try:
             with closing(make_batches(placed, config, comm.rank, comm.size, group=group)) as batches:
-                loss, batch_size = check_task(placed, model, batches, group), eval_batch_size(task, config, batches)
+                loss = check_task(placed, model, batches, group)
+                batch_size = eval_batch_size(task, config, batches)
                 if any(map(torch.nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
                     placed.loss(model, batches.filler().data)
         finally:

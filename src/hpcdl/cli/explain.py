@@ -31,7 +31,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print it, once for all ranks."""
-    nbytes, collective, dtype, kind = arguments.bytes, arguments.collective, arguments.dtype, arguments.kind
+    nbytes = arguments.bytes
+    collective = arguments.collective
+    dtype = arguments.dtype
+    kind = arguments.kind
     if arguments.nodes:
         cluster.shapes(arguments.nodes)  # every rank refuses what is too large
         cluster.check_topology(arguments.topology, arguments.nodes)

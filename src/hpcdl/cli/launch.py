@@ -60,6 +60,7 @@ def _ancestors() -> Iterator[tuple[int, str]]:
         except OSError:
             return
         # pid (name) state parent ...: the name may hold spaces and parentheses.
-        name, rest = stat[stat.index("(") + 1 : stat.rindex(")")], stat[stat.rindex(")") + 2 :]
+        name = stat[stat.index("(") + 1 : stat.rindex(")")]
+        rest = stat[stat.rindex(")") + 2 :]
         yield pid, name
         pid = int(rest.split()[1])

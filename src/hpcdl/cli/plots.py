@@ -23,7 +23,8 @@ def panels(file: str, count: int, sizes: Sequence[int], title: str = "") -> Iter
 
     with rc_context({"svg.hashsalt": "hpcdl", "svg.fonttype": "none"}):
         figure = Figure(figsize=(4.5 * count + 2, 4.5), layout="constrained")
-        axes, ticks = list(figure.subplots(1, count, squeeze=False)[0]), sizes[:: 1 + len(sizes) // 10]
+        axes = list(figure.subplots(1, count, squeeze=False)[0])
+        ticks = sizes[:: 1 + len(sizes) // 10]
         for panel in axes:
             panel.set(xscale="log", yscale="log", xlabel="size")
             panel.set_xticks(ticks, [show_bytes(size) for size in ticks], rotation=30, ha="right")

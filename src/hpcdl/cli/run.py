@@ -7,9 +7,7 @@ import hpcdl.launch
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """For its help."""
-    parser.usage, parser.description = (
-        "hpcdl run [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]",
-        hpcdl.launch.__doc__,
-    )
+    parser.usage = "hpcdl run [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]"
+    parser.description = hpcdl.launch.__doc__
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.set_defaults(more=[])

@@ -48,19 +48,20 @@ def run(arguments: argparse.Namespace) -> int:
 def summarise(trace: Trace) -> Row:
     """Where the time went, times in microseconds."""
     events, names, left_out, shares, saved_bytes = trace
-    complete, lateness = complete_operations(events), Lateness(max(1, len(names) - 1))
+    complete = complete_operations(events)
+    lateness = Lateness(max(1, len(names) - 1))
     for parts in complete:
         lateness.add(parts)
-    begin, end = min((each.start for each in events), default=0), max((each.end for each in events), default=0)
+    begin = min((each.start for each in events), default=0)
+    end = max((each.end for each in events), default=0)
     blocking, in_background = defaultdict[int, list[Event]](list), defaultdict[int, list[Event]](list)
     for each in events:
         (in_background if each.in_background else blocking)[each.rank].append(each)
     rows = []
     for rank in sorted(names):
         # A call that was started counts as blocking from when the rank stopped for it.
-        stops = [(each, each.start) for each in blocking[rank]] + [
-            (each, each.end - each.exposed) for each in in_background[rank]
-        ]
+        stops = [(each, each.start) for each in blocking[rank]]
+        stops += [(each, each.end - each.exposed) for each in in_background[rank]]
         exposed, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
         waiting = length((stop, each.start + each.waited) for each, stop in stops if stop < each.start + each.waited)
         rows.append(
@@ -103,7 +104,8 @@ class Lateness:
     """Who came last to what, and how long the others waited for it."""
 
     def __init__(self, others: int) -> None:
-        self.others, self.times = others, Counter[int]()
+        self.others = others
+        self.times = Counter[int]()
         self._waits: defaultdict[tuple[int, str], list[tuple[int, Span]]] = defaultdict(list)
         """By the rank that was late, and where it came late: who waited, and when."""
 
@@ -120,8 +122,9 @@ class Lateness:
         """How long the others waited for a rank, on average; two operations at a time are waited for once."""
         waiting: defaultdict[int, list[Span]] = defaultdict(list)
         for (late_rank, place), waits in self._waits.items():
-            for other, span in waits if late_rank == rank and at in (None, place) else ():
-                waiting[other].append(span)
+            if late_rank == rank and at in (None, place):
+                for other, span in waits:
+                    waiting[other].append(span)
         return sum(map(length, waiting.values())) / self.others
 
     def slowest(self, rows: Sequence[Row]) -> Row | None:
@@ -168,7 +171,9 @@ KIND_HEADINGS = [("collective", "algorithm", "of size", "calls", "total", "waiti
 
 def table(file: str, report: Row) -> str:
     """For people."""
-    span, ranks, kinds = report["span_us"] or 1.0, report["ranks"], report["collectives"]
+    span = report["span_us"] or 1.0
+    ranks = report["ranks"]
+    kinds = report["collectives"]
     cells: list[tuple[object, ...]] = [*RANK_HEADINGS]
     # Of many ranks those that the others wait for.
     worst_ranks = sorted(ranks, key=lambda row: -row["others_waited_us"])[:MOST_LINES]
@@ -214,7 +219,8 @@ def communication(report: Mapping[str, Any]) -> str:
 
 def slowest(report: Mapping[str, Any]) -> str:
     """Who the others wait for, in a sentence."""
-    worst, operations = report["slowest"], report["operations"]
+    worst = report["slowest"]
+    operations = report["operations"]
     if worst is None:
         return "no rank was waited for"
     return (

@@ -115,7 +115,7 @@ def _event(entry: dict[str, Any], main_threads: dict[int, int]) -> Event:
     if type(rank) is not int or not (abs(start) < LONGEST_US and 0 <= length < LONGEST_US):
         raise ValueError(f"pid must be a rank and ts and dur times, got {rank!r}, {start!r} and {length!r}")
     bits = max(10, (args["bytes"] - 1).bit_length())
-    size = 1 << bits + (10 - bits) % 4  # a class ends with 1 KiB, 16 KiB, 256 KiB ...
+    size = 1 << (bits + (10 - bits) % 4)  # a class ends with 1 KiB, 16 KiB, 256 KiB ...
     name = str(entry["name"])
     return Event(
         rank=rank,

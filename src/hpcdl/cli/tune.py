@@ -98,7 +98,10 @@ def run(arguments: argparse.Namespace) -> int:
     from hpcdl.runtime.device import routes
     from hpcdl.runtime.device.ipc import switched
 
-    comm, dtype, budget, end = MPI.COMM_WORLD, arguments.dtype, arguments.budget, time.monotonic() + arguments.budget
+    comm = MPI.COMM_WORLD
+    dtype = arguments.dtype
+    budget = arguments.budget
+    end = time.monotonic() + arguments.budget
     file = Path(arguments.output) if arguments.output else tuning.default_path()
     old_table = prepare(comm, arguments, file)
     hpcdl.zeros(1, dtype, comm)  # whether memory can be shared is known only once it was tried
@@ -131,7 +134,8 @@ def run(arguments: argparse.Namespace) -> int:
                 log(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--time {budget:g}s)")
                 break
             advance(f"{kind} arrays of {show_bytes(nbytes)}")
-            on_gpu, seconds = None if kind in HOST else gpu, remaining_s / (len(steps) - number)
+            on_gpu = None if kind in HOST else gpu
+            seconds = remaining_s / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
             names = tuple(
                 name
@@ -177,7 +181,8 @@ def gpu_to_tune(comm: MPI.Intracomm, arguments: argparse.Namespace) -> Gpu | Non
         return usable_gpu(comm, arguments, libraries(arguments.buffers))
     if arguments.buffers:
         return None
-    driver, cupy = has_driver(comm), all(watched(comm).allgather(find_spec("cupy") is not None))
+    driver = has_driver(comm)
+    cupy = all(watched(comm).allgather(find_spec("cupy") is not None))
     try:
         return usable_gpu(comm, arguments, libraries("device" if driver else "cupy")) if driver or cupy else None
     except Refused as reason:

@@ -34,7 +34,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Say that it is right, or where it is not."""
-    algorithm, ranks = arguments.algorithm, arguments.ranks
+    algorithm = arguments.algorithm
+    ranks = arguments.ranks
     if arguments.compiled:
         return run_compiled(arguments)
     if arguments.collective in PAIRWISE:
@@ -73,7 +74,9 @@ def run_compiled(arguments: argparse.Namespace) -> int:
     from hpcdl.runtime.proof.cases import WITH_COUNTS, has_other_choice, prove_algorithm
     from hpcdl.runtime.proof.symbols import ProofError
 
-    algorithm, ranks, collective = arguments.algorithm, arguments.ranks, arguments.collective
+    algorithm = arguments.algorithm
+    ranks = arguments.ranks
+    collective = arguments.collective
     sizes = arguments.nodes or (ranks,)
     if ranks > MOST_COMPILED_RANKS:
         raise Refused(f"verify --compiled takes at most {MOST_COMPILED_RANKS} ranks, got {ranks:,}")
@@ -109,7 +112,8 @@ def run_compiled(arguments: argparse.Namespace) -> int:
 
 def check_size(requested: Schedule) -> None:
     """Refuse a schedule with too many messages, or whose proof does not fit into memory."""
-    what, size = f"{requested.algorithm.name} on {requested.size:,} ranks", requested.size
+    what = f"{requested.algorithm.name} on {requested.size:,} ranks"
+    size = requested.size
     if requested.algorithm.own:  # its cost is found by running it on every rank; some of them give an estimate
         sampled_ranks = requested.group[:: max(1, size // 4)]
         messages = (

@@ -71,7 +71,8 @@ def unsupported() -> str:
 
 def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generator[MPI.Request, None, list[str]]:
     """Every rank's text (so many bytes of it), by rank."""
-    own_text, rows = np.array([text.encode()], f"S{nbytes}"), np.zeros(wire.size, f"S{nbytes}")
+    own_text = np.array([text.encode()], f"S{nbytes}")
+    rows = np.zeros(wire.size, f"S{nbytes}")
     yield keep_alive(wire.Iallgather(own_text.view(np.uint8), rows.view(np.uint8)))
     return [row.decode(errors="replace") for row in rows.tolist()]
 
@@ -91,7 +92,9 @@ def allocate(
     All ranks get one, or all get the reason why one of them could not, which may be a `problem` known ahead.
     """
     part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
-    descriptor, memory, problem = -1, None, problem or unsupported()
+    descriptor = -1
+    memory = None
+    problem = problem or unsupported()
     try:
         announcement = ""
         if wire.rank == ranks[0] and not problem:
@@ -120,7 +123,9 @@ def allocate(
             os.close(descriptor)
     if problem or memory is None:
         return problem
-    memory.ranks, memory.part, memory.token = ranks, part, json.loads(announcements[0])[3]
+    memory.ranks = ranks
+    memory.part = part
+    memory.token = json.loads(announcements[0])[3]
     memory.places = {rank: number * part for number, rank in enumerate(ranks)}
     return memory
 

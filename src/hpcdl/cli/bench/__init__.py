@@ -149,13 +149,15 @@ def run(arguments: argparse.Namespace) -> int:
 
     from hpcdl.comm.channel import channel
 
-    comm, output_format = MPI.COMM_WORLD, arguments.format
+    comm = MPI.COMM_WORLD
+    output_format = arguments.format
     init_command(comm)
     has_one_node = len(channel(comm).nodes) == 1
     on_host = [name for name in names(ON_HOST) if has_one_node or name != "shared"]
     by_routes = arguments.routes
     arguments.buffers = arguments.buffers or ("device" if by_routes else "both" if arguments.overlap else "private")
-    requested, on_gpu = arguments.algorithms or (["auto"] if by_routes else None), arguments.buffers in ON_GPU
+    requested = arguments.algorithms or (["auto"] if by_routes else None)
+    on_gpu = arguments.buffers in ON_GPU
     arguments.algorithms = requested or (usual_algorithms(comm.size, arguments.dtype) if on_gpu else on_host)
     options = BenchOptions(**{name: getattr(arguments, name) for name in BenchOptions._fields if name in arguments})
     gpu = prepare(comm, arguments, options)
@@ -177,11 +179,13 @@ def run(arguments: argparse.Namespace) -> int:
             gpu_header, nccl = begin_on_device(
                 comm, gpu, options, stack, needs_nccl=any(watched(comm).allgather(bool(requested)))
             )
-            header, compete = header | gpu_header, partial(compete_on_device, gpu=gpu, peer=nccl)
+            header = header | gpu_header
+            compete = partial(compete_on_device, gpu=gpu, peer=nccl)
             if output_format == "csv":  # which has no header
                 for topic, text in gpu_header.items():
                     complain(comm, f"{topic}: {text}")
-        is_root, name = comm.rank == 0, arguments.output
+        is_root = comm.rank == 0
+        name = arguments.output
         file = stack.enter_context(open(name, "w", encoding="utf-8")) if is_root and name else None
 
         def emit(text: str) -> None:
@@ -278,7 +282,9 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOp
 
 def check_sizes(comm: MPI.Intracomm, arguments: argparse.Namespace, arrays: int) -> None:
     """Refuse sizes that do not go up, and a largest one of which so many arrays do not fit into memory."""
-    smallest, largest, itemsize = arguments.min, arguments.max, np.dtype(arguments.dtype).itemsize
+    smallest = arguments.min
+    largest = arguments.max
+    itemsize = np.dtype(arguments.dtype).itemsize
     if not itemsize <= smallest <= largest:
         given = f"--min {show_bytes(smallest)} --max {show_bytes(largest)}"
         raise Refused(f"{given}: --min must be between one {arguments.dtype} ({itemsize} B) and --max")
@@ -296,7 +302,8 @@ def sizes(smallest: int, largest: int, factor: int) -> Iterator[int]:
 
 def sizes_to_time(arguments: argparse.Namespace) -> list[int]:
     """Return the sizes. On GPUs the last but one has an odd length, whose shares begin at unaligned addresses."""
-    all_sizes, itemsize = [*sizes(arguments.min, arguments.max, arguments.factor)], np.dtype(arguments.dtype).itemsize
+    all_sizes = [*sizes(arguments.min, arguments.max, arguments.factor)]
+    itemsize = np.dtype(arguments.dtype).itemsize
     odd = all_sizes[-1] // itemsize * itemsize - itemsize
     if arguments.buffers in ON_GPU and all_sizes[1:] and odd // itemsize % 2 and odd > all_sizes[-2]:
         all_sizes.insert(-1, odd)

@@ -108,7 +108,9 @@ def competitors(
                     our_call(comm, options, algorithm, x, out, plans), x, out
                 )
     if "native" in options.algorithms:
-        x, out, op = new_array(comm, contents), new_array(comm, contents), getattr(MPI, options.op.upper())
+        x = new_array(comm, contents)
+        out = new_array(comm, contents)
+        op = getattr(MPI, options.op.upper())
         entries[NATIVE] = contents.competitor(partial(comm.Allreduce, MPI.IN_PLACE, x, op), x)
         entries[OUT_OF_PLACE] = contents.competitor(partial(comm.Allreduce, x, out, op), x, out)
     return entries
@@ -134,7 +136,8 @@ def new_array(comm: MPI.Intracomm, contents: Contents, kind: str = "private") ->
 
 def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
     """What is told of each."""
-    times, native = dict(times), None
+    times = dict(times)
+    native = None
     if key := next((name for name in times if name.algorithm == NATIVE.algorithm), None):
         both = times[key], times.pop(OUT_OF_PLACE._replace(buffers=key.buffers))
         best = min(both, key=lambda timing: median(timing.seconds))

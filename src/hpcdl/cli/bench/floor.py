@@ -23,7 +23,9 @@ def add_and_copy(op: str, x: NumPyArray, out: NumPyArray, size: int) -> None:
 
     Here on this rank's own memory, which stands for the slices of `size` buffers, tile by tile; x and out may be one.
     """
-    ufunc, length, tile = UFUNCS[op], x.size // size, TILE_BYTES // x.itemsize
+    ufunc = UFUNCS[op]
+    length = x.size // size
+    tile = TILE_BYTES // x.itemsize
     sources = [x[rank * length : (rank + 1) * length] for rank in range(size)]
     targets = [out[rank * length : (rank + 1) * length] for rank in range(size)]
     for lo in range(0, length, tile):

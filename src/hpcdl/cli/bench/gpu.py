@@ -66,7 +66,8 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
     """Take a GPU by local rank, through the first library that works on all ranks. Else raise Refused on all."""
     from hpcdl.comm.channel import channel
 
-    world_channel, problems = channel(comm), []
+    world_channel = channel(comm)
+    problems = []
     for library in allowed:
         gpu, problem = None, None
         try:
@@ -99,9 +100,11 @@ def _by_torch(local_rank: int, dtype: str) -> Gpu:
     torch.cuda.set_device(index)
     card = torch.cuda.get_device_properties(index)
     if is_emulated(card.name):
-        identity, free = str(index), card.total_memory
+        identity = str(index)
+        free = card.total_memory
     else:
-        identity, free = str(card.uuid), torch.cuda.mem_get_info(index)[0]
+        identity = str(card.uuid)
+        free = torch.cuda.mem_get_info(index)[0]
 
     def empty(count: int, dtype: str) -> Array:
         return torch.empty(count, dtype=getattr(torch, dtype), device=f"cuda:{index}")
@@ -130,7 +133,8 @@ def sharing(comm: MPI.Intracomm, gpu: Gpu) -> Counter[tuple[str, str]]:
 def check_device_memory(comm: MPI.Intracomm, gpu: Gpu, largest: int, arrays: float) -> None:
     """Raise Refused on all ranks unless so many arrays of --max bytes fit on every GPU."""
     ranks = sharing(comm, gpu)[platform.node(), gpu.identity]
-    needed, problem = int(largest * arrays * ranks), None
+    needed = int(largest * arrays * ranks)
+    problem = None
     if needed > gpu.free_bytes:
         whose = f" for the {ranks} ranks that share it" if ranks > 1 else ""
         problem = (
@@ -142,7 +146,8 @@ def check_device_memory(comm: MPI.Intracomm, gpu: Gpu, largest: int, arrays: flo
 
 def describe(comm: MPI.Intracomm, gpu: Gpu) -> str:
     """Say which GPUs the ranks have and through which library (a collective call)."""
-    models, count = sorted(set(watched(comm).allgather(gpu.model))), len(sharing(comm, gpu))
+    models = sorted(set(watched(comm).allgather(gpu.model)))
+    count = len(sharing(comm, gpu))
     text = f"{count} x {' or '.join(models)} for {comm.size} rank{'s' * (comm.size > 1)}, {gpu.library} {gpu.version}"
     return f"{text}; EMULATED: these times say nothing about a real GPU" if any(map(is_emulated, models)) else text
 

@@ -64,7 +64,8 @@ def timed(
 
     What takes `hopeless` times as long as the quickest is measured once. `rounds` bounds their number.
     """
-    began, (fewest, most_rounds) = perf_counter(), rounds
+    began = perf_counter()
+    fewest, most_rounds = rounds
     pilot = measure(comm, competitors, rounds=1, repeat=1, warm_up=1)
     round_s = max(watched(comm).allgather(perf_counter() - began)) / 2
     fastest_s = min(timing.seconds[0] for timing in pilot.values())
@@ -95,7 +96,8 @@ def measure(
     wrong = np.zeros_like(seconds, np.int64)
     for number in range(warm_up + rounds):
         for row, (key, competitor) in enumerate(competitors.items()):
-            call, clock = competitor.call, competitor.clock
+            call = competitor.call
+            clock = competitor.clock
             calls = repeat if isinstance(repeat, int) else repeat[key]
             competitor.prepare()
             # MPI's own calls and a peer's are not watched.
@@ -154,7 +156,10 @@ class Contents:
     """What each rank's buffer holds before a call and after several."""
 
     def __init__(self, comm: MPI.Intracomm, nbytes: int, dtype: str, op: str) -> None:
-        self.rank, self.size, self.dtype, self.op = comm.rank, comm.size, np.dtype(dtype), op
+        self.rank = comm.rank
+        self.size = comm.size
+        self.dtype = np.dtype(dtype)
+        self.op = op
         self.count = nbytes // self.dtype.itemsize
         self.after = cache(self._after)
 
@@ -181,7 +186,8 @@ class Contents:
 
     def competitor(self, call: Callable[[], object], x: NumPyArray, out: NumPyArray | None = None) -> Competitor:
         """A call on x, in place or with its result in out, whose every result is checked."""
-        pattern, result = self.drawn(self.rank), x if out is None else out
+        pattern = self.drawn(self.rank)
+        result = x if out is None else out
 
         def prepare() -> None:
             for lo in range(0, x.size, len(pattern)):

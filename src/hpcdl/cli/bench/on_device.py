@@ -48,7 +48,8 @@ def begin_on_device(
     """Connect NCCL if it is asked for and can be had. Return the lines for the header, and NCCL."""
     from hpcdl.runtime.device import routes
 
-    header, peer = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}, None
+    header = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}
+    peer = None
     hpcdl.allreduce(gpu.empty(1, options.dtype), comm)  # which tries NCCL
     header["auto"] = routes.describe(comm, gpu.device)
     if watched(comm).bcast(routes.describe(comm, gpu.device, "ring")).startswith("by NCCL"):
@@ -77,9 +78,12 @@ class Mirrored:
     """A device array, and pinned host memory through which it is written, checked and staged."""
 
     def __init__(self, gpu: Gpu, contents: Contents) -> None:
-        self.array, nbytes = gpu.empty(contents.count, contents.dtype.name), contents.count * contents.dtype.itemsize
-        memory, pinned = family(self.array)[0].device(self.array), gpu.device.pinned(nbytes)
-        self.host, self.pointer = pinned.view(contents.dtype), memory.bytes(0, nbytes)
+        self.array = gpu.empty(contents.count, contents.dtype.name)
+        nbytes = contents.count * contents.dtype.itemsize
+        memory = family(self.array)[0].device(self.array)
+        pinned = gpu.device.pinned(nbytes)
+        self.host = pinned.view(contents.dtype)
+        self.pointer = memory.bytes(0, nbytes)
         self.address = memory.address
         self.upload = partial(memory.upload, 0, nbytes, pinned)
         self.download = partial(memory.download, 0, nbytes, pinned)
@@ -94,7 +98,8 @@ def compete_on_device(
     routes.stay_quiet()
     contents = Contents(comm, nbytes, options.dtype, options.op)
     x, second = Mirrored(gpu, contents), Mirrored(gpu, contents)
-    out, checked_competitor = x if options.in_place else second, partial(competitor, gpu, contents, x)
+    out = x if options.in_place else second
+    checked_competitor = partial(competitor, gpu, contents, x)
     competitors: dict[Name, Competitor] = {}
     with ExitStack() as plans:
         for algorithm in options.algorithms:
@@ -117,7 +122,8 @@ def compete_on_device(
 
 def competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch: Callable[[], object]) -> Competitor:
     """Return a call whose arrays are written and checked as on the host. The GPU is idle when the clock is read."""
-    on_host, synchronize = contents.competitor(launch, x.host, None if out is x else out.host), gpu.device.synchronize
+    on_host = contents.competitor(launch, x.host, None if out is x else out.host)
+    synchronize = gpu.device.synchronize
 
     def call() -> None:
         launch()
@@ -141,7 +147,8 @@ def _native(comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, 
     """Return MPI's own all-reduce: on device pointers, or else with the copies that a program would have to make."""
     from mpi4py import MPI
 
-    reduce_op, datatype = getattr(MPI, op.upper()), MPI.Datatype.fromcode(x.host.dtype.char)
+    reduce_op = getattr(MPI, op.upper())
+    datatype = MPI.Datatype.fromcode(x.host.dtype.char)
     source, target = ([each.pointer if aware else each.host, x.host.size, datatype] for each in (x, out))
     reduce = partial(comm.Allreduce, MPI.IN_PLACE if out is x else source, target, reduce_op)
 

@@ -32,7 +32,8 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
     from hpcdl.launch.store import listening_descriptor
 
     os.environ.pop("HPCDL_REPLACE_GLOO", None)  # the competitor must be the real one
-    host, store = reachable(comm), None
+    host = reachable(comm)
+    store = None
     make_store = distributed.TCPStore  # type: ignore[attr-defined]
     if comm.rank == 0:
         descriptor, port = listening_descriptor(host)

@@ -17,7 +17,8 @@ def lines(rows: Sequence[Row], form: str, titles: bool) -> Iterator[str]:
     """One a row, below the names of the columns: a table, or with commas. The rounds are left to json."""
     names = [name for name in rows[0] if name != "rounds_us"]
     widths = [22 if name == "algorithm" else max(9, len(name)) for name in names]
-    for cells in [names] * titles + [[row[name] for name in names] for row in rows]:
+    body = [[row[name] for name in names] for row in rows]
+    for cells in [names, *body] if titles else body:
         if form == "csv":
             csv.writer(line := io.StringIO()).writerow(cells)
             yield line.getvalue().removesuffix("\r\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import groupby
+from itertools import groupby, product
 from typing import TYPE_CHECKING
 
 import hpcdl
@@ -51,9 +51,14 @@ def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
 
     nodes = channel(comm).nodes
     pair = next((node[:2] for node in nodes if len(node) > 1), None)
-    groups: dict[str, Sequence[int]] = {"2 of a node": pair} if pair else {}
-    groups |= {"2 nodes": (nodes[0][0], nodes[1][0])} if len(nodes) > 1 else {}
-    return groups | ({f"all {comm.size}": range(comm.size)} if comm.size > 2 else {})
+    groups: dict[str, Sequence[int]] = {}
+    if pair:
+        groups["2 of a node"] = pair
+    if len(nodes) > 1:
+        groups["2 nodes"] = nodes[0][0], nodes[1][0]
+    if comm.size > 2:
+        groups[f"all {comm.size}"] = range(comm.size)
+    return groups
 
 
 @contextmanager
@@ -117,10 +122,8 @@ def compete_on_routes(
         if any(name.buffers == "NCCL" for name in launches) and options.dtype in TYPES:
             planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **keywords)  # type: ignore[arg-type]
             launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
-            communicator, stream = (
-                channel(comm).nccl.outcome.communicator,
-                gpu.device.handle(gpu.device.current_stream()),
-            )
+            communicator = channel(comm).nccl.outcome.communicator
+            stream = gpu.device.handle(gpu.device.current_stream())
             plans.enter_context(
                 communicator.unattended(f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce", gpu.device)
             )
@@ -145,11 +148,13 @@ def measure_routes(
     comm: MPI.Intracomm, options: BenchOptions, gpus: Sequence[Gpu], sizes: Sequence[int]
 ) -> tuple[list[Row], dict[str, str]]:
     """Return on all ranks the rows of every group, library and size, and why each route without a row has none."""
-    all_rows, missing = list[Row](), dict[str, str]()
+    all_rows = list[Row]()
+    missing = dict[str, str]()
     for title, ranks in groups_of(comm).items():
-        group, group_rows = watched(comm).Split(comm.rank not in ranks), list[Row]()
-        for gpu in gpus if comm.rank in ranks else ():
-            for nbytes in sizes:
+        group = watched(comm).Split(comm.rank not in ranks)
+        group_rows = list[Row]()
+        if comm.rank in ranks:
+            for gpu, nbytes in product(gpus, sizes):
                 timings = compete_on_routes(group, options, nbytes, gpu, missing)  # type: ignore[arg-type]
                 group_rows += [
                     {"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library} for row in timings

@@ -81,7 +81,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 def requested_schedule(arguments: argparse.Namespace) -> Schedule:
     """The schedule to draw. ValueError if there is none such, or if it is of too many ranks."""
-    size, options = arguments.ranks, options_of(arguments)
+    size = arguments.ranks
+    options = options_of(arguments)
     if size > MOST_RANKS:
         raise ValueError(f"{size} ranks side by side would be unreadable: draw at most {MOST_RANKS}")
     for name in (arguments.algorithm, arguments.collective):

@@ -139,12 +139,13 @@ def check(arguments: argparse.Namespace) -> None:
         unused = ("model", "nodes", "algorithms", "topology", *cluster.LINKS, *TRAINING, *COLLECTIVES)
         reason = "has no effect on --headline, whose runs have their own models and clusters"
     elif arguments.model is not None:
-        unused, reason = COLLECTIVES, "cannot be combined with --model"
+        unused = COLLECTIVES
+        reason = "cannot be combined with --model"
     for name in unused:
         if getattr(arguments, name) not in (None, []):
             raise Refused(f"--{name.replace('_', '-')} {reason}")
-    for name in NEED_FLAT_NETWORK if arguments.simgrid or arguments.topology else ():
-        if getattr(arguments, name) not in (None, []):
+    for name in NEED_FLAT_NETWORK:
+        if (arguments.simgrid or arguments.topology) and getattr(arguments, name) not in (None, []):
             raise Refused(f"--{name.replace('_', '-')} cannot be combined with --simgrid or --topology")
     if arguments.late and arguments.topology and not arguments.simgrid:
         raise Refused("--late on a --topology requires --simgrid")
@@ -162,7 +163,8 @@ def check(arguments: argparse.Namespace) -> None:
 
 def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
     """Write the files that were asked for, and yield a table for each cluster."""
-    stragglers, slow_links = (tuple(arguments.late), tuple(arguments.slow)), tuple(arguments.slow_link)
+    stragglers = (tuple(arguments.late), tuple(arguments.slow))
+    slow_links = tuple(arguments.slow_link)
     jitter = (arguments.latency_jitter, arguments.seed or 0) if arguments.latency_jitter else ()
     trouble = Trouble(*stragglers, slow_links, *jitter)
     arguments.nodes = arguments.nodes or CLUSTERS
@@ -195,18 +197,21 @@ def rows(
     shape: Shape, sizes: Sequence[int], arguments: argparse.Namespace, table: Table | None, trouble: Trouble
 ) -> Iterator[Row]:
     """Every all-reduce at every size."""
-    kind, links = arguments.kind, table.links if table else BUILT_IN
+    kind = arguments.kind
+    links = table.links if table else BUILT_IN
     cluster_columns = shape.size, "+".join(map(str, shape.sizes))
     seconds: dict[str, list[float]] = {}
     notes: dict[str, str] = {}
-    defaults, requested = candidates("allreduce", shape, kind), arguments.algorithms
+    defaults = candidates("allreduce", shape, kind)
+    requested = arguments.algorithms
     if arguments.simgrid:
         defaults = (*(choose_for("allreduce", n, shape, kind=kind, table=table) for n in sizes), "native")
         timer = timers.in_simgrid(shape, kind, links, trouble)
     else:
         defaults = defaults if trouble == CALM else tuple(name for name in defaults if name != "radix")
         timer = timers.by_model(shape, kind, links, trouble)
-    for name in dict.fromkeys((*defaults, *requested) if all(".py:" in each for each in requested) else requested):
+    only_custom = all(".py:" in each for each in requested)
+    for name in dict.fromkeys((*defaults, *requested) if only_custom else requested):
         try:
             seconds[name] = [*map(timer(name), sizes)]
         except (TooManyMessages, ScheduleError, timers.NotSimulated) as error:

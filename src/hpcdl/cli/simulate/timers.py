@@ -28,7 +28,8 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
             return lambda nbytes: predict(name, "allreduce", nbytes, shape, kind, links)
         if name in ("shared", "radix"):
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
-        node_link, simulation = inside(name, shape, kind, links), clock(named(name), shape.sizes, trouble)
+        node_link = inside(name, shape, kind, links)
+        simulation = clock(named(name), shape.sizes, trouble)
         if trouble == CALM and links.topology:  # the clock has checked the schedule and its size
             return lambda nbytes: predicted(named(name), nbytes, shape.sizes, node_link, links.between, links.topology)
         return lambda nbytes: simulation.time(nbytes, node_link, links.between)
@@ -38,10 +39,8 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
 
 def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
     """Return SimGrid as a timer. Raises ValueError if it is missing, or cannot simulate this cluster."""
-    cluster, late = (
-        simgrid.Cluster(shape.sizes, links.topology or SWITCH, links.inside, links.between),
-        dict(trouble.late),
-    )
+    cluster = simgrid.Cluster(shape.sizes, links.topology or SWITCH, links.inside, links.between)
+    late = dict(trouble.late)
     simgrid.check_installed()
     simgrid.platform(cluster)
 

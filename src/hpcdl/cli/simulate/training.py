@@ -43,16 +43,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     """Yield the assumptions, then a line for each number of GPUs."""
-    clusters, (inside, between) = clusters_of(arguments), cluster.gpu_links(arguments)
+    clusters = clusters_of(arguments)
+    inside, between = cluster.gpu_links(arguments)
     cluster.check_topology(arguments.topology, clusters)
-    model, (speed, source), batch = find_model(arguments.model), speed_of(arguments), arguments.batch or BATCH
+    model = find_model(arguments.model)
+    speed, source = speed_of(arguments)
+    batch = arguments.batch or BATCH
     if batch > MOST_BATCH:
         raise Refused(f"--batch must be at most {MOST_BATCH:g}, got {batch}")
     given = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
     fusion = Fusion(*(default if value is None else value for value, default in zip(given, USUAL, strict=True)))
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
     for sizes in clusters:
-        allreduce, gpus = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology), sum(sizes)
+        allreduce = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology)
+        gpus = sum(sizes)
         step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
         times = map(show_seconds, (step.communication, step.step - step.alone))
         algorithms = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
@@ -121,7 +125,8 @@ def allreduce_on(
 
 def headline() -> Iterator[str]:
     """Yield each run's published figures before the predicted ones, and what these rest on."""
-    rows, notes = [("published / predicted", "model", "devices", "minutes", "images/s", "efficiency")], [""]
+    rows = [("published / predicted", "model", "devices", "minutes", "images/s", "efficiency")]
+    notes = [""]
     for run in RUNS:
         figures = zip((run.minutes, run.images, run.efficiency), predict(run), (".3g", ",.0f", ".1%"), strict=True)
         minutes, images, efficiency = (

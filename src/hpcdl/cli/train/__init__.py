@@ -47,7 +47,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Train on all ranks, and return the exit status, which is the same on all of them."""
     from mpi4py import MPI
 
-    comm, line = MPI.COMM_WORLD, arguments.line
+    comm = MPI.COMM_WORLD
+    line = arguments.line
     old_flags.translate(line, lambda: comm.size)
     if has_parent() and isinstance((early := provisional(line)).config.mode, SurviveConfig):
         return join(comm, line, early)

@@ -27,7 +27,8 @@ SEND_LINE = "\033[1A\n"
 
 def fraction_done(run: RunState) -> float | None:
     """Return how much of the run is done; None if its length is unknown."""
-    progress, samples = run.progress, run.task.train.length
+    progress = run.progress
+    samples = run.task.train.length
     fractions = [progress.step / progress.max_steps] if progress.max_steps else []
     if progress.epochs and samples:
         fractions.append((progress.epoch + min(1.0, progress.epoch_samples / samples)) / progress.epochs)
@@ -38,7 +39,8 @@ class Recent:
     """What one rank knows of the last steps without asking the others: its own loss, the speed and the time left."""
 
     def __init__(self, run: RunState) -> None:
-        self._began, self._done_before = perf_counter(), fraction_done(run)
+        self._began = perf_counter()
+        self._done_before = fraction_done(run)
         self._samples = deque([(self._began, run.progress.samples)], RECENT_STEPS + 1)
         self._losses = deque[tuple[float, float]](maxlen=RECENT_STEPS)
 
@@ -50,7 +52,8 @@ class Recent:
 
     def figures(self) -> dict[str, float]:
         """Return the loss and the speed, as far as they are known."""
-        (began, first), (ended, last) = self._samples[0], self._samples[-1]
+        began, first = self._samples[0]
+        ended, last = self._samples[-1]
         known = {"samples_per_s": (last - first) / (ended - began)} if ended > began else {}
         if self._losses:
             total, counted = map(sum, zip(*self._losses, strict=True))
@@ -59,7 +62,8 @@ class Recent:
 
     def time_left(self, run: RunState) -> str:
         """Return "0:01:20 left" at the pace so far, with evaluations and checkpoints; "" if that is unknown."""
-        done, before = fraction_done(run), self._done_before
+        done = fraction_done(run)
+        before = self._done_before
         if done is None or before is None or not before < done <= 1:
             return ""
         seconds = (perf_counter() - self._began) * (1 - done) / (done - before)

@@ -29,7 +29,8 @@ def compare(run: Run, remark: str = "") -> bool:
 
     Return False, and print nothing, if a rank has failed meanwhile. `remark` follows the number of ranks.
     """
-    batches, ranks = run.strategy.make_batches(), run.strategy.ranks
+    batches = run.strategy.make_batches()
+    ranks = run.strategy.ranks
     try:
         batch = next(iter(batches))
         together_s, alone_s = _time_steps(run, batch)
@@ -69,7 +70,8 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
 
     They take turns, and the fastest step of each counts, as other load on the machine only slows them.
     """
-    strategy, group = run.strategy, run.strategy.group
+    strategy = run.strategy
+    group = run.strategy.group
     run.learner.scheduler = None  # which has reached its end
     strategy.training_mode()
     step_alone = _step_alone(run, batch)
@@ -81,7 +83,9 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
         run.device.synchronize()  # a step is over when its kernels are
         return perf_counter() - began
 
-    together, alone, end = list[float](), list[float](), perf_counter() + DURATION_S
+    together = list[float]()
+    alone = list[float]()
+    end = perf_counter() + DURATION_S
     while True:
         continues, turn_s = group.gather((len(alone) <= TURN or perf_counter() < end, sum(alone[-TURN:])))[0]
         if not continues:
@@ -96,7 +100,8 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
 
 def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
     """Return a function that steps a copy of the model on the whole batch, in the same micro-batches if any."""
-    strategy, model = run.strategy, deepcopy(run.model)
+    strategy = run.strategy
+    model = deepcopy(run.model)
     parts: list[Any]
     if batch.indices is not None and not strategy.micro_batch:
         parts = [run.task.train(batch.indices)]

@@ -65,11 +65,13 @@ class Console(Callback):
         self._width: int | None = None
         """Of the terminal, if there is one."""
         self._columns = ""
-        self._drawn_at, self._printed_at = -math.inf, perf_counter()
+        self._drawn_at = -math.inf
+        self._printed_at = perf_counter()
 
     def on_start(self, run: RunState) -> None:
         """Print the header, and show the bar."""
-        self._recent, self._printed_at = Recent(run), perf_counter()
+        self._recent = Recent(run)
+        self._printed_at = perf_counter()
         if run.is_main and not run.strategy.has_joined:
             size = terminal()
             self._width = None if size is None else size.columns or 80
@@ -86,7 +88,8 @@ class Console(Callback):
         self._recent.add(run, result)
         if perf_counter() - self._drawn_at < REDRAW_S:
             return
-        self._drawn_at, progress = perf_counter(), run.progress
+        self._drawn_at = perf_counter()
+        progress = run.progress
         shown = cells(self._recent.figures() | {"lr": run.last_lr})
         words = [
             (f"epoch {_out_of(progress.ending_epoch or progress.epoch + 1, progress.epochs)}", 5),
@@ -126,7 +129,8 @@ class Console(Callback):
             names = [each for each in names if each in kept]
         if (columns := "  ".join(names)) != self._columns:
             print(columns)
-        self._columns, self._printed_at = columns, perf_counter()
+        self._columns = columns
+        self._printed_at = perf_counter()
         print("  ".join(row[name].rjust(len(name)) for name in names), flush=True)
 
     def on_change(self, run: RunState, change: Change) -> None:
@@ -141,7 +145,8 @@ class Console(Callback):
             return
         if run.is_interrupted:
             where = f"stopped at step {run.progress.step} by {result.stopped_by}"
-            last, named = run.last_checkpoint, run.config.checkpoint
+            last = run.last_checkpoint
+            named = run.config.checkpoint
             # The same command line would go back to the checkpoint that it names.
             folder = (
                 f"--checkpoint {last.parent} "
@@ -187,10 +192,12 @@ def header(run: RunState) -> str:
     """Return all that the result depends on: a line each for the ranks, the task, the model, the recipe and MPI."""
     import torch
 
-    strategy, config = run.strategy, run.config
+    strategy = run.strategy
+    config = run.config
     library = " ".join(MPI.Get_library_version().replace("Version:", "").split("\n")[0].split(",")[0].split())
     micro_batches = f" in micro-batches of {strategy.micro_batch}" if strategy.micro_batch else ""
-    mode, pace = config.options().get("mode"), config.make_pace()
+    mode = config.options().get("mode")
+    pace = config.make_pace()
     summary = ": ".join(filter(None, [mode and f"mode {mode}", strategy.summary]))
     functions = " ".join(f"{name}()" for name in run.task.functions)
     trainable = f"{strategy.parameters - run.frozen_parameters}" if run.frozen_parameters else "all"

@@ -31,11 +31,9 @@ def implied_options(
     functions: Mapping[str, Any], given: Mapping[str, Any], config: TrainConfig, comm: MPI.Intracomm, evaluates: bool
 ) -> dict[str, Any]:
     """Return values for the options that the user has not given; none for another task (a collective call)."""
-    has_model, has_data, implied = (
-        _is_from_finetune(functions, "model"),
-        _is_from_finetune(functions, "data"),
-        dict[str, Any](),
-    )
+    has_model = _is_from_finetune(functions, "model")
+    has_data = _is_from_finetune(functions, "data")
+    implied = dict[str, Any]()
     if not (has_model or has_data):
         return {}
     from hpcdl.tasks import finetune, pretrained
@@ -54,7 +52,8 @@ def implied_options(
                 raise Refused(f"--resume: the run began without --lora-alpha, so it has {alpha}: leave that out")
         elif has_model and given.get("lora") and config.precision in FROZEN_DTYPES:
             is_half = pretrained.half_dtype(given.get("model", finetune.MODEL))
-            implied |= {"frozen_dtype": FROZEN_DTYPES[config.precision]} if is_half else {}
+            if is_half:
+                implied["frozen_dtype"] = FROZEN_DTYPES[config.precision]
     return {name: value for name, value in implied.items() if name not in given}
 
 
@@ -63,8 +62,12 @@ def finished(task: Task, evaluates: bool) -> Task:
     if not _is_from_finetune(task.functions, "data"):
         return task
     # Options in which a later run may differ from the one that wrote a checkpoint.
-    validation, unchecked = task.options["validation"], ["show"]
-    unchecked += ["validation", "frozen_dtype", "legacy", *["data"] * bool(validation)] if evaluates else []
+    validation = task.options["validation"]
+    unchecked = ["show"]
+    if evaluates:
+        unchecked += ["validation", "frozen_dtype", "legacy"]
+    if evaluates and validation:
+        unchecked.append("data")
     task = replace(task, options={name: value for name, value in task.options.items() if name not in unchecked})
     if evaluates and not validation and task.test is None:
         logger.info("--data is too short to have a test set, so all of it is scored")

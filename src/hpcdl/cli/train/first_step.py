@@ -37,7 +37,8 @@ class FirstStep(Callback):
     """
 
     def __init__(self, comm: MPI.Intracomm, task: Task) -> None:
-        self._comm, self._task = comm, task
+        self._comm = comm
+        self._task = task
         self._is_inactive = bool(sys.flags.dev_mode)
         self._deferred_notes: list[logging.LogRecord] = []
 
@@ -76,7 +77,8 @@ class FirstStep(Callback):
     def _defer_note(self, record: logging.LogRecord) -> bool:
         """Keep back the start-up check's note of an error, which the first step will most likely raise again."""
         is_deferred = not self._is_inactive and hasattr(record, "may_recur")
-        self._deferred_notes += [record] * is_deferred
+        if is_deferred:
+            self._deferred_notes.append(record)
         return not is_deferred
 
     def _deactivate(self) -> None:
@@ -87,10 +89,8 @@ class FirstStep(Callback):
     def _agree_or_abort(self, text: str) -> str:
         """Return the message once all ranks have failed. If they do not, end the job."""
         comm = self._comm
-        all_failed, deadline = (
-            self._error_comm.Ibarrier(),
-            time.monotonic() + PATIENCE_S + TURN_S * min(comm.rank, TURNS),
-        )
+        all_failed = self._error_comm.Ibarrier()
+        deadline = time.monotonic() + PATIENCE_S + TURN_S * min(comm.rank, TURNS)
         while not all_failed.Test():
             if time.monotonic() > deadline:
                 complain(None, f"{speaker(comm)}{text}")

@@ -23,7 +23,8 @@ def ctrl_c_saves(has_checkpoints: bool) -> Iterator[None]:
     if not (has_checkpoints and has_default_handler and threading.current_thread() is threading.main_thread()):
         yield
         return
-    rank_pid, first_press_at = os.getpid(), list[float]()
+    rank_pid = os.getpid()
+    first_press_at = list[float]()
 
     def on_ctrl_c(number: int, frame: FrameType | None) -> None:
         if os.getpid() != rank_pid:  # a DataLoader's worker, whose batches the rank needs until it has saved

@@ -70,8 +70,9 @@ def load(
     """
     with raise_on_all_ranks(comm, Refused):
         require_torch()
-    for name in PROGRESS_BARS if comm.rank or terminal() is None else ():  # before the task imports these libraries
-        os.environ.setdefault(name, "1")
+    if comm.rank or terminal() is None:
+        for name in PROGRESS_BARS:  # before the task imports these libraries
+            os.environ.setdefault(name, "1")
     from hpcdl.cli.train import finetuning
     from hpcdl.train.loop import prepared
     from hpcdl.train.migrations.released import resumes_released
@@ -113,7 +114,8 @@ def _resolve(line: CommandLine, functions: Mapping[str, Any], mode: ModeConfig) 
     if not issubclass(strategy_class := mode.source_class, Strategy):
         raise ConfigError(f"--mode {mode.source} must be a subclass of hpcdl.train.Strategy")
     request = resolve(line, task_options({**functions, "strategy": strategy_class}))
-    values, task_names = request.task_options, task_options(functions)
+    values = request.task_options
+    task_names = task_options(functions)
     strategy_options = {name: values[name] for name in parameters_of("strategy", strategy_class) if name in values}
     request.task_options = {name: value for name, value in values.items() if name in task_names}
     request.config = replace(request.config, mode=replace(mode, options=strategy_options))

@@ -103,13 +103,16 @@ class _Formatter(argparse.RawDescriptionHelpFormatter):
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the options. Parsing gives `line`, a CommandLine, as the task has a say in what its flags mean."""
-    parser.usage, parser.description, parser.epilog = USAGE, ABOUT, EPILOG
+    parser.usage = USAGE
+    parser.description = ABOUT
+    parser.epilog = EPILOG
     parser.formatter_class = _Formatter
     for title, choices, options in groups():
         about = "\n".join(fill(f"{name}: {text}", WIDTH - 2, subsequent_indent="  ") for name, text in choices.items())
         group = parser.add_argument_group(title, about or None)
         for option in options:
-            nargs, text = "?" if option.rule is SWITCH else None, help_of(option).replace("%", "%%")
+            nargs = "?" if option.rule is SWITCH else None
+            text = help_of(option).replace("%", "%%")
             group.add_argument(
                 flag(option.name), nargs=nargs, metavar=option.rule.metavar, help=text, default=argparse.SUPPRESS
             )
@@ -137,7 +140,8 @@ def _parse(
 
 
 def _row(left: str, text: str) -> str:
-    left, indent = f"  {left} ", " " * INDENT
+    left = f"  {left} "
+    indent = " " * INDENT
     above, left = (f"{left.rstrip()}\n", "") if len(left) > INDENT else ("", left)
     wrapped = fill(text, WIDTH, initial_indent=left.ljust(INDENT), subsequent_indent=indent, break_on_hyphens=False)
     return f"{above}{wrapped}\n"
@@ -197,4 +201,4 @@ def _task_row(option: TaskOption, explanation: str) -> str:
     functions = ", ".join(f"{each}()" for each in option.functions)
     kind = describe(option.annotation)
     text = f"{explanation} ({kind}; {default})" if explanation else f"{kind}, for {functions} ({default})"
-    return _row(flag(TASK * shadowed + name), text)
+    return _row(flag(TASK + name if shadowed else name), text)

@@ -57,13 +57,16 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     file, values = _from_file(flags)
     in_file = values.pop("task", None)
     task = line.task or in_file
-    task_values, hpcdl_values, unprefixed = dict[str, Any](), dict[str, Any](), set[str]()
+    task_values = dict[str, Any]()
+    hpcdl_values = dict[str, Any]()
+    unprefixed = set[str]()
     for source in (values, flags):
         for key, value in sorted(source.items(), key=lambda item: "." in item[0]):
             name = key.removeprefix(OURS)
             if name in OPTIONS:
                 hpcdl_values[name] = value
-                unprefixed |= {name} if key == name else set()
+                if key == name:
+                    unprefixed.add(name)
             else:
                 task_values[key.removeprefix(TASK)] = value
     explicit = set(task_values) | set(yielded)
@@ -120,7 +123,8 @@ def provisional(line: CommandLine) -> Request:
                 raise _with_file_name(error, file, values, line) from None
             invalid = next((name for name in error.options if name in hpcdl_values), None)
             hpcdl_values = {name: value for name, value in hpcdl_values.items() if invalid and name != invalid}
-            hpcdl_values |= {"device": "cpu"} if invalid == "device" else {}
+            if invalid == "device":
+                hpcdl_values["device"] = "cpu"
 
 
 def configure(hpcdl_values: Mapping[str, Any]) -> tuple[TrainConfig, dict[str, Any]]:

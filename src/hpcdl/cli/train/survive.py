@@ -86,7 +86,8 @@ def _fit_and_leave(run: Run, compares: bool) -> NoReturn:
     from hpcdl.survive import leave
 
     strategy: Any = run.strategy
-    status, file = run.fit().status, getattr(run.config.mode, "status", None)
+    status = run.fit().status
+    file = getattr(run.config.mode, "status", None)
     if hasattr(strategy, "survivors"):
         if compares and status == 0:
             from hpcdl.cli.train.compare import compare_survivors
