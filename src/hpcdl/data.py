@@ -1,4 +1,4 @@
-"""Sharding of samples: the same global batches on any number of ranks, and each rank's local batch of them."""
+"""Split samples into global batches that do not depend on the number of ranks, and those into local batches."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ class DataError(HpcdlError, ValueError):
 
 
 class Stored(Sequence[Any]):
-    """Samples in a file, which are the same at each reading. Their checksum is that of a list of them."""
+    """The base class of samples that are read from a file, and are the same each time they are read.
+
+    They have the same checksum as a list of those samples.
+    """
 
 
 class Share(NamedTuple):

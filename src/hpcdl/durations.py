@@ -1,4 +1,4 @@
-"""Lengths of time as people write them: with units, or in one of SLURM's formats."""
+"""Parse durations, written with units or in one of SLURM's formats."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SLURM_TIME = re.compile(r"(?:(\d+)-)?(\d+(?::\d+){0,2})")
 
 
 def in_seconds(text: str) -> float | None:
-    """Return the seconds that 90s, 1h30min or 01:30:00 stands for, or None for other texts and for a bare number."""
+    """Parse a duration such as 90s, 1h30min or 01:30:00 into seconds. Return None for other text or a bare number."""
     for parse in (_with_units, _as_in_slurm):
         if (seconds := parse(text.strip().casefold())) is not None:
             return float(seconds)
@@ -32,7 +32,7 @@ def in_seconds(text: str) -> float | None:
 
 
 def _with_units(text: str) -> Fraction | None:
-    """Parse 90s or 1h30min. The units must descend, so that a slip such as 1m30m is not added up."""
+    """Parse 90s or 1h30min into seconds, or return None. Units must descend, which catches typos like 1m30m."""
     parts = _TIME_PART.findall(text)
     if not parts or _TIME_PART.sub("", text) or any(unit not in _SECONDS for _, unit in parts):
         return None

@@ -1,4 +1,4 @@
-"""The errors that somebody may want to catch. A caller's plain mistake is a ValueError or TypeError."""
+"""The exceptions that a program may want to catch. An invalid argument raises a plain ValueError or TypeError."""
 
 from __future__ import annotations
 
@@ -44,21 +44,24 @@ class RankFailedError(HpcdlError):
 
 
 class VariableError(HpcdlError, ValueError):
-    """An environment variable has a value that hpcdl does not know."""
+    """An environment variable of hpcdl has an invalid value."""
 
 
 class FaultyRankError(HpcdlError):
-    """A rank has computed other numbers than the others from the same ones: its machine may be faulty."""
+    """A rank computed a different result from the same input as other ranks, so its hardware may be faulty."""
 
 
 def in_step(error: Error) -> Error:
-    """Mark an error behind which the ranks can go on together: all raise it, or nothing had begun."""
+    """Mark an exception as leaving the communicator usable, and return it.
+
+    That holds if all ranks raise it, or if it is raised before any communication has started.
+    """
     error.in_step = True  # type: ignore[attr-defined]
     return error
 
 
 def shown(table: Sequence[str]) -> str:
-    """What each rank says, with equal ones in one line."""
+    """Format one string per rank as indented lines. Consecutive ranks with equal strings share a line."""
     lines = []
     for row, run in groupby(enumerate(table), key=lambda item: item[1]):
         ranks = [rank for rank, _ in run]

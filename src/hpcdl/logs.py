@@ -1,6 +1,6 @@
-"""Log lines that tell which rank says it, and on which host. The logger is "hpcdl", and is silent until configured.
+"""Logging with the rank and host in front of each line.
 
-Nothing here starts MPI.
+The logger is named "hpcdl", and is silent until it is configured. Importing this module does not start MPI.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ LEVEL_PREFIXES = {logging.INFO: "note: ", logging.WARNING: "warning: "}
 
 
 def configure(comm: MPI.Comm) -> None:
-    """Write this rank's log to standard error, and Python's warnings: of rank 0 from INFO on, of others from WARNING.
+    """Send hpcdl's log and Python's warnings to standard error: from INFO on rank 0, from WARNING on the others.
 
-    Each line has the rank and its host ahead, unless there is one rank alone. For the command line and for your script;
-    a library leaves it to them.
+    With several ranks, each line starts with the rank and its host. Call this from an application, not from a library.
+    A second call replaces the first one's handler.
     """
     handler = _Handler()
     handler.setFormatter(_RankFormatter(comm))
@@ -33,25 +33,25 @@ def configure(comm: MPI.Comm) -> None:
             each.removeHandler(earlier)
         each.addHandler(handler)
         each.setLevel(logging.INFO if comm.rank == 0 else logging.WARNING)
-        each.propagate = False  # or a handler of the root would say it again
+        each.propagate = False  # the root logger's handlers would print it again
 
 
 def speaker(comm: MPI.Comm) -> str:
-    """What stands ahead of a rank's lines."""
+    """Return the prefix of this rank's log lines, such as "[rank 1 on node7] ", or "" if there is only one rank."""
     return f"[rank {comm.rank} on {host()}] " if comm.size > 1 else ""
 
 
 def host() -> str:
-    """This host's short name."""
+    """Return this host's name without its domain."""
     return os.uname().nodename.partition(".")[0]
 
 
-class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # it has a type argument for type checkers alone
-    """To standard error."""
+class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # only generic for type checkers
+    """A handler for standard error, with a class of its own so that `configure` can find and replace it."""
 
 
 class _RankFormatter(logging.Formatter):
-    """Each line of a message with the speaker ahead."""
+    """A formatter that puts the rank and host in front of every line of a message."""
 
     def __init__(self, comm: MPI.Comm) -> None:
         super().__init__()
@@ -59,13 +59,16 @@ class _RankFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record).strip()
-        if record.name != "py.warnings":  # which say themselves what they are
+        if record.name != "py.warnings":  # Python's warnings already name their category
             text = f"hpcdl: {LEVEL_PREFIXES.get(record.levelno, '')}{text}"
         return "\n".join(f"{self._prefix}{line}" for line in text.splitlines())
 
 
 def warn(text: str, kind: type[RuntimeWarning] = RuntimeWarning) -> None:
-    """Warn on this rank alone. Where warnings are errors it is logged: an error of one rank is a hang of the others."""
+    """Issue a warning on this rank only.
+
+    If the warnings filter turns it into an exception, log it instead: raising on one rank would hang the others.
+    """
     try:
         warnings.warn(text, kind, stacklevel=3)
     except RuntimeWarning:

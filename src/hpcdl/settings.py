@@ -1,5 +1,7 @@
-"""What the environment variables say. Read when the first collective is called; only HPCDL_DETECT, which holds off all
-reading of the environment, is read where that is done."""
+"""hpcdl's environment variables, which are read when the first collective imports this module.
+
+HPCDL_DETECT and HPCDL_REPLACE_GLOO are only validated here, and read where they are used.
+"""
 
 from __future__ import annotations
 
@@ -81,4 +83,4 @@ VARIABLES = {
     "HPCDL_TRACE": "FILE: write what every rank did when, for Perfetto, chrome://tracing or hpcdl trace summary",
     "HPCDL_TUNING": "FILE: the tuning table; 0: none; else the user's own, if there is one",
 }
-"""What each of them does, as hpcdl doctor prints it."""
+"""A description of each variable, which hpcdl doctor prints for those that are set."""

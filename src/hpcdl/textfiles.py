@@ -96,7 +96,10 @@ def read_lines(file: str | PathLike[str]) -> Iterator[str]:
 
 
 def _encoding(data: bytes) -> str:
-    """Tell the encoding by its byte order mark, or else by where the zero bytes of Latin letters and spaces lie."""
+    """Guess a text's encoding from its byte order mark, or else from the positions of its zero bytes.
+
+    In UTF-16 and UTF-32 the high bytes of Latin letters and spaces are zero. The default is UTF-8.
+    """
     for mark, encoding in _MARKS.items():
         if data.startswith(mark):
             return encoding

@@ -1,4 +1,4 @@
-"""What the commands that run on several ranks have in common: they are refused and complain alike on all."""
+"""Helpers for commands that run on several ranks, which must all fail together and report an error only once."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ if TYPE_CHECKING:
 
 
 class Refused(Exception):
-    """The command cannot begin; all ranks that run it raise this alike."""
+    """The command cannot start. All ranks raise this together; `main` prints it once and exits with status 2."""
 
 
 def init_command(comm: MPI.Comm) -> None:
-    """Have the ranks' log on standard error, and say there if they outnumber the cores.
+    """Check the launch, set up logging, and log a hint if there are more ranks than cores (a collective call).
 
-    Raise Refused if the launcher has started ranks that do not know of each other.
+    Raise Refused if the launcher started several processes but each is alone in its COMM_WORLD, as happens with the
+    mpiexec of another MPI library.
     """
     from mpi4py import MPI
 
@@ -37,20 +38,23 @@ def init_command(comm: MPI.Comm) -> None:
 
 
 def refuse_if(comm: MPI.Comm, problem: str | None) -> None:
-    """Refuse if any rank has a problem."""
+    """Raise Refused on all ranks if any rank passes an error message (a collective call)."""
     if message := verdict.any_problem(comm, problem):
         raise Refused(message)
 
 
 def require_same_arguments(comm: MPI.Comm, arguments: argparse.Namespace, *exempt: str) -> None:
-    """Refuse arguments that differ between ranks, but for those that may."""
+    """Raise Refused on all ranks if a command-line argument differs between them (a collective call).
+
+    The arguments named in `exempt` may differ. So may `run`, which is the command's function and not an option.
+    """
     for name, value in vars(arguments).items():
         if name not in ("run", *exempt):
             verdict.require_equal(comm, f"--{name.replace('_', '-')}", value, Refused)
 
 
 def unwritable(*files: str | None) -> str | None:
-    """Return why one of the named files cannot be written, or None. Nothing is changed or left behind."""
+    """Return why one of the named files cannot be written, or None. No file is changed, and no new one remains."""
     for file in filter(None, files):
         existed = os.path.lexists(file)
         try:
@@ -63,7 +67,10 @@ def unwritable(*files: str | None) -> str | None:
 
 
 def rest(comm: MPI.Comm) -> None:
-    """Wait for all, and leave the core to who still works, which may be on the same one."""
+    """Wait at a barrier, sleeping between polls.
+
+    MPI's blocking barrier spins, which would slow down a rank that is still working on the same core.
+    """
     with waiting(comm, "Ibarrier"):
         request = comm.Ibarrier()
         while not request.Test():
@@ -71,18 +78,18 @@ def rest(comm: MPI.Comm) -> None:
 
 
 def complain(comm: MPI.Comm | None, line: str) -> None:
-    """Print one line to standard error, once for all ranks."""
+    """Print a line to standard error on rank 0 of `comm`, or on this process if `comm` is None."""
     if comm is None or comm.rank == 0:
         print(f"hpcdl: {line}", file=sys.stderr, flush=True)
 
 
 def in_a_line(error: Exception) -> str:
-    """What it is, and what it says."""
+    """Format an exception as one line: its class name and up to 300 characters of its message."""
     return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
 
 
 def versions() -> dict[str, str]:
-    """On what software this is."""
+    """Return the versions of Python, NumPy, mpi4py and hpcdl, by name."""
     import mpi4py
     import numpy as np
 

@@ -1,4 +1,7 @@
-"""Numbers, sizes, times, nodes and algorithms as people write them on a command line."""
+"""Parsers for argparse's `type=`: numbers, sizes, times, bandwidths, node layouts and algorithms.
+
+They raise argparse.ArgumentTypeError for invalid text.
+"""
 
 from __future__ import annotations
 
@@ -29,39 +32,39 @@ _BYTES = {"": 1} | {f"{k}B": n for k, n in POWERS.items()}
 _BITS_A_SECOND = {f"{k}{b}/s": n * bits for k, n in POWERS.items() for b, bits in (("B", 8), ("bit", 1))}
 
 MOST_CHARACTERS = 100
-"""The longest size, time or rate. Longer numbers would overflow a float."""
+"""The maximum length of a size, time or rate. Longer numbers would overflow a float."""
 MOST_NODES = 2**20
-"""The most nodes in NxR, which becomes a tuple with an entry for each."""
+"""The maximum N in NxR, which is expanded to a tuple with an entry for each node."""
 
 
 def list_of(parse: Callable[[str], T]) -> Callable[[str], list[T]]:
-    """Parses values with commas between them."""
+    """Return a parser for a comma-separated list, whose items are parsed by `parse`."""
     return lambda text: [parse(each) for each in text.split(",")]
 
 
 def count(text: str) -> int:
-    """A whole number from 1."""
+    """Parse a positive integer."""
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"expected a positive integer, got {text!r}")
     return int(text)
 
 
 def whole(text: str) -> int:
-    """A whole number from 0."""
+    """Parse a non-negative integer."""
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(f"expected a non-negative integer, got {text!r}")
     return int(text)
 
 
 def seed(text: str) -> int:
-    """A whole number of 32 bits."""
+    """Parse a random seed, which is an unsigned 32-bit integer."""
     if not text.isdecimal() or int(text) >= 2**32:
         raise argparse.ArgumentTypeError(f"expected an integer from 0 to {2**32 - 1}, got {text!r}")
     return int(text)
 
 
 def rate(text: str) -> float:
-    """A finite number above 0."""
+    """Parse a positive, finite number."""
     value = number(text)
     if not 0 < value < math.inf:
         raise argparse.ArgumentTypeError(f"expected a positive finite number, got {text!r}")
@@ -69,7 +72,7 @@ def rate(text: str) -> float:
 
 
 def number_from_0(text: str) -> float:
-    """A finite number from 0."""
+    """Parse a non-negative, finite number."""
     value = number(text)
     if not 0 <= value < math.inf:
         raise argparse.ArgumentTypeError(f"expected a non-negative finite number, got {text!r}")
@@ -77,7 +80,7 @@ def number_from_0(text: str) -> float:
 
 
 def number(text: str) -> float:
-    """A number, NaN if it is none."""
+    """Parse a float. Return NaN for invalid text, so that it fails the caller's range check."""
     try:
         return float(text)
     except ValueError:
@@ -85,7 +88,10 @@ def number(text: str) -> float:
 
 
 def quantity(text: str, units: Mapping[str, int], what: str) -> Fraction:
-    """A number times its unit."""
+    """Parse a number followed by a key of `units`, and return it multiplied by that unit's factor.
+
+    `what` describes the expected value in the error message.
+    """
     match = _QUANTITY.fullmatch(text.strip())
     if match is None or match[2] not in units or len(text) > MOST_CHARACTERS:
         raise argparse.ArgumentTypeError(f"expected a {what}, got {text!r}")
@@ -93,10 +99,11 @@ def quantity(text: str, units: Mapping[str, int], what: str) -> Fraction:
 
 
 def parse_bytes(text: str) -> int:
-    """How many bytes a text stands for."""
+    """Parse a size such as 64, 256KiB or 25MB into a whole number of bytes."""
     try:
         value = quantity(text, _BYTES, f"size {SIZES}")
     except argparse.ArgumentTypeError:
+        # Also accept the spellings of earlier releases.
         if len(text) > MOST_CHARACTERS or (old := binary_size(text)) is None:
             raise
         value = old
@@ -106,26 +113,26 @@ def parse_bytes(text: str) -> int:
 
 
 def parse_seconds(text: str) -> float:
-    """A time from 0 upwards, in seconds: with units, or in one of SLURM's formats. A bare number is refused."""
+    """Parse a non-negative time, with units or in a SLURM format, into seconds. A bare number is an error."""
     if len(text) <= MOST_CHARACTERS and (seconds := in_seconds(text)) is not None:
         return seconds
     raise argparse.ArgumentTypeError(f"expected a time {SECONDS}, got {text!r}")
 
 
 def duration(text: str) -> float:
-    """A time above 0, in seconds."""
+    """Parse a positive time, such as 2min, into seconds."""
     if not (seconds := parse_seconds(text)):
         raise argparse.ArgumentTypeError(f"expected a positive time, got {text!r}")
     return seconds
 
 
 def time_limit(text: str) -> float:
-    """A job's time limit, in seconds: a duration, where a bare number counts minutes as it does for sbatch."""
+    """Parse a job's time limit into seconds. A bare number means minutes, as it does for sbatch."""
     return duration(f"{text.strip()}min" if text.strip().isdecimal() and int(text) else text)
 
 
 def parse_rate(text: str) -> float:
-    """Seconds for each byte at that rate, which is above 0; "inf" takes no time."""
+    """Parse a positive bandwidth such as 10GB/s or 100Gbit/s, and return seconds per byte. "inf" gives 0."""
     if text.strip() == "inf":
         return 0.0
     if not (bits := quantity(text, _BITS_A_SECOND, f"bandwidth {RATES}")):
@@ -134,7 +141,7 @@ def parse_rate(text: str) -> float:
 
 
 def parse_nodes(text: str) -> tuple[int, ...]:
-    """How many ranks are on each node."""
+    """Parse a node layout into the number of ranks on each node: 2x4 gives (4, 4), and 3+1 gives (3, 1)."""
     if match := re.fullmatch(r"([1-9]\d*)x([1-9]\d*)", text):
         if int(match[1]) > MOST_NODES:
             raise argparse.ArgumentTypeError(f"the number of nodes must be at most {MOST_NODES:,}, got {match[1]}")
@@ -148,7 +155,10 @@ def parse_nodes(text: str) -> tuple[int, ...]:
 
 @cache
 def named(text: str) -> Any:
-    """An algorithm: my.py:star is that function; a name stays a name, whether there is such an algorithm or not."""
+    """Resolve an algorithm argument: for FILE.py:NAME, run the file and return its function NAME.
+
+    Any other text is taken as the name of a built-in algorithm, and is returned unchecked.
+    """
     file, _, name = text.rpartition(":")
     if not file.endswith(".py"):
         return text
@@ -163,7 +173,7 @@ def named(text: str) -> Any:
 
 
 def _not_source(file: Path) -> str | None:
-    """Return why Python cannot read a file at all, where its own error does not say so."""
+    """Return why a path is not Python source (a folder, or binary data), or None. Python's error is unclear there."""
     if file.is_dir():
         return "it is a folder"
     if os.access(file, os.R_OK) and b"\0" in file.read_bytes():

@@ -1,4 +1,4 @@
-"""hpcdl curves: how one training or several went, side by side, as text."""
+"""hpcdl curves: plot the losses and accuracy of one or more training runs as text."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from hpcdl.textfiles import read_text
 PLOTTED = ("loss", "test_loss", "accuracy")
 WIDTH, HEIGHT = 72, 12
 OVERLAP_MARK = "*"
-"""Where several curves meet."""
+"""Marks a cell that holds more than one point."""
 START = '{"kind": "start"'
+"""How the log record of a start or resumption begins."""
 LARGEST = 1e300
-"""Beyond it a value cannot be scaled, and counts as infinite."""
+"""Larger values would overflow when scaled, and are skipped like infinite ones."""
 
 Curve: TypeAlias = Mapping[int, float]
-"""A number by epoch."""
+"""A metric's value by epoch."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl curves can be told."""
+    """Add the arguments of hpcdl curves to the parser."""
     parser.description = (
         "Plot the losses and the accuracy of runs over their epochs, from what `hpcdl train --log-dir DIR` has "
         "written, each with a letter of its own."
@@ -35,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Draw one picture for each quantity."""
+    """Print one plot per metric, with a letter for each run, and then the legend. Return the exit status."""
     if len(arguments.runs) > len(ascii_lowercase):
         raise Refused(f"at most {len(ascii_lowercase)} runs can be compared, got {len(arguments.runs)}")
     runs = {letter: read_epochs(Path(folder)) for letter, folder in zip(ascii_lowercase, arguments.runs, strict=False)}
@@ -52,7 +53,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def read_epochs(path: Path) -> dict[int, dict[str, float]]:
-    """What a log, or the one in a folder, says of each epoch that was not taken back by a later start."""
+    """Return the finite values of the plotted metrics by epoch, from a training log or its folder.
+
+    If the run was resumed from an earlier step, the epochs logged after that step are discarded. Raise Refused if no
+    epoch is left.
+    """
     by_epoch: dict[int, tuple[int, dict[str, float]]] = {}
     for values in read_entries(path):
         if values["kind"] == "start":
@@ -68,7 +73,11 @@ def read_epochs(path: Path) -> dict[int, dict[str, float]]:
 
 
 def read_entries(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the start and epoch lines of a log. Raises Refused if it cannot be read or is another program's."""
+    """Yield the "start" and "epoch" records of a training log, given its file or its folder.
+
+    Unreadable lines are skipped with a note. Raise Refused if the file cannot be read or was not written by hpcdl
+    train.
+    """
     file = min(path.glob("log.jsonl*"), default=path / "log.jsonl") if path.is_dir() else path
     try:
         lines = read_text(file).split("\n")
@@ -81,7 +90,7 @@ def read_entries(path: Path) -> Iterator[dict[str, Any]]:
     records = {number: each for number, each in parsed.items() if isinstance(each, dict) and "kind" in each}
     if parsed and not records:
         raise Refused(f'{file} is not a log of hpcdl train, whose lines are JSON objects with a "kind"')
-    # A killed training leaves half a line, at the end or before the next start.
+    # A killed run leaves a truncated line, at the end of the file or before the next start. That needs no note.
     skipped = [n for n in [*parsed][:-1] if n not in records and records.get(n + 1, {}).get("kind") != "start"]
     if skipped:
         complain(None, f"note: {len(skipped)} lines of {file} cannot be read and are skipped, first line {skipped[0]}")
@@ -96,7 +105,10 @@ def read_entries(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def parse_line(line: str) -> Any:
-    """Return a line's JSON value, or None. A resumed training appends its start to a line that was cut off."""
+    """Parse a log line as JSON, or return None if it is invalid.
+
+    A resumed run may have appended its start record to a truncated line. That record is then returned.
+    """
     for text in (line.lstrip("\N{BYTE ORDER MARK}"), line[max(0, line.rfind(START)) :]):
         try:
             return json.loads(text)
@@ -106,7 +118,10 @@ def parse_line(line: str) -> Any:
 
 
 def text_plot(name: str, curves: Mapping[str, Curve], width: int) -> list[str]:
-    """The curves as lines of text, with the name above them."""
+    """Return a scatter plot as lines of text: the title `name`, the points, and the epoch axis.
+
+    Each curve is drawn with its key in `curves`, a letter. `width` includes the labels of the value axis.
+    """
     values = [value for curve in curves.values() for value in curve.values()]
     low = min(values)
     high = max(values)

@@ -1,4 +1,4 @@
-"""hpcdl evaluate: a task's metrics, and its predictions, for a checkpoint or a trained model."""
+"""hpcdl evaluate: compute a task's metrics and predictions for a checkpoint or a trained model."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ SUFFIXES = (".jsonl", ".pt")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the options. Parsing gives `line`, as for hpcdl train."""
+    """Add the options of hpcdl evaluate to the parser, and replace its parsing by `_parse`.
+
+    argparse only provides the help, because the task's flags are unknown until its file has been run.
+    """
     parser.usage = USAGE
     parser.description = ABOUT
     texts = {
@@ -61,7 +64,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _parse(
     parser: argparse.ArgumentParser, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
 ) -> tuple[argparse.Namespace, list[str]]:
+    """Replace `parser.parse_known_args`: split the command line without knowing the task's flags.
+
+    The namespace gets `source` (--from), `predictions`, and `line`, a CommandLine with the task and all other flags.
+    """
     words = [*(sys.argv[1:] if args is None else args)]
+    # argparse only handles --help, and fills in the defaults.
     arguments, _ = argparse.ArgumentParser.parse_known_args(parser, [*{"-h", "--help"} & {*words}], namespace)
     try:
         line = split(words)
@@ -79,7 +87,10 @@ def _parse(
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Evaluate on all ranks, and return the exit status, which is the same on all of them."""
+    """Load the task and the model, evaluate on all ranks, and print the metrics and write the predictions on rank 0.
+
+    Return the exit status, which is the same on all ranks.
+    """
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
@@ -89,6 +100,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_equal(comm, "--predictions", file, Refused)
     refuse_if(comm, unwritable(file) if comm.rank == 0 else None)
     with raise_on_all_ranks(comm, Refused):
+        # The seed, device and threads are needed before the task is loaded.
         early = provisional(line)
     request, task = load(comm, line, early, evaluates=True)
     refuse_if(comm, _only_for_training(line, request))
@@ -114,7 +126,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _only_for_training(line: CommandLine, request: Request) -> str | None:
-    """Refuse the flags that would have no effect. A configuration file may be that of the training."""
+    """Return an error message if the command line has flags that only affect training, or else None.
+
+    Keys of a --config file are not checked, so that the training's file can be reused.
+    """
     names = [name.removeprefix(OURS) for name in line.flags if name not in request.task_options]
     unused = [flag(name) for name in names if name in request.given and name not in TRAIN_OPTIONS]
     return f"hpcdl evaluate does not take {listed(unused)}, which only training needs" if unused else None
@@ -123,7 +138,11 @@ def _only_for_training(line: CommandLine, request: Request) -> str | None:
 def _evaluate(
     comm: MPI.Intracomm, request: Request, task: Task, source: Path, outputs: list[tuple[Any, int]] | None
 ) -> dict[str, float]:
-    """Return the metrics of the model at `source`. Rank 0's `outputs` get each batch's predictions and size."""
+    """Build the task's model, load its weights from `source`, and return its test metrics (a collective call).
+
+    If `outputs` is a list, rank 0 appends each batch's predictions and number of samples to it. Raise Refused on all
+    ranks if the task or the checkpoint is invalid.
+    """
     import torch
 
     from hpcdl.torch.checkpoint import CheckpointError
@@ -146,12 +165,13 @@ def _evaluate(
                 raise TypeError(f"the model must be a torch.nn.Module, got {type(model).__name__}")
         device = place_model(model, config.device, device, comm)
         placed = place_task(task, device)
-        logger.addFilter(_mute)  # the training batches only show how the loss is weighted
+        logger.addFilter(_mute)  # training batches are only built to check the loss, so hide their notes
         try:
             with closing(make_batches(placed, config, comm.rank, comm.size, group=group)) as batches:
                 loss = check_task(placed, model, batches, group)
                 batch_size = eval_batch_size(task, config, batches)
                 if any(map(torch.nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
+                    # One forward pass materialises lazy modules, so that their weights can be loaded.
                     placed.loss(model, batches.filler().data)
         finally:
             logger.removeFilter(_mute)
@@ -165,6 +185,7 @@ def _evaluate(
         print(f"task {task.name} ({task.summary})", flush=True)
 
     def keep_predictions(output: Any, samples: int) -> None:
+        """Collect one batch's predictions on rank 0."""
         if outputs is not None and comm.rank == 0:
             outputs.append((output, samples))
 
@@ -182,4 +203,5 @@ def _evaluate(
 
 
 def _mute(record: object) -> bool:
+    """Drop every log record (a logging filter)."""
     return False

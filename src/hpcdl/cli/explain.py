@@ -1,4 +1,4 @@
-"""hpcdl explain: which algorithm `auto` takes, and why."""
+"""hpcdl explain: show which algorithm `auto` chooses, and why."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hpcdl.tuning.choice import explained
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl explain can be told."""
+    """Add the options of hpcdl explain to the parser."""
     parser.description = (
         "Show the choice of algorithm='auto', and why, with each candidate's predicted and measured time: on the"
         " ranks that it is run on, or on a cluster that --nodes describes, which starts no MPI."
@@ -30,13 +30,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print it, once for all ranks."""
+    """Print on rank 0 which algorithm `auto` chooses and why, and return the exit status.
+
+    With --nodes or --ranks, this is for the described clusters and does not start MPI. Otherwise it is for the running
+    ranks.
+    """
     nbytes = arguments.bytes
     collective = arguments.collective
     dtype = arguments.dtype
     kind = arguments.kind
     if arguments.nodes:
-        cluster.shapes(arguments.nodes)  # every rank refuses what is too large
+        cluster.shapes(arguments.nodes)  # raises on every rank if a cluster is too large
         cluster.check_topology(arguments.topology, arguments.nodes)
         if not classify().rank:
             shapes, table = cluster.described(arguments)

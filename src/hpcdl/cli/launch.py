@@ -1,4 +1,4 @@
-"""What the launcher has given this process: a terminal, and a bar on it."""
+"""Find the user's terminal, even through an MPI launcher, and show a progress bar on it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ LAUNCHERS = ("mpiexec", "mpirun", "prterun", "hydra", "orterun", "prte", "orted"
 
 
 def terminal() -> os.terminal_size | None:
-    """The size of the terminal that a person reads our standard output on, None if it goes elsewhere.
+    """Return the size of the terminal that shows this process's output, or None if it goes to a file or pipe.
 
-    isatty() does not tell under mpiexec: MPICH's gives its ranks pipes before a person's eyes, and Open MPI's
-    gives them terminals of their own though it writes to a log file. Its own output is what counts.
+    isatty() is wrong under mpiexec: MPICH gives its ranks pipes even on a terminal, and Open MPI gives them
+    pseudo-terminals even when it writes to a file. So under a launcher, this checks the launcher's standard output.
     """
-    # Nearest first: this process, perhaps in a shell, MPICH's proxy, mpiexec.
+    # Three ancestors are enough to reach mpiexec through a wrapper shell and MPICH's proxy.
     launchers = [pid for pid, name in islice(_ancestors(), 3) if name.startswith(LAUNCHERS)]
     with suppress(OSError, ValueError):
         if not launchers:
@@ -31,12 +31,15 @@ def terminal() -> os.terminal_size | None:
 
 @contextmanager
 def progress(steps: int, *, on: bool) -> Iterator[Callable[[str], object]]:
-    """What to call with a description ahead of each step: a bar on a terminal, else nothing."""
+    """Show a progress bar, and yield a function to call with a description before each of the `steps`.
+
+    The function does nothing unless `on` is true, the output goes to a terminal, and rich is installed.
+    """
     size = terminal() if on and os.environ.get("TERM", "dumb") != "dumb" else None
     try:
         from rich.console import Console
         from rich.progress import Progress
-    except ImportError:  # rich is a comfort, not a need
+    except ImportError:  # rich is optional
         size = None
     if size is None:
         yield lambda text: None
@@ -48,11 +51,16 @@ def progress(steps: int, *, on: bool) -> Iterator[Callable[[str], object]]:
 
 
 def _open_without_side_effects(path: str, flags: int) -> int:
-    # Neither may the terminal become ours, nor may a pipe that nobody reads hold us, nor a log be emptied.
+    """Open another process's output only to query it (an opener for `open`).
+
+    The requested flags are ignored: this must not truncate a log, block on a pipe without a reader, or acquire a
+    controlling terminal.
+    """
     return os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_NONBLOCK)
 
 
 def _ancestors() -> Iterator[tuple[int, str]]:
+    """Yield the PID and name of this process's parent, grandparent and so on, as far as /proc shows them."""
     pid = os.getppid()
     while pid > 1:
         try:

@@ -1,4 +1,4 @@
-"""How much memory a command may still take, so that it can refuse what does not fit before it allocates."""
+"""Find how much memory is still available, so that a command can refuse a size before it runs out of memory."""
 
 from __future__ import annotations
 
@@ -27,16 +27,21 @@ _CGROUPS = {
 
 
 class Allowance(NamedTuple):
-    """Free memory under one limit."""
+    """The memory that is still free under one limit, such as a cgroup's."""
 
     nbytes: float
     limit: str
+    """The limit's name, for messages."""
     shared: bool
-    """Do the ranks of a host share it?"""
+    """Whether the limit applies to all ranks of the host together, rather than to each process."""
 
 
 def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | None = None) -> None:
-    """Raise Refused unless this process, or each rank of `comm`, can allocate so many bytes (a collective call)."""
+    """Raise Refused unless this process can still allocate `nbytes`.
+
+    With `comm` this is a collective call: each rank needs `nbytes`, the ranks of a host divide its memory evenly, and
+    all raise together. `what` and `remedy` are the subject and the advice of the error message.
+    """
     ranks = watched(comm).allgather(platform.node()).count(platform.node()) if comm else 1
     free, limit = min(
         (allowance.nbytes / (ranks if allowance.shared else 1), allowance.limit) for allowance in allowances()
@@ -52,12 +57,13 @@ def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | No
 
 
 def allowances() -> Iterator[Allowance]:
-    """Yield what the machine, each enclosing cgroup (a container, a SLURM job) and ulimit still allow."""
+    """Yield the free memory under each limit: the machine, each enclosing cgroup, and ulimit -v and -d."""
     machine = _read_fields(ROOT / "proc/meminfo")
     if "MemAvailable" in machine:
         yield Allowance(1024 * (machine["MemAvailable"] + machine.get("SwapFree", 0)), "this machine", shared=True)
     else:
         yield Allowance(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), "this machine", shared=True)
+    # A limit, such as a container's or a SLURM job's, may be set on this process's cgroup or on any parent.
     for controllers, path in re.findall(
         r"^\d+:([^:]*):/(.*)$", _read_or_empty(ROOT / "proc/self/cgroup"), re.MULTILINE
     ):
@@ -74,6 +80,7 @@ def allowances() -> Iterator[Allowance]:
 
 
 def _read_or_empty(file: Path) -> str:
+    """Return a file's text, or "" if it cannot be read."""
     try:
         return file.read_text(errors="replace")
     except OSError:
@@ -81,8 +88,10 @@ def _read_or_empty(file: Path) -> str:
 
 
 def _read_fields(file: Path) -> dict[str, int]:
+    """Parse the "name: number" or "name number" lines of a file such as /proc/meminfo or memory.stat."""
     return {name: int(value) for name, value in re.findall(r"^(\w+):?\s+(\d+)", _read_or_empty(file), re.MULTILINE)}
 
 
 def _gib(nbytes: float) -> str:
+    """Format a number of bytes in GiB. Negative values are shown as 0."""
     return f"{max(0, nbytes) / 2**30:.4g} GiB"

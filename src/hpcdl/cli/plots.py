@@ -1,4 +1,4 @@
-"""What the commands' SVG plots have in common. Only drawing imports matplotlib."""
+"""Helpers for the commands' SVG plots. matplotlib is only imported when a plot is drawn."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from hpcdl.tuning.units import show_bytes
 
 
 def cannot_plot() -> str | None:
-    """Return why --plot cannot be served, or None."""
+    """Return an error message if matplotlib, which --plot needs, is not installed, or else None."""
     return None if find_spec("matplotlib") else "--plot needs matplotlib: pip install 'hpcdl[plot]'"
 
 
 @contextmanager
 def panels(file: str, count: int, sizes: Sequence[int], title: str = "") -> Iterator[Sequence[Any]]:
-    """Yield log-log panels over these sizes, then save them with one legend. The same lines give the same file."""
+    """Yield `count` log-log axes with `sizes` in bytes as x ticks, and on exit save them as an SVG with one legend.
+
+    The file has no date and no random IDs, so equal data give an identical file.
+    """
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -33,7 +36,7 @@ def panels(file: str, count: int, sizes: Sequence[int], title: str = "") -> Iter
         yield axes
         lines = {line.get_label(): line for panel in axes for line in panel.get_lines()}
         legend = figure.legend(lines.values(), ["-"] * len(lines), loc="outside right upper", fontsize=8)
-        # A user's name stays text: matplotlib would read a formula between two $, and drop what starts with _.
+        # Set the labels as literal text: matplotlib would parse $...$ as a formula, and drop names that start with _.
         for text, name in zip(legend.get_texts(), lines, strict=True):
             text.set(text=name, parse_math=False)
         figure.suptitle(title, fontsize=10)

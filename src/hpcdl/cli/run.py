@@ -1,4 +1,4 @@
-"""hpcdl run: python -m hpcdl.run, to which `main` hands all words as they are."""
+"""The help of hpcdl run. `main` passes the command's arguments to `hpcdl.launch` without parsing them."""
 
 import argparse
 
@@ -6,7 +6,7 @@ import hpcdl.launch
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """For its help."""
+    """Set the text of hpcdl run --help. No options are added, since `hpcdl.launch` parses them itself."""
     parser.usage = "hpcdl run [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]"
     parser.description = hpcdl.launch.__doc__
     parser.formatter_class = argparse.RawDescriptionHelpFormatter

@@ -1,4 +1,4 @@
-"""hpcdl trace: read what HPCDL_TRACE has written, and say where the time went."""
+"""hpcdl trace: summarise where the time went in a trace recorded with HPCDL_TRACE."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcdl.cli.trace_file import Event, Trace, load
 from hpcdl.diagnostics.exposure import Call, exposure, length
 from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
-# Of hundreds of ranks or kinds of call the table shows the first.
+# The maximum number of rows in the tables of ranks and of calls. --json shows all of them.
 MOST_LINES = 20
 
 Span: TypeAlias = tuple[float, float]
@@ -22,7 +22,7 @@ Row: TypeAlias = dict[str, Any]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl trace can be told."""
+    """Add the arguments of hpcdl trace, and its subcommand `summary`, to the parser."""
     parser.description = "Read the file that a program has written under HPCDL_TRACE=FILE."
     verbs = parser.add_subparsers(metavar="VERB", required=True)
     summary = verbs.add_parser("summary", help="say where the time went, and which rank the others wait for")
@@ -35,18 +35,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the summary."""
+    """Load the trace file, and print its summary as tables or as JSON. Return the exit status."""
     file = arguments.file
     report = summarise(load(file))
     print(json.dumps({"file": str(file), **report}) if arguments.json else table(str(file), report), flush=True)
     return 0
 
 
-# ---- thinking --------------------------------------------------------------------------------------------------------
+# ---- analysis --------------------------------------------------------------------------------------------------------
 
 
 def summarise(trace: Trace) -> Row:
-    """Where the time went, times in microseconds."""
+    """Return the report that --json prints, with times in microseconds.
+
+    It splits each rank's time into waiting for other ranks, moving data, and time outside collectives. It also has the
+    totals for each kind of call, and the rank that delayed the others most.
+    """
     events, names, left_out, shares, saved_bytes = trace
     complete = complete_operations(events)
     lateness = Lateness(max(1, len(names) - 1))
@@ -59,7 +63,8 @@ def summarise(trace: Trace) -> Row:
         (in_background if each.in_background else blocking)[each.rank].append(each)
     rows = []
     for rank in sorted(names):
-        # A call that was started counts as blocking from when the rank stopped for it.
+        # Pair each call with the time from which it blocked the rank. For a background call, that is when the rank
+        # began to wait for its result.
         stops = [(each, each.start) for each in blocking[rank]]
         stops += [(each, each.end - each.exposed) for each in in_background[rank]]
         exposed, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
@@ -91,7 +96,10 @@ def summarise(trace: Trace) -> Row:
 
 
 def complete_operations(events: Sequence[Event]) -> list[list[Event]]:
-    """The operations of several ranks that all members of the communicator have a part in."""
+    """Group the ranks' events by operation, and return the groups with an event from every member.
+
+    A communicator's members are the ranks that use it anywhere in the trace. Operations of a single rank are left out.
+    """
     members: defaultdict[str, set[int]] = defaultdict(set)
     operations: defaultdict[tuple[object, ...], list[Event]] = defaultdict(list)
     for each in events:
@@ -101,16 +109,21 @@ def complete_operations(events: Sequence[Event]) -> list[list[Event]]:
 
 
 class Lateness:
-    """Who came last to what, and how long the others waited for it."""
+    """Records which rank entered each operation last, and how long the other ranks waited for it."""
 
     def __init__(self, others: int) -> None:
+        """Start with no operations. `others` is the number of ranks minus one, over which waits are averaged."""
         self.others = others
         self.times = Counter[int]()
         self._waits: defaultdict[tuple[int, str], list[tuple[int, Span]]] = defaultdict(list)
-        """By the rank that was late, and where it came late: who waited, and when."""
+        """For each late rank and call site: the ranks that waited, and their time spans."""
 
     def add(self, parts: Sequence[Event]) -> None:
-        """Of one operation; what each rank has waited, as it knew, grows to what the others' clocks tell."""
+        """Record one operation, given each rank's event, and attribute the waiting to the rank that entered last.
+
+        A rank waited at least until that rank entered, or until its own call ended. Each event's `waited` is raised to
+        that time, if the rank measured less.
+        """
         last = max(parts, key=lambda each: each.start)
         self.times[last.rank] += 1
         for event in parts:
@@ -119,7 +132,10 @@ class Lateness:
             self._waits[last.rank, last.at].append((event.rank, (event.start, until)))
 
     def blame(self, rank: int, at: str | None = None) -> float:
-        """How long the others waited for a rank, on average; two operations at a time are waited for once."""
+        """Return how long the other ranks waited for `rank` on average, in microseconds.
+
+        With `at`, count only the calls at that place in the program. Waits that overlap in time count once.
+        """
         waiting: defaultdict[int, list[Span]] = defaultdict(list)
         for (late_rank, place), waits in self._waits.items():
             if late_rank == rank and at in (None, place):
@@ -128,7 +144,10 @@ class Lateness:
         return sum(map(length, waiting.values())) / self.others
 
     def slowest(self, rows: Sequence[Row]) -> Row | None:
-        """The rank that the others wait for longest, and where; None if nobody waits."""
+        """Return the row of the rank that the others waited for longest, or None if no rank waited.
+
+        The result also has the call site that caused most of that waiting ("at"), and the time lost there.
+        """
         row = max(rows, key=lambda row: float(row["others_waited_us"]), default=None)
         if not row or not row["others_waited_us"]:
             return None
@@ -138,7 +157,7 @@ class Lateness:
 
 
 def totals_by_kind(events: Sequence[Event]) -> list[Row]:
-    """By collective, algorithm and class of sizes, the most time first; calls of all ranks together."""
+    """Return the statistics of all ranks' calls by collective, algorithm and size class, longest total first."""
     by_kind: defaultdict[tuple[str, str, int], list[Event]] = defaultdict(list)
     for each in events:
         by_kind[each.kind].append(each)
@@ -170,12 +189,12 @@ KIND_HEADINGS = [("collective", "algorithm", "of size", "calls", "total", "waiti
 
 
 def table(file: str, report: Row) -> str:
-    """For people."""
+    """Format the report of `summarise` as text: a table of ranks, a table of calls, and the conclusions."""
     span = report["span_us"] or 1.0
     ranks = report["ranks"]
     kinds = report["collectives"]
     cells: list[tuple[object, ...]] = [*RANK_HEADINGS]
-    # Of many ranks those that the others wait for.
+    # If there are too many ranks, keep those that delayed the others most.
     worst_ranks = sorted(ranks, key=lambda row: -row["others_waited_us"])[:MOST_LINES]
     for row in sorted(worst_ranks, key=lambda row: int(row["rank"])):
         parts = [f"{show_us(row[name])} {row[name] / span:>5.1%}" for name in ("waiting_us", "moving_us", "outside_us")]
@@ -198,17 +217,17 @@ def table(file: str, report: Row) -> str:
 
 
 def show_us(time_us: float) -> str:
-    """With a unit."""
+    """Format a time, given in microseconds, with a suitable unit."""
     return show_seconds(time_us / 1e6)
 
 
 def omitted_note(rows: Sequence[Row], what: str) -> list[str]:
-    """How many are not shown."""
+    """Return a list with a line that says how many rows exceed the table's limit, or an empty list if none do."""
     return [f"... and {len(rows) - MOST_LINES} {what} more: see --json"] if len(rows) > MOST_LINES else []
 
 
 def communication(report: Mapping[str, Any]) -> str:
-    """Return a sentence on exposed and hidden communication, as means over the ranks."""
+    """Return a sentence on how much communication blocked a rank and how much overlapped computation, on average."""
     exposed, hidden = (fmean(row[name] for row in report["ranks"]) for name in ("exposed_us", "hidden_us"))
     share = exposed / (report["span_us"] or 1.0)
     return (
@@ -218,7 +237,7 @@ def communication(report: Mapping[str, Any]) -> str:
 
 
 def slowest(report: Mapping[str, Any]) -> str:
-    """Who the others wait for, in a sentence."""
+    """Return a sentence that names the rank that the others waited for longest, and where they waited."""
     worst = report["slowest"]
     operations = report["operations"]
     if worst is None:

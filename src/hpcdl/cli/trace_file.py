@@ -1,4 +1,4 @@
-"""Read a file that HPCDL_TRACE has written, also if it was cut off, compressed or exported by a trace viewer."""
+"""Read a trace recorded with HPCDL_TRACE, even if it is truncated, compressed or exported by a trace viewer."""
 
 from __future__ import annotations
 
@@ -17,40 +17,41 @@ LONGEST_US = 1e18
 
 @dataclass(slots=True)
 class Event:
-    """One rank's part in an operation; times in microseconds."""
+    """One rank's call of a collective. Times are in microseconds."""
 
     rank: int
     start: float
     end: float
     waited: float
-    """At its beginning, for the other ranks to come."""
+    """How long the call waited at its start for the other ranks to arrive."""
     in_background: bool
-    """Did something else go on meanwhile: was it only started, or is it another thread's?"""
+    """Whether the program kept running during the call: it was non-blocking, or on another thread."""
     kind: tuple[str, str, int]
-    """The collective, the algorithm, and the class of its size."""
+    """The collective, the algorithm, and the upper bound of the size class in bytes."""
     comm: str
     operation: tuple[object, ...]
-    """What the other ranks' parts in it have in common, with the communicator."""
+    """Together with `comm`, this matches the call with the other ranks' calls of the same operation."""
     at: str
+    """The call site in the user's program."""
     nbytes: int
     exposed: float = 0.0
-    """At its end, for how long the rank had stopped for an operation that ran `beside` it."""
+    """For a background call, how long the rank was blocked at its end, waiting for the result."""
 
 
 class Trace(NamedTuple):
-    """The operations, and by rank its name and how many operations did not fit into the file."""
+    """A trace's calls, each rank's display name, and the number of calls per rank that did not fit into the file."""
 
     events: list[Event]
     names: dict[int, str]
     left_out: dict[int, int]
     shares: Sequence[str] = ()
-    """Which nodes were spared in streamed all-reduces, and why."""
+    """Messages on which nodes got a smaller share of streamed all-reduces, and why."""
     saved_bytes: int = 0
-    """What the lossless code of `stream` has saved, on all ranks together."""
+    """The bytes saved by the lossless coding of `stream`, summed over all ranks."""
 
 
 def load(file: Path) -> Trace:
-    """Read a trace. Raises Refused, with the cause, if it is none or holds no operations."""
+    """Read a trace file. Raise Refused, with the cause, if it is unreadable, is not a trace, or has no operations."""
     try:
         text = read_text(file)
     except OSError as error:
@@ -67,10 +68,16 @@ def load(file: Path) -> Trace:
 
 
 def _entries(text: str, file: Path) -> list[Any]:
+    """Parse a trace's JSON, and return its list of events. `file` is only used in a message.
+
+    The JSON is either that list or, as exported by a viewer, an object with "traceEvents". If it is truncated, return
+    the complete events and print a note.
+    """
     try:
         entries = json.loads(text)
     except json.JSONDecodeError as error:
-        # The tracer writes an event a line, so of a copy that was cut off only the last line is lost.
+        # The tracer writes one event per line, so truncation damages only the last line. Drop it unless it is complete,
+        # and close the list.
         complete_lines, _, last_line = text.rstrip().rpartition("\n")
         if error.pos < len(complete_lines) or not re.match(r"\s*\[\s*\{", complete_lines):
             raise
@@ -86,7 +93,11 @@ def _entries(text: str, file: Path) -> list[Any]:
 
 
 def trace_of(entries: list[Any]) -> Trace:
-    """Collect hpcdl's entries; those of other programs, as in a merged trace, are skipped."""
+    """Build a Trace from entries in Chrome's trace event format, skipping those of other programs.
+
+    An entry's "ph" is its type: X is a timed span, M is metadata, i is an instant, and C is a counter. "pid" is the
+    rank.
+    """
     main_threads: dict[int, int] = {}
     spans = [each for each in entries if each["ph"] == "X"]
     collectives = [each for each in spans if each.get("cat") == "collective"] or [
@@ -110,12 +121,15 @@ def trace_of(entries: list[Any]) -> Trace:
 
 
 def _event(entry: dict[str, Any], main_threads: dict[int, int]) -> Event:
-    """Of one line; a rank's first thread is the one whose time counts as the rank's."""
+    """Convert a timed entry of the trace to an Event. Raise ValueError if its rank or times are invalid.
+
+    `main_threads` is updated with the first thread seen on each rank. Calls on other threads count as background calls.
+    """
     args, rank, start, length, thread = (entry[name] for name in ("args", "pid", "ts", "dur", "tid"))
     if type(rank) is not int or not (abs(start) < LONGEST_US and 0 <= length < LONGEST_US):
         raise ValueError(f"pid must be a rank and ts and dur times, got {rank!r}, {start!r} and {length!r}")
     bits = max(10, (args["bytes"] - 1).bit_length())
-    size = 1 << (bits + (10 - bits) % 4)  # a class ends with 1 KiB, 16 KiB, 256 KiB ...
+    size = 1 << (bits + (10 - bits) % 4)  # round up to 1 KiB, 16 KiB, 256 KiB, ...
     name = str(entry["name"])
     return Event(
         rank=rank,

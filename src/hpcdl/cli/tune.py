@@ -1,4 +1,4 @@
-"""hpcdl tune: measure which all-reduce is the fastest here, and what a message costs, and write it down."""
+"""hpcdl tune: measure the all-reduce algorithms and the links on these ranks, and save the tuning table."""
 
 from __future__ import annotations
 
@@ -50,11 +50,12 @@ if TYPE_CHECKING:
     from hpcdl.comm.channel import Channel
 
 FACTOR = 4
+"""The ratio between consecutive array sizes."""
 
 MAX_SLOWDOWN = 3
-"""What takes so many times as long as the fastest is measured once: it is not taken, whatever its time."""
+"""An algorithm that is this many times slower than the fastest cannot win, so it is timed only once."""
 
-# Messages and bytes cannot be told apart by short arrays alone: the links are measured up to 1 MiB at least.
+# Short arrays alone cannot separate latency from bandwidth, so links are measured up to at least 1 MiB.
 LINK_BYTES, LINK_LEAST = (64, 8 << 10, 1 << 20, 8 << 20), 1 << 20
 
 EPILOG = """\
@@ -68,7 +69,7 @@ begin.
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl tune can be told."""
+    """Add the options of hpcdl tune to the parser."""
     parser.description = (
         "Measure the all-reduce algorithms on these ranks, so that algorithm='auto' takes the fastest. "
         "Run it as your program will be run: mpiexec -n 4 hpcdl tune"
@@ -91,7 +92,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure on all ranks; rank 0 prints and writes."""
+    """Time the candidate algorithms at each size and for each kind of array, and save the winners in the tuning table.
+
+    All ranks measure, and rank 0 prints and writes. Return 1 if an algorithm gave a wrong result, and otherwise 0.
+    """
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
@@ -104,7 +108,7 @@ def run(arguments: argparse.Namespace) -> int:
     end = time.monotonic() + arguments.budget
     file = Path(arguments.output) if arguments.output else tuning.default_path()
     old_table = prepare(comm, arguments, file)
-    hpcdl.zeros(1, dtype, comm)  # whether memory can be shared is known only once it was tried
+    hpcdl.zeros(1, dtype, comm)  # the first allocation finds out whether shared memory works
     world_channel = channel(comm)
     shape = world_channel.shape
     cluster.check_topology(arguments.topology, [shape.sizes])
@@ -114,7 +118,7 @@ def run(arguments: argparse.Namespace) -> int:
     gpu = gpu_to_tune(comm, arguments)
 
     log(f"hpcdl tune: {shape}, {dtype}, {tuning.mpi()}")
-    by_nccl = gpu is not None and uses_nccl(comm, gpu, dtype)  # the rules are for auto, so they are timed on its route
+    by_nccl = gpu is not None and uses_nccl(comm, gpu, dtype)  # time GPU arrays on the route that auto will use
     tries_ipc = gpu is not None and not by_nccl and can_try_ipc(comm, gpu, shape)
     if gpu:
         log(f"device: {describe(comm, gpu)}\nmessages: {'NCCL' if by_nccl else message_path(comm, gpu)}")
@@ -129,6 +133,7 @@ def run(arguments: argparse.Namespace) -> int:
         advance("the links")
         fitted = fit_links(comm, world_channel, dtype, arguments.max, budget / 10)
         for number, (nbytes, kind) in enumerate(steps):
+            # Rank 0's clock decides for all ranks. The smallest size is always measured.
             remaining_s = watched(comm).bcast(end - time.monotonic())
             if remaining_s <= 0 and number >= len(kinds):
                 log(f"the time is up: arrays of {show_bytes(nbytes)} were not measured (--time {budget:g}s)")
@@ -137,6 +142,7 @@ def run(arguments: argparse.Namespace) -> int:
             on_gpu = None if kind in HOST else gpu
             seconds = remaining_s / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
+            # radix is only a candidate if the array is short enough to be sent with the consistency check.
             names = tuple(
                 name
                 for name in names
@@ -152,6 +158,7 @@ def run(arguments: argparse.Namespace) -> int:
                 measured[kind].setdefault(name, []).append((nbytes, seconds))
             log(format_row(kind, nbytes, times), flush=True)
 
+    # Turn the timings into one rule for each kind of array whose results were all correct.
     ipc = {shape.sizes: tuning.Ipc(judge_ipc(measured, wrong), gpu.model)} if gpu and tries_ipc else {}
     by_ipc = measured.pop("ipc", {})
     if ipc and ipc[shape.sizes].verdict == "faster":  # the rule is for the path that calls will take
@@ -176,7 +183,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def gpu_to_tune(comm: MPI.Intracomm, arguments: argparse.Namespace) -> Gpu | None:
-    """Return the GPU to measure on, or None. One that was not asked for and cannot be used is left out, with a line."""
+    """Return the GPU to measure on, or None to measure host arrays only (a collective call).
+
+    If --buffers requests a GPU, raise Refused unless it is usable. Without --buffers, try a GPU if there is a driver or
+    CuPy, and skip an unusable one with a message.
+    """
     if arguments.buffers in ON_GPU:
         return usable_gpu(comm, arguments, libraries(arguments.buffers))
     if arguments.buffers:
@@ -191,9 +202,13 @@ def gpu_to_tune(comm: MPI.Intracomm, arguments: argparse.Namespace) -> Gpu | Non
 
 
 def usable_gpu(comm: MPI.Intracomm, arguments: argparse.Namespace, allowed: tuple[str, ...]) -> Gpu:
-    """Return this rank's GPU, or raise Refused on all ranks."""
+    """Return this rank's GPU through one of the `allowed` libraries (a collective call).
+
+    Raise Refused on all ranks if there is none, if --max does not fit into memory, or if it is emulated and --output is
+    not given.
+    """
     gpu = find_gpu(comm, allowed, arguments.dtype)
-    # The user's own table may also be read on nodes with real GPUs.
+    # The default table may also be read on nodes with real GPUs, so it must not get an emulator's times.
     if any(watched(comm).allgather(is_emulated(gpu.model))) and not watched(comm).bcast(arguments.output):
         raise Refused("the times of an emulated GPU do not go into your own table: name another with --output")
     check_sizes(comm, arguments, PINNED_ARRAYS)
@@ -202,21 +217,31 @@ def usable_gpu(comm: MPI.Intracomm, arguments: argparse.Namespace, allowed: tupl
 
 
 def can_try_ipc(comm: MPI.Intracomm, gpu: Gpu, shape: Shape) -> bool:
-    """Return whether CUDA IPC is a choice: for CuPy arrays, where ranks share a node and none forbids it."""
+    """Return whether CUDA IPC should be measured (a collective call).
+
+    It needs CuPy arrays and a node with several ranks, and no rank may have set HPCDL_CUDA_IPC=0.
+    """
     return (
         gpu.library == "cupy" and max(shape.sizes) > 1 and all(watched(comm).allgather(settings.CUDA_IPC is not False))
     )
 
 
 def judge_ipc(measured: Mapping[str, tuning.Measured], wrong: Mapping[str, str]) -> str:
-    """Return the verdict on CUDA IPC, from the times and the wrong results of each kind of array."""
+    """Return "faster" or "slower" for CUDA IPC compared with messages, or "broken" if it failed or gave wrong results.
+
+    Both mappings are keyed by the kind of array: "ipc" is GPU arrays over CUDA IPC, and "device" is GPU arrays over
+    messages.
+    """
     if "ipc" not in measured or "ipc" in wrong:
         return "broken"
     return "faster" if tuning.ipc_pays(measured["device"], measured["ipc"]) else "slower"
 
 
 def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, file: Path) -> tuning.Table | None:
-    """Refuse what can be wrong before anything is measured, on all ranks alike; what the file has so far."""
+    """Validate the arguments and the output file before measuring, and raise Refused on all ranks if they are wrong.
+
+    Return the table that `file` already holds on rank 0. Return None on other ranks, or if there is no file yet.
+    """
     init_command(comm)
     require_same_arguments(comm, arguments, "output")
     check_sizes(comm, arguments, arrays=3 if has_native(arguments.dtype) else 1)
@@ -239,23 +264,29 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, file: Path) -> t
 
 
 def has_native(dtype: str) -> bool:
-    """Can MPI's own all-reduce add this type?"""
+    """Return whether MPI_Allreduce can sum this type, which excludes 16-bit floats and bool."""
     return dtype not in (*HALVES, "bool")
 
 
 def seconds_of(rows: Sequence[Row]) -> dict[str, float]:
-    """What each algorithm takes at one size, in the median; the same on all ranks."""
+    """Return each algorithm's median time in seconds, from the benchmark's rows for one size."""
     return {format_row["algorithm"]: format_row["time_us"] / 1e6 for format_row in rows}
 
 
 def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: int, seconds: float) -> dict[str, Link]:
-    """What messages cost inside the largest node and between nodes, and what memory does in that node: on rank 0."""
+    """Time all-reduces for about `seconds`, and fit the cost model's links to them (a collective call).
+
+    The result is only complete on rank 0. It has "inside" and "memory" for messages and shared memory on the largest
+    node, and "between" for messages between nodes. A link that these ranks do not have is missing. `largest` caps the
+    array size in bytes.
+    """
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
 
     message_sizes = [nbytes for nbytes in LINK_BYTES if nbytes <= max(largest, LINK_LEAST)]
     options = BenchOptions(["shared"], dtype, form="plan", seconds=seconds / 4 / len(message_sizes))
+    # One communicator for each node, and one with the first rank of every node.
     node = cast("MPI.Intracomm", watched(comm).Split(world_channel.nodes.index(world_channel.node), comm.rank))
     leaders = cast("MPI.Intracomm", watched(comm).Split(0 if node.rank == 0 else MPI.UNDEFINED, comm.rank))
     node_links: dict[str, Link] = {}
@@ -276,19 +307,22 @@ def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: 
             options = options._replace(algorithms=modelled_algorithms(leaders.size))
             fitted["between"] = tuning.fit(sample_costs(leaders, options, message_sizes))
         leaders.Free()
-    rest(comm)  # who has no part in it
+    rest(comm)  # the other ranks sleep while the leaders measure
     node.Free()
     return fitted
 
 
 def modelled_algorithms(size: int) -> list[str]:
-    """The algorithms whose messages the model describes."""
+    """Return the message-based all-reduces for `size` ranks whose time the cost model predicts well."""
     names = candidates("allreduce", Shape((size,), memory=False), "private")
     return [name for name in names if entry_of(name).auto is not Auto.BY_RULE]
 
 
 def sample_costs(comm: MPI.Intracomm, options: BenchOptions, message_sizes: Sequence[int]) -> list[tuple[Cost, float]]:
-    """Of each algorithm at each size the cost on paper, and the seconds that it took."""
+    """Time the algorithms of `options` at each size, and return samples for fitting a link (a collective call).
+
+    Each sample pairs the model's cost (messages, bytes sent, bytes added) with the measured seconds.
+    """
     samples = []
     for nbytes in message_sizes:
         for name, seconds in seconds_of(compete_at(comm, options, nbytes)).items():
@@ -302,7 +336,10 @@ COLUMNS = "{:>7}  {:>9}  {:<21}  {:>9}  {:>13}  {:>6}"
 
 
 def format_row(kind: str, nbytes: int, times: Mapping[str, float]) -> str:
-    """The fastest at one size, beside MPI's own."""
+    """Format the output row for one size: the fastest of hpcdl's algorithms, MPI_Allreduce, and their ratio.
+
+    `times` has each algorithm's seconds, with MPI_Allreduce as "native" if it was measured.
+    """
     best = min((name for name in times if name != "native"), key=times.__getitem__)
     native = times.get("native")
     comparison = (show_seconds(native), f"{times[best] / native:.2f}") if native else ("-", "-")
@@ -310,7 +347,7 @@ def format_row(kind: str, nbytes: int, times: Mapping[str, float]) -> str:
 
 
 def summary(rules: Sequence[tuning.Rule], fitted: Mapping[str, Link]) -> Iterator[str]:
-    """What `auto` will do, and what the links cost."""
+    """Yield the closing lines: which algorithm `auto` will use from which size, and each link's latency and rates."""
     for rule in rules:
         steps = [f"{name} from {show_bytes(start)}" for start, name in rule.sizes]
         yield f"{rule.kind} arrays: {', '.join(steps)}"

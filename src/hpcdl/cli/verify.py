@@ -1,4 +1,4 @@
-"""hpcdl verify: prove an algorithm for a number of ranks, in one process."""
+"""hpcdl verify: prove that an algorithm is correct for a number of ranks, in a single process."""
 
 import argparse
 from functools import partial
@@ -10,13 +10,13 @@ from hpcdl.collectives import Schedule, ScheduleError, find, radix_schedule, sch
 from hpcdl.collectives.algorithms.by_node import numbered
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS
 
-# At each limit a proof takes several minutes. Of memory it takes over 100 bytes an element and 200 a message.
+# At any of these limits a proof takes several minutes. It needs over 100 bytes per element and 200 per message.
 MOST_RANKS, MOST_ELEMENTS, MOST_MESSAGES = 2**16, 50_000_000, 40_000_000
 MOST_COMPILED_RANKS, MOST_COMPILED_ELEMENTS = 128, 2**31
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl verify can be told."""
+    """Add the arguments of hpcdl verify to the parser."""
     parser.description = "Verify an algorithm symbolically. Needs no MPI. Exit status 1 if it is wrong."
     parser.epilog = (
         f"Limits: {MOST_RANKS:,} ranks, {MOST_ELEMENTS:,} elements on all ranks together, {MOST_MESSAGES:,} messages, "
@@ -33,7 +33,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Say that it is right, or where it is not."""
+    """Verify the algorithm's schedule symbolically, and print the result. Return 0 if it is correct and 1 if not.
+
+    Raise Refused if the arguments are invalid or the proof would be too large.
+    """
     algorithm = arguments.algorithm
     ranks = arguments.ranks
     if arguments.compiled:
@@ -69,7 +72,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def run_compiled(arguments: argparse.Namespace) -> int:
-    """Prove the scripts and routines that an algorithm is compiled to, and list the forms that were played."""
+    """Run hpcdl verify --compiled: verify the code that an algorithm is compiled to, instead of its schedule.
+
+    Print what was proved, with a count for each compiled form. Return 0 if the code is correct and 1 if not. Raise
+    Refused if the arguments are invalid or too large.
+    """
     from hpcdl.runtime.compile.signature import ROOTED
     from hpcdl.runtime.proof.cases import WITH_COUNTS, has_other_choice, prove_algorithm
     from hpcdl.runtime.proof.symbols import ProofError
@@ -111,10 +118,10 @@ def run_compiled(arguments: argparse.Namespace) -> int:
 
 
 def check_size(requested: Schedule) -> None:
-    """Refuse a schedule with too many messages, or whose proof does not fit into memory."""
+    """Estimate a schedule's number of messages, and raise Refused if the proof would be too slow or too large."""
     what = f"{requested.algorithm.name} on {requested.size:,} ranks"
     size = requested.size
-    if requested.algorithm.own:  # its cost is found by running it on every rank; some of them give an estimate
+    if requested.algorithm.own:  # a user's function has no cost formula, so extrapolate from a few ranks
         sampled_ranks = requested.group[:: max(1, size // 4)]
         messages = (
             size

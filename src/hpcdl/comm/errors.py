@@ -1,4 +1,4 @@
-"""One verdict for all ranks: an error that only one rank knows of is a hang on all the others."""
+"""Make all ranks agree on an error. If only one rank raised it, the others would hang in their next collective."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 SELF_EXPLANATORY = (HpcdlError, ValueError, TypeError, OSError)
-"""Errors whose text alone tells what was wrong. Of others, such as KeyError, the name is needed too."""
+"""Errors whose message is enough. For others, such as KeyError, the class name is shown too."""
 
 
 @contextmanager
 def raise_on_all_ranks(comm: MPI.Comm, kind: type[Exception] | None = None) -> Iterator[None]:
-    """What is raised inside on one rank is raised on all: there itself, elsewhere an error of its class and text.
+    """Raise on all ranks if the block raises on any rank (a collective call).
 
         with raise_on_all_ranks(comm):
             data = path.read_bytes()
 
-    With a `kind` all ranks get the same error of that class. Inside no rank may wait for another.
+    A rank that failed re-raises its exception. The others raise one with the class and message of the lowest failed
+    rank. If `kind` is given, every rank raises that class instead, with the same message. The block must not
+    communicate, since a failed rank leaves it early.
     """
     try:
         yield
@@ -39,12 +41,18 @@ def raise_on_all_ranks(comm: MPI.Comm, kind: type[Exception] | None = None) -> I
 
 
 def any_problem(comm: MPI.Comm, problem: str | None) -> str | None:
-    """What is wrong on any rank, as one line that all ranks get alike; None if nothing is."""
+    """Combine each rank's error message, or None, into one line that is equal on all ranks (a collective call).
+
+    Return None if no rank has a problem.
+    """
     return _summarise(watched(comm).allgather(problem))
 
 
 def require_equal(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = MismatchError) -> None:
-    """Where a rank holds another value than rank 0, all raise the same error."""
+    """Raise `kind` on all ranks unless they all pass the same `value` (a collective call).
+
+    `what` names the value in the message.
+    """
     values = watched(comm).allgather(value)
     for rank, other in enumerate(values):
         if other != values[0]:
@@ -52,12 +60,19 @@ def require_equal(comm: MPI.Comm, what: str, value: object, kind: type[Exception
 
 
 def _gather_errors(comm: MPI.Comm, error: Exception | None) -> tuple[type[Exception], str | None]:
-    """The class and the text of the first rank's error, if any rank has one."""
+    """Gather each rank's exception, or None, and return a class and a message to raise (a collective call).
+
+    Both come from the lowest rank that failed. The message is None if no rank did.
+    """
     errors = watched(comm).allgather(error and (_portable_class(error), _message(error)))
     return next((each[0] for each in errors if each), HpcdlError), _summarise([each and each[1] for each in errors])
 
 
 def _summarise(problems: Sequence[str | None]) -> str | None:
+    """Return the first message of a list with one entry per rank, or None if there is no message.
+
+    Unless all ranks have that message, append which ranks do, and whether others have a different one.
+    """
     first = next((problem for problem in problems if problem), None)
     if first is None or all(problem == first for problem in problems):
         return first
@@ -69,16 +84,21 @@ def _summarise(problems: Sequence[str | None]) -> str | None:
 
 
 def _portable_class(error: Exception) -> type[Exception]:
-    """The nearest class of the error that every rank knows, and that can be made from a text."""
+    """Return the most specific class of `error` that another rank can construct from a message alone.
+
+    Only built-in and hpcdl classes qualify, since other ranks may not have imported the rest. The fallback is
+    HpcdlError.
+    """
     for kind in type(error).__mro__:
         if issubclass(kind, SELF_EXPLANATORY) and kind.__module__.partition(".")[0] in ("builtins", "hpcdl"):
-            with suppress(TypeError):  # UnicodeDecodeError, say, wants more
+            with suppress(TypeError):  # some classes, such as UnicodeDecodeError, need more arguments
                 kind("")
                 return kind
     return HpcdlError
 
 
 def _message(error: Exception) -> str:
+    """Format an exception for the user, with its class name only if the message alone would be unclear."""
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
     return str(error) if isinstance(error, SELF_EXPLANATORY) and str(error) else f"{type(error).__name__}: {error}"

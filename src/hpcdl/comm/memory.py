@@ -1,8 +1,10 @@
-"""Memory that all ranks of a node map.
+"""Allocate memory that is shared by all ranks of a node.
 
-It is a file in /dev/shm without a name: each rank reserves the pages of its own part, so that too little space
-is an error here and not a bus error later, and the memory lives exactly as long as somebody maps it. Nothing can be
-left behind in /dev/shm, not by a kill either.
+The memory is an unnamed file in /dev/shm (O_TMPFILE). The node's first rank creates it, and the others open it through
+/proc. The kernel frees it with the last mapping, so nothing leaks even if the job is killed. Each rank reserves the
+pages of its part up front, so that a full /dev/shm is an error here and not a SIGBUS later.
+
+The collective functions are generators: they yield MPI requests, which the caller completes before resuming them.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from hpcdl.comm.pending import keep_alive
 from hpcdl.diagnostics.record import boot
 
 ROW_BYTES = 512
+"""The default size of each rank's text in `exchange`."""
 ANNOUNCED_BYTES = 72
-"""Room for what `announced_by` returns."""
+"""An upper bound on the length of what `announced_by` returns."""
 MAP_FIXED = 0x10
 
 _mmap = ctypes.CDLL(None, use_errno=True).mmap
@@ -33,28 +36,31 @@ _mmap.restype = ctypes.c_void_p
 
 
 class Memory(mmap.mmap):
-    """The memory of one node, as one file: a part for each of its ranks, in the order of their numbers, on pages of its
-    own."""
+    """A node's shared memory: one file with a page-aligned part for each of its ranks, in rank order."""
 
     ranks: tuple[int, ...]
-    """The node's ranks, as the communicator counts them."""
+    """The node's ranks in the communicator."""
     part: int
-    """Bytes of each part."""
+    """The size of each rank's part, in bytes."""
     places: dict[int, int]
-    """Where each rank's part begins, in bytes."""
+    """The byte offset of each rank's part."""
     address: int
     token: int
-    """The same number on all ranks of the communicator, and in no other memory."""
+    """A random ID of this allocation, equal on all ranks of the communicator."""
     members: tuple[str, ...] = ()
-    """The processes of the communicator that it was made for, by rank."""
+    """The processes of the communicator for which it was allocated, by rank."""
 
     def file(self, rank: int) -> mmap.mmap:
-        """In what a rank's part lies."""
+        """Return the mapping that contains `rank`'s part. In this class, one mapping contains all parts."""
         return self
 
 
 def label() -> str:
-    """What is equal on ranks that can map the same file: they see one /dev/shm, and each other's open files."""
+    """Return a string that is equal on ranks that can share memory.
+
+    They need the same running kernel, the same /dev/shm, and the same PID namespace, to open each other's files through
+    /proc.
+    """
     try:
         shm = os.stat("/dev/shm")
         return f"{boot()} {os.readlink('/proc/self/ns/pid')} {shm.st_dev} {shm.st_ino}"
@@ -63,14 +69,17 @@ def label() -> str:
 
 
 def unsupported() -> str:
-    """Why this system cannot share memory in this way; empty if it can."""
+    """Return why this operating system cannot provide the shared memory, or "" if it can."""
     needed = (os, "O_TMPFILE"), (os, "posix_fallocate"), (mmap, "MAP_POPULATE")
     missing = [f"{module.__name__}.{name}" for module, name in needed if not hasattr(module, name)]
     return f"shared memory needs Linux, and this system has no {', '.join(missing)}" if missing else ""
 
 
 def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generator[MPI.Request, None, list[str]]:
-    """Every rank's text (so many bytes of it), by rank."""
+    """All-gather one string from each rank, truncated to `nbytes`, and return the strings in rank order.
+
+    This generator yields the MPI request for the caller to complete.
+    """
     own_text = np.array([text.encode()], f"S{nbytes}")
     rows = np.zeros(wire.size, f"S{nbytes}")
     yield keep_alive(wire.Iallgather(own_text.view(np.uint8), rows.view(np.uint8)))
@@ -78,7 +87,11 @@ def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generat
 
 
 def first_problem(wire: MPI.Intracomm, problem: str) -> Generator[MPI.Request, None, str]:
-    """The problem of the lowest rank that has one, or "". Also a barrier."""
+    """Return the error message of the lowest rank that has one, or "" if all ranks pass "".
+
+    This generator yields MPI requests for the caller to complete, and acts as a barrier. The messages are only
+    exchanged if an all-reduce shows that there is one.
+    """
     any_failed = np.array([bool(problem)], np.int32)
     yield keep_alive(wire.Iallreduce(MPI.IN_PLACE, any_failed, MPI.MAX), any_failed)
     return next(filter(None, (yield from exchange(wire, problem)))) if any_failed[0] else ""
@@ -87,16 +100,20 @@ def first_problem(wire: MPI.Intracomm, problem: str) -> Generator[MPI.Request, N
 def allocate(
     wire: MPI.Intracomm, ranks: tuple[int, ...], part: int, problem: str = ""
 ) -> Generator[MPI.Request, None, Memory | str]:
-    """New memory, zeroed, with a part of so many bytes for each of this node's ranks: a collective call.
+    """Allocate zeroed shared memory with `part` bytes for each of this node's `ranks` (a collective call).
 
-    All ranks get one, or all get the reason why one of them could not, which may be a `problem` known ahead.
+    This generator yields MPI requests for the caller to complete. Either all ranks of `wire` get their node's `Memory`,
+    or all get a message that says why one of them failed. A rank that already knows it cannot take part passes the
+    reason as `problem`.
     """
+    # Round up to whole pages.
     part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
     descriptor = -1
     memory = None
     problem = problem or unsupported()
     try:
         announcement = ""
+        # The node's first rank creates the file, and publishes how to open it.
         if wire.rank == ranks[0] and not problem:
             try:
                 descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
@@ -109,14 +126,15 @@ def allocate(
             if announcements[ranks[0]] and not problem:
                 if descriptor < 0:
                     descriptor = opened(announcements[ranks[0]])
-                # Linux puts a page on the NUMA node of whoever allocates it, so nobody touches another rank's part yet.
+                # Linux puts a page on the NUMA node of the process that allocates it, so each rank allocates and
+                # touches only its part.
                 start = ranks.index(wire.rank) * part
                 os.posix_fallocate(descriptor, start, part)
                 memory = mapped(descriptor, part * len(ranks))
                 _map_at(memory.address + start, part, descriptor, start, mmap.MAP_POPULATE)
         except OSError as error:
             problem = f"rank {wire.rank}: {part * len(ranks):,} bytes in /dev/shm: {error}"
-        # Also the barrier behind which the file may be closed.
+        # This is also a barrier: after it, all ranks have opened the file, and its creator can close it.
         problem = yield from first_problem(wire, problem)
     finally:
         if descriptor >= 0:
@@ -131,9 +149,11 @@ def allocate(
 
 
 def mapped(descriptor: int, nbytes: int) -> Memory:
-    """Map a file over an anonymous mapping. Python's own mmap of a file would keep a descriptor as long as it lives.
+    """Map the first `nbytes` of an open file as shared memory. The descriptor may be closed afterwards.
 
-    Pages enter the page tables when they are used: of other ranks' arrays, a rank needs only the slice that it sums.
+    Python's mmap of a file would hold a duplicate descriptor for its lifetime, so this creates an anonymous mapping and
+    maps the file over it. Pages are faulted in on first use, since a rank reads only a slice of the other ranks'
+    arrays.
     """
     memory = Memory(-1, nbytes, flags=mmap.MAP_PRIVATE)
     memory.address = np.frombuffer(memory, np.uint8).__array_interface__["data"][0]
@@ -142,18 +162,25 @@ def mapped(descriptor: int, nbytes: int) -> Memory:
 
 
 def _map_at(address: int, nbytes: int, descriptor: int, offset: int, flags: int) -> None:
+    """Map a range of a file, shared and writable, over the existing mapping at `address`. Raise OSError on failure."""
     access = mmap.PROT_READ | mmap.PROT_WRITE
     if _mmap(address, nbytes, access, flags | mmap.MAP_SHARED | MAP_FIXED, descriptor, offset) != address:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def announced_by(descriptor: int) -> str:
-    """By which other ranks of the node open this rank's file; and a number that is no other memory's."""
+    """Return the JSON with which other processes of the node can open this file, by passing it to `opened`.
+
+    It lists this process's PID, the descriptor, the inode, and a random token that identifies the allocation.
+    """
     return json.dumps([os.getpid(), descriptor, os.fstat(descriptor).st_ino, secrets.randbits(62)])
 
 
 def opened(announcement: str) -> int:
-    """That file, for this process."""
+    """Open another process's file through /proc, given its `announced_by` string, and return a new descriptor.
+
+    Raise OSError if access is denied, or if the inode differs because the PID belongs to another namespace.
+    """
     pid, remote_descriptor, inode, _ = json.loads(announcement)
     try:
         descriptor = os.open(f"/proc/{pid}/fd/{remote_descriptor}", os.O_RDWR | os.O_CLOEXEC)
@@ -167,18 +194,18 @@ def opened(announcement: str) -> int:
     return descriptor
 
 
-# ---- users' arrays in such memory
+# ---- users' arrays in shared memory
 
 
 lent: weakref.WeakSet[Any] = weakref.WeakSet()
-"""All such memory that this process knows of: `Memory`, or what behaves like it."""
+"""The shared memory that holds users' arrays in this process: `Memory`, or objects with the same interface."""
 lent_ranges: dict[int, tuple[int, int]] = {}
-"""Where each begins and ends, by its token."""
+"""The start and end address of each entry of `lent`, by its token."""
 
 
 class Place(NamedTuple):
-    """Where an array lies in node-shared memory."""
+    """The location of an array in a node's shared memory."""
 
     memory: Any
     offset: int
-    """In this rank's part; the same on all ranks, or the place counts for nothing."""
+    """The byte offset within this rank's part. The location is only used if it is equal on all ranks."""

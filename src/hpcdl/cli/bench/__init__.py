@@ -1,4 +1,4 @@
-"""hpcdl bench: the all-reduce algorithms against MPI's own, in one run, with every result checked."""
+"""hpcdl bench: time the all-reduce algorithms against MPI_Allreduce in one run, and check every result."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ no GPU.
 """
 
 TYPES = ("float16", "float32", "float64", *INTEGERS)
-"""What can be timed. Others take as long as those of their size."""
+"""The types that can be timed. Any other type takes as long as one of these with the same size."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl bench can be told."""
+    """Add the options of hpcdl bench to the parser."""
     parser.description = "Time all-reduce algorithms. Run it as: mpiexec -n 4 hpcdl bench --max 1MiB"
     parser.epilog = EPILOG
     option = parser.add_argument
@@ -117,7 +117,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def names(text: str) -> list[str]:
-    """Names with commas between them."""
+    """Parse a comma-separated list of algorithms, and drop duplicates.
+
+    A FILE.py:NAME entry is loaded here, so that a broken file is reported as an invalid argument.
+    """
     parsed = [name.strip() for name in text.split(",")]
     if not all(map(named, parsed)):
         raise argparse.ArgumentTypeError(f"expected names such as ring,shared,native, got {text!r}")
@@ -125,7 +128,7 @@ def names(text: str) -> list[str]:
 
 
 def bounds(text: str) -> tuple[int, int]:
-    """Parse MIN:MAX, two whole numbers from 1, or one number for both."""
+    """Parse MIN:MAX, two positive integers, or a single one that is used for both."""
     low_text, _, high_text = text.partition(":")
     low, high = count(low_text), count(high_text or low_text)
     if low > high:
@@ -144,7 +147,10 @@ def before_mpi(arguments: argparse.Namespace) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure on all ranks, print on rank 0; the exit status is the same on all of them."""
+    """Time the all-reduces at each size on all ranks, and write the results on rank 0.
+
+    Return the exit status, which is the same on all ranks: 1 if any result was wrong, and otherwise 0.
+    """
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
@@ -152,6 +158,7 @@ def run(arguments: argparse.Namespace) -> int:
     comm = MPI.COMM_WORLD
     output_format = arguments.format
     init_command(comm)
+    # The defaults of --buffers and --algorithms depend on the nodes and on the other options.
     has_one_node = len(channel(comm).nodes) == 1
     on_host = [name for name in names(ON_HOST) if has_one_node or name != "shared"]
     by_routes = arguments.routes
@@ -175,13 +182,14 @@ def run(arguments: argparse.Namespace) -> int:
         peer = stack.enter_context(gloo(comm, options.op, options.dtype)) if arguments.peer else None
         compete = partial(compete_at, peer=peer, floor_cores=header["cores"] if arguments.floor else None)
         if gpu:
-            # Ranks must agree, and one may have been given the very list that is the others' default.
+            # A missing NCCL is only an error if --algorithms was given. The ranks must agree on that, and one of them
+            # may have been given explicitly the list that the others use by default.
             gpu_header, nccl = begin_on_device(
                 comm, gpu, options, stack, needs_nccl=any(watched(comm).allgather(bool(requested)))
             )
             header = header | gpu_header
             compete = partial(compete_on_device, gpu=gpu, peer=nccl)
-            if output_format == "csv":  # which has no header
+            if output_format == "csv":  # CSV has no header, so this goes to standard error
                 for topic, text in gpu_header.items():
                     complain(comm, f"{topic}: {text}")
         is_root = comm.rank == 0
@@ -189,6 +197,7 @@ def run(arguments: argparse.Namespace) -> int:
         file = stack.enter_context(open(name, "w", encoding="utf-8")) if is_root and name else None
 
         def emit(text: str) -> None:
+            """Write a line of the results, on rank 0 only."""
             if is_root:
                 print(text, file=file, flush=True)
 
@@ -211,7 +220,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def run_routes(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOptions, header: Row) -> int:
-    """Do the work of --routes."""
+    """Run hpcdl bench --routes: time every route of GPU arrays, and write the results on rank 0.
+
+    `header` describes the run, and gets the GPUs and the unavailable routes added. Return the exit status.
+    """
     gpus, problems = routes.gpus_of(comm, options)
     rows, missing = routes.measure_routes(comm, options, gpus, sizes_to_time(arguments))
     header["gpu"] = "; ".join([*(describe(comm, gpu) for gpu in gpus), *problems])
@@ -228,7 +240,7 @@ def run_routes(comm: MPI.Intracomm, arguments: argparse.Namespace, options: Benc
 
 
 def exit_status(comm: MPI.Intracomm, rows: list[Row]) -> int:
-    """Return the exit status, and name the first wrong result."""
+    """Return 0 if all results were correct. Otherwise report the first wrong one, and return 1."""
     wrong = [f"{row['wrong']} elements of {label(row)} at {show_bytes(row['size'])}" for row in rows if row["wrong"]]
     if wrong:
         complain(comm, f"{len(wrong)} of {len(rows)} results are wrong; the first: {wrong[0]}")
@@ -236,8 +248,12 @@ def exit_status(comm: MPI.Intracomm, rows: list[Row]) -> int:
 
 
 def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOptions) -> Gpu | None:
-    """Refuse what can be wrong before anything is measured, on all ranks alike. Return the GPU, if one is asked for."""
+    """Validate the options before measuring, and raise Refused on all ranks if they are wrong (a collective call).
+
+    Return this rank's GPU if --buffers selects one, and otherwise None.
+    """
     require_same_arguments(comm, arguments, "output", "plot")
+    # --peer and --floor share one more array, and --floor needs a second one when it runs out of place.
     extra_arrays = bool(arguments.peer or arguments.floor) + (arguments.floor and not options.in_place)
     on_gpu = options.buffers in ON_GPU
     check_sizes(comm, arguments, PINNED_ARRAYS if on_gpu else 1 if arguments.overlap else options.arrays + extra_arrays)
@@ -269,7 +285,7 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOp
     for name in (name for name in arguments.algorithms if name != "nccl"):
         x = gpu.empty(1, options.dtype) if gpu and name != "native" else np.zeros(1, options.dtype)
         try:
-            # The library says itself which names there are and what each can serve.
+            # A one-element call lets the library reject unknown names and unsupported combinations.
             hpcdl.allreduce(x, comm, op=arguments.op, algorithm=named(name))
         except (TypeError, ValueError, HpcdlError) as error:
             raise Refused(f"--algorithms {name}: {' '.join(str(error).split())}") from error
@@ -281,7 +297,7 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOp
 
 
 def check_sizes(comm: MPI.Intracomm, arguments: argparse.Namespace, arrays: int) -> None:
-    """Refuse sizes that do not go up, and a largest one of which so many arrays do not fit into memory."""
+    """Raise Refused unless --min and --max are in order, and `arrays` arrays of --max bytes fit on each rank."""
     smallest = arguments.min
     largest = arguments.max
     itemsize = np.dtype(arguments.dtype).itemsize
@@ -293,7 +309,7 @@ def check_sizes(comm: MPI.Intracomm, arguments: argparse.Namespace, arrays: int)
 
 
 def sizes(smallest: int, largest: int, factor: int) -> Iterator[int]:
-    """From the smallest by the factor up to the largest, which is always the last."""
+    """Yield sizes from `smallest`, growing by `factor`, and always end with `largest`."""
     while smallest < largest:
         yield smallest
         smallest *= factor
@@ -301,7 +317,11 @@ def sizes(smallest: int, largest: int, factor: int) -> Iterator[int]:
 
 
 def sizes_to_time(arguments: argparse.Namespace) -> list[int]:
-    """Return the sizes. On GPUs the last but one has an odd length, whose shares begin at unaligned addresses."""
+    """Return the buffer sizes to time, in bytes, from --min, --max and --factor.
+
+    On GPUs, one element less than --max is added if that is an odd length. The ranks' blocks then start at unaligned
+    addresses, which tests that path too.
+    """
     all_sizes = [*sizes(arguments.min, arguments.max, arguments.factor)]
     itemsize = np.dtype(arguments.dtype).itemsize
     odd = all_sizes[-1] // itemsize * itemsize - itemsize
@@ -311,7 +331,7 @@ def sizes_to_time(arguments: argparse.Namespace) -> list[int]:
 
 
 def surroundings(comm: MPI.Intracomm) -> Row:
-    """When and where this is, and on what software."""
+    """Describe the run for a report's header: date, software versions, hosts and cores (a collective call)."""
     from mpi4py import MPI
 
     placements = watched(comm).allgather((platform.node(), allowed_cores()))
@@ -335,7 +355,7 @@ def allowed_cores() -> set[int]:
 
 
 def binding(comm: MPI.Intracomm) -> str | dict[str, str]:
-    """Describe which cores each rank may run on."""
+    """Describe each rank's CPU affinity, as one string if it is the same on all ranks (a collective call)."""
     cores_by_rank = watched(comm).allgather(ranges(allowed_cores()))
     if len(set(cores_by_rank)) == 1:
         return f"every rank on {cores_by_rank[0]}"
@@ -343,6 +363,7 @@ def binding(comm: MPI.Intracomm) -> str | dict[str, str]:
 
 
 def ranges(numbers: Iterable[int]) -> str:
-    """Write numbers with their runs as ranges: 0-3,7."""
+    """Format integers with consecutive runs as ranges, such as "0-3,7"."""
+    # Within a consecutive run, a number minus its index is constant.
     runs = [[n for _, n in run] for _, run in groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0])]
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else f"{run[0]}" for run in runs)

@@ -1,4 +1,4 @@
-"""Which all-reduces compete at one size, and what comes of it."""
+"""Set up the all-reduces that are compared on host arrays at one size, and turn their timings into result rows."""
 
 from __future__ import annotations
 
@@ -23,55 +23,59 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 Row: TypeAlias = dict[str, Any]
-"""What was found of one algorithm on one kind of buffers at one size."""
+"""The result for one algorithm, kind of buffer and size, by column name."""
 
 
 class BenchOptions(NamedTuple):
-    """What is to be timed."""
+    """What to time, and for how long."""
 
     algorithms: Sequence[str]
     dtype: str = "float32"
     op: str = "sum"
     buffers: str = "private"
-    """Or "shared", or "both"."""
+    """"private" for ordinary arrays, "shared" for hpcdl.empty, "both", or a kind of GPU array."""
     form: str = "call"
-    """Or "plan", bound once."""
+    """"call" for blocking calls, or "plan" for a persistent plan."""
     seconds: float = 1.0
-    """How long, about."""
+    """The approximate time to spend on each size."""
     hopeless: float = math.inf
-    """What takes so many times as long as the quickest is measured once."""
+    """An algorithm that is more than this many times slower than the fastest is timed only once."""
     iterations: tuple[int, int] = (LEAST_ROUNDS, MOST_ROUNDS)
-    """The fewest and the most rounds."""
+    """The minimum and maximum number of rounds."""
     in_place: bool = True
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """The kinds of buffers."""
+        """The kinds of buffer to time, with "both" expanded."""
         return ("private", "shared") if self.buffers == "both" else (self.buffers,)
 
     @property
     def arrays(self) -> int:
-        """How many arrays of the measured size a rank holds at once."""
+        """The number of arrays of the measured size that a rank holds at once. MPI's all-reduce adds two."""
         return len(self.kinds) * (1 if self.in_place else 2) + 2 * ("native" in self.algorithms)
 
 
 class Name(NamedTuple):
-    """Who competes, on what."""
+    """Identifies a timed all-reduce by its algorithm and its kind of buffer."""
 
     algorithm: str
     buffers: str = "private"
 
 
 NATIVE, OUT_OF_PLACE = Name("native"), Name("native, out of place")
-"""mpi4py's own Allreduce, called directly. The better of the two counts."""
+"""mpi4py's Allreduce, called directly, in place and out of place. The faster of the two is reported."""
 WORK, BARRIERS = Name("work"), Name("barriers")
-"""The two parts of the floor."""
+"""The two measurements from which --floor is computed."""
 
 
 def compete_at(
     comm: MPI.Intracomm, options: BenchOptions, nbytes: int, peer: Peer | None = None, floor_cores: int | None = None
 ) -> list[Row]:
-    """Time everybody at one size, in turns; with a peer that too, and with the node's number of cores the floor."""
+    """Time all requested algorithms on host arrays of `nbytes`, and return a row for each (a collective call).
+
+    `peer` adds gloo's all-reduce. `floor_cores`, the node's number of cores, adds a row "floor": a lower bound from the
+    time of the memory operations and barriers alone.
+    """
     contents = Contents(comm, nbytes, options.dtype, options.op)
     with ExitStack() as plans:
         entries = competitors(comm, options, contents, plans)
@@ -80,7 +84,7 @@ def compete_at(
         if peer:
             entries[Name("gloo")] = contents.competitor(peer(x), x)
         if floor_cores:
-            # Where cores are few, the wall clock would include the other ranks' turns, which `floor` counts itself.
+            # With more ranks than cores, wall time would include other ranks' work, which `floor` already accounts for.
             clock = perf_counter if comm.size <= floor_cores else thread_time
             out = x if options.in_place else new_array(comm, contents)
             work = contents.competitor(partial(add_and_copy, options.op, x, out, comm.size), x)
@@ -95,7 +99,10 @@ def compete_at(
 def competitors(
     comm: MPI.Intracomm, options: BenchOptions, contents: Contents, plans: ExitStack
 ) -> dict[Name, Competitor]:
-    """All of them; what they bind is freed with the plans."""
+    """Allocate the buffers, and return a checked call for each requested algorithm and kind of buffer.
+
+    Persistent plans are registered with `plans`, which frees them.
+    """
     from mpi4py import MPI
 
     entries: dict[Name, Competitor] = {}
@@ -119,7 +126,10 @@ def competitors(
 def our_call(
     comm: MPI.Intracomm, options: BenchOptions, algorithm: str, x: Array, out: Array, plans: ExitStack
 ) -> Callable[[], object]:
-    """Return hpcdl's all-reduce of x as a plain call, or as a plan that is freed with `plans`."""
+    """Return a function that runs hpcdl's all-reduce on `x`, in place if `out` is None.
+
+    It is a blocking call or a persistent plan, depending on `options.form`. A plan is freed when `plans` closes.
+    """
     keywords = {"op": options.op, "algorithm": named(algorithm)} | ({} if out is None else {"out": out})
     if options.form == "plan":
         return plans.enter_context(hpcdl.plan_allreduce(x, comm, **keywords))
@@ -127,7 +137,7 @@ def our_call(
 
 
 def new_array(comm: MPI.Intracomm, contents: Contents, kind: str = "private") -> NumPyArray:
-    """Memory of this rank alone, or of its node."""
+    """Allocate an uninitialised array for `contents`: ordinary if `kind` is "private", else in shared memory."""
     if kind == "private":
         return np.empty(contents.count, contents.dtype)
     array: NumPyArray = hpcdl.empty(contents.count, contents.dtype.name, comm)
@@ -135,7 +145,11 @@ def new_array(comm: MPI.Intracomm, contents: Contents, kind: str = "private") ->
 
 
 def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
-    """What is told of each."""
+    """Return a result row for each timing.
+
+    MPI's in-place and out-of-place timings are merged into one row with the faster median, which is the baseline of all
+    ratios.
+    """
     times = dict(times)
     native = None
     if key := next((name for name in times if name.algorithm == NATIVE.algorithm), None):
@@ -146,7 +160,11 @@ def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
 
 
 def row(contents: Contents, name: Name, timing: Timed, native: Timed | None) -> Row:
-    """Of one; the ratio is the median of the rounds' ratios: two times of one round have met the same noise."""
+    """Return the result row of one timing: its percentiles, bandwidths, wrong elements, and ratio to `native`.
+
+    The ratio is the median of the ratios in each round, since the timings of one round share the same noise. The bus
+    bandwidth is defined as in nccl-tests.
+    """
     nbytes = contents.count * contents.dtype.itemsize
     median_s, p10, p90 = np.percentile(timing.seconds, (50, 10, 90)).tolist()
     bandwidth = nbytes / median_s / 1e9
@@ -168,5 +186,5 @@ def row(contents: Contents, name: Name, timing: Timed, native: Timed | None) -> 
 
 
 def rounded(value: float) -> float:
-    """To five digits: more would be noise."""
+    """Round to five significant digits. More would only show noise."""
     return float(f"{value:.5g}")

@@ -1,4 +1,4 @@
-"""hpcdl bench --floor: the time that memory allows for any all-reduce inside a node."""
+"""hpcdl bench --floor: a lower bound on the time of any all-reduce within a node, set by its memory."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ TILE_BYTES = 256 << 10
 
 
 def two_barriers(comm: MPI.Intracomm) -> None:
-    """What tells the ranks that all have come, and that all have done their share."""
+    """Run the two barriers that any shared-memory all-reduce needs: inputs are ready, and results are complete."""
     comm.Barrier()
     comm.Barrier()
 
 
 def add_and_copy(op: str, x: NumPyArray, out: NumPyArray, size: int) -> None:
-    """What any all-reduce in shared memory must do for a rank: combine its slice of all buffers, hand it to all.
+    """Do one rank's memory operations of a shared-memory all-reduce on `size` ranks, without communicating.
 
-    Here on this rank's own memory, which stands for the slices of `size` buffers, tile by tile; x and out may be one.
+    That rank would reduce its slice of all ranks' buffers, and copy the result into each of them. Here `size` slices of
+    its `x` and `out` take their place, in tiles that fit the cache. `out` may be `x`.
     """
     ufunc = UFUNCS[op]
     length = x.size // size
@@ -38,7 +39,10 @@ def add_and_copy(op: str, x: NumPyArray, out: NumPyArray, size: int) -> None:
 
 
 def floor(work: Timed, barriers: Timed, size: int, cores: int) -> Timed:
-    """The least time of an all-reduce in memory: each rank's work, on so many cores for all, and two barriers."""
+    """Return the lower bound of an all-reduce's time in each round: one rank's work plus two barriers.
+
+    If the `size` ranks outnumber the `cores`, the work is multiplied by the number of ranks per core.
+    """
     ranks_per_core = size / min(size, cores)
     return Timed(
         [

@@ -1,4 +1,4 @@
-"""The GPU that a rank measures on, through CuPy or torch: how it is found, described, and checked for room."""
+"""Select a rank's GPU through CuPy or torch, describe it, and check its free memory."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ class Gpu(NamedTuple):
     version: str
     model: str
     identity: str
-    """Equal in the processes of a host that use the same GPU, whatever number each knows it by."""
+    """Equal in all processes of a host that use the same GPU, even if their device indices differ."""
     free_bytes: int
     device: Device
     empty: Callable[[int, str], Array]
-    """Allocates so many elements of a type."""
+    """Allocates an array on the GPU, given its length and type."""
 
 
 def is_emulated(model: str) -> bool:
@@ -63,7 +63,10 @@ def has_driver(comm: MPI.Intracomm) -> bool:
 
 
 def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
-    """Take a GPU by local rank, through the first library that works on all ranks. Else raise Refused on all."""
+    """Select a GPU by local rank, through the first `allowed` library that works on all ranks (a collective call).
+
+    Raise Refused on all ranks, with each library's error, if none does.
+    """
     from hpcdl.comm.channel import channel
 
     world_channel = channel(comm)
@@ -72,7 +75,7 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
         gpu, problem = None, None
         try:
             gpu = (_by_cupy if library == "cupy" else _by_torch)(world_channel.node.index(world_channel.rank), dtype)
-        except Exception as error:  # each library and driver has its own
+        except Exception as error:  # each library and driver raises different exceptions
             problem = in_a_line(error)
         problem = any_problem(comm, problem)
         if gpu and not problem:
@@ -82,6 +85,7 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
 
 
 def _by_cupy(local_rank: int, dtype: str) -> Gpu:
+    """Make this rank's GPU the current device in CuPy, check that it can add `dtype`, and describe it."""
     import cupy
 
     runtime = cupy.cuda.runtime
@@ -94,6 +98,7 @@ def _by_cupy(local_rank: int, dtype: str) -> Gpu:
 
 
 def _by_torch(local_rank: int, dtype: str) -> Gpu:
+    """Make this rank's GPU the current device in torch, check that it can add `dtype`, and describe it."""
     import torch
 
     index = _device_index(local_rank, torch.cuda.device_count() if torch.cuda.is_available() else 0)
@@ -113,13 +118,17 @@ def _by_torch(local_rank: int, dtype: str) -> Gpu:
 
 
 def _device_index(local_rank: int, count: int) -> int:
+    """Assign one of `count` GPUs to a local rank, round-robin. Raise RuntimeError if there are none."""
     if not count:
         raise RuntimeError("no GPU found")
     return local_rank % count
 
 
 def _checked_device(one: Array) -> Device:
-    """Return the array's device after a kernel has run there: a library may see a GPU that it has no code for."""
+    """Run a kernel on an array that holds a single 1, and return the array's device.
+
+    This catches a library that sees the GPU but was not compiled for its architecture.
+    """
     if not (one + one).item():
         raise RuntimeError("1 + 1 is 0 on the GPU")
     return device_of(one)
@@ -131,7 +140,7 @@ def sharing(comm: MPI.Intracomm, gpu: Gpu) -> Counter[tuple[str, str]]:
 
 
 def check_device_memory(comm: MPI.Intracomm, gpu: Gpu, largest: int, arrays: float) -> None:
-    """Raise Refused on all ranks unless so many arrays of --max bytes fit on every GPU."""
+    """Raise Refused on all ranks unless `arrays` arrays of `largest` bytes per rank fit on every GPU."""
     ranks = sharing(comm, gpu)[platform.node(), gpu.identity]
     needed = int(largest * arrays * ranks)
     problem = None
@@ -145,7 +154,7 @@ def check_device_memory(comm: MPI.Intracomm, gpu: Gpu, largest: int, arrays: flo
 
 
 def describe(comm: MPI.Intracomm, gpu: Gpu) -> str:
-    """Say which GPUs the ranks have and through which library (a collective call)."""
+    """Return a line with the number and models of the ranks' GPUs, and the array library (a collective call)."""
     models = sorted(set(watched(comm).allgather(gpu.model)))
     count = len(sharing(comm, gpu))
     text = f"{count} x {' or '.join(models)} for {comm.size} rank{'s' * (comm.size > 1)}, {gpu.library} {gpu.version}"
@@ -153,20 +162,23 @@ def describe(comm: MPI.Intracomm, gpu: Gpu) -> str:
 
 
 def message_path(comm: MPI.Intracomm, gpu: Gpu) -> str:
-    """Say how device memory gets into MPI's messages, and why (a collective call)."""
+    """Describe whether MPI gets device pointers or copies staged on the host, and why (a collective call)."""
     aware, reason = awareness(gpu.device.is_rocm)
     description = f"{'device pointers' if aware else 'staged through pinned host memory'} ({reason})"
     return "; on other ranks ".join(dict.fromkeys(watched(comm).allgather(description)))
 
 
 def uses_nccl(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
-    """Make a plan, and return whether `auto` goes by NCCL."""
+    """Return whether algorithm="auto" sends GPU arrays by NCCL, by creating a small plan (a collective call)."""
     with hpcdl.plan_allreduce(gpu.empty(1, dtype), comm) as plan:
         return plan.about is not None and plan.about.route == "NCCL"
 
 
 def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
-    """Make a call, and return whether such calls go by CUDA IPC: all ranks offer it, and it has passed its check."""
+    """Return whether all-reduces of GPU arrays use CUDA IPC (a collective call).
+
+    A small all-reduce runs first, to trigger IPC's self-check. IPC is used if all ranks offer it and that check passed.
+    """
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.device import ipc
 

@@ -1,4 +1,4 @@
-"""Time competitors fairly and count what they get wrong: they take turns, on buffers rewritten each time."""
+"""Time several calls in interleaved rounds, so that noise affects them equally, and check their results."""
 
 from __future__ import annotations
 
@@ -23,33 +23,34 @@ Key = TypeVar("Key", bound=Hashable)
 UFUNCS = {"sum": np.add, "prod": np.multiply, "min": np.minimum, "max": np.maximum}
 
 LEAST_ROUNDS, MOST_ROUNDS = 5, 100
-# A block of calls takes about this long. Where ranks share cores they leave the barrier ahead of it up to a millisecond
-# apart, which must count for little.
+# The target duration of a block of calls, and its maximum length. Ranks that share cores leave the preceding barrier up
+# to a millisecond apart, which must be small in comparison.
 BLOCK_S, MOST_CALLS = 2e-2, 100
 
-# What buffers hold repeats with this period. It is prime, so that no two ranks' shares and no two segments look alike.
+# The test data repeats with this period. It is prime, so that blocks or segments at different offsets differ.
 PERIOD = 1021
 LARGEST = 4
+"""The largest random value in the test data."""
 
 
 class Competitor(NamedTuple):
-    """Something to be timed."""
+    """A call to be timed, with functions that reset its input and check its result."""
 
     call: Callable[[], object]
     prepare: Callable[[], object] = lambda: None
-    """Rewrite the buffers, ahead of every block of calls."""
+    """Rewrites the buffers before each block of calls."""
     wrong: Callable[[int], int] = lambda calls: 0
-    """How many elements of this rank's result are wrong, after a block of so many calls."""
+    """Returns the number of wrong elements in this rank's result, given the number of calls in the block."""
     clock: Callable[[], float] = perf_counter
 
 
 class Timed(NamedTuple):
-    """What was found out about a competitor; the same on all ranks."""
+    """The measurements of one competitor, which are the same on all ranks."""
 
     seconds: list[float]
-    """Of one call, in each round: the mean over the round's block of calls on the slowest rank."""
+    """For each round, the mean time of a call on the slowest rank."""
     wrong: int = 0
-    """Wrong elements on all ranks together, in the worst round."""
+    """The number of wrong elements, summed over the ranks, in the worst round."""
 
 
 def timed(
@@ -60,13 +61,15 @@ def timed(
     hopeless: float = math.inf,
     rounds: tuple[int, int] = (LEAST_ROUNDS, MOST_ROUNDS),
 ) -> dict[Key, Timed]:
-    """Measure for about so long: many rounds of many calls at small sizes, few of one at large.
+    """Time the competitors for about `seconds` in total, and return their timings (a collective call).
 
-    What takes `hopeless` times as long as the quickest is measured once. `rounds` bounds their number.
+    A pilot round determines the calls per block (at most `most_calls`) and the number of rounds (within `rounds`). A
+    competitor that is more than `hopeless` times slower than the fastest keeps its pilot timing, and is not run again.
     """
     began = perf_counter()
     fewest, most_rounds = rounds
     pilot = measure(comm, competitors, rounds=1, repeat=1, warm_up=1)
+    # The pilot ran two rounds, counting its warm-up.
     round_s = max(watched(comm).allgather(perf_counter() - began)) / 2
     fastest_s = min(timing.seconds[0] for timing in pilot.values())
     contenders = {key: each for key, each in competitors.items() if pilot[key].seconds[0] <= hopeless * fastest_s}
@@ -84,9 +87,10 @@ def measure(
     repeat: int | Mapping[Key, int],
     warm_up: int = 2,
 ) -> dict[Key, Timed]:
-    """Let the competitors take turns: in each round a block of `repeat` calls each, behind a barrier.
+    """Time the competitors in interleaved rounds, and check their results (a collective call).
 
-    A noisy machine is noisy for all of them, so their ratios hold. Warm-up rounds are checked, but not timed.
+    In each round, each competitor runs a block of `repeat` calls after a barrier. Interleaving exposes all of them to
+    the same noise, so their ratios are reliable. The `warm_up` rounds are checked but not timed.
     """
     from mpi4py import MPI
 
@@ -100,7 +104,8 @@ def measure(
             clock = competitor.clock
             calls = repeat if isinstance(repeat, int) else repeat[key]
             competitor.prepare()
-            # MPI's own calls and a peer's are not watched.
+            # Register the block with the watchdog, which cannot see MPI's or gloo's calls. Lossless coding is paused,
+            # since it would compress this artificial data unrealistically well.
             with waiting(comm, f"a block of {calls} calls of {key}"), coding.paused():
                 comm.Barrier()
                 began = clock()
@@ -114,22 +119,24 @@ def measure(
     return {key: Timed(seconds[row, warm_up:].tolist(), int(wrong[row].max())) for row, key in enumerate(competitors)}
 
 
-# ---- exact contents --------------------------------------------------------------------------------------------------
+# ---- test data with exact results ------------------------------------------------------------------------------------
 
 
 @lru_cache(maxsize=256)
 def drawn(dtype: str, op: str, rank: int, size: int) -> NumPyArray:
-    """One period of what a rank holds: exact in every order of adding, and other numbers if a rank counts twice or not.
+    """Return one period of a rank's deterministic test data for an all-reduce with `op` on `size` ranks.
 
-    None is 0, which memory holds that nobody has written to. bfloat16 is float32 here, which NumPy has.
+    The values reduce exactly in any order, and the result changes if a rank is omitted or, in a sum, counted twice.
+    Numbers are never 0, so that unwritten memory is detected. bfloat16, which NumPy lacks, is returned as float32.
     """
     index = np.arange(PERIOD)
     small = np.random.default_rng(rank).integers(1, LARGEST, PERIOD, endpoint=True)
     values: NumPyArray = small
-    if dtype == "bool":  # of nearly every element one rank decides
+    if dtype == "bool":  # for nearly every element, a single rank decides the result
         rare = (index + rank) % (size + 1) == 0
         values = ~rare if op in ("min", "prod") else rare
     elif op in ("min", "max"):
+        # The ranks take turns in holding the extreme value.
         extreme = 100 + index % 20 if op == "max" else 1 + index % 50
         values = np.where(index % size == rank, extreme, 60 + small)
     elif op == "prod":
@@ -140,7 +147,10 @@ def drawn(dtype: str, op: str, rank: int, size: int) -> NumPyArray:
 
 
 def combined(parts: Sequence[NumPyArray], dtype: str, op: str) -> NumPyArray:
-    """What must come of the ranks' parts: 16-bit floats are added in float32 and rounded once."""
+    """Return the expected result of reducing the ranks' arrays with `op`.
+
+    As in hpcdl, 16-bit floats are accumulated in float32 and rounded once.
+    """
     wide = "float32" if dtype in HALVES else dtype
     total: NumPyArray = reduce(np.add if op == "mean" else UFUNCS[op], (part.astype(wide) for part in parts))
     if op == "mean":
@@ -153,7 +163,7 @@ def combined(parts: Sequence[NumPyArray], dtype: str, op: str) -> NumPyArray:
 
 
 class Contents:
-    """What each rank's buffer holds before a call and after several."""
+    """The test data for one buffer size: each rank's input, and the expected result after repeated all-reduces."""
 
     def __init__(self, comm: MPI.Intracomm, nbytes: int, dtype: str, op: str) -> None:
         self.rank = comm.rank
@@ -164,11 +174,14 @@ class Contents:
         self.after = cache(self._after)
 
     def drawn(self, rank: int) -> NumPyArray:
-        """The first periods of a rank's buffer: some at a time are quicker to write and to compare."""
+        """Return the start of a rank's input: up to 64 periods, as longer pieces are faster to write and compare."""
         return np.resize(drawn(self.dtype.name, self.op, rank, self.size), min(self.count, 64 * PERIOD))
 
     def _after(self, calls: int) -> NumPyArray:
-        """As much of the result of so many calls in place: from the second on, all ranks put in the same."""
+        """Return the start of the expected result after `calls` in-place all-reduces.
+
+        From the second call on, every rank's input is the previous result.
+        """
         parts = [self.drawn(rank) for rank in range(self.size)]
         for _ in range(calls):
             result = combined(parts, self.dtype.name, self.op)
@@ -176,30 +189,34 @@ class Contents:
         return result
 
     def exact_calls(self) -> float:
-        """How many calls in place, one on the other's result, leave the sum exact."""
+        """Return how many in-place all-reduces can run in a row before the result is rounded or overflows.
+
+        Each float sum multiplies the values by the number of ranks, so only those have a limit.
+        """
         if self.op != "sum" or self.dtype.kind not in "fc" or self.size == 1:
-            return math.inf  # integers wrap alike everywhere; 1s, minima and maxima stay as they are
+            return math.inf  # integers wrap around exactly; products of 1s, minima and maxima do not grow
         float_type = np.finfo(self.dtype)
         is_power_of_two = self.size & (self.size - 1) == 0  # then only the exponent grows
         bits = float_type.maxexp - 1 if is_power_of_two else float_type.nmant + 1
         return max(1, int((bits - math.log2(LARGEST)) / math.log2(self.size)))
 
     def competitor(self, call: Callable[[], object], x: NumPyArray, out: NumPyArray | None = None) -> Competitor:
-        """A call on x, in place or with its result in out, whose every result is checked."""
+        """Wrap `call`, an all-reduce of `x` into `out` (or in place), as a Competitor with checked results."""
         pattern = self.drawn(self.rank)
         result = x if out is None else out
 
         def prepare() -> None:
+            """Fill `x` with this rank's repeating test data, and clear `out`."""
             for lo in range(0, x.size, len(pattern)):
                 piece = x[lo : lo + len(pattern)]
                 piece[:] = pattern[: len(piece)]
             if out is not None:
-                out.fill(0)  # which no result is
+                out.fill(0)  # no correct result is 0
 
         return Competitor(call, prepare, lambda calls: count_wrong(result, self.after(calls if out is None else 1)))
 
 
 def count_wrong(result: NumPyArray, period: NumPyArray) -> int:
-    """How many elements differ from what they must be, the period over and over."""
+    """Count the elements of `result` that differ from `period` repeated to the same length."""
     pieces = (result[lo : lo + len(period)] for lo in range(0, result.size, len(period)))
     return sum(int(np.count_nonzero(piece != period[: len(piece)])) for piece in pieces)

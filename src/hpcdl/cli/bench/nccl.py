@@ -1,4 +1,4 @@
-"""NCCL's all-reduce as a competitor, through the library that holds the buffers."""
+"""Run NCCL's all-reduce as a benchmark baseline, through CuPy or torch.distributed."""
 
 from __future__ import annotations
 
@@ -24,16 +24,20 @@ TYPES = ("int8", "uint8", "int32", "uint32", "int64", "uint64", "float16", "floa
 
 
 class Nccl(NamedTuple):
-    """A communicator of NCCL's."""
+    """An NCCL communicator of the ranks."""
 
     about: str
+    """NCCL's version and the library through which it is called."""
     bind: Callable[[Array, Array], Callable[[], object]]
     """Returns a call that launches the all-reduce of the first array into the second, on the current stream."""
 
 
 @contextmanager
 def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> Iterator[Nccl]:
-    """Connect the ranks by NCCL. Raise Refused with the reason on all ranks if that cannot be done."""
+    """Create and test an NCCL communicator for all-reduces with `op` on `dtype`, and destroy it on exit.
+
+    Raise Refused on all ranks, with the reason, if NCCL cannot be used.
+    """
     if (ranks_per_gpu := max(sharing(comm, gpu).values())) > 1:
         raise Refused(f"{ranks_per_gpu} ranks share a GPU, which NCCL refuses; start one rank for each GPU")
     if dtype not in TYPES:
@@ -49,7 +53,7 @@ def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> 
 
 
 def _run_or_refuse(comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
-    """Return what a step gives, or raise Refused on all ranks if it fails on any."""
+    """Call `step` and return its result. Raise Refused on all ranks if it raises on any (a collective call)."""
     result, problem = None, None
     try:
         result = step()
@@ -60,6 +64,7 @@ def _run_or_refuse(comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
 
 
 def _import_cupy_nccl() -> Any:
+    """Import CuPy's NCCL module without its warnings."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # several lines on each rank, if libnccl is missing
         from cupy.cuda import nccl
@@ -67,12 +72,17 @@ def _import_cupy_nccl() -> Any:
 
 
 def _by_cupy(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStack) -> Nccl:
+    """Create an NCCL communicator through CuPy, to be destroyed when `stack` closes (a collective call).
+
+    Raise Refused on all ranks if that fails.
+    """
     api = _run_or_refuse(comm, _import_cupy_nccl)
     missing = f"CuPy cannot load NCCL; use --buffers torch, or {how_to_install()}"
     refuse_if(comm, None if api.available else missing)
     unique_id = watched(comm).bcast(_run_or_refuse(comm, lambda: api.get_unique_id() if comm.rank == 0 else None))
 
     def connect() -> Any:
+        """Join the NCCL communicator with rank 0's unique ID, and register its clean-up."""
         group = api.NcclCommunicator(comm.size, unique_id, comm.rank)
         stack.callback(group.destroy)  # also if another rank has failed
         return group
@@ -81,6 +91,7 @@ def _by_cupy(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStac
     datatype, reduce_op = (getattr(api, f"NCCL_{name.upper()}") for name in (dtype, op))
 
     def bind(x: Array, out: Array) -> Callable[[], object]:
+        """Return a function that launches NCCL's all-reduce of `x` into `out` on the current stream."""
         return partial(
             group.allReduce, x.data.ptr, out.data.ptr, x.size, datatype, reduce_op, gpu.device.current_stream().ptr
         )
@@ -91,6 +102,10 @@ def _by_cupy(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStac
 
 
 def _by_torch(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, stack: ExitStack) -> Nccl:
+    """Create a torch.distributed group with the NCCL backend, to be destroyed when `stack` closes.
+
+    This is a collective call, which raises Refused on all ranks if it fails. The group's all-reduce is always in place.
+    """
     import torch
     from torch import distributed
 

@@ -1,4 +1,4 @@
-"""The competitors on device buffers. A timed call ends when its result is complete on the GPU."""
+"""Time all-reduces of GPU arrays. A timed call ends when its result is complete on the GPU."""
 
 from __future__ import annotations
 
@@ -22,16 +22,20 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 PINNED_ARRAYS = 4
-"""The host memory to allow for: two mirrors, which the libraries round up to a power of two."""
+"""The host memory needed, in arrays: two pinned copies, each of which may be rounded up to a power of two."""
 
 BASELINES = ("native", "nccl")
+"""The algorithm names that the benchmark calls directly, and not through hpcdl."""
 
 MOST_RANKS_IN_FLOAT16 = 16
 """NCCL rounds every partial sum to float16. On more ranks, only the first call's sums are exact."""
 
 
 def usual_algorithms(size: int, dtype: str) -> list[str]:
-    """Return what competes by default. folded is halving and doubling for any number of ranks."""
+    """Return the default algorithms to time on GPUs.
+
+    Where halving does not support `size` ranks, folded replaces it. MPI's all-reduce ("native") has no float16.
+    """
     halving = "halving" if serves("halving", "allreduce", Shape((size,), memory=False), "device") else "folded"
     return ["ring", halving, "binary_blocks", "auto", *(["native"] if dtype != "float16" else []), "nccl"]
 
@@ -45,12 +49,16 @@ def device_arrays(options: BenchOptions) -> float:
 def begin_on_device(
     comm: MPI.Intracomm, gpu: Gpu, options: BenchOptions, stack: ExitStack, *, needs_nccl: bool
 ) -> tuple[Row, Nccl | None]:
-    """Connect NCCL if it is asked for and can be had. Return the lines for the header, and NCCL."""
+    """Prepare a GPU benchmark: find out how data will be sent, and connect NCCL if it is to be timed.
+
+    Return the entries for the report's header, and the NCCL communicator or None. `stack` destroys the communicator. If
+    NCCL is unusable, raise Refused if `needs_nccl`, and otherwise note the reason in the header.
+    """
     from hpcdl.runtime.device import routes
 
     header = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}
     peer = None
-    hpcdl.allreduce(gpu.empty(1, options.dtype), comm)  # which tries NCCL
+    hpcdl.allreduce(gpu.empty(1, options.dtype), comm)  # the first call checks whether NCCL works
     header["auto"] = routes.describe(comm, gpu.device)
     if watched(comm).bcast(routes.describe(comm, gpu.device, "ring")).startswith("by NCCL"):
         header["path"] = header["auto"]
@@ -71,13 +79,15 @@ def begin_on_device(
 
 
 def _all_aware(comm: MPI.Intracomm, gpu: Gpu) -> bool:
+    """Return whether MPI accepts device pointers on all ranks (a collective call)."""
     return all(watched(comm).allgather(mpi_reads_devices(gpu.device.is_rocm)))
 
 
 class Mirrored:
-    """A device array, and pinned host memory through which it is written, checked and staged."""
+    """A GPU array with a copy in pinned host memory, which is used to fill it, check it and stage it for MPI."""
 
     def __init__(self, gpu: Gpu, contents: Contents) -> None:
+        """Allocate both arrays for `contents`. `upload()` and `download()` start a copy from one to the other."""
         self.array = gpu.empty(contents.count, contents.dtype.name)
         nbytes = contents.count * contents.dtype.itemsize
         memory = family(self.array)[0].device(self.array)
@@ -92,9 +102,13 @@ class Mirrored:
 def compete_on_device(
     comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, peer: Nccl | None = None
 ) -> list[Row]:
-    """Time all competitors at one size, in turns, on the same device arrays."""
+    """Time the requested algorithms on GPU arrays of `nbytes`, and return a row for each (a collective call).
+
+    All of them use the same two arrays. `peer` adds NCCL's all-reduce.
+    """
     from hpcdl.runtime.device import routes
 
+    # Suppress the warning about staging through host memory: the header already reports the route.
     routes.stay_quiet()
     contents = Contents(comm, nbytes, options.dtype, options.op)
     x, second = Mirrored(gpu, contents), Mirrored(gpu, contents)
@@ -121,21 +135,28 @@ def compete_on_device(
 
 
 def competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch: Callable[[], object]) -> Competitor:
-    """Return a call whose arrays are written and checked as on the host. The GPU is idle when the clock is read."""
+    """Wrap `launch`, an all-reduce of `x` into `out` on the GPU, as a Competitor with checked results.
+
+    The input is written and the result is checked in the host copies. Every step synchronises the device, so that a
+    call's time includes exactly its GPU work.
+    """
     on_host = contents.competitor(launch, x.host, None if out is x else out.host)
     synchronize = gpu.device.synchronize
 
     def call() -> None:
+        """Launch the all-reduce, and wait until the GPU has finished it."""
         launch()
         synchronize()
 
     def prepare() -> None:
+        """Write the test data to the host copies, and upload it to the GPU."""
         on_host.prepare()
         for each in {x, out}:
             each.upload()
         synchronize()
 
     def wrong(calls: int) -> int:
+        """Download the result of `calls` all-reduces, and return the number of wrong elements."""
         out.download()
         synchronize()
         return on_host.wrong(calls)
@@ -144,7 +165,11 @@ def competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch:
 
 
 def _native(comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, *, aware: bool) -> Callable[[], object]:
-    """Return MPI's own all-reduce: on device pointers, or else with the copies that a program would have to make."""
+    """Return a function that runs MPI_Allreduce from `x` into `out`.
+
+    If MPI is CUDA-aware (`aware`), it gets the device pointers. Otherwise the function copies to the host and back, as
+    a program would have to.
+    """
     from mpi4py import MPI
 
     reduce_op = getattr(MPI, op.upper())
@@ -153,6 +178,7 @@ def _native(comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, 
     reduce = partial(comm.Allreduce, MPI.IN_PLACE if out is x else source, target, reduce_op)
 
     def staged() -> None:
+        """Copy the input to the host, all-reduce it there, and start copying the result back to the GPU."""
         x.download()
         gpu.device.synchronize()
         reduce()

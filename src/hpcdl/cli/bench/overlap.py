@@ -1,4 +1,4 @@
-"""hpcdl bench --overlap: how much of a non-blocking all-reduce hides behind computation."""
+"""hpcdl bench --overlap: measure how well a non-blocking all-reduce overlaps with computation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RESULT = np.empty_like(CACHED)
 
 
 def compute(units: int, poll: Callable[[], object] = lambda: None) -> None:
-    """Compute in one thread and out of the core's own cache, asking some 50 times."""
+    """Run `units` steps of single-threaded dummy work that stays in the cache, and call `poll` about 50 times."""
     for number in range(units):
         np.sqrt(CACHED, out=RESULT)
         if number % max(1, units // 50) == 0:
@@ -31,19 +31,27 @@ def compute(units: int, poll: Callable[[], object] = lambda: None) -> None:
 
 
 def hidden(communication: float, computation: float, both: float) -> float:
-    """How much of the shorter one hides behind the other, in percent, from their times alone and at once."""
+    """Return the percentage of the shorter activity that overlaps with the longer one.
+
+    The arguments are the times of the communication alone, the computation alone, and both running together.
+    """
     share = (communication + computation - both) / min(communication, computation)
     return 100 * max(0.0, min(1.0, share))
 
 
 def overlap_at(comm: MPI.Intracomm, options: BenchOptions, nbytes: int) -> list[Row]:
-    """Time each all-reduce at one size, a computation that takes about as long, and both at once."""
+    """Measure the overlap with computation of each requested all-reduce at one size, and return a row for each."""
     contents = Contents(comm, nbytes, options.dtype, options.op)
     names = [NATIVE if each == "native" else Name(each, kind) for each in options.algorithms for kind in options.kinds]
     return [_overlap(comm, options, contents, name) for name in dict.fromkeys(names)]
 
 
 def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, name: Name) -> Row:
+    """Measure how much of one non-blocking all-reduce overlaps with an equally long computation, and return its row.
+
+    This times each alone and both together, once without polling the request ("unasked") and once with polling
+    ("asked").
+    """
     from mpi4py import MPI
 
     x = new_array(comm, contents, name.buffers)
@@ -54,11 +62,13 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
         poll, wait = methodcaller("Test"), methodcaller("Wait")
 
     def both(polling: bool) -> None:
+        """Start the all-reduce, compute (and poll its request, if `polling`), and then wait for it."""
         work = start()
         compute(units, *([partial(poll, work)] if polling else []))
         wait(work)
 
     alone = contents.competitor(lambda: wait(start()), x)
+    # Find how many units of computation take as long as the all-reduce.
     calibration = {"alone": alone, "hundred": Competitor(partial(compute, 100))}
     times = timed(comm, calibration, options.seconds, contents.exact_calls(), rounds=options.iterations)
     units = max(1, round(100 * median(times["alone"].seconds) / median(times["hundred"].seconds)))

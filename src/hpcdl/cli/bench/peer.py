@@ -1,4 +1,4 @@
-"""hpcdl bench --peer gloo: torch.distributed's all-reduce as a competitor, in the same processes."""
+"""hpcdl bench --peer gloo: time torch.distributed's all-reduce as a baseline, in the same processes."""
 
 from __future__ import annotations
 
@@ -18,20 +18,23 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 Peer: TypeAlias = Callable[[NumPyArray], Callable[[], object]]
-"""Gives a call that all-reduces an array in place."""
+"""Takes an array, and returns a function that all-reduces it in place."""
 
 TORCH_OPS = {"sum": "SUM", "prod": "PRODUCT", "min": "MIN", "max": "MAX"}
 
 
 @contextmanager
 def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator[None]:
-    """Make torch.distributed's default process group of the same ranks, which meet at a store of rank 0."""
+    """Create torch.distributed's default process group on the ranks of `comm`, and destroy it on exit.
+
+    The ranks connect through a TCPStore on rank 0, whose port is broadcast over MPI.
+    """
     from torch import distributed
 
     from hpcdl.launch.environment import reachable
     from hpcdl.launch.store import listening_descriptor
 
-    os.environ.pop("HPCDL_REPLACE_GLOO", None)  # the competitor must be the real one
+    os.environ.pop("HPCDL_REPLACE_GLOO", None)  # time the real gloo, not hpcdl's replacement
     host = reachable(comm)
     store = None
     make_store = distributed.TCPStore  # type: ignore[attr-defined]
@@ -39,7 +42,7 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
         descriptor, port = listening_descriptor(host)
         store = make_store(host, port, comm.size, True, wait_for_workers=False, master_listen_fd=descriptor)
     port = watched(comm).bcast(store and store.port)
-    watched(comm).Barrier()  # as in master(): the broadcast must have left rank 0 before it waits in torch
+    watched(comm).Barrier()  # rank 0 must finish sending the broadcast before it blocks in torch
     store = store or make_store(host, port, comm.size, False)
     distributed.init_process_group(backend, store=store, rank=comm.rank, world_size=comm.size, **options)
     try:
@@ -50,9 +53,9 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
 
 @contextmanager
 def gloo(comm: MPI.Intracomm, op: str = "sum", dtype: str = "float32") -> Iterator[Peer]:
-    """Connect the ranks by gloo.
+    """Create a gloo process group, and yield a function that binds its in-place all-reduce to a NumPy array.
 
-    Raises Refused on all ranks if torch is missing, or if gloo cannot reduce this type.
+    Raise Refused on all ranks if torch is missing, or if gloo cannot reduce this type.
     """
     problem = None
     try:
@@ -64,6 +67,7 @@ def gloo(comm: MPI.Intracomm, op: str = "sum", dtype: str = "float32") -> Iterat
     reduce_op = getattr(distributed.ReduceOp, TORCH_OPS[op])
 
     def peer(x: NumPyArray) -> Callable[[], object]:
+        """Return a function that all-reduces `x` in place with gloo."""
         return partial(distributed.all_reduce, torch.from_numpy(x), reduce_op)
 
     with process_group(comm, "gloo"):

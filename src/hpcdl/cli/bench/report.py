@@ -1,4 +1,4 @@
-"""The results of hpcdl bench as a table, CSV, JSON and a plot."""
+"""Format the results of hpcdl bench as a table, CSV, JSON or a plot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ TIMES = "of a call on the slowest rank, the mean of a block: median, 10th and 90
 
 
 def lines(rows: Sequence[Row], form: str, titles: bool) -> Iterator[str]:
-    """One a row, below the names of the columns: a table, or with commas. The rounds are left to json."""
+    """Yield one line per result row, as CSV if `form` is "csv" and otherwise in aligned columns.
+
+    With `titles`, the column names come first. The times of individual rounds are left out; only JSON has them.
+    """
     names = [name for name in rows[0] if name != "rounds_us"]
     widths = [22 if name == "algorithm" else max(9, len(name)) for name in names]
     body = [[row[name] for name in names] for row in rows]
@@ -27,20 +30,23 @@ def lines(rows: Sequence[Row], form: str, titles: bool) -> Iterator[str]:
 
 
 def shown(value: object) -> str:
-    """A cell: of a number as many digits as mean something."""
+    """Format a table cell. Larger floats get fewer decimals, and None becomes "-"."""
     if isinstance(value, float):
         return f"{value:.{2 if value < 100 else 1 if value < 10_000 else 0}f}"
     return "-" if value is None else str(value)
 
 
 def label(row: Row) -> str:
-    """An algorithm, and what it works on where that is not the usual."""
+    """Return a row's name for plots and messages, such as "ring" or "ring@shared".
+
+    The kind of buffer is added unless it is private. Rows of --routes also get their route and their group of ranks.
+    """
     name: str = row["algorithm"] if row["buffers"] == "private" else f"{row['algorithm']}@{row['buffers']}"
     return f"{name} ({row['route']}, {row['ranks']})" if "route" in row else name
 
 
 def as_json(header: Row, rows: Sequence[Row]) -> str:
-    """Return the header and all rows, with the time of every round."""
+    """Return the header and all rows as a JSON document, with one row per line and the time of every round."""
     common = {"type": header["type"], "redop": header["redop"], "place": header.get("place", "in place")}
     results = ",\n  ".join(json.dumps(row | common) for row in rows)
     return f'{{"header": {json.dumps(header | {"times": TIMES})},\n "results": [\n  {results}\n ]}}'

@@ -1,4 +1,4 @@
-"""hpcdl bench --routes: every route of GPU arrays, checked and timed beside NCCL's own all-reduce."""
+"""hpcdl bench --routes: check and time each route by which GPU arrays can be sent, and NCCL's all-reduce."""
 
 from __future__ import annotations
 
@@ -31,22 +31,26 @@ if TYPE_CHECKING:
 
 ROUTES = ("staged", "device pointers", "CUDA IPC", "NCCL")
 BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
-"""NCCL's own all-reduce: through hpcdl, and called directly."""
+"""The column titles of NCCL's all-reduce: called through hpcdl, and called directly."""
 
 
 def gpus_of(comm: MPI.Intracomm, options: BenchOptions) -> tuple[list[Gpu], list[str]]:
-    """Return this rank's GPU through each library that works on all ranks, and why the others do not."""
+    """Return this rank's GPU once for each array library that works on all ranks, and the errors of the others."""
     gpus, problems = [], []
     for library in libraries(options.buffers):
         try:
             gpus.append(find_gpu(comm, (library,), options.dtype))
         except Refused as reason:
+            # Keep the cause in parentheses, and drop the advice that follows it.
             problems.append(str(reason).partition("): ")[0] + ")")
     return gpus, problems
 
 
 def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
-    """Return the ranks that measure together, by what they show."""
+    """Return the groups of ranks to measure, by title: two ranks of one node, two on different nodes, and all.
+
+    A group is left out if the job has no such ranks, and the last one if there are only two ranks.
+    """
     from hpcdl.comm.channel import channel
 
     nodes = channel(comm).nodes
@@ -63,6 +67,7 @@ def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
 
 @contextmanager
 def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
+    """Within the block, make new plans for GPU arrays use `route` if possible, by disabling those preferred to it."""
     from hpcdl.runtime.device import ipc, routes
 
     routes.stay_quiet()
@@ -76,7 +81,10 @@ def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
 
 
 def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:
-    """Return a planned all-reduce that takes this route on all ranks, or why there is none."""
+    """Return an all-reduce plan for `x` that uses `route` on all ranks, or else a string that says why it cannot.
+
+    This is a collective call. `options` are passed to `hpcdl.plan_allreduce`.
+    """
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.device import routes
 
@@ -101,7 +109,11 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
 def compete_on_routes(
     comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, missing: dict[str, str]
 ) -> list[Row]:
-    """Time all routes at one size, in turns. `missing` gets the reason for each that cannot be had."""
+    """Time each algorithm on every available route at one size, and return the rows (a collective call).
+
+    If NCCL is available, its all-reduce is timed too. A row's "buffers" holds its route. For each unavailable route,
+    the reason is stored in `missing`.
+    """
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
@@ -122,6 +134,7 @@ def compete_on_routes(
         if any(name.buffers == "NCCL" for name in launches) and options.dtype in TYPES:
             planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **keywords)  # type: ignore[arg-type]
             launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
+            # Also call ncclAllReduce directly, on hpcdl's NCCL communicator, to show the overhead of the plan.
             communicator = channel(comm).nccl.outcome.communicator
             stream = gpu.device.handle(gpu.device.current_stream())
             plans.enter_context(
@@ -147,7 +160,11 @@ def compete_on_routes(
 def measure_routes(
     comm: MPI.Intracomm, options: BenchOptions, gpus: Sequence[Gpu], sizes: Sequence[int]
 ) -> tuple[list[Row], dict[str, str]]:
-    """Return on all ranks the rows of every group, library and size, and why each route without a row has none."""
+    """Time all routes for each group of ranks, array library and size (a collective call).
+
+    The groups run one after another, while the other ranks sleep. Return, on all ranks, the result rows and the reason
+    for each route that no group could use.
+    """
     all_rows = list[Row]()
     missing = dict[str, str]()
     for title, ranks in groups_of(comm).items():
@@ -169,7 +186,10 @@ def measure_routes(
 
 
 def table(results: Sequence[Row]) -> list[str]:
-    """Return the bus bandwidths with a column for each route. A wrong result stands in place of its figure."""
+    """Format the rows of `measure_routes` as a table of bus bandwidths, with a column for each route.
+
+    A cell shows WRONG if its result was incorrect, and "-" if the route was not timed.
+    """
     cells = [("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)]
     for (ranks, library, size), same_case in groupby(results, lambda row: (row["ranks"], row["buffers"], row["size"])):
         figures = {

@@ -1,4 +1,4 @@
-"""hpcdl draw: an algorithm's rounds as text, as an SVG, or as a page that steps through them."""
+"""hpcdl draw: show an algorithm's rounds as text, as an SVG, or as an interactive HTML page."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ NO_SCHEDULE = {
     "native": "it is the MPI library's own all-reduce",
     "auto": "it chooses one of the others, and hpcdl explain says which",
 }
+"""The algorithm names that have no schedule to draw or verify, each with the reason."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl draw can be told."""
+    """Add the arguments of hpcdl draw to the parser."""
     parser.description = (
         "Draw who sends what to whom, and who holds what meanwhile: as text, unless --svg or --html names a file. "
         f"Needs no MPI: nothing is sent. Takes up to {MOST_RANKS} ranks."
@@ -36,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) -> None:
-    """Add the arguments that name a schedule. `also` are further collectives."""
+    """Add the arguments that select a schedule, for draw and verify. `also` adds choices to --collective."""
     option = parser.add_argument
     option("algorithm", type=named, metavar="ALGORITHM", help=f"such as ring or by_node:folded, {CUSTOM_ALGORITHM}")
     option("ranks", type=count, metavar="RANKS", help="how many")
@@ -47,7 +48,10 @@ def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) ->
 
 
 def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
-    """What `schedule` takes by name. ValueError where there is no schedule."""
+    """Return the keyword arguments for `schedule` from the parsed command line.
+
+    Raise ValueError if the algorithm has no schedule, or if the options contradict each other.
+    """
     if reason := NO_SCHEDULE.get(arguments.algorithm):
         raise ValueError(f"{arguments.algorithm} has no schedule of messages: {reason}")
     if arguments.root and arguments.collective not in ("reduce", "broadcast"):
@@ -63,7 +67,10 @@ def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print or write it."""
+    """Write the schedule to the --svg and --html files, or print it as text if there are none.
+
+    Return the exit status.
+    """
     try:
         requested = requested_schedule(arguments)
         if arguments.svg:
@@ -80,7 +87,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def requested_schedule(arguments: argparse.Namespace) -> Schedule:
-    """The schedule to draw. ValueError if there is none such, or if it is of too many ranks."""
+    """Build the schedule that the command line selects.
+
+    Raise ValueError if it does not exist, has too many ranks to draw, or is not supported by --html.
+    """
     size = arguments.ranks
     options = options_of(arguments)
     if size > MOST_RANKS:
@@ -96,11 +106,14 @@ def requested_schedule(arguments: argparse.Namespace) -> Schedule:
 
 
 def page(requested: Schedule, most: int = MOST_RANKS) -> str:
-    """The page, with all algorithms on up to `most` ranks in it, that opens on what was asked for."""
+    """Return a self-contained HTML page that steps through an algorithm's rounds.
+
+    It embeds all algorithms for up to `most` ranks, and opens on `requested`.
+    """
     package = files("hpcdl.cli.draw")
     template, *scripts = (
         package.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "page.js", "picture.js")
     )
-    # "<" ends a script that stands in a page, or begins a comment, wherever it comes.
+    # Escape "<": even inside a string, "</script>" or "<!--" would end or alter the script element.
     data = json.dumps(page_data(requested, most), separators=(",", ":")).replace("<", "\\u003c")
     return template.replace("__DATA__", data).replace("__SCRIPT__", "\n".join(scripts))

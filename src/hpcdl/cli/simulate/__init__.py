@@ -1,4 +1,4 @@
-"""hpcdl simulate: what every all-reduce would take on clusters that one has not got, and with ranks in trouble."""
+"""hpcdl simulate: predict all-reduce times on a described cluster, optionally with stragglers and slow links."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ TRAINING = ("gpus", "gpus_per_node", "batch", "speed", "bucket", "first_bucket",
 COLLECTIVES = ("bytes", "csv", "plot", "late", "slow", "slow_link", "latency_jitter", "seed", "simgrid")
 """The options that are only for --model, and those that are only for single all-reduces."""
 NEED_FLAT_NETWORK = ("slow", "slow_link", "latency_jitter")
-"""The trouble that only our own simulation has, which knows no topology."""
+"""The options that only the built-in simulator supports. It does not model a topology."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl simulate can be told."""
+    """Add the options of hpcdl simulate to the parser."""
     parser.description = (
         "Predict the time of every all-reduce by the cost model of algorithm='auto', and mark its choice. With "
         "stragglers or slow links each message is simulated, and with --simgrid also the contention in the network. "
@@ -76,7 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_late(text: str) -> tuple[int, float]:
-    """A rank and a time: 3:10ms."""
+    """Parse RANK:TIME, such as 3:10ms, into a rank and its delay in seconds."""
     rank, _, delay = text.partition(":")
     if not rank.isdecimal():
         raise argparse.ArgumentTypeError(f"expected RANK:TIME such as 3:10ms, got {text!r}")
@@ -84,7 +84,7 @@ def parse_late(text: str) -> tuple[int, float]:
 
 
 def parse_slow(text: str) -> tuple[int, float]:
-    """A rank and a factor from 1 upwards: 3:2."""
+    """Parse RANK:TIMES, such as 3:2, into a rank and a slowdown factor of at least 1."""
     rank, _, factor = text.partition(":")
     if not rank.isdecimal() or not 1 <= number(factor) < math.inf:
         raise argparse.ArgumentTypeError(f"expected RANK:TIMES such as 3:2, with TIMES >= 1, got {text!r}")
@@ -92,7 +92,7 @@ def parse_slow(text: str) -> tuple[int, float]:
 
 
 def parse_slow_link(text: str) -> tuple[int, int, float]:
-    """Two ranks and a factor from 1 upwards: 3-4:2."""
+    """Parse RANK-RANK:TIMES, such as 3-4:2, into two different ranks and a slowdown factor of at least 1."""
     match = re.fullmatch(r"(\d+)-(\d+):(.+)", text)
     if not match or match[1] == match[2] or not 1 <= number(match[3]) < math.inf:
         raise argparse.ArgumentTypeError(f"expected two ranks and a factor >= 1 such as 3-4:2, got {text!r}")
@@ -100,22 +100,25 @@ def parse_slow_link(text: str) -> tuple[int, int, float]:
 
 
 class Row(NamedTuple):
-    """What one all-reduce takes on one cluster."""
+    """The predicted time of one algorithm at one size on one cluster. The fields are the columns of --csv."""
 
     ranks: int
     nodes: str
     algorithm: str
     bytes: int
     seconds: float | None
-    """None if it cannot be played."""
+    """None if the algorithm cannot be simulated."""
     taken: int
-    """Is it the one to take?"""
+    """1 if `auto` chooses this algorithm or, with stragglers or slow links, if it is the fastest; else 0."""
     note: str
-    """Why it cannot be played."""
+    """Why the algorithm cannot be simulated, or ""."""
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print it."""
+    """Print the predictions for published runs (--headline), training steps (--model), or else single all-reduces.
+
+    Return the exit status. Invalid input raises Refused before anything is printed.
+    """
     translate_old_flags(arguments)
     check(arguments)
     try:
@@ -132,7 +135,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def check(arguments: argparse.Namespace) -> None:
-    """Refuse options that would have no effect, and files that cannot be written."""
+    """Raise Refused for options that conflict or would have no effect, and for output files that cannot be written."""
     unused: Sequence[str] = TRAINING
     reason = "requires --model"
     if arguments.headline:
@@ -162,15 +165,17 @@ def check(arguments: argparse.Namespace) -> None:
 
 
 def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
-    """Write the files that were asked for, and yield a table for each cluster."""
+    """Predict all-reduce times on each cluster, write the --csv and --plot files, and yield the report's lines."""
     stragglers = (tuple(arguments.late), tuple(arguments.slow))
     slow_links = tuple(arguments.slow_link)
     jitter = (arguments.latency_jitter, arguments.seed or 0) if arguments.latency_jitter else ()
+    # Without stragglers, slow links and jitter, this equals CALM.
     trouble = Trouble(*stragglers, slow_links, *jitter)
     arguments.nodes = arguments.nodes or CLUSTERS
     shapes, table = cluster.described(arguments)
 
     def predict_all(sizes: Sequence[int]) -> dict[Shape, list[Row]]:
+        """Return each cluster's rows of predictions at these sizes in bytes."""
         return {shape: list(rows(shape, sizes, arguments, table, trouble)) for shape in shapes}
 
     rows_by_shape = predict_all(list(dict.fromkeys(arguments.bytes or BYTES)))
@@ -196,7 +201,12 @@ def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
 def rows(
     shape: Shape, sizes: Sequence[int], arguments: argparse.Namespace, table: Table | None, trouble: Trouble
 ) -> Iterator[Row]:
-    """Every all-reduce at every size."""
+    """Yield a row of predictions for each algorithm at each size, on the cluster `shape`.
+
+    --algorithms replaces the default algorithms, unless it names only users' functions, which are then added. `table`
+    is the tuning table with the links' costs. `trouble` holds the stragglers and slow links, and equals CALM if there
+    are none.
+    """
     kind = arguments.kind
     links = table.links if table else BUILT_IN
     cluster_columns = shape.size, "+".join(map(str, shape.sizes))
@@ -226,7 +236,10 @@ def rows(
 
 
 def report(rows: Sequence[Row]) -> list[str]:
-    """A line an algorithm, a column a size."""
+    """Format one cluster's rows as a table with a line per algorithm and a column per size.
+
+    A star marks the chosen algorithm. Those that could not be simulated are listed below, with the reason.
+    """
     sizes = list(dict.fromkeys(row.bytes for row in rows))
     lines = [["", *(f"{show_bytes(n)} " for n in sizes)]]
     for name in dict.fromkeys(row.algorithm for row in rows if not row.note):

@@ -1,4 +1,4 @@
-"""Where the times of hpcdl simulate come from: the cost model, the clock, or SimGrid."""
+"""The sources of hpcdl simulate's predictions: the cost model, the built-in simulator (`clock`), and SimGrid."""
 
 from __future__ import annotations
 
@@ -13,24 +13,28 @@ from hpcdl.simulate import simgrid
 from hpcdl.tuning.model import Links, Shape, candidates, inside, predict
 
 Timer: TypeAlias = Callable[[str], Callable[[int], float]]
-"""timer(algorithm)(nbytes) is the seconds of an all-reduce."""
+"""timer(algorithm)(nbytes) returns the predicted seconds of an all-reduce."""
 
 
 class NotSimulated(Exception):
-    """One algorithm has no time; the others are still shown."""
+    """One algorithm cannot be simulated. The report shows the reason, and still has the other algorithms."""
 
 
 def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
-    """Return the cost model as a timer. The clock takes over with trouble, and for what `auto` does not consider."""
+    """Return a Timer that uses the cost model of `auto` where it applies, and otherwise simulates each message.
+
+    The cost model covers only the candidates of `auto`, and no stragglers or slow links (`trouble` must be CALM).
+    """
 
     def timer(name: str) -> Callable[[int], float]:
+        """Return a function from bytes to the predicted seconds of the algorithm `name`, or raise NotSimulated."""
         if trouble == CALM and name in candidates("allreduce", shape, kind):
             return lambda nbytes: predict(name, "allreduce", nbytes, shape, kind, links)
         if name in ("shared", "radix"):
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
         node_link = inside(name, shape, kind, links)
         simulation = clock(named(name), shape.sizes, trouble)
-        if trouble == CALM and links.topology:  # the clock has checked the schedule and its size
+        if trouble == CALM and links.topology:  # `clock` has already validated the schedule and its size
             return lambda nbytes: predicted(named(name), nbytes, shape.sizes, node_link, links.between, links.topology)
         return lambda nbytes: simulation.time(nbytes, node_link, links.between)
 
@@ -38,23 +42,34 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
 
 
 def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
-    """Return SimGrid as a timer. Raises ValueError if it is missing, or cannot simulate this cluster."""
+    """Return a Timer that replays each algorithm's messages in SimGrid.
+
+    Raise ValueError if SimGrid is not installed or cannot model this cluster.
+    """
     cluster = simgrid.Cluster(shape.sizes, links.topology or SWITCH, links.inside, links.between)
     late = dict(trouble.late)
     simgrid.check_installed()
+    # Build the platform once now, only to reject an unsupported cluster early.
     simgrid.platform(cluster)
 
     def timer(name: str) -> Callable[[int], float]:
+        """Return a function from bytes to the seconds of the algorithm `name` in SimGrid, or raise NotSimulated."""
         if name == "shared":
             raise NotSimulated("it has no messages")
 
         def seconds(nbytes: int) -> float:
+            """Simulate one all-reduce of `nbytes` in SimGrid, and return its time.
+
+            "native" is SimGrid's copy of Open MPI's all-reduce. Any other algorithm is replayed from its schedule.
+            Raise NotSimulated if SimGrid fails.
+            """
             if name == "native":
                 replay = simgrid.native_replay(nbytes, cluster, late)
             else:
                 n = -(-nbytes // simgrid.ITEMSIZE)
                 build = radix_schedule if name == "radix" else partial(schedule, named(name))
                 full_schedule = build(shape.size, n, nodes=shape.sizes)
+                # Verify a user's algorithm before it is simulated.
                 if full_schedule.algorithm.own:
                     proved(full_schedule.algorithm, full_schedule.size, full_schedule.collective)
                 replay = simgrid.replay_of(

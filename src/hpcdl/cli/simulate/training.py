@@ -1,4 +1,4 @@
-"""hpcdl simulate --model and --headline: training steps on many GPUs, and published runs beside their predictions."""
+"""hpcdl simulate --model and --headline: predict training steps on many GPUs, and compare with published runs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ stragglers, and reducing slows no computing: the predictions are what the links 
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options that describe a training."""
+    """Add the options of hpcdl simulate that describe a training run to the parser."""
     about = "the links default to 5us, 10GB/s and sums at 20GB/s, and inside a node to those between nodes"
     option = parser.add_argument_group("training", about).add_argument
     option("--model", metavar="NAME|FILE", help=f"{', '.join(MODELS)}, or a CSV or JSON file of layers")
@@ -42,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def scaling(arguments: argparse.Namespace) -> Iterator[str]:
-    """Yield the assumptions, then a line for each number of GPUs."""
+    """Yield the report of --model: the assumptions, then the predicted step time and efficiency of each cluster."""
     clusters = clusters_of(arguments)
     inside, between = cluster.gpu_links(arguments)
     cluster.check_topology(arguments.topology, clusters)
@@ -51,6 +51,7 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     batch = arguments.batch or BATCH
     if batch > MOST_BATCH:
         raise Refused(f"--batch must be at most {MOST_BATCH:g}, got {batch}")
+    # The bytes per gradient element and the two bucket sizes, where given, override the defaults.
     given = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
     fusion = Fusion(*(default if value is None else value for value, default in zip(given, USUAL, strict=True)))
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
@@ -73,7 +74,7 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
 
 
 def clusters_of(arguments: argparse.Namespace) -> list[tuple[int, ...]]:
-    """Return the node sizes of each cluster that was asked for."""
+    """Return the number of GPUs on each node of each cluster, from --nodes, or from --gpus and --gpus-per-node."""
     if not arguments.nodes:
         return cluster.filled(arguments.gpus or [GPUS], arguments.gpus_per_node or 1)
     if arguments.gpus or arguments.gpus_per_node:
@@ -82,7 +83,7 @@ def clusters_of(arguments: argparse.Namespace) -> list[tuple[int, ...]]:
 
 
 def find_model(name: str) -> Model:
-    """Return a built-in model, or the one in a file."""
+    """Return the built-in model of this name, or read a model's layers from a CSV or JSON file."""
     if name in MODELS:
         return MODELS[name]()
     if not Path(name).suffix and not Path(name).exists():
@@ -91,7 +92,7 @@ def find_model(name: str) -> Model:
 
 
 def speed_of(arguments: argparse.Namespace) -> tuple[float, str]:
-    """Return one GPU's samples a second, and the source of that figure."""
+    """Return one GPU's samples per second, from --speed or a published figure for the model, and its source."""
     if arguments.speed:
         if not SLOWEST <= arguments.speed <= FASTEST:
             raise Refused(f"--speed must be from {SLOWEST:g} to {FASTEST:g}, got {arguments.speed:g}")
@@ -106,16 +107,22 @@ def speed_of(arguments: argparse.Namespace) -> tuple[float, str]:
 def allreduce_on(
     sizes: tuple[int, ...], inside: Link, between: Link, names: list[str], topology: Topology | None = None
 ) -> Callable[[int], tuple[float, str]]:
-    """Return a function from bytes to the seconds and name of the quickest all-reduce, of these if any are named."""
+    """Return a function that maps a size in bytes to the seconds and name of the fastest all-reduce.
+
+    The cluster has `sizes` ranks on its nodes, with the links `inside` and `between` them. The candidates are `names`,
+    or the built-in algorithms if that is empty.
+    """
     custom_clocks = {name: clock(named(name), sizes) for name in names if callable(named(name))}
 
     def seconds(name: str, nbytes: int) -> float:
+        """Predict one algorithm's time for `nbytes`. A user's function is simulated, unless there is a topology."""
         if name in custom_clocks and topology is None:
             return custom_clocks[name].time(nbytes, inside, between)
         return predicted(named(name), nbytes, sizes, inside, between, topology)
 
     @cache
     def best(nbytes: int) -> tuple[float, str]:
+        """Return the predicted seconds and the name of the fastest candidate algorithm for `nbytes`."""
         if not names:
             return quickest(nbytes, sizes, inside, between, topology)
         return min((seconds(name, nbytes), name) for name in names)
@@ -124,11 +131,12 @@ def allreduce_on(
 
 
 def headline() -> Iterator[str]:
-    """Yield each run's published figures before the predicted ones, and what these rest on."""
+    """Yield the report of --headline: each run's published and predicted figures, its source and the assumptions."""
     rows = [("published / predicted", "model", "devices", "minutes", "images/s", "efficiency")]
     notes = [""]
     for run in RUNS:
         figures = zip((run.minutes, run.images, run.efficiency), predict(run), (".3g", ",.0f", ".1%"), strict=True)
+        # A figure that was not published leaves its cell empty.
         minutes, images, efficiency = (
             f"{published:{form}} / {prediction:{form}}" * bool(published) for published, prediction, form in figures
         )

@@ -1,4 +1,4 @@
-"""hpcdl train: read the command line and the task, and fit it. What can be asked for is in `hpcdl.train.config`."""
+"""hpcdl train: parse the command line, load the task, and train it. The options are defined in `hpcdl.train.config`."""
 
 from __future__ import annotations
 
@@ -37,19 +37,23 @@ MIXED_DEVICES = (
 
 
 def before_mpi(arguments: argparse.Namespace) -> None:
-    """With --survive, start MPI so that it outlives failures, and send heartbeats while torch is imported."""
+    """If --survive is given, start MPI in fault-tolerant mode, and send heartbeats while torch is imported.
+
+    Importing `hpcdl.survive.pulse` does both.
+    """
     with suppress(ConfigError):  # `run` reports it, once for all ranks
         if arguments.line.flags.get("survive") == () or provisional(arguments.line).given.get("survive"):
             from hpcdl.survive import pulse  # noqa: F401
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Train on all ranks, and return the exit status, which is the same on all of them."""
+    """Load the task and train it on all ranks. Return the exit status, which is the same on all of them."""
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
     line = arguments.line
     old_flags.translate(line, lambda: comm.size)
+    # With --survive, this process may have been spawned to replace a failed rank.
     if has_parent() and isinstance((early := provisional(line)).config.mode, SurviveConfig):
         return join(comm, line, early)
     init_command(comm)
@@ -67,6 +71,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _fit(comm: MPI.Intracomm, request: Request, training: Run) -> int:
+    """Run the training, then --compare if it was requested, and clean up. Return the exit status.
+
+    Errors that all ranks raise together are printed once, and give status 1. Others propagate, and abort the job.
+    """
     try:
         with ctrl_c_saves(training.config.checkpoint is not None):
             if training.strategy.fails_alone:
@@ -93,7 +101,7 @@ def _fit(comm: MPI.Intracomm, request: Request, training: Run) -> int:
 
 
 def _destroy_process_group(comm: MPI.Intracomm) -> None:
-    """End torch's process group, if a strategy has made one."""
+    """Destroy torch.distributed's default process group, if the training has created one."""
     dist = sys.modules.get("torch.distributed")
     if dist and dist.is_initialized():
         watched(comm).Barrier()  # the others may still be using rank 0's store, which ends with it

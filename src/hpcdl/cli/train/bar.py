@@ -1,4 +1,4 @@
-"""How fast a run goes and how long it will still take, and the progress bar that shows it on a terminal."""
+"""Estimate a training run's speed and remaining time, and show them in a progress bar."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ RECENT_STEPS = 20
 """The bar's loss and speed are means over this many steps."""
 NARROWEST_BAR, WIDEST_BAR = 10, 30
 SEND_LINE = "\033[1A\n"
-"""Up and down again. Open MPI's mpiexec forwards a rank's output only when a line ends."""
+"""Moves the cursor up and down again. This flushes Open MPI's mpiexec, which forwards only complete lines."""
 
 
 def fraction_done(run: RunState) -> float | None:
-    """Return how much of the run is done; None if its length is unknown."""
+    """Return the completed fraction of the run, by steps or epochs, whichever is further. None if unknown."""
     progress = run.progress
     samples = run.task.train.length
     fractions = [progress.step / progress.max_steps] if progress.max_steps else []
@@ -36,22 +36,23 @@ def fraction_done(run: RunState) -> float | None:
 
 
 class Recent:
-    """What one rank knows of the last steps without asking the others: its own loss, the speed and the time left."""
+    """The loss, speed and remaining time over the last steps, computed on one rank without communication."""
 
     def __init__(self, run: RunState) -> None:
+        """Start measuring from now, and from the run's current progress, which is not zero after a resumption."""
         self._began = perf_counter()
         self._done_before = fraction_done(run)
         self._samples = deque([(self._began, run.progress.samples)], RECENT_STEPS + 1)
         self._losses = deque[tuple[float, float]](maxlen=RECENT_STEPS)
 
     def add(self, run: RunState, result: StepResult) -> None:
-        """Count a step."""
+        """Record a finished step: the time, the samples so far, and this rank's loss sum with its count."""
         self._samples.append((perf_counter(), run.progress.samples))
         if counted := float(result.sums.get("counted", 0)):
             self._losses.append((float(result.sums["loss"]), counted))
 
     def figures(self) -> dict[str, float]:
-        """Return the loss and the speed, as far as they are known."""
+        """Return "samples_per_s" and the mean "loss" over the recent steps, omitting what is not known yet."""
         began, first = self._samples[0]
         ended, last = self._samples[-1]
         known = {"samples_per_s": (last - first) / (ended - began)} if ended > began else {}
@@ -61,7 +62,10 @@ class Recent:
         return known
 
     def time_left(self, run: RunState) -> str:
-        """Return "0:01:20 left" at the pace so far, with evaluations and checkpoints; "" if that is unknown."""
+        """Return a text such as "0:01:20 left", or "" if the remaining time is unknown.
+
+        It extrapolates the wall time since the start, so it includes evaluations and checkpoints.
+        """
         done = fraction_done(run)
         before = self._done_before
         if done is None or before is None or not before < done <= 1:
@@ -71,7 +75,10 @@ class Recent:
 
 
 def fitting(words: Sequence[tuple[str, int]], width: int) -> list[str]:
-    """Return the texts that fit in a line, two spaces apart. Those with the highest numbers are left out first."""
+    """Return the non-empty texts that fit into `width` columns when joined by two spaces, in their order.
+
+    Each text comes with a priority. Those with the highest numbers are dropped first.
+    """
     kept = [each for each in words if each[0]]
     while kept and sum(len(text) + 2 for text, _ in kept) - 2 > width:
         kept.remove(max(kept, key=lambda each: each[1]))
@@ -79,7 +86,7 @@ def fitting(words: Sequence[tuple[str, int]], width: int) -> list[str]:
 
 
 def can_show_bar() -> bool:
-    """Whether the terminal can redraw a line, and rich, which is optional, is installed."""
+    """Return whether the terminal can redraw a line and the optional package rich is installed."""
     return os.environ.get("TERM", "dumb") != "dumb" and find_spec("rich") is not None
 
 
@@ -87,9 +94,10 @@ def can_show_bar() -> bool:
 def progress_bar(
     width: int, *, by_lines: bool = False
 ) -> Iterator[Callable[[float | None, Sequence[tuple[str, int]]], None]]:
-    """Show a bar below all that is printed. Yield a function of the fraction done and of the words for `fitting`.
+    """Show a progress bar below all other output, and yield a function that updates it.
 
-    With `by_lines`, what is written arrives only with the end of a line.
+    That function takes the completed fraction, and (text, priority) pairs as for `fitting`. Set `by_lines` if the
+    launcher forwards only complete lines.
     """
     from rich.console import Console
     from rich.control import Control
@@ -101,10 +109,12 @@ def progress_bar(
     console = Console(force_terminal=True, width=width, soft_wrap=True)
 
     def flush() -> None:
+        """Flush the bar to the terminal, ending the line if the launcher would otherwise hold it back."""
         console.file.write(SEND_LINE * by_lines)
         console.file.flush()
 
     def update(done: float | None, words: Sequence[tuple[str, int]]) -> None:
+        """Redraw the line with the texts that fit, and with a bar if `done` is known and there is room."""
         text = "  ".join(fitting(words, width - 1))
         bar_width = min(WIDEST_BAR, width - len(text) - 3)
         bar = [ProgressBar(1.0, done, bar_width)] if done is not None and bar_width >= NARROWEST_BAR else []
@@ -114,7 +124,10 @@ def progress_bar(
         flush()
 
     def erase(record: logging.LogRecord) -> bool:
-        """Make room for a line of the log. It stays on standard error, which may be a file."""
+        """Erase the bar before a log record is printed (a logging filter that accepts every record).
+
+        The record is not printed through rich, since it belongs on standard error, which may be a file.
+        """
         console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
         flush()
         return True

@@ -1,4 +1,4 @@
-"""--compare: how much faster all ranks take a step than one rank alone."""
+"""hpcdl train --compare: measure how much faster a training step is on all ranks than on one."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ if TYPE_CHECKING:
     from hpcdl.train.loop import Run
 
 DURATION_S, TURN = 1.0, 3
-"""How long it measures, and the steps of a turn."""
+"""The minimum duration of the measurement, and how many steps of one kind run before the other kind."""
 
 
 def compare(run: Run, remark: str = "") -> bool:
-    """Measure and print the speed-up (a collective call). It trains the model further, so save that first.
+    """Measure the speed-up of a step on all ranks over a step on one rank, and print it (a collective call).
 
-    Return False, and print nothing, if a rank has failed meanwhile. `remark` follows the number of ranks.
+    This trains the model further, so save it first. Return False, and print nothing, if a rank failed during the
+    measurement. `remark` is printed after the number of ranks.
     """
     batches = run.strategy.make_batches()
     ranks = run.strategy.ranks
@@ -50,7 +51,7 @@ def compare(run: Run, remark: str = "") -> bool:
 
 
 def compare_survivors(run: Run) -> None:
-    """Compare the ranks that are left after a run with --survive, and again if one of them fails meanwhile."""
+    """Run `compare` on the ranks that are left after a --survive run, and retry if another one fails."""
     strategy: Any = run.strategy
     run.callbacks = []  # the run is over, and its log closed
     try:
@@ -66,27 +67,30 @@ def compare_survivors(run: Run) -> None:
 
 
 def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
-    """Return the seconds of a step of all ranks, and on rank 0 those of a step that it takes alone on the same batch.
+    """Return the seconds of a step on all ranks, and of a step on the same batch by rank 0 alone.
 
-    They take turns, and the fastest step of each counts, as other load on the machine only slows them.
+    The second value is only meaningful on rank 0. The two kinds of step alternate, and the minimum of each is returned,
+    since other load on the machine can only slow them down.
     """
     strategy = run.strategy
     group = run.strategy.group
-    run.learner.scheduler = None  # which has reached its end
+    run.learner.scheduler = None  # the schedule has ended, and must not be stepped further
     strategy.training_mode()
     step_alone = _step_alone(run, batch)
 
     def timed(step: Callable[[], object]) -> float:
+        """Return the wall time of `step`, including the GPU work that it launches."""
         run.device.synchronize()
         began = perf_counter()
         step()
-        run.device.synchronize()  # a step is over when its kernels are
+        run.device.synchronize()  # a step includes its GPU kernels
         return perf_counter() - began
 
     together = list[float]()
     alone = list[float]()
     end = perf_counter() + DURATION_S
     while True:
+        # Rank 0 decides whether to continue, and reports how long its last solo steps took.
         continues, turn_s = group.gather((len(alone) <= TURN or perf_counter() < end, sum(alone[-TURN:])))[0]
         if not continues:
             return min(together), min(alone)
@@ -94,12 +98,16 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
         alone += [timed(step_alone if group.rank == 0 else lambda: None) for _ in range(TURN)]
         if not strategy.fails_alone:
             rest(run.comm)
-        elif group.rank:  # survivors wait without sleeping, perhaps on rank 0's core
+        elif group.rank:  # fault-tolerant waits spin, which could slow rank 0 on a shared core
             sleep(turn_s)
 
 
 def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
-    """Return a function that steps a copy of the model on the whole batch, in the same micro-batches if any."""
+    """Return a function that trains a copy of the model for one step on the whole global batch, on this rank.
+
+    It uses the same micro-batches as the distributed step, if any. All ranks must call this, since the data may have to
+    be gathered.
+    """
     strategy = run.strategy
     model = deepcopy(run.model)
     parts: list[Any]
@@ -118,9 +126,11 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
         precision=run.config.precision,
     )
 
+    # With exact gradient sums, the single rank pays for them too.
     iterate = ExactGradients(model, MPI.COMM_SELF).parts if strategy.batches.loading.on_demand else iter
 
     def step() -> None:
+        """Accumulate the gradients of all parts of the batch, and update the model's copy."""
         learner.optimizer.zero_grad()
         learner.update(sum(learner.backward(data, 1 / len(parts)) for data in iterate(parts)))
 

@@ -1,4 +1,4 @@
-"""Reads --config: a TOML file whose keys are the command's flags."""
+"""Read the file of --config: TOML whose keys are the command's flags."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from hpcdl.train.config.fields import ConfigError
 
 MOST_BYTES = 16 << 20
 TASK = "task."
-"""An option with this prefix is the task's, whatever its name."""
+"""The prefix that sends an option to the task, even if hpcdl has one of the same name."""
 
 
 def read_config(file: str) -> dict[str, Any]:
-    """Return a file's values by their names with underscores; those of the table [task] with the prefix "task.".
+    """Read a TOML file of options into a flat dictionary, with underscores for the dashes in its keys.
 
-    Raise ConfigError if the file cannot be read, is not TOML, or sets an option twice.
+    Keys of the table [task] get the prefix "task.". Raise ConfigError if the file cannot be read, is not TOML, or sets
+    an option twice.
     """
     if sys.version_info >= (3, 11):
         import tomllib

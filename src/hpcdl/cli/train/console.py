@@ -1,4 +1,4 @@
-"""Prints a run: a header, a table of its epochs, a progress bar and a summary. It decides nothing."""
+"""Print a training run's header, table of epochs, progress bar and summary. Nothing here affects the training."""
 
 from __future__ import annotations
 
@@ -39,22 +39,22 @@ FORMATS = {
     "residual": ".3g",
     "compressing": ".1%",
 }
-"""How figures are shown; a task's own metrics have four digits."""
+"""The format of each figure. Others, such as a task's metrics, get four significant digits."""
 LOG_ONLY = ("number", "skipped", "samples", "ranks", "messages", "reduction_s", "plain_s")
-"""The figures that are only logged."""
+"""The figures that are logged but not printed."""
 DISPENSABLE = ("samples/s", "lr", "grad norm", "ratio", "error", "residual", "communication", "compressing", "batch")
-"""The columns that a narrow terminal loses, from the last."""
+"""The columns that are dropped on a narrow terminal, the last one first."""
 EPOCH_ONLY = ("batch", "communication", "ratio", "compressing")
-"""The figures that a step's line leaves to the table."""
+"""The figures that are shown in the table of epochs, but not in a step's line."""
 SILENCE_S = 60.0
-"""Without a bar, a step's line is printed unasked if nothing was for this long."""
+"""Without a progress bar, a step's line is printed if there has been no output for this long."""
 REDRAW_S = 0.1
 
 
 class Console(Callback):
-    """Prints a row for each epoch and a line for each evaluation by steps, on a terminal above a bar.
+    """A callback that prints a row for each epoch and a line for each --eval-every evaluation.
 
-    With `by_steps` it also prints the figures of every --log-every steps.
+    On a terminal it also shows a progress bar. With `by_steps` it also prints the figures every --log-every steps.
     """
 
     def __init__(self, *, by_steps: bool = False) -> None:
@@ -63,13 +63,13 @@ class Console(Callback):
         self._bar: Callable[[float | None, Sequence[tuple[str, int]]], None] | None = None
         self._recent: Recent | None = None
         self._width: int | None = None
-        """Of the terminal, if there is one."""
+        """The terminal's width, or None without a terminal."""
         self._columns = ""
         self._drawn_at = -math.inf
         self._printed_at = perf_counter()
 
     def on_start(self, run: RunState) -> None:
-        """Print the header, and show the bar."""
+        """On the main rank, print the run's header, and start the progress bar if there is a terminal."""
         self._recent = Recent(run)
         self._printed_at = perf_counter()
         if run.is_main and not run.strategy.has_joined:
@@ -82,7 +82,7 @@ class Console(Callback):
                 self._bar = self._exit_stack.enter_context(progress_bar(self._width, by_lines=by_lines))
 
     def on_step(self, run: RunState, result: StepResult) -> None:
-        """Advance the bar."""
+        """Record the step, and redraw the progress bar, at most once every REDRAW_S seconds."""
         if not (self._bar and self._recent):
             return
         self._recent.add(run, result)
@@ -91,6 +91,7 @@ class Console(Callback):
         self._drawn_at = perf_counter()
         progress = run.progress
         shown = cells(self._recent.figures() | {"lr": run.last_lr})
+        # On a narrow terminal, the texts with the highest numbers are dropped first.
         words = [
             (f"epoch {_out_of(progress.ending_epoch or progress.epoch + 1, progress.epochs)}", 5),
             (f"step {_out_of(progress.step, progress.max_steps)}", 2),
@@ -102,7 +103,7 @@ class Console(Callback):
         self._bar(fraction_done(run), words)
 
     def on_log(self, run: RunState, figures: Figures) -> None:
-        """Print a line if that was asked for, or if a long epoch leaves a log without news."""
+        """Print the step's figures if `by_steps` is set, or if there is no bar and no recent output."""
         if run.is_main and (self._by_steps or (not self._bar and perf_counter() - self._printed_at > SILENCE_S)):
             time_left = self._recent.time_left(run) if self._recent and not self._bar else ""
             first = {name: figures[name] for name in ("loss", "lr") if name in figures}
@@ -111,12 +112,15 @@ class Console(Callback):
             )
 
     def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
-        """Print an evaluation that --eval-every has asked for."""
+        """Print the metrics of an --eval-every evaluation. Those at an epoch's end go into its row instead."""
         if run.is_main and run.progress.ending_epoch is None and run.progress.crossed(run.config.eval_every):
             self._print_step(run, metrics)
 
     def on_epoch(self, run: RunState, figures: Figures) -> None:
-        """Print a row, below the names of its columns."""
+        """Print the epoch's row of the table, preceded by the headings whenever the columns change.
+
+        On a narrow terminal, the dispensable columns that do not fit are left out.
+        """
         if not run.is_main:
             return
         shown = {"epoch": _out_of(figures.number, run.progress.epochs)} | cells(figures)
@@ -134,12 +138,12 @@ class Console(Callback):
         print("  ".join(row[name].rjust(len(name)) for name in names), flush=True)
 
     def on_change(self, run: RunState, change: Change) -> None:
-        """Say which ranks have failed or joined."""
+        """Log which ranks have failed or joined."""
         if run.is_main:
             logger.warning("%s", change)
 
     def on_end(self, run: RunState, result: Result) -> None:
-        """Print the summary, and why the run has failed or stopped."""
+        """Remove the progress bar, and print the summary, with the reason if the run failed or stopped early."""
         self._exit_stack.close()
         if not run.is_main:
             return
@@ -147,7 +151,7 @@ class Console(Callback):
             where = f"stopped at step {run.progress.step} by {result.stopped_by}"
             last = run.last_checkpoint
             named = run.config.checkpoint
-            # The same command line would go back to the checkpoint that it names.
+            # If --checkpoint is not the new checkpoint's folder, repeating the command would resume an older one.
             folder = (
                 f"--checkpoint {last.parent} "
                 if last and named and Path(named).resolve() != last.parent.resolve()
@@ -162,18 +166,21 @@ class Console(Callback):
             complain(None, result.problem)
 
     def close(self, error: BaseException | None) -> None:
-        """Remove the bar."""
+        """Remove the progress bar, also after an error."""
         self._exit_stack.close()
 
     def _print_step(self, run: RunState, figures: Mapping[str, Any], left: str = "") -> None:
-        """Print figures in one line, after the number of the step."""
+        """Print one line with the step's number, the figures, and the remaining time `left`, if given."""
         values = ", ".join(filter(None, [*(f"{name} {cell}" for name, cell in cells(figures).items()), left]))
         print(f"step {_out_of(run.progress.step, run.progress.max_steps)}: {values}", flush=True)
         self._printed_at = perf_counter()
 
 
 def cells(figures: Mapping[str, Any]) -> dict[str, str]:
-    """Return the figures that are shown, formatted, by their headings."""
+    """Format figures for display, and return them by column heading.
+
+    Figures that are only logged are skipped, and values that are not finite become "-".
+    """
     formatted = {}
     for name, value in figures.items():
         if name not in LOG_ONLY:
@@ -185,11 +192,12 @@ def cells(figures: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _out_of(number: int, limit: int | None) -> str:
+    """Format a counter as "3/10", or as "3" if it has no limit."""
     return f"{number}/{limit}" if limit else str(number)
 
 
 def header(run: RunState) -> str:
-    """Return all that the result depends on: a line each for the ranks, the task, the model, the recipe and MPI."""
+    """Return five lines with the settings that determine the result: ranks, task, model, hyperparameters and MPI."""
     import torch
 
     strategy = run.strategy
@@ -222,7 +230,7 @@ def header(run: RunState) -> str:
 
 
 def _describe_sums(run: RunState) -> str:
-    """Say what adds up the ranks' numbers, and on GPUs how they travel."""
+    """Describe for the header how the ranks' gradients are summed on the host, or sent between GPUs."""
     from hpcdl.runtime.device import routes
 
     if run.device.is_host:

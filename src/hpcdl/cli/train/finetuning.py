@@ -1,4 +1,4 @@
-"""The options of the task finetune that follow from a command's precision, or from the run that it resumes."""
+"""Adjust the options of the built-in task finetune to the command, its precision, and the run that it resumes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ FROZEN_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
 
 
 def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
-    """Whether a task has this function of finetune, as a user's copy that replaces another one does."""
+    """Return whether the task's function `name` is the one defined in the built-in finetune.py.
+
+    This also holds for a user's task that imports some functions of finetune and replaces others.
+    """
     code = getattr(functions.get(name), "__code__", None)
     return code is not None and Path(code.co_filename).resolve() == BUILT_IN / "finetune.py"
 
@@ -30,7 +33,12 @@ def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
 def implied_options(
     functions: Mapping[str, Any], given: Mapping[str, Any], config: TrainConfig, comm: MPI.Intracomm, evaluates: bool
 ) -> dict[str, Any]:
-    """Return values for the options that the user has not given; none for another task (a collective call)."""
+    """Return defaults for finetune's options that are not in `given`; {} for other tasks (a collective call).
+
+    A resumed run keeps the data handling and the type of frozen weights with which it started. A new LoRA run in half
+    precision keeps a half-precision model's frozen weights in that precision. hpcdl evaluate (`evaluates`) scores the
+    --validation file.
+    """
     has_model = _is_from_finetune(functions, "model")
     has_data = _is_from_finetune(functions, "data")
     implied = dict[str, Any]()
@@ -58,7 +66,11 @@ def implied_options(
 
 
 def finished(task: Task, evaluates: bool) -> Task:
-    """Return the task as the command uses it; any other than finetune as it is."""
+    """Return a finetune task adjusted for training, or for hpcdl evaluate if `evaluates`. Other tasks are unchanged.
+
+    Options that need not match a checkpoint's are removed from `task.options`. An evaluation without a test set uses
+    the training data.
+    """
     if not _is_from_finetune(task.functions, "data"):
         return task
     # Options in which a later run may differ from the one that wrote a checkpoint.

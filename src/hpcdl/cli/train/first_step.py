@@ -1,4 +1,4 @@
-"""An error of the task before a run's first step is over: one message, in place of a traceback from each rank."""
+"""Report a task's error before the end of the first step as one short message, instead of a traceback per rank."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ PATIENCE_S, TURN_S, TURNS = 3.0, 0.2, 25
 
 
 class FirstStep(Callback):
-    """A context around a run, and one of its callbacks. Inside, a task's first error is Refused on all ranks.
+    """A context manager and callback that turns a task's error into Refused, until the first step has finished.
 
-    If only some ranks fail, the first of them prints the message and ends the job.
+    If only some ranks fail, the lowest of them prints the message and aborts the job. Python's development mode
+    disables this, to show the full traceback.
     """
 
     def __init__(self, comm: MPI.Intracomm, task: Task) -> None:
@@ -43,13 +44,19 @@ class FirstStep(Callback):
         self._deferred_notes: list[logging.LogRecord] = []
 
     def __enter__(self) -> FirstStep:
+        """Create a separate communicator for agreeing on errors, and start deferring the start-up check's notes."""
         with waiting(self._comm, "Dup"):
             self._error_comm = self._comm.Dup()  # the ranks that have not failed may be in a collective of `comm`
         logger.addFilter(self._defer_note)
         return self
 
     def on_setup(self, run: RunState) -> None:
-        """Keep out where a rank may fail alone, or does not hear of the first step. Refuse a sure mistake first."""
+        """Check the task early in modes where the ranks cannot agree on an error in the first step.
+
+        With fault tolerance or parameter servers, if the start-up check of the loss failed, rank 0 tests whether
+        training would fail too. If so, all ranks raise Refused. Error handling is then turned off on ranks that may
+        fail alone or never get `on_step`.
+        """
         strategy = run.strategy
         if strategy.fails_alone or isinstance(run.config.mode, ServedConfig):
             is_suspect = self._comm.rank == 0 and strategy.loss.failed_check and not self._is_inactive
@@ -60,13 +67,14 @@ class FirstStep(Callback):
             self._deactivate()
 
     def on_step(self, run: RunState, result: StepResult) -> None:
-        """From now on an error has its traceback."""
+        """Stop intercepting errors after the first step, so that later ones show their traceback."""
         if not self._is_inactive:
             self._deactivate()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Replace an early error of the task's code by Refused with a short explanation. Other errors propagate."""
         logger.removeFilter(self._defer_note)
         try:
             if error and not self._is_inactive and (text := explain(error, self._task)):
@@ -75,19 +83,27 @@ class FirstStep(Callback):
             self._error_comm.Free()
 
     def _defer_note(self, record: logging.LogRecord) -> bool:
-        """Keep back the start-up check's note of an error, which the first step will most likely raise again."""
+        """Hold back the start-up check's log records about an error that may recur (a logging filter).
+
+        If the first step raises that error, it is then reported only once. Otherwise `_deactivate` logs the records.
+        """
         is_deferred = not self._is_inactive and hasattr(record, "may_recur")
         if is_deferred:
             self._deferred_notes.append(record)
         return not is_deferred
 
     def _deactivate(self) -> None:
+        """Stop intercepting the task's errors, and emit the log records that were held back."""
         self._is_inactive = True
         while self._deferred_notes:
             logger.handle(self._deferred_notes.pop(0))
 
     def _agree_or_abort(self, text: str) -> str:
-        """Return the message once all ranks have failed. If they do not, end the job."""
+        """Wait until all ranks have failed too, and return one error message for all of them.
+
+        If they have not within a few seconds, print `text` and abort the job. Higher ranks wait longer, so that
+        normally only one rank prints.
+        """
         comm = self._comm
         all_failed = self._error_comm.Ibarrier()
         deadline = time.monotonic() + PATIENCE_S + TURN_S * min(comm.rank, TURNS)

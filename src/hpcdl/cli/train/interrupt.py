@@ -1,4 +1,4 @@
-"""Ctrl-C in a run with checkpoints."""
+"""Make Ctrl-C save a checkpoint before the run stops."""
 
 from __future__ import annotations
 
@@ -13,12 +13,16 @@ from types import FrameType
 from hpcdl.preemption import ask_to_stop
 
 ECHO_S = 1.0
-"""A rank may get one Ctrl-C twice, from the terminal and from its launcher, within this time."""
+"""A second SIGINT within this time is the same Ctrl-C, delivered by both the terminal and the launcher."""
 
 
 @contextmanager
 def ctrl_c_saves(has_checkpoints: bool) -> Iterator[None]:
-    """Inside, Ctrl-C means what SIGTERM means while the run catches that. A second one is a KeyboardInterrupt."""
+    """Within the block, make Ctrl-C act like SIGTERM: the run saves a checkpoint and stops.
+
+    A second Ctrl-C raises KeyboardInterrupt. Nothing changes without checkpoints, outside the main thread, or if the
+    program has installed a SIGINT handler.
+    """
     has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if not (has_checkpoints and has_default_handler and threading.current_thread() is threading.main_thread()):
         yield
@@ -27,6 +31,10 @@ def ctrl_c_saves(has_checkpoints: bool) -> Iterator[None]:
     first_press_at = list[float]()
 
     def on_ctrl_c(number: int, frame: FrameType | None) -> None:
+        """Handle SIGINT: the first one requests a checkpoint and a stop, and a later one interrupts.
+
+        The first one interrupts too if the run cannot take such a request at the moment.
+        """
         if os.getpid() != rank_pid:  # a DataLoader's worker, whose batches the rank needs until it has saved
             return
         if not first_press_at and ask_to_stop(number):

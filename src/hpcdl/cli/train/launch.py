@@ -1,4 +1,7 @@
-"""From a command line to a run: all ranks agree on the options, load the task, and build. Refusals reach them all."""
+"""Turn a command line into a run: check that the ranks have the same options, load the task, and build the run.
+
+Invalid input raises Refused on all ranks.
+"""
 
 from __future__ import annotations
 
@@ -34,24 +37,27 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 PROGRESS_BARS = ("HF_HUB_DISABLE_PROGRESS_BARS", "HF_DATASETS_DISABLE_PROGRESS_BARS")
-"""With these only rank 0 shows the bars of Transformers and its relatives, and only on a terminal."""
+"""These variables disable Hugging Face's progress bars, which only rank 0 shows, and only on a terminal."""
 MAY_DIFFER = ("log_dir", "data")
-"""These may lie elsewhere on each rank. The data is compared by its content."""
+"""The options whose paths may differ between ranks. The data is compared by its content instead."""
 
 
 def agreed_request(comm: MPI.Intracomm, line: CommandLine) -> Request:
-    """Return the provisional request, which must be the same on all ranks (a collective call)."""
+    """Parse the options that can be known before the task is loaded, and return them (a collective call).
+
+    Raise Refused if they are invalid or differ between ranks. This also removes an old --status file.
+    """
     with raise_on_all_ranks(comm, Refused):
         request = provisional(line)
         task_path(request.task)
     _require_same(comm, request.given, "")
-    if status := request.given.get("status"):  # at once, so that a killed job leaves none from an earlier run
+    if status := request.given.get("status"):  # first, so that a killed job does not leave an earlier run's status
         refuse_if(comm, _remove_status(Path(status)))
     return request
 
 
 def _remove_status(file: Path) -> str | None:
-    """Remove an earlier run's status file, and make the directory for this run's. Return why that fails."""
+    """Remove an earlier run's status file, and create its directory. Return an error message, or None."""
     try:
         file.unlink(missing_ok=True)
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -63,10 +69,11 @@ def _remove_status(file: Path) -> str | None:
 def load(
     comm: MPI.Intracomm, line: CommandLine, early: Request, threads: int | None = None, *, evaluates: bool = False
 ) -> tuple[Request, Task]:
-    """Return the final request and its task (a collective call). `threads` overrides what the request says.
+    """Run the task's file, resolve all options against it, and return the request and the task (a collective call).
 
-    The task's file runs with the threads, device and seed of the request, but only that file tells which flags are
-    its own. In the rare case that this changes one of the three, the file runs again.
+    The file must run with the right threads, device and seed, but only the file shows which flags belong to the task.
+    So it first runs with the provisional request `early`, and again in the rare case that these settings then change.
+    `threads` overrides the request's. `evaluates` is set by hpcdl evaluate.
     """
     with raise_on_all_ranks(comm, Refused):
         require_torch()
@@ -88,7 +95,8 @@ def load(
         if _process_settings(request.config) == _process_settings(early.config):
             break
         early = request
-    if request.forwarded and resumes_released(request.config, comm):  # which kept its own options from the task
+    # Earlier releases did not forward options such as --lr to the task, so their resumed runs must not either.
+    if request.forwarded and resumes_released(request.config, comm):
         request.task_options = {
             name: each for name, each in request.task_options.items() if name not in request.forwarded
         }
@@ -106,7 +114,11 @@ def load(
 
 
 def _resolve(line: CommandLine, functions: Mapping[str, Any], mode: ModeConfig) -> Request:
-    """Resolve the line for a task's functions, and for the keyword arguments of a user's own strategy."""
+    """Resolve the command line against the options that the task's functions accept.
+
+    With a user's strategy class as --mode, its keyword arguments are options too, and are moved into the mode's
+    configuration.
+    """
     if not isinstance(mode, CustomConfig):
         return resolve(line, task_options(functions))
     from hpcdl.train.strategies.base import Strategy
@@ -123,6 +135,7 @@ def _resolve(line: CommandLine, functions: Mapping[str, Any], mode: ModeConfig) 
 
 
 def _process_settings(config: TrainConfig) -> tuple[Any, ...]:
+    """Return the settings that `_prepare` applies to the process. If they change, the task is loaded again."""
     return config.seed, config.device, config.threads, isinstance(config.mode_options, SameResultConfig)
 
 
@@ -134,13 +147,13 @@ def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> s
     from hpcdl.train.ranks.placement import open_device, use_deterministic_kernels
 
     is_reproducible = isinstance(config.mode_options, SameResultConfig)
-    cores = cores_per_rank(comm)  # on all ranks, also where the answer is not needed: it is a collective call
-    if threads or config.threads or is_reproducible:  # whose results depend on it
+    cores = cores_per_rank(comm)  # a collective call, so all ranks make it even if they ignore the result
+    if threads or config.threads or is_reproducible:  # --same-result needs a fixed number of threads
         torch.set_num_threads(threads or config.threads or 1)
     elif "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(cores)
     keep_freed_memory()
-    try:  # before the task is read, whose own .cuda() must mean this rank's GPU
+    try:  # before the task is loaded, so that its .cuda() calls use this rank's GPU
         device = open_device(config.device, comm)
     except ValueError as error:
         raise Refused(f"--device: {error}") from error
@@ -152,6 +165,11 @@ def _prepare(comm: MPI.Intracomm, config: TrainConfig, threads: int | None) -> s
 
 
 def _require_same(comm: MPI.Intracomm, values: Mapping[str, Any], prefix: str) -> None:
+    """Raise Refused on all ranks if an option's value differs between them (a collective call).
+
+    Values are compared as strings, and the options in MAY_DIFFER are skipped. `prefix` precedes the flag in the
+    message.
+    """
     values_by_rank = watched(comm).allgather(
         {name: str(value) for name, value in values.items() if name not in MAY_DIFFER}
     )
@@ -168,7 +186,11 @@ def build(
     *,
     watchers: Sequence[Callback] = (),
 ) -> Run:
-    """Return the run, resumed if that was asked for, with the callbacks that print it (a collective call)."""
+    """Create and check the Run, resumed if requested, with the console output and `watchers` as callbacks.
+
+    This is a collective call, which raises Refused on all ranks if the task or the configuration is invalid.
+    `make_strategy` overrides how the strategy is created.
+    """
     from hpcdl.cli.train.console import Console
     from hpcdl.torch.checkpoint import CheckpointError
     from hpcdl.train.loop import Run
@@ -182,6 +204,7 @@ def build(
         run.check()
     except (ValueError, TypeError, HpcdlError, CheckpointError) as error:  # the same on all ranks
         raise Refused(explain(error, task) or str(error)) from error
+    # Record the task and its options, as they would be typed, for the settings in the run's log.
     more = [*filter(None, [request.task]), *(f"{flag(name)}={each}" for name, each in request.task_options.items())]
     run.extra_settings |= {"compare": None, "more": more, **request.given}
     return run

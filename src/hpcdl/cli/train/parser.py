@@ -1,4 +1,4 @@
-"""The command's parser and help, made from the configuration dataclasses and from a task's functions."""
+"""The parser and help of hpcdl train, generated from the configuration dataclasses and the task's functions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ COMMON = {
     "same_result": "train the same model, to the last bit, on any number of ranks",
     "config": "",
 }
-"""The options of --help, with a text of their own where the full one covers rare cases."""
+"""The options that --help shows, each with a shorter text, or "" to use its full help."""
 EPILOG = """\
 Exit status: 0 on success. 1 if the run failed: it diverged, missed --target-accuracy, could not write a checkpoint or
 the model, the ranks' parameters differ, or too few ranks survived. 2 if it could not start: a wrong argument, no data,
@@ -60,7 +60,7 @@ WIDTH, INDENT = 120, 22
 
 
 def groups() -> Iterator[tuple[str, dict[str, str], list[Option]]]:
-    """Yield the title of each group of options, the choices that it explains, and its options."""
+    """Yield the sections of --help-all: a title, descriptions of its modes or methods by name, and its options."""
     yield "general", {}, [OPTIONS["config"], OPTIONS["compare"]]
     yield "length of the run, optimiser and learning rate", {}, [*options_of(Recipe)]
     for title in dict.fromkeys(each.group for each in options_of(TrainConfig)):
@@ -73,11 +73,13 @@ def groups() -> Iterator[tuple[str, dict[str, str], list[Option]]]:
 
 
 def _summaries(kinds: Mapping[str, type]) -> dict[str, str]:
+    """Return the first paragraph of each class's docstring as one line, under the same key."""
     return {name: " ".join((getdoc(kind) or "").partition("\n\n")[0].split()) for name, kind in kinds.items()}
 
 
 def help_of(option: Option) -> str:
-    """Return an option's help, with its default and with the modes or methods that have it."""
+    """Return an option's help text, with its default and, if it is not general, the modes or methods it requires."""
+    # An option that several modes share may have a different default in each.
     defaults = {owner.split()[-1]: _default(each) for owner, each in OWNERS.get(option.name, {"-": option}).items()}
     default = ", ".join(f"{owner} {value}" for owner, value in defaults.items())
     if len(set(defaults.values())) == 1:
@@ -87,6 +89,7 @@ def help_of(option: Option) -> str:
 
 
 def _default(option: Option) -> str:
+    """Format an option's default for the help, or return "" if it is unset, off or empty."""
     value = option.default
     if value is None or value is False or value == ():
         return ""
@@ -95,14 +98,18 @@ def _default(option: Option) -> str:
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):
-    """Shows a switch without its optional value."""
+    """A help formatter that shows a switch as --flag, without its optional true or false."""
 
     def _format_action_invocation(self, action: argparse.Action) -> str:
+        """Show only the flag of a switch (nargs="?"), and format other options as usual."""
         return action.option_strings[0] if action.nargs == "?" else super()._format_action_invocation(action)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the options. Parsing gives `line`, a CommandLine, as the task has a say in what its flags mean."""
+    """Add the options of hpcdl train to the parser, and replace its parsing by `_parse`.
+
+    argparse only provides the help, because the meaning of a flag depends on the task, which is loaded later.
+    """
     parser.usage = USAGE
     parser.description = ABOUT
     parser.epilog = EPILOG
@@ -124,6 +131,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _parse(
     parser: argparse.ArgumentParser, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
 ) -> tuple[argparse.Namespace, list[str]]:
+    """Replace `parser.parse_known_args`: print the help if requested, or else split the command line into flags.
+
+    The namespace gets `line`, a CommandLine whose values are not yet validated. Flags of earlier releases are
+    translated.
+    """
     words = old_flags.without_policies(sys.argv[1:] if args is None else args)
     try:
         line = split([word for word in words if word not in HELP])
@@ -140,6 +152,7 @@ def _parse(
 
 
 def _row(left: str, text: str) -> str:
+    """Format one entry of the help: the flag `left`, and its wrapped description. A long flag gets a separate line."""
     left = f"  {left} "
     indent = " " * INDENT
     above, left = (f"{left.rstrip()}\n", "") if len(left) > INDENT else ("", left)
@@ -148,6 +161,7 @@ def _row(left: str, text: str) -> str:
 
 
 def _short_help() -> str:
+    """Return the text of --help: the usage, the introduction and the most common options."""
     rows = [
         _row(f"{flag(name)} {OPTIONS[name].rule.metavar}", text or help_of(OPTIONS[name]))
         for name, text in COMMON.items()
@@ -157,7 +171,7 @@ def _short_help() -> str:
 
 
 def _task_help(line: CommandLine) -> str:
-    """Return the options of the task, if one is named. This runs its file, but none of its functions."""
+    """Return the help on the task's options, or "" if no task is named. This runs its file, but not its functions."""
     if (task := provisional(line).task) is None:
         return ""
     functions = _functions_of(task_path(task))
@@ -166,11 +180,12 @@ def _task_help(line: CommandLine) -> str:
 
 
 def options_of_task(path: Path) -> dict[str, TaskOption]:
-    """Run a task's file, and return its options. Raise HpcdlError if it is no task, or if torch is missing."""
+    """Run a task's file, and return its options. Raise HpcdlError if it is not a task or torch is missing."""
     return task_options(_functions_of(path))
 
 
 def _functions_of(path: Path) -> Mapping[str, Callable[..., Any]]:
+    """Run a task's file, and return its functions, such as model and data, by name."""
     require_torch()
     from hpcdl.train.task.definition import load_functions
 
@@ -178,7 +193,7 @@ def _functions_of(path: Path) -> Mapping[str, Callable[..., Any]]:
 
 
 def require_torch() -> None:
-    """Import torch, or raise HpcdlError with how to get it."""
+    """Import torch, or raise HpcdlError with instructions for installing it."""
     try:
         import torch  # noqa: F401
     except ImportError as error:
@@ -188,13 +203,17 @@ def require_torch() -> None:
 
 
 def _explanation(option: TaskOption, functions: Mapping[str, Callable[..., Any]]) -> str:
-    """Return the first sentence of the functions' docstrings that names the option in backticks, if there is one."""
+    """Return the first sentence in the task functions' docstrings that names the option in backticks, or ""."""
     docstrings = (" ".join((getdoc(functions[name]) or "").split()) for name in option.functions)
     sentences = (sentence for text in docstrings for sentence in re.split(r"(?<=\.) ", text))
     return next((each for each in sentences if re.search(rf"`{option.name}\b", each)), "")
 
 
 def _task_row(option: TaskOption, explanation: str) -> str:
+    """Format the help entry of a task's option, with its explanation, type and default.
+
+    If hpcdl's option of the same name would take the flag, it is shown as --task.NAME.
+    """
     name = option.name
     shadowed = name in OPTIONS and name not in (*YIELDING, *FORWARDED, "device")
     default = "required" if option.default is REQUIRED else f"default: {option.default!r}"

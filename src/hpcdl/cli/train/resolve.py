@@ -1,4 +1,4 @@
-"""Decides whether each flag and key is hpcdl's or the task's, and turns them into a configuration and task options."""
+"""Assign each flag and configuration key to hpcdl or to the task, and convert them to typed options."""
 
 from __future__ import annotations
 
@@ -24,14 +24,17 @@ from hpcdl.train.config.values import Words, convert, shown
 from hpcdl.train.task.options import REQUIRED, TaskOption, check_names
 
 OURS = "hpcdl."
-"""An option with this prefix is hpcdl's, even if the task has one of that name."""
+"""The prefix that sends an option to hpcdl, even if the task has one of the same name."""
 FORWARDED = ("seed", "epochs", "batch_size", "lr", "weight_decay")
-"""These also go to a task with such an argument. Other names, such as checkpoint, may mean something else there."""
+"""hpcdl's options that also go to a task's argument of that name. Others may mean something else to the task."""
 
 
 @dataclass
 class Request:
-    """What a command line asks for. `given` holds hpcdl's options as they were given, and `notes` is for the user."""
+    """A parsed command line: the task, the training configuration and the task's options.
+
+    `given` holds those of hpcdl's options that the user has set. `notes` are messages to show to the user.
+    """
 
     task: str | None
     config: TrainConfig
@@ -48,7 +51,12 @@ class Request:
 
 
 def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
-    """Return what a command line asks of a task with these options. Raise ConfigError for anything wrong."""
+    """Assign each flag and --config key to hpcdl or to the task, whose `options` are given, and return the Request.
+
+    The prefixes "hpcdl." and "task." decide explicitly. Without one, a name that both have goes to the task if it is in
+    YIELDING or if hpcdl rejects its value. Otherwise it goes to hpcdl, and also to the task if it is in FORWARDED.
+    Raise ConfigError for invalid input.
+    """
     flags = _resolve_negations(line.flags, options)
     yielded = {name: flags.pop(name) for name in YIELDING if name in flags and name in options}
     notes = [
@@ -60,6 +68,7 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     task_values = dict[str, Any]()
     hpcdl_values = dict[str, Any]()
     unprefixed = set[str]()
+    # Flags override the file. Within each, prefixed names come last, so that they override plain ones.
     for source in (values, flags):
         for key, value in sorted(source.items(), key=lambda item: "." in item[0]):
             name = key.removeprefix(OURS)
@@ -72,10 +81,11 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     explicit = set(task_values) | set(yielded)
     task_values |= yielded
     try:
+        # The names that both hpcdl and the task have, and that are not yet assigned to one of them.
         shared = [name for name in hpcdl_values if name in options and name in unprefixed and name not in explicit]
         config, given = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
         for name in shared:
-            if name in hpcdl_values and name != "device":  # which the task gets anyway
+            if name in hpcdl_values and name != "device":  # the task is always given the device
                 _forward_to_task(options[name], hpcdl_values[name], task_values, notes)
         check_names(options, task_values, task or "the task digits", OPTIONS)
         typed = {name: options[name].convert(each) for name, each in task_values.items()}
@@ -95,15 +105,19 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
 
 
 def _with_file_name(error: ConfigError, file: str | None, values: Mapping[str, Any], line: CommandLine) -> ConfigError:
-    """Return the error with the name of the configuration file, if an option at fault comes from there."""
+    """Return `error` with the --config file's name in front, if an invalid option came from that file.
+
+    `values` are the file's options. One that is also on the command line did not come from the file.
+    """
     in_file = {key.rpartition(".")[2] for key in values} - {key.rpartition(".")[2] for key in line.flags}
     return ConfigError(f"{file}: {error}", *error.options) if in_file.intersection(error.options) else error
 
 
 def provisional(line: CommandLine) -> Request:
-    """Return as much of a request as is valid before the task is loaded: its threads, seed and device are needed first.
+    """Return a Request with those of hpcdl's options that are valid before the task is loaded.
 
-    A wrong flag may turn out to be that of a user's task, so it is left out. With a built-in task it is refused.
+    Loading the task needs the threads, seed and device. An invalid option may turn out to belong to a user's task, so
+    it is dropped here. With a built-in task it raises ConfigError.
     """
     flags = _resolve_negations(line.flags, {})
     try:
@@ -122,13 +136,17 @@ def provisional(line: CommandLine) -> Request:
             if task in (None, *BUILT_IN):
                 raise _with_file_name(error, file, values, line) from None
             invalid = next((name for name in error.options if name in hpcdl_values), None)
+            # Retry without the invalid option, or without any if the error names none.
             hpcdl_values = {name: value for name, value in hpcdl_values.items() if invalid and name != invalid}
             if invalid == "device":
                 hpcdl_values["device"] = "cpu"
 
 
 def configure(hpcdl_values: Mapping[str, Any]) -> tuple[TrainConfig, dict[str, Any]]:
-    """Return the configuration that hpcdl's own flags and keys describe, and their typed values."""
+    """Convert the raw values of hpcdl's options, and return the TrainConfig and the typed values.
+
+    Raise ConfigError if a value or a combination is invalid.
+    """
     given = {name: typed_value(OPTIONS[name], value) for name, value in hpcdl_values.items()}
     config = from_options({name: value for name, value in given.items() if name != "compare"})
     if given.get("compare"):
@@ -137,14 +155,17 @@ def configure(hpcdl_values: Mapping[str, Any]) -> tuple[TrainConfig, dict[str, A
 
 
 def _from_file(flags: dict[str, Words]) -> tuple[str | None, dict[str, Any]]:
-    """Remove --config from the flags, and return the file and its values."""
+    """Remove --config from `flags`, and return the file's name and its options, or (None, {}) without one."""
     words = [flags.pop(name) for name in (OURS + "config", "config") if name in flags]
     file = typed_value(OPTIONS["config"], words[0]) if words else None
     return file, read_config(file) if file else {}
 
 
 def _resolve_negations(flags: Mapping[str, Words], options: Mapping[str, TaskOption]) -> dict[str, Words]:
-    """Return the flags with --no-x as --x false."""
+    """Return the flags with each --no-x rewritten as --x false, if x is a switch of hpcdl or the task.
+
+    `options` are the task's options. A flag is kept if it has a value, or if the task has an option named no_x.
+    """
     resolved = {}
     for name, words in flags.items():
         positive = name.removeprefix("no_")
@@ -160,7 +181,12 @@ def _resolve_negations(flags: Mapping[str, Words], options: Mapping[str, TaskOpt
 def _configure_with_fallback(
     hpcdl_values: dict[str, Any], task_values: dict[str, Any], shared: list[str], notes: list[str]
 ) -> tuple[TrainConfig, dict[str, Any]]:
-    """Configure, and move to `theirs` each of the shared options that hpcdl refuses, such as --split 0.8."""
+    """Build hpcdl's configuration, and give the task each `shared` option that hpcdl rejects.
+
+    `shared` lists the names that both have: --split 0.8, for example, can only be meant for the task. Such options move
+    from `hpcdl_values` to `task_values`, with a message in `notes`. Other errors, and errors in FORWARDED options, are
+    raised.
+    """
     for key in [each for each in shared if _was_refused(each, hpcdl_values)]:
         task_values[key] = hpcdl_values.pop(key)
         notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + key)}")
@@ -178,7 +204,11 @@ def _configure_with_fallback(
 
 
 def _was_refused(name: str, hpcdl_values: Mapping[str, Any]) -> bool:
-    """Whether earlier releases refused this use of the option, so that it went to a task with such an argument."""
+    """Return whether earlier releases rejected this value of an option, and so passed it on to the task.
+
+    hpcdl now accepts it, but it must still go to the task, so that existing commands keep their meaning. This applies
+    to --min-lr with a decay schedule, and to alternative spellings of a choice.
+    """
     words = {key: " ".join(each) if isinstance(each, Words) else each for key, each in hpcdl_values.items()}
     if name == "min_lr":
         return words.get("schedule") in DECAYS
@@ -186,7 +216,10 @@ def _was_refused(name: str, hpcdl_values: Mapping[str, Any]) -> bool:
 
 
 def _forward_to_task(option: TaskOption, value: Any, task_values: dict[str, Any], notes: list[str]) -> None:
-    """Give the task an option that hpcdl has taken too, if it means the same to both; else leave a note."""
+    """Copy the value of one of hpcdl's options to the task's option of the same name, if that is safe.
+
+    It must be in FORWARDED and valid for the task. Otherwise add a note on how to set the task's option.
+    """
     if option.name in FORWARDED:
         with suppress(ConfigError):
             option.convert(value)
@@ -199,7 +232,10 @@ def _forward_to_task(option: TaskOption, value: Any, task_values: dict[str, Any]
 
 
 def typed_value(option: Option, value: Any) -> Any:
-    """Return words, or a file's value, in the type of one of hpcdl's options. Raise ConfigError if they are wrong."""
+    """Convert command-line words, or a value from a --config file, to the type of one of hpcdl's options.
+
+    Raise ConfigError, with what the option accepts, if the value is invalid.
+    """
     try:
         if option.rule is FAULTS:
             typed: Any = tuple(map(_parse_fault, value if isinstance(value, Words | list) and value else [value]))
@@ -225,6 +261,10 @@ def typed_value(option: Option, value: Any) -> Any:
 
 
 def _parse_fault(text: object) -> Fault:
+    """Parse a --fault value: RANK:MESSAGE, then up to three more fields of `Fault`, the last being a time.
+
+    Raise ValueError if it is malformed.
+    """
     rank, message, *rest = text.split(":") if isinstance(text, str) and ":" in text else ("", "")
     if not (rank.isdecimal() and message.isdecimal() and len(rest) <= 3):
         raise ValueError

@@ -1,4 +1,4 @@
-"""The life of a process where ranks may fail: it ends on its own, and may have replaced a failed one."""
+"""Train in the fault-tolerant modes, where each process exits independently and may replace a failed rank."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ if TYPE_CHECKING:
 
 
 def has_parent() -> bool:
-    """Return whether other ranks have started this process."""
+    """Return whether this process was spawned by other MPI processes, as the replacement of a failed rank is."""
     from mpi4py import MPI
 
     return bool(MPI.Comm.Get_parent() != MPI.COMM_NULL)
 
 
 def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
-    """Train as one of the first ranks of a run with --survive. This ends the process, unless it raises Refused."""
+    """Train with --survive as one of the original ranks. This exits the process, unless it raises Refused."""
     from hpcdl.cli.train.first_step import FirstStep  # imports torch
 
     strategies: list[AmongSurvivors] = []
 
     def make_strategy(config: Any) -> AmongSurvivors:
+        """Create the fault-tolerant strategy, and remember it so that it can be closed if setup fails."""
         strategies.append(config.mode.strategy_class()(task, config, comm))
         return strategies[0]
 
@@ -50,9 +51,13 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
 
 
 def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
-    """Train in place of a failed rank, in a process that the others have started with their command line."""
+    """Train as the replacement of a failed rank, and then exit the process.
+
+    The surviving ranks have spawned this process with their command line.
+    """
 
     def train() -> NoReturn:
+        """Join the surviving ranks, receive their training state, and train from it until the process exits."""
         from hpcdl.survive import Survivors
 
         survivors = Survivors.join(faults=early.given.get("fault", ()))
@@ -69,20 +74,28 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
 
 
 def fit_alone(run: Run, compares: bool = False) -> int:
-    """Train to the end, and end this process without waiting for the others."""
+    """Train to the end, and exit this process without waiting for other ranks. `compares` is --compare."""
     return _exit_alone_on_error(partial(_fit_and_leave, run, compares))
 
 
 def _exit_alone_on_error(train: Callable[[], NoReturn]) -> int:
-    """Let an exception end only this rank: hpcdl.cli.main would end them all."""
+    """Call `train`, which exits the process. If it raises, exit only this rank.
+
+    An exception that reached `hpcdl.cli.main` would abort all ranks, so it is passed directly to the exception hook.
+    """
     try:
         train()
     except BaseException as error:
         sys.excepthook(type(error), error, error.__traceback__)
-    return 1  # not reached: that hook is hpcdl.survive's
+    return 1  # not reached: the hook that hpcdl.survive installs exits the process
 
 
 def _fit_and_leave(run: Run, compares: bool) -> NoReturn:
+    """Train, and exit this process with the run's status, without waiting for the other ranks.
+
+    With --survive, first run --compare if `compares`, close the group of survivors, and write the --status file on the
+    main rank.
+    """
     from hpcdl.survive import leave
 
     strategy: Any = run.strategy

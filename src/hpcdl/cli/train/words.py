@@ -1,4 +1,4 @@
-"""Splits a command line into the task and the words of each flag. Which flags a task has is not known yet."""
+"""Split the command line of hpcdl train into the task and each flag's values, before the task's flags are known."""
 
 from __future__ import annotations
 
@@ -32,21 +32,25 @@ YIELDING = (
     *("fragments", "delay", "outer_lr", "outer_momentum", "mixing"),
     *("compress_value_bits", "compress_chunk", "compress_decay"),
 )
-"""These flags are the task's alone if it has such an argument. A new flag belongs here, so that it breaks no task."""
+"""The flags that go only to the task if it has such an argument. Add new flags here, so that no task breaks."""
 
 
 @dataclass
 class CommandLine:
-    """The task, if one is named, and the words after each flag by the flag's name with underscores."""
+    """The task, if one is named, and each flag's unparsed values, keyed by its name with underscores."""
 
     task: str | None = None
     flags: dict[str, Words] = field(default_factory=dict)
 
 
 def split(words: Sequence[str]) -> CommandLine:
-    """Return the task and the flags; of a repeated flag the last counts. Raise ValueError for a stray word."""
+    """Split command-line words into the task and each flag's values. Raise ValueError for a stray word.
+
+    If a flag is repeated, its last occurrence counts, except that the values of --fault accumulate.
+    """
     positional: list[str] = []
     groups: list[tuple[str, list[str]]] = []
+    # The indices of the groups written as --flag=value, which take no further words.
     closed = set[int]()
     for word in words:
         if word.startswith("--") and len(word) > 2:
@@ -71,7 +75,11 @@ def split(words: Sequence[str]) -> CommandLine:
 
 
 def _accepts_value(name: str, values: list[str], word: str) -> bool:
-    """Whether a word can be the next value of a flag."""
+    """Return whether `word` can be another value of the flag `name`, which already has `values`.
+
+    A flag that may be the task's takes any number of words. hpcdl's flags take one, or several numbers for
+    --milestones. A switch only takes a word such as true or false.
+    """
     if name not in OPTIONS:
         return True
     if OPTIONS[name].rule is SWITCH and name not in YIELDING:
@@ -80,7 +88,11 @@ def _accepts_value(name: str, values: list[str], word: str) -> bool:
 
 
 def _take_task(groups: list[tuple[str, list[str]]]) -> list[str]:
-    """Remove and return the task where it follows a flag that may be the task's: after its value, or else directly."""
+    """Find a task name that was parsed as a flag's last value, remove it, and return it in a list, or return [].
+
+    This happens in "--hidden 64 task.py", since flags that may be the task's take any number of words. A flag with
+    another value before the name is preferred to one without.
+    """
     for min_values in (2, 1):
         for name, values in groups:
             if len(values) >= min_values and (name not in OPTIONS or name in YIELDING):
