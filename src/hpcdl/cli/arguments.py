@@ -24,7 +24,7 @@ T = TypeVar("T")
 SIZES = "such as 64, 256KiB or 25MB (KiB, MiB and GiB are powers of 1024; kB, MB and GB of 1000)"
 SECONDS = "such as 5us, 1.5ms, 2s, 10min, 1h30min or 01:30:00"
 RATES = "such as 10GB/s or 100Gbit/s"
-CUSTOM_ALGORITHM = "or my.py:star, your function star in my.py"
+CUSTOM_ALGORITHM = "or FILE.py:NAME for the function NAME in your own file"
 
 _QUANTITY = re.compile(r"(\d+(?:\.\d*)?|\.\d+)\s*([A-Za-z/]*)")
 POWERS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}

@@ -29,10 +29,10 @@ Curve: TypeAlias = Mapping[int, float]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of hpcdl curves to the parser."""
     parser.description = (
-        "Plot the losses and the accuracy of runs over their epochs, from what `hpcdl train --log-dir DIR` has "
-        "written, each with a letter of its own."
+        "Plot the losses and accuracy of training runs by epoch, from the logs of `hpcdl train --log-dir DIR`. "
+        "Each run is drawn with a different letter."
     )
-    parser.add_argument("runs", nargs="+", metavar="LOG", help="a log.jsonl or its folder; several are compared")
+    parser.add_argument("runs", nargs="+", metavar="LOG", help="a log.jsonl or its folder; give several to compare")
 
 
 def run(arguments: argparse.Namespace) -> int:

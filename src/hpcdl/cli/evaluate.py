@@ -51,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = USAGE
     parser.description = ABOUT
     texts = {
-        "--from PATH": "an --output folder, a --checkpoint folder for its newest checkpoint, or one checkpoint",
+        "--from PATH": "an --output folder, a checkpoint, or a --checkpoint folder (its newest checkpoint is used)",
         "--predictions FILE": "write the outputs of the task's predict() in sample order, to a .jsonl or .pt file",
         **{f"{flag(name)} {OPTIONS[name].rule.metavar}": help_of(OPTIONS[name]) for name in TRAIN_OPTIONS},
     }

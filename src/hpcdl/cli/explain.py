@@ -18,13 +18,13 @@ from hpcdl.tuning.choice import explained
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of hpcdl explain to the parser."""
     parser.description = (
-        "Show the choice of algorithm='auto', and why, with each candidate's predicted and measured time: on the"
-        " ranks that it is run on, or on a cluster that --nodes describes, which starts no MPI."
+        "Show which algorithm algorithm='auto' chooses and why, with each candidate's predicted and measured time. "
+        "It describes the running ranks or, without starting MPI, the cluster given by --nodes."
     )
     option = parser.add_argument
-    option("--bytes", type=parse_bytes, required=True, metavar="SIZE", help=f"how long the array is: {SIZES}")
-    option("--collective", choices=COLLECTIVES, default="allreduce", help="(%(default)s)")
-    option("--dtype", choices=TYPES, default="float32", help="(%(default)s)")
+    option("--bytes", type=parse_bytes, required=True, metavar="SIZE", help=f"the array's size, {SIZES}")
+    option("--collective", choices=COLLECTIVES, default="allreduce", help="the collective (default: %(default)s)")
+    option("--dtype", choices=TYPES, default="float32", help="the element type (default: %(default)s)")
     cluster.add_arguments(parser)
     add_old_explain_flags(parser)
 

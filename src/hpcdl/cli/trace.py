@@ -23,15 +23,15 @@ Row: TypeAlias = dict[str, Any]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of hpcdl trace, and its subcommand `summary`, to the parser."""
-    parser.description = "Read the file that a program has written under HPCDL_TRACE=FILE."
+    parser.description = "Analyse a trace that was recorded by running a program with HPCDL_TRACE=FILE."
     verbs = parser.add_subparsers(metavar="VERB", required=True)
-    summary = verbs.add_parser("summary", help="say where the time went, and which rank the others wait for")
+    summary = verbs.add_parser("summary", help="show where the time went, and which rank the others wait for")
     summary.description = (
         "Show the time of each rank and each collective, and which rank the others wait for. "
         "Exit status: 0, or 2 if the file is not a trace."
     )
-    summary.add_argument("file", metavar="FILE", type=Path, help="what HPCDL_TRACE named")
-    summary.add_argument("--json", action="store_true", help="print all of it as JSON")
+    summary.add_argument("file", metavar="FILE", type=Path, help="the trace file")
+    summary.add_argument("--json", action="store_true", help="print the full summary as JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -59,35 +59,47 @@ MAX_SLOWDOWN = 3
 LINK_BYTES, LINK_LEAST = (64, 8 << 10, 1 << 20, 8 << 20), 1 << 20
 
 EPILOG = """\
-The table goes to the user's cache folder, where every program that uses the same MPI finds it; HPCDL_TUNING=FILE names
-another. What is in it for other shapes, types and kinds of array stays. Three arrays of --max bytes on each rank must
-fit into the memory that the machine, the cgroup and ulimit allow, and into the GPU's if one is measured.
-CuPy arrays are measured by messages and by CUDA IPC, which programs then use if it was right and clearly faster.
-Exit status: 0 if all is well; 1 if a result was wrong, in which case that kind of array gets no rule; 2 if it could not
-begin.
+The table is saved in your cache folder, where every program that uses the same MPI finds it; HPCDL_TUNING=FILE selects
+another. Its entries for other node layouts, types and kinds of array are kept. Three arrays of --max bytes per rank
+must fit into the memory that the machine, the cgroup and ulimit allow, and into the GPU's if one is measured.
+CuPy arrays are timed with messages and with CUDA IPC; programs then use IPC if it was correct and clearly faster.
+Exit status: 0 on success; 1 if a result was wrong, in which case that kind of array gets no rule; 2 if the command
+could not start.
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of hpcdl tune to the parser."""
     parser.description = (
-        "Measure the all-reduce algorithms on these ranks, so that algorithm='auto' takes the fastest. "
-        "Run it as your program will be run: mpiexec -n 4 hpcdl tune"
+        "Measure the all-reduce algorithms on these ranks, so that algorithm='auto' chooses the fastest. "
+        "Launch it the same way as your program: mpiexec -n 4 hpcdl tune"
     )
     parser.epilog = EPILOG
     option = parser.add_argument
-    option("--output", metavar="FILE", help="the table to write or add to (the user's own)")
-    option("--min", type=parse_bytes, default="8", metavar="SIZE", help=f"the shortest array (%(default)s): {SIZES}")
-    option("--max", type=parse_bytes, default="64MiB", metavar="SIZE", help="the longest array (%(default)s)")
-    option("--time", dest="budget", type=duration, default="2min", metavar="TIME", help="for all sizes (%(default)s)")
-    option("--dtype", choices=[name for name in TYPES if name != "bfloat16"], default="float32", help="(%(default)s)")
+    option("--output", metavar="FILE", help="the table to create or update (default: the one in your cache folder)")
+    option("--min", type=parse_bytes, default="8", metavar="SIZE", help=f"the smallest array, {SIZES} (default: 8)")
+    option("--max", type=parse_bytes, default="64MiB", metavar="SIZE", help="the largest array (default: %(default)s)")
+    option(
+        "--time",
+        dest="budget",
+        type=duration,
+        default="2min",
+        metavar="TIME",
+        help="the total time to spend measuring (default: %(default)s)",
+    )
+    option(
+        "--dtype",
+        choices=[name for name in TYPES if name != "bfloat16"],
+        default="float32",
+        help="the element type (default: %(default)s)",
+    )
     option(
         "--buffers",
         choices=(*HOST, "both", *ON_GPU),
-        help="ordinary arrays, hpcdl.empty, or both; or arrays on GPUs: cupy, torch, or device for the first of them "
-        "that works (both, and device where there are GPUs)",
+        help="the arrays to measure: private (ordinary arrays), shared (hpcdl.empty) or both; on GPUs cupy, torch, or "
+        "device for the first of those that works (default: both, and also device if there are GPUs)",
     )
-    cluster.add_topology(option, "how the nodes are cabled, which the table keeps for calls that no rule covers")
+    cluster.add_topology(option, "the network topology, saved in the table for calls that no rule covers")
     add_old_tune_flags(parser)
 
 

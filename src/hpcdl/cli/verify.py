@@ -21,14 +21,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         f"Limits: {MOST_RANKS:,} ranks, {MOST_ELEMENTS:,} elements on all ranks together, {MOST_MESSAGES:,} messages, "
         f"and the memory that the machine, the cgroup and ulimit allow. With --compiled: "
-        f"{MOST_COMPILED_RANKS} ranks, and {MOST_COMPILED_ELEMENTS:,} elements on all together."
+        f"{MOST_COMPILED_RANKS} ranks, and {MOST_COMPILED_ELEMENTS:,} elements on all ranks together."
     )
     add_schedule(parser, also=PAIRWISE)
     parser.add_argument(
         "--compiled",
         action="store_true",
-        help="prove what runs instead of the schedule: all ranks' scripts and routines, for host and GPU arrays. "
-        "Also takes auto and shared, and gather, scatter and all-to-all",
+        help="verify the compiled code of all ranks, for host and GPU arrays, instead of the schedule. This also "
+        "supports the algorithms auto and shared, and the collectives gather, scatter and all-to-all",
     )
 
 

@@ -45,14 +45,15 @@ MOST_ITERATIONS = 10**6
 ON_HOST = "ring,binary_blocks,shared,auto,native"
 
 EPILOG = """\
-The competitors take turns: in each round a block of calls each, after a barrier, and the slowest rank's mean
-counts. Every block starts from rewritten buffers, and every element of its result is compared with the exact one. The
-ratio is the median of the rounds' ratios to native, MPI's own (in place or out of place, whichever is faster).
-With --buffers device each rank takes a GPU by its local rank, and a call ends when its result is complete there.
-One element less than --max is timed too, as an odd length.
+The algorithms are timed in interleaved rounds. In each round, each runs a block of calls after a barrier, and its time
+is the mean call on the slowest rank. The buffers are rewritten before every block, and every element of the result is
+checked exactly. The ratio is the median over the rounds of the time divided by that of native, which is MPI_Allreduce
+(in place or out of place, whichever is faster).
+With --buffers device, each rank selects a GPU by its local rank, and a call ends when its result is complete on the
+GPU. One element less than --max is then timed too, as an odd length.
 The arrays of --max bytes must fit into the memory that the machine, the cgroup and ulimit allow, and into the GPU's.
-Exit status: 0 if all is well; 1 if a result was wrong; 2 if it could not begin: a wrong argument, a missing library,
-no GPU.
+Exit status: 0 on success; 1 if a result was wrong; 2 if the command could not start, because of an invalid argument, a
+missing library or a missing GPU.
 """
 
 TYPES = ("float16", "float32", "float64", *INTEGERS)
@@ -64,55 +65,71 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Time all-reduce algorithms. Run it as: mpiexec -n 4 hpcdl bench --max 1MiB"
     parser.epilog = EPILOG
     option = parser.add_argument
-    option("--min", type=parse_bytes, default="16", metavar="SIZE", help="the smallest buffer (%(default)s bytes)")
-    option("--max", type=parse_bytes, default="64MiB", metavar="SIZE", help="the largest buffer (%(default)s)")
+    option("--min", type=parse_bytes, default="16", metavar="SIZE", help="the smallest buffer (default: 16 bytes)")
+    option("--max", type=parse_bytes, default="64MiB", metavar="SIZE", help="the largest buffer (default: %(default)s)")
     option(
-        "--factor", type=count, default=4, metavar="N", help="between sizes, up to and including --max (%(default)s)"
+        "--factor",
+        type=count,
+        default=4,
+        metavar="N",
+        help="the ratio between consecutive sizes; --max is always included (default: %(default)s)",
     )
     option(
         "--algorithms",
         "--algorithm",
         type=names,
         metavar="NAMES",
-        help=f"what to time ({ON_HOST}, between nodes without shared; on GPUs "
-        f"ring,halving,binary_blocks,auto,native,nccl), {CUSTOM_ALGORITHM}; "
-        "native is mpi4py's own Allreduce, called directly",
+        help=f"the algorithms to time, separated by commas: built-in names, {CUSTOM_ALGORITHM}. native is mpi4py's "
+        f"Allreduce, called directly (default: {ON_HOST}, without shared on several nodes; on GPUs "
+        "ring,halving,binary_blocks,auto,native,nccl)",
     )
-    option("--dtype", choices=TYPES, default="float32", help="(%(default)s)")
-    option("--op", choices=tuple(UFUNCS), default="sum", help="(%(default)s)")
+    option("--dtype", choices=TYPES, default="float32", help="the element type (default: %(default)s)")
+    option("--op", choices=tuple(UFUNCS), default="sum", help="the reduction (default: %(default)s)")
     option(
-        "--form", choices=("plan", "call"), default="plan", help="a persistent plan, or blocking calls (%(default)s)"
+        "--form",
+        choices=("plan", "call"),
+        default="plan",
+        help="time a persistent plan, or blocking calls (default: %(default)s)",
     )
     option(
         "--buffers",
         choices=("private", "shared", "both", *ON_GPU),
-        help="ordinary arrays, hpcdl.empty, or both (private; with --overlap both), where native has private ones; "
-        "or arrays on GPUs: cupy, torch, or device for the first of them that works",
+        help="the arrays to use: private (ordinary arrays), shared (hpcdl.empty; native still uses private ones) or "
+        "both; on GPUs cupy, torch, or device for the first of those that works (default: private; both with "
+        "--overlap, device with --routes)",
     )
     place = parser.add_mutually_exclusive_group().add_argument
     place("--in-place", action="store_true", default=True, help="the result replaces the input (the default)")
     place("--out-of-place", dest="in_place", action="store_false", help="the result goes into a second array")
-    option("--time", dest="seconds", type=duration, default="1s", metavar="TIME", help="for each size (%(default)s)")
+    option(
+        "--time",
+        dest="seconds",
+        type=duration,
+        default="1s",
+        metavar="TIME",
+        help="the time to spend on each size (default: %(default)s)",
+    )
     option(
         "--iterations",
         type=bounds,
         default=f"{LEAST_ROUNDS}:{MOST_ROUNDS}",
         metavar="MIN:MAX",
-        help=f"the fewest (up to {MOST_ITERATIONS:,}) and the most rounds of a size, whatever the time (%(default)s)",
+        help=f"the minimum (at most {MOST_ITERATIONS:,}) and maximum number of rounds per size, regardless of --time "
+        "(default: %(default)s)",
     )
-    option("--threads", choices=("single", "multiple"), help="the thread level to ask MPI for (multiple)")
+    option("--threads", choices=("single", "multiple"), help="the MPI thread level to request (default: multiple)")
     option("--peer", choices=("gloo",), help="also time torch.distributed's all_reduce, in the same processes")
-    option("--floor", action="store_true", help="also time what one node's memory allows: adds, copies, two barriers")
-    option("--overlap", action="store_true", help="time instead how much of an iallreduce hides behind computation")
+    option("--floor", action="store_true", help="also time the lower bound on one node: adds, copies and two barriers")
+    option("--overlap", action="store_true", help="instead, measure how well an iallreduce overlaps with computation")
     option(
         "--routes",
         action="store_true",
-        help="check and time instead every route of GPU arrays beside NCCL, with CuPy and torch: between two GPUs of "
+        help="instead, check and time each route for GPU arrays against NCCL, with CuPy and torch: between two GPUs of "
         "a node, between two nodes, and on all ranks",
     )
-    option("--format", choices=("table", "csv", "json"), default="table", help="(%(default)s)")
-    option("--output", metavar="FILE", help="where the results go (standard output)")
-    option("--plot", metavar="FILE.svg", help="draw time and bus bandwidth against the size; needs matplotlib")
+    option("--format", choices=("table", "csv", "json"), default="table", help="the output format (default: table)")
+    option("--output", metavar="FILE", help="write the results to this file (default: standard output)")
+    option("--plot", metavar="FILE.svg", help="plot time and bus bandwidth against size; needs matplotlib")
     add_old_bench_flags(parser)
 
 

@@ -27,12 +27,12 @@ NO_SCHEDULE = {
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of hpcdl draw to the parser."""
     parser.description = (
-        "Draw who sends what to whom, and who holds what meanwhile: as text, unless --svg or --html names a file. "
-        f"Needs no MPI: nothing is sent. Takes up to {MOST_RANKS} ranks."
+        "Draw an algorithm's messages, and the data that each rank holds, round by round. The output is text unless "
+        f"--svg or --html is given. Needs no MPI, and supports up to {MOST_RANKS} ranks."
     )
     add_schedule(parser)
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="a picture of all rounds, one below the other")
-    parser.add_argument("--html", type=Path, metavar="FILE", help="a page that steps through any algorithm's rounds")
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="write a picture of all rounds, one below the other")
+    parser.add_argument("--html", type=Path, metavar="FILE", help="write a web page that steps through the rounds")
     add_old_draw_flags(parser)
 
 
@@ -40,11 +40,21 @@ def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) ->
     """Add the arguments that select a schedule, for draw and verify. `also` adds choices to --collective."""
     option = parser.add_argument
     option("algorithm", type=named, metavar="ALGORITHM", help=f"such as ring or by_node:folded, {CUSTOM_ALGORITHM}")
-    option("ranks", type=count, metavar="RANKS", help="how many")
-    option("--n", type=whole, metavar="N", help="the vector's elements (a few for each rank)")
-    option("--nodes", type=parse_nodes, metavar="NxN|N+N", help="8x2: 8 nodes of 2 ranks; 3+1: one of 3, one of 1")
-    option("--collective", choices=COLLECTIVES + SCANS + also, default="allreduce", help="(%(default)s)")
-    option("--root", type=whole, default=0, metavar="RANK", help="of reduce and broadcast (%(default)s)")
+    option("ranks", type=count, metavar="RANKS", help="the number of ranks")
+    option("--n", type=whole, metavar="N", help="the number of elements in the vector (default: a few per rank)")
+    option(
+        "--nodes",
+        type=parse_nodes,
+        metavar="NxN|N+N",
+        help="the node layout: 8x2 is 8 nodes of 2 ranks, 3+1 is a node of 3 and a node of 1",
+    )
+    option(
+        "--collective",
+        choices=COLLECTIVES + SCANS + also,
+        default="allreduce",
+        help="the collective (default: %(default)s)",
+    )
+    option("--root", type=whole, default=0, metavar="RANK", help="the root of reduce and broadcast (default: 0)")
 
 
 def options_of(arguments: argparse.Namespace) -> dict[str, Any]:

@@ -47,30 +47,35 @@ NEED_FLAT_NETWORK = ("slow", "slow_link", "latency_jitter")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of hpcdl simulate to the parser."""
     parser.description = (
-        "Predict the time of every all-reduce by the cost model of algorithm='auto', and mark its choice. With "
+        "Predict each all-reduce's time with the cost model of algorithm='auto', and mark the one it chooses. With "
         "stragglers or slow links each message is simulated, and with --simgrid also the contention in the network. "
         "With --model, predict whole training steps instead. Starts no MPI."
     )
     option = parser.add_argument
     option("--bytes", type=list_of(parse_bytes), metavar="SIZE,SIZE",
-           help=f"how long the arrays are (64KiB,25MiB,100MiB): {SIZES}")  # fmt: skip
+           help=f"the array sizes, {SIZES} (default: 64KiB,25MiB,100MiB)")  # fmt: skip
     option("--algorithms", "--algorithm", type=list_of(str), default=[], metavar="NAMES",
-           help=f"show only these, such as ring,tree; {CUSTOM_ALGORITHM}, beside the others")  # fmt: skip
-    option("--csv", metavar="FILE", help="write the rows there, too")
-    option("--plot", metavar="FILE.svg", help=f"draw time against size, for up to {MOST_PANELS} clusters (matplotlib)")
+           help=f"show only these algorithms, such as ring,tree, {CUSTOM_ALGORITHM}. If all are your functions, the "
+           "built-in ones are shown too")  # fmt: skip
+    option("--csv", metavar="FILE", help="also write the predictions to this CSV file")
+    option("--plot", metavar="FILE.svg",
+           help=f"plot time against size, for up to {MOST_PANELS} clusters; needs matplotlib")  # fmt: skip
     option("--simgrid", action="store_true", default=None,
-           help="run the algorithms in SimGrid, on --nodes and --topology; the others are then auto's choice and "
-           "native, SimGrid's copy of Open MPI's all-reduce (needs smpirun)")  # fmt: skip
+           help="simulate the cluster of --nodes and --topology in SimGrid. The default algorithms are then auto's "
+           "choice and native, SimGrid's copy of Open MPI's all-reduce (needs smpirun)")  # fmt: skip
     cluster.add_arguments(parser)
     option = parser.add_argument_group("stragglers and slow links").add_argument
-    option("--late", type=parse_late, action="append", default=[], metavar="RANK:TIME", help="a rank that begins late")
+    option(
+        "--late", type=parse_late, action="append", default=[], metavar="RANK:TIME", help="a rank that starts TIME late"
+    )
     option("--slow", type=parse_slow, action="append", default=[], metavar="RANK:TIMES",
            help="a rank whose messages and sums take TIMES times as long")  # fmt: skip
     option("--slow-link", type=parse_slow_link, action="append", default=[], metavar="RANK-RANK:TIMES",
            help="two ranks between which a message takes TIMES times as long")  # fmt: skip
     option("--latency-jitter", type=number_from_0, metavar="FRACTION",
-           help="lengthen each latency by an exponentially distributed fraction with this mean (0)")  # fmt: skip
-    option("--seed", type=seed, metavar="N", help="of the jitter (0)")
+           help="lengthen each latency by an exponentially distributed fraction with this mean "
+           "(default: 0)")  # fmt: skip
+    option("--seed", type=seed, metavar="N", help="the random seed of the jitter (default: 0)")
     training.add_arguments(parser)
     add_old_flags(parser)
 

@@ -21,23 +21,27 @@ GPUS, BATCH = 2048, 32
 MOST_BATCH, SLOWEST, FASTEST = 10**12, 1e-12, 1e18
 
 HEADLINE = """
-All that is called assumed is from memory. Where a device's speed is, minutes and images/s test no more than that guess.
-An all-reduce is the quickest that hpcdl has there, which need not be theirs. Nothing is known of input, optimiser and
-stragglers, and reducing slows no computing: the predictions are what the links assumed would allow."""
+Assumed values are from memory. If a device's speed is assumed, the minutes and images/s only test that guess.
+Each prediction uses hpcdl's fastest all-reduce, which may differ from the published run's. It ignores input, optimiser
+and stragglers, and assumes that communication does not slow computation: it shows what the assumed links allow."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of hpcdl simulate that describe a training run to the parser."""
-    about = "the links default to 5us, 10GB/s and sums at 20GB/s, and inside a node to those between nodes"
+    about = "links default to 5us and 10GB/s, and sums to 20GB/s; inside a node, links default to those between nodes"
     option = parser.add_argument_group("training", about).add_argument
     option("--model", metavar="NAME|FILE", help=f"{', '.join(MODELS)}, or a CSV or JSON file of layers")
-    option("--gpus", type=list_of(count), metavar="N,N", help=f"how many, unless --nodes says so ({GPUS})")
-    option("--gpus-per-node", type=count, metavar="N", help="how many share one link to the other nodes (1)")
-    option("--batch", type=count, metavar="N", help=f"samples of one GPU in each step ({BATCH})")
-    option("--speed", type=rate, metavar="N", help="samples a second of one GPU alone (a P100's, where published)")
-    option("--bucket", type=parse_bytes, metavar="SIZE", help="gradients are fused up to this size (25MiB)")
-    option("--first-bucket", type=parse_bytes, metavar="SIZE", help="and the first of them up to this size (1MiB)")
-    option("--bits", type=int, choices=(16, 32), help="of a gradient element in messages (32)")
+    option(
+        "--gpus", type=list_of(count), metavar="N,N", help=f"the numbers of GPUs, instead of --nodes (default: {GPUS})"
+    )
+    option("--gpus-per-node", type=count, metavar="N", help="the GPUs that share a node's network link (default: 1)")
+    option("--batch", type=count, metavar="N", help=f"the samples per GPU in each step (default: {BATCH})")
+    option("--speed", type=rate, metavar="N", help="one GPU's samples per second (default: a P100's, if published)")
+    option("--bucket", type=parse_bytes, metavar="SIZE", help="the maximum size of a gradient bucket (default: 25MiB)")
+    option(
+        "--first-bucket", type=parse_bytes, metavar="SIZE", help="the maximum size of the first bucket (default: 1MiB)"
+    )
+    option("--bits", type=int, choices=(16, 32), help="the bits per gradient element in messages (default: 32)")
     option("--headline", action="store_true", default=None, help="compare published runs with their predictions")
 
 

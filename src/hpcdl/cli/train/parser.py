@@ -36,8 +36,8 @@ functions are options too: hpcdl train TASK --help lists them.
 COMMON = {
     "epochs": "",
     "max_steps": "",
-    "batch_size": "samples in a step of all ranks together (default: that of the task's DataLoader, or 128)",
-    "micro_batch": "samples in one backward pass of a rank: lower it if memory runs out",
+    "batch_size": "the global batch size, over all ranks (default: that of the task's DataLoader, or 128)",
+    "micro_batch": "samples per backward pass on each rank; lower it if memory runs out",
     "lr": "",
     "device": "cuda, cpu, or auto: a GPU if there is one (default: auto)",
     "precision": "",
@@ -52,8 +52,8 @@ COMMON = {
 EPILOG = """\
 Exit status: 0 on success. 1 if the run failed: it diverged, missed --target-accuracy, could not write a checkpoint or
 the model, the ranks' parameters differ, or too few ranks survived. 2 if it could not start: a wrong argument, no data,
-no torch, no GPU, an error of the task before its first step is over. 75 if Ctrl-C, SIGTERM or SIGUSR1 stopped a run
-with --checkpoint (and without --survive): it has written a checkpoint, and --resume continues from it.
+no torch, no GPU, or an error in the task before the first step finished. 75 if Ctrl-C, SIGTERM or SIGUSR1 stopped a
+run with --checkpoint (and without --survive): it has written a checkpoint, and --resume continues from it.
 """
 HELP = ("-h", "--help", "--help-all")
 WIDTH, INDENT = 120, 22
