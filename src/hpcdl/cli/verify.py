@@ -123,17 +123,13 @@ def check_size(requested: Schedule) -> None:
     size = requested.size
     if requested.algorithm.own:  # a user's function has no cost formula, so extrapolate from a few ranks
         sampled_ranks = requested.group[:: max(1, size // 4)]
-        messages = (
-            size
-            * sum(len(steps) for rank in sampled_ranks for steps in requested.rounds(rank))
-            // (2 * len(sampled_ranks))
-        )
+        sends_and_receives = sum(len(steps) for rank in sampled_ranks for steps in requested.rounds(rank))
+        messages = size * sends_and_receives // (2 * len(sampled_ranks))
     else:
-        messages = (
-            size
-            * requested.algorithm.cost(size, 1).messages
-            // (1 if requested.algorithm.whole or requested.collective == "allreduce" else 2)
-        )
+        messages = size * requested.algorithm.cost(size, 1).messages
+        # That formula is for an all-reduce. Other collectives run half of it, unless whole vectors are exchanged.
+        if requested.collective != "allreduce" and not requested.algorithm.whole:
+            messages //= 2
     if messages > MOST_MESSAGES:
         raise Refused(f"verify takes at most {MOST_MESSAGES:,} messages, but {what} sends about {messages:,}")
     check_memory(f"the proof of {what}", 100 * size * requested.n + 200 * messages, "use fewer ranks or a smaller --n")
