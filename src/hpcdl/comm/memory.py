@@ -80,9 +80,9 @@ def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generat
 
     This generator yields the MPI request for the caller to complete.
     """
-    own_text = np.array([text.encode()], f"S{nbytes}")
+    local_text = np.array([text.encode()], f"S{nbytes}")
     rows = np.zeros(wire.size, f"S{nbytes}")
-    yield keep_alive(wire.Iallgather(own_text.view(np.uint8), rows.view(np.uint8)))
+    yield keep_alive(wire.Iallgather(local_text.view(np.uint8), rows.view(np.uint8)))
     return [row.decode(errors="replace") for row in rows.tolist()]
 
 
