@@ -266,9 +266,9 @@ a_commit_was_missed = scripted(
 
 def leads_without_an_entry(node: Node) -> None:
     """Else figure 8 cannot happen."""
-    node.role, node.leader, node._first = "leader", node.rank, len(node._log)
-    node._next, node._match, node._told = {}, {}, {}
-    node._send_again()
+    node.role, node.leader, node._term_start = "leader", node.rank, len(node._log)
+    node._next, node._match, node._known_commit = {}, {}, {}
+    node._send_pending()
 
 
 def gives_way(node: Node, follower: int, reply: Appended) -> None:
@@ -297,7 +297,7 @@ def without_chance(node, *given, **named):
 
 
 def half_is_enough(node: Node, ranks: Any, index: int) -> bool:
-    return all(2 * len({*ranks} & {*each.members}) >= len(each.members) for each in node._needed(index))
+    return all(2 * len({*ranks} & {*each.members}) >= len(each.members) for each in node._active_memberships(index))
 
 
 # fmt: off
@@ -314,32 +314,35 @@ PLANTED: dict[str, tuple[dict[str, Any], Schedule, str]] = {
         {"_on_vote": lambda node, voter, vote: Node._on_vote(node, voter, vote._replace(term=node.term))},
         seeds(30, 3, Weather(True, 0.0, 0.2, 4, 0.4, ("contest",))), "one leader a term"),
     "counts old terms": (
-        {"_counts": lambda node, index: True, "_lead": leads_without_an_entry}, figure_8, "leader completeness"),
+        {"_is_current_term": lambda node, index: True, "_become_leader": leads_without_an_entry},
+        figure_8, "leader completeness"),
     "gives way": ({"_on_appended": gives_way}, two_logs_meet, "leaders only append"),
-    "overwrites": ({"_take": overwrites}, seeds(), "no step fails"),
+    "overwrites": ({"_merge_entries": overwrites}, seeds(), "no step fails"),
     "never truncates": (
-        {"_take": lambda node, previous, entries: node._log.extend(entries[node._last - previous:])},
+        {"_merge_entries": lambda node, previous, entries: node._log.extend(entries[node._last_index - previous:])},
         two_logs_meet, "log matching"),
-    "appends anywhere": ({"_holds": lambda node, index, term: index <= node._last}, two_logs_meet, "log matching"),
+    "appends anywhere": (
+        {"_has_entry": lambda node, index, term: index <= node._last_index}, two_logs_meet, "log matching"),
     "obeys old leaders": (
         {"_on_append": lambda node, leader, append: Node._on_append(node, leader, append._replace(term=node.term))},
         an_old_leader_sends_again, "state machine safety"),
     "half is enough": ({"_is_quorum_of_each": half_is_enough}, two_halves, "leader completeness"),
     "asks the newest only": (
-        {"_needed": lambda node, index: Node._needed(node, index)[-1:]}, two_sides_of_five, "leader completeness"),
+        {"_active_memberships": lambda node, index: Node._active_memberships(node, index)[-1:]},
+        two_sides_of_five, "leader completeness"),
     "asks the committed only": (
-        {"_needed": lambda node, index: Node._needed(node, index)[:1]},
+        {"_active_memberships": lambda node, index: Node._active_memberships(node, index)[:1]},
         the_third_hears_of_no_commit, "leader completeness"),
     "is never excluded": ({"excluded": False}, the_leader_is_frozen, "excluded is silent"),
     "acts when lost": ({"receive": acts_when_lost}, seeds(), "lost is silent"),
     "miscounts epochs": (
         {"_proposal": lambda node: Node._proposal(node)._replace(epoch=node.committed.epoch + 1 + node.rank)},
         seeds(), "same decisions"),
-    "despairs too soon": ({"_nobody_knows_better": lambda node: True}, a_commit_was_missed, "liveness"),
+    "despairs too soon": ({"_no_peer_has_later_commit": lambda node: True}, a_commit_was_missed, "liveness"),
     "never despairs": (
-        {"_view": property(lambda node: Node._view.fget(node)._replace(hopeless=False))},
+        {"_view": property(lambda node: Node._view.fget(node)._replace(quorum_impossible=False))},
         scripted(5, "crash 1 2 3"), "liveness"),
-    "keeps the dead": ({"_target": lambda node: node._latest.members}, scripted(4, "crash 1"), "liveness"),
+    "keeps the dead": ({"_desired_members": lambda node: node._latest.members}, scripted(4, "crash 1"), "liveness"),
     "heeds outsiders": ({"_is_outsider": lambda node, candidate, request: False}, the_leader_is_frozen, "liveness"),
     "all at the same time": (
         {"__init__": without_chance}, scripted(4, "blink 0, blink 1, blink 2, blink 3"), "liveness"),

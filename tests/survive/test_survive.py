@@ -18,8 +18,8 @@ from ulfm import loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector
 from hpcdl.survive import Fault
-from hpcdl.survive.exchange import Exchange, Ground, placement
-from hpcdl.survive.faults import Messages
+from hpcdl.survive.exchange import Exchange, ExchangeContext, placement
+from hpcdl.survive.faults import CountingComm
 from hpcdl.testing import run_ranks
 
 sys.path.append(str(ROOT))
@@ -140,16 +140,16 @@ def test_an_exchange_leaves_the_sum_and_the_copies_and_a_fault_strikes_at_its_me
     names, struck = (3, 5, 9), list[tuple[str, int]]()  # as ranks are called that are left of ten
     me, before = names[comm.rank], names[comm.rank - 1]
     monkeypatch.setattr(Fault, "strike", lambda fault: struck.append((fault.when, messages.posted)))
-    messages = Messages([Fault(5, 2, when) for when in ("before", "after", "completion")], me)
+    messages = CountingComm([Fault(5, 2, when) for when in ("before", "after", "completion")], me)
     messages.comm = comm
-    ground = Ground(messages, comm.rank, names, size=3)
+    context = ExchangeContext(messages, comm.rank, names, size=3)
     mine, work = Vector(np.arange(4.0) * me, "float64"), Vector(np.arange(4.0) * me, "float64")
     moves = placement({name: {name} for name in names}, {3: [5], 5: [9], 9: [3]}.__getitem__, 1, {})
-    exchange = Exchange(ground, collectives.find("ring", 3), "mean", work, {me: mine}, moves)
+    exchange = Exchange(context, collectives.find("ring", 3), "mean", work, {me: mine}, moves)
     exchange.start()
     for request in exchange.plan.steps():
         wait(request)
-    arrived, well = exchange.copies(wait)
+    arrived, well = exchange.collect_copies(wait)
     assert well and (work.flat == np.arange(4) * 17 / 3).all()
     assert [*arrived] == [before] and (arrived[before].flat == np.arange(4) * before).all()
     assert struck == ([("before", 2), ("after", 3), ("completion", struck[-1][1])] if me == 5 else [])

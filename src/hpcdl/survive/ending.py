@@ -11,9 +11,9 @@ from typing import Any, NoReturn
 
 from mpi4py import MPI
 
-_open: set[object] = set()
+_open_groups: set[object] = set()
 """Whose other ranks must hear of it if this one ends."""
-_lost = False
+_skip_finalize = False
 """Does this process know of losses that MPI does not?"""
 
 
@@ -21,50 +21,50 @@ def leave(status: int = 0) -> NoReturn:
     """End this process now, with its exit hooks run and its output written, but without MPI_Finalize."""
     atexit.unregister(_at_exit)
     atexit._run_exitfuncs()
-    _end(status)
+    _exit_now(status)
 
 
-def opened(survivors: object) -> None:
+def group_opened(group: object) -> None:
     """From now on this process ends without MPI_Finalize where ranks are lost, and without the others if it raises."""
-    _open.add(survivors)
-    if not isinstance(sys.excepthook, _Alone):
-        sys.excepthook = _Alone(sys.excepthook)
+    _open_groups.add(group)
+    if not isinstance(sys.excepthook, _ExitOnlyThisRank):
+        sys.excepthook = _ExitOnlyThisRank(sys.excepthook)
         atexit.unregister(_at_exit)
         atexit.register(_at_exit)
 
 
-def closed(survivors: object) -> None:
+def group_closed(group: object) -> None:
     """The others need not hear of it any more."""
-    _open.discard(survivors)
-    if isinstance(sys.excepthook, _Alone) and not _open and not _is_lost():
+    _open_groups.discard(group)
+    if isinstance(sys.excepthook, _ExitOnlyThisRank) and not _open_groups and not _must_skip_finalize():
         sys.excepthook = sys.excepthook.before
 
 
-def lost() -> None:
+def skip_finalize() -> None:
     """This process must not end by MPI_Finalize any more."""
-    global _lost
-    _lost = True
+    global _skip_finalize
+    _skip_finalize = True
 
 
-def _is_lost() -> bool:
-    return _lost or MPI.COMM_WORLD.Get_failed().size > 0
+def _must_skip_finalize() -> bool:
+    return _skip_finalize or MPI.COMM_WORLD.Get_failed().size > 0
 
 
 def _at_exit() -> None:
-    if os.getpid() == _process and not MPI.Is_finalized() and (_open or _is_lost()):
-        _end(0)
+    if os.getpid() == _rank_pid and not MPI.Is_finalized() and (_open_groups or _must_skip_finalize()):
+        _exit_now(0)
 
 
-def _end(status: int) -> NoReturn:
+def _exit_now(status: int) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
-    if status and _open:
+    if status and _open_groups:
         # Of a rank that exits with another status than 0 Open MPI tells the others nothing, and they would wait for it.
         os.kill(os.getpid(), signal.SIGKILL)
     os._exit(status)
 
 
-class _Alone:
+class _ExitOnlyThisRank:
     """An excepthook that shows the error, and ends this process and no other one."""
 
     def __init__(self, before: Any) -> None:
@@ -73,8 +73,8 @@ class _Alone:
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         # The hook before this one ends the job, and the one before that only shows the error.
         getattr(self.before, "before", self.before)(kind, error, trace)
-        if os.getpid() == _process:  # a forked child is no rank
+        if os.getpid() == _rank_pid:  # a forked child is no rank
             leave(130 if issubclass(kind, KeyboardInterrupt) else 1)
 
 
-_process = os.getpid()
+_rank_pid = os.getpid()

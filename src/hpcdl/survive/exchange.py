@@ -27,7 +27,7 @@ from hpcdl.runtime.plan import Plan
 EXCHANGE_TAG, COPY_TAG = 1, 2
 
 
-class Tested(Protocol):
+class Testable(Protocol):
     """A request, or what behaves like one."""
 
     def Test(self) -> bool: ...
@@ -42,7 +42,7 @@ class Move(NamedTuple):
 
 
 @dataclass
-class Ground:
+class ExchangeContext:
     """Where an exchange takes place."""
 
     wire: Any
@@ -69,7 +69,7 @@ def placement(
     holders: Mapping[int, Iterable[int]],
     preferred: Callable[[int], Sequence[int]],
     copies: int,
-    speakers: Mapping[int, int],
+    stand_ins: Mapping[int, int],
 ) -> list[Move]:
     """Who sends whose input to whom, so that besides its rank, or who speaks for it, so many hold each.
 
@@ -77,10 +77,10 @@ def placement(
     """
     moves = []
     for rank in sorted(holders):
-        have = set(holders[rank])
-        lacking = max(0, copies + 1 - len(have)) if have else 0
-        new = [each for each in preferred(rank) if each not in have][:lacking]
-        moves += [Move(speakers.get(rank, rank), each, rank) for each in new]
+        current_holders = set(holders[rank])
+        needed = max(0, copies + 1 - len(current_holders)) if current_holders else 0
+        new = [each for each in preferred(rank) if each not in current_holders][:needed]
+        moves += [Move(stand_ins.get(rank, rank), each, rank) for each in new]
     return moves
 
 
@@ -92,42 +92,47 @@ class Exchange:
 
     def __init__(
         self,
-        ground: Ground,
+        context: ExchangeContext,
         algorithm: Algorithm,
         op: str,
         work: Vector,
-        held: Mapping[int, Vector],
+        inputs: Mapping[int, Vector],
         moves: Iterable[Move],
         nodes: Nodes = (),
     ) -> None:
-        self.work, self.source = work, held[ground.members[ground.rank]]
+        self.work, self.source = work, inputs[context.members[context.rank]]
         self._sends: list[Any] = []
         self._receives: dict[int, tuple[Vector, list[Any]]] = {}
         self._idle = True
-        me, wire = ground.members[ground.rank], ground.wire
+        me, wire = context.members[context.rank], context.wire
         for source, destination, rank in moves:
             if me == source:
-                place = ground.members.index(destination)
-                self._sends += [wire.Send_init(piece, place, COPY_TAG) for piece in _pieces(held[rank])]
+                comm_rank = context.members.index(destination)
+                self._sends += [wire.Send_init(piece, comm_rank, COPY_TAG) for piece in _message_buffers(inputs[rank])]
             elif me == destination:
-                slot = self.source.empty(self.source.size)
-                place = ground.members.index(source)
-                self._receives[rank] = slot, [wire.Recv_init(piece, place, COPY_TAG) for piece in _pieces(slot)]
-        names, whole = range(len(ground.members)), Span(0, work.size)
+                buffer = self.source.empty(self.source.size)
+                comm_rank = context.members.index(source)
+                self._receives[rank] = (
+                    buffer,
+                    [wire.Recv_init(piece, comm_rank, COPY_TAG) for piece in _message_buffers(buffer)],
+                )
+        comm_ranks, whole = range(len(context.members)), Span(0, work.size)
         script, region = Script(work.dtype, op), Region(X, 0, work.itemsize)
-        divisor, vectors = ground.size if op == "mean" else 1, Vectors(work.size, region, region, whole)
+        divisor, vectors = context.size if op == "mean" else 1, Vectors(work.size, region, region, whole)
         if is_streamed_by_node(algorithm):
             call = Signature("allreduce", work.dtype, (work.size,), None, op, algorithm.name, 0, None, "private")
-            write_streamed(script, call, algorithm, vectors, nodes, ground.rank, divisor, Pacing())
+            write_streamed(script, call, algorithm, vectors, nodes, context.rank, divisor, Pacing())
         else:
-            program = collectives.program("allreduce", algorithm, names, ground.rank, whole)
-            write(script, program, algorithm, vectors, ground.rank, len(names), divisor)
+            program = collectives.program("allreduce", algorithm, comm_ranks, context.rank, whole)
+            write(script, program, algorithm, vectors, context.rank, len(comm_ranks), divisor)
         buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
-        lines = programs.program_of(script, persistent=True)
-        steps = partial(programs.run, lines, port, buffers, EXCHANGE_TAG, partial(Queued, poke=ground.check_errors))
-        self.plan = Plan(ground, [steps])
-        self.plan.requests = [lines]
+        host_program = programs.program_of(script, persistent=True)
+        steps = partial(
+            programs.run, host_program, port, buffers, EXCHANGE_TAG, partial(Queued, poke=context.check_errors)
+        )
+        self.plan = Plan(context, [steps])
+        self.plan.requests = [host_program]
 
     def start(self) -> None:
         """Send the copies off; the all-reduce goes by the steps of the plan."""
@@ -135,14 +140,14 @@ class Exchange:
         for request in self._requests():
             request.Start()
 
-    def copies(self, wait: Callable[[Tested], bool]) -> tuple[dict[int, Vector], bool]:
+    def collect_copies(self, wait: Callable[[Testable], bool]) -> tuple[dict[int, Vector], bool]:
         """What has come once each request was waited for so, and whether all has come and left.
 
         To be asked once, as an error is told once.
         """
-        well = {rank: _all_over(requests, wait) for rank, (_, requests) in self._receives.items()}
-        self._idle = _all_over(self._sends, wait) and all(well.values())
-        return {rank: slot for rank, (slot, _) in self._receives.items() if well[rank]}, self._idle
+        complete = {rank: _wait_all(requests, wait) for rank, (_, requests) in self._receives.items()}
+        self._idle = _wait_all(self._sends, wait) and all(complete.values())
+        return {rank: buffer for rank, (buffer, _) in self._receives.items() if complete[rank]}, self._idle
 
     def close(self) -> None:
         """Free what is MPI's no more."""
@@ -157,18 +162,21 @@ class Exchange:
         return [*(request for _, requests in self._receives.values() for request in requests), *self._sends]
 
 
-def _pieces(vector: Vector) -> list[list[Any]]:
+def _message_buffers(vector: Vector) -> list[list[Any]]:
     assert vector.host is not None
     spans = segments(Span(0, vector.host.size), MESSAGE_BYTES)
     return [[vector.host[lo:hi], hi - lo, MPI.BYTE] for lo, hi in spans]
 
 
-def _all_over(requests: Iterable[Tested], wait: Callable[[Tested], bool]) -> bool:
+def _wait_all(requests: Iterable[Testable], wait: Callable[[Testable], bool]) -> bool:
     """Wait for each; whether all are over, and have gone well."""
-    well = True
+    complete = True
     for request in requests:
         try:
-            well = wait(request) and well
+            complete = wait(request) and complete
         except MPI.Exception:
-            well = False
-    return well
+            complete = False
+    return complete
+
+
+Ground = ExchangeContext

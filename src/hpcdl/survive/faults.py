@@ -57,7 +57,7 @@ class Fault:
             os.kill(os.getpid(), signal.SIGKILL if self.kind == "kill" else signal.SIGSTOP)
 
 
-class Messages:
+class CountingComm:
     """Counts the messages of this rank, through whatever communicator `comm` is, and lets its faults strike."""
 
     def __init__(self, faults: Iterable[Fault], rank: int) -> None:
@@ -71,31 +71,31 @@ class Messages:
             if (fault.message, fault.when) == (message, when):
                 fault.strike()
 
-    def Send_init(self, *arguments: Any) -> _Message:
-        return _Message(self.comm.Send_init(*arguments), self)
+    def Send_init(self, *arguments: Any) -> _CountedRequest:
+        return _CountedRequest(self.comm.Send_init(*arguments), self)
 
-    def Recv_init(self, *arguments: Any) -> _Message:
-        return _Message(self.comm.Recv_init(*arguments), self)
+    def Recv_init(self, *arguments: Any) -> _CountedRequest:
+        return _CountedRequest(self.comm.Recv_init(*arguments), self)
 
 
-class _Message:
+class _CountedRequest:
     """A persistent request that says how far it has come."""
 
-    def __init__(self, request: MPI.Prequest, messages: Messages) -> None:
-        self._request, self._messages = request, messages
+    def __init__(self, request: MPI.Prequest, counter: CountingComm) -> None:
+        self._request, self._counter = request, counter
         self._number: int | None = None
         self.Free = request.Free
 
     def Start(self) -> None:
-        number = self._messages.posted
-        self._messages.reached(number, "before")
+        number = self._counter.posted
+        self._counter.reached(number, "before")
         self._request.Start()
-        self._number, self._messages.posted = number, number + 1
-        self._messages.reached(number, "after")
+        self._number, self._counter.posted = number, number + 1
+        self._counter.reached(number, "after")
 
     def Test(self) -> bool:
         done = self._request.Test()
         if done and self._number is not None:
             number, self._number = self._number, None
-            self._messages.reached(number, "completion")
+            self._counter.reached(number, "completion")
         return done

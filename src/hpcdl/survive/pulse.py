@@ -12,13 +12,13 @@ import sys
 import threading
 import time
 
-THREAD = "OMPI_MCA_mpi_ft_detector_thread"
-if THREAD in os.environ and "mpi4py.MPI" not in sys.modules:
-    os.environ[THREAD] = "0"  # in time: MPI is told when it starts; why, says Pulse
+DETECTOR_THREAD_VARIABLE = "OMPI_MCA_mpi_ft_detector_thread"
+if DETECTOR_THREAD_VARIABLE in os.environ and "mpi4py.MPI" not in sys.modules:
+    os.environ[DETECTOR_THREAD_VARIABLE] = "0"  # in time: MPI is told when it starts; why, says Pulse
 
 from mpi4py import MPI  # noqa: E402
 
-TRUE = ("1", "true", "yes", "enabled")
+TRUE_VALUES = ("1", "true", "yes", "enabled")
 """What Open MPI takes for that."""
 BEAT_S = 0.1
 
@@ -30,12 +30,12 @@ def setting(name: str, default: str = "0") -> str:
 
 def has_ulfm() -> bool:
     """Was MPI started such that ranks can go on where one is lost?"""
-    return MPI.get_vendor()[0] == "Open MPI" and setting("enable").lower() in TRUE
+    return MPI.get_vendor()[0] == "Open MPI" and setting("enable").lower() in TRUE_VALUES
 
 
-def given_up_s() -> float:
+def detection_time_s() -> float:
     """After how many seconds of silence Open MPI's detector has surely given a rank up; never, if it is off."""
-    if setting("detector").lower() not in TRUE:
+    if setting("detector").lower() not in TRUE_VALUES:
         return math.inf
     return float(setting("detector_timeout", "10")) + 2 * float(setting("detector_period", "3"))
 
@@ -57,27 +57,27 @@ class Pulse:
     """
 
     def __init__(self) -> None:
-        self.mpi = threading.RLock()
+        self.mpi_lock = threading.RLock()
         """Held by the thread that is in MPI, if the other one must not be."""
         self._last, self._longest = time.monotonic(), 0.0
-        self._over = threading.Event()
-        if given_up_s() < math.inf and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
-            thread = threading.Thread(target=self._beat, name="hpcdl pulse", daemon=True)
+        self._stop = threading.Event()
+        if detection_time_s() < math.inf and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
+            thread = threading.Thread(target=self._run, name="hpcdl pulse", daemon=True)
             thread.start()
             atexit.register(thread.join)
-            atexit.register(self._over.set)  # this one comes first, and both ahead of MPI_Finalize
+            atexit.register(self._stop.set)  # this one comes first, and both ahead of MPI_Finalize
 
-    def _beat(self) -> None:
-        while not self._over.wait(BEAT_S):
+    def _run(self) -> None:
+        while not self._stop.wait(BEAT_S):
             now = time.monotonic()
             self._longest, self._last = max(self._longest, now - self._last), now
-            if self.mpi.acquire(blocking=False):
+            if self.mpi_lock.acquire(blocking=False):
                 try:
                     beat()
                 finally:
-                    self.mpi.release()
+                    self.mpi_lock.release()
 
-    def pause(self) -> float:
+    def longest_pause(self) -> float:
         """The longest pause in seconds since it was last asked, or the one from which this process just wakes."""
         longest, self._longest = max(self._longest, time.monotonic() - self._last), 0.0
         return longest

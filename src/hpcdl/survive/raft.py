@@ -46,12 +46,12 @@ class View(NamedTuple):
     """What follows from the log and the reports. It takes O(members) to compute, and few messages change it."""
 
     excluded: bool
-    has_a_say: bool
+    is_voter: bool
     peers: frozenset[int]
     """All others that have a say and live, as far as is known."""
-    hopeless: bool
+    quorum_impossible: bool
     """No quorum of each membership that has a say is alive."""
-    outdated: bool
+    log_outdated: bool
     """The log lacks a failure or a join that was reported."""
 
 
@@ -105,19 +105,19 @@ class Node:
         self._failed: set[int] = set()
         self._joining: set[int] = set()
         self._decisions: list[Membership] = []
-        self._out: Outgoing = []
+        self._outbox: Outgoing = []
         # Of a candidate: who has answered what. Of a leader: figure 2's nextIndex and matchIndex, and who knows of
         # which commit.
-        self._answers: dict[int, Vote] = {}
-        self._first = 1
+        self._votes: dict[int, Vote] = {}
+        self._term_start = 1
         self._next: dict[int, int] = {}
         self._match: dict[int, int] = {}
-        self._told: dict[int, int] = {}
-        self._holders: set[int] = set()  # who holds an entry that is not committed
-        self._behind: set[int] = set()  # who lacks an entry, or the commit
-        self._viewed: tuple[tuple[int, ...], View] | None = None
+        self._known_commit: dict[int, int] = {}
+        self._has_uncommitted: set[int] = set()  # who holds an entry that is not committed
+        self._lagging: set[int] = set()  # who lacks an entry, or the commit
+        self._cached_view: tuple[tuple[int, ...], View] | None = None
         self._timers = Timers(len(first.members), bisect_left(first.members, rank), random)
-        self.wants_ticks = self._is_outstanding()
+        self.wants_ticks = self._has_pending_work()
         """Is something outstanding, that time must drive?"""
 
     # ---- what one may ask --------------------------------------------------------------------------------------------
@@ -156,24 +156,24 @@ class Node:
 
     def report(self, failed: Iterable[int]) -> Outgoing:
         """Report ranks as failed. A false report is safe: it may cost a member, but not the agreement."""
-        self._learn(failed, ())
-        return self._settle()
+        self._record_reports(failed, ())
+        return self._finish_step()
 
     def propose_join(self, rank: int) -> Outgoing:
         """Propose a rank, whose node must exist, as a new member."""
         if any(rank in entry.membership.members for entry in self._log[: self._commit + 1]):
             raise ValueError(f"rank {rank} is or was a member: one that joins needs an unused number")
-        self._learn((), (rank,))
-        return self._settle()
+        self._record_reports((), (rank,))
+        return self._finish_step()
 
     def inquire(self) -> Outgoing:
         """Find out where this rank stands, for instance after a long sleep: it stands for election.
 
         Whoever wins, it learns of it; and if it has been excluded, of that. Known when `wants_ticks` is False.
         """
-        if not self.lost_quorum and not self.excluded and self._view.has_a_say:
-            self._campaign()
-        return self._settle()
+        if not self.lost_quorum and not self.excluded and self._view.is_voter:
+            self._start_election()
+        return self._finish_step()
 
     def tick(self) -> Outgoing:
         """Advance the timers by one tick."""
@@ -183,13 +183,13 @@ class Node:
             timers.election -= 1
             if self.role != "leader" and timers.election <= 0:
                 timers.failed_elections += self.role == "candidate"
-                self._campaign()
+                self._start_election()
             elif timers.retry <= 0:
                 timers.reset_retry()
-                self._send_again()
+                self._send_pending()
             elif self.role == "follower":
                 return []
-        return self._settle()
+        return self._finish_step()
 
     def receive(self, source: int, message: Message) -> Outgoing:
         """Handle a message from the rank `source`."""
@@ -197,16 +197,16 @@ class Node:
             return []
         if self.lost_quorum:
             # Nothing but what helps others to come to the same conclusion.
-            knows_nothing = (False, 0, self._log[0].term)
-            return [(source, Vote(message.term, *knows_nothing))] if isinstance(message, RequestVote) else []
+            refusal = (False, 0, self._log[0].term)
+            return [(source, Vote(message.term, *refusal))] if isinstance(message, RequestVote) else []
         if isinstance(message, Committed):
-            self._take(0, message.log[1:])
-            self._advance(len(message.log) - 1)
+            self._merge_entries(0, message.log[1:])
+            self._commit_up_to(len(message.log) - 1)
         elif isinstance(message, RequestVote) and self._is_outsider(source, message):
             # It was excluded, or never got in, and does not know it. Its terms must not disturb those inside (6).
             self._send(source, Committed(tuple(self._log[: self._commit + 1])))
         elif isinstance(message, Report):
-            self._learn(message.failed, message.joining)
+            self._record_reports(message.failed, message.joining)
             if self.role == "leader":
                 self._send_entries(source)
                 if refused := self._failed.intersection(message.joining):
@@ -224,17 +224,17 @@ class Node:
                     self._on_append(source, message)
                 case Appended():
                     self._on_appended(source, message)
-        return self._settle()
+        return self._finish_step()
 
     # ---- elections (5.2, 5.4.1) --------------------------------------------------------------------------------------
 
-    def _campaign(self) -> None:
+    def _start_election(self) -> None:
         self.term += 1
         self._voted_for = self.rank
         self.role, self.leader = "candidate", None
-        self._answers = {}
+        self._votes = {}
         self._timers.reset()
-        self._send_again()
+        self._send_pending()
 
     def _on_request_vote(self, candidate: int, request: RequestVote) -> None:
         granted = request.term == self.term and self._voted_for in (None, candidate) and self._is_up_to_date(request)
@@ -244,34 +244,34 @@ class Node:
         self._send(candidate, Vote(self.term, granted, self._commit, self._log[self._commit].term))
 
     def _is_up_to_date(self, request: RequestVote) -> bool:
-        return (request.last_term, request.last_index) >= (self._log[-1].term, self._last)
+        return (request.last_term, request.last_index) >= (self._log[-1].term, self._last_index)
 
     def _on_vote(self, voter: int, vote: Vote) -> None:
         if self.role != "candidate" or vote.term < self.term:
             return
-        self._answers[voter] = vote
+        self._votes[voter] = vote
         # Index and term are the same: so is all before (5.3), and what is committed there is committed here.
-        if vote.commit_index <= self._last and self._log[vote.commit_index].term == vote.commit_term:
-            self._advance(vote.commit_index)
+        if vote.commit_index <= self._last_index and self._log[vote.commit_index].term == vote.commit_term:
+            self._commit_up_to(vote.commit_index)
 
     def _is_elected(self) -> bool:
-        if not self._may_be_quorum(len(self._answers)):
+        if not self._may_be_quorum(len(self._votes)):
             return False
-        votes = {self.rank, *(voter for voter, vote in self._answers.items() if vote.granted)}
-        return self._is_quorum_of_each(votes, self._last)
+        votes = {self.rank, *(voter for voter, vote in self._votes.items() if vote.granted)}
+        return self._is_quorum_of_each(votes, self._last_index)
 
-    def _lead(self) -> None:
+    def _become_leader(self) -> None:
         self.role, self.leader = "leader", self.rank
-        self._next, self._match, self._told, self._holders = {}, {}, {}, set()
-        self._first = len(self._log)
+        self._next, self._match, self._known_commit, self._has_uncommitted = {}, {}, {}, set()
+        self._term_start = len(self._log)
         # An entry of its own term, by which older ones become committed too (5.4.2, 8).
         self._log.append(Entry(self.term, self._proposal()))
-        self._send_again()
+        self._send_pending()
 
     # ---- replication (5.3, 5.4.2) ------------------------------------------------------------------------------------
 
     def _send_entries(self, peer: int) -> None:
-        previous = self._next.get(peer, self._first) - 1
+        previous = self._next.get(peer, self._term_start) - 1
         entries = tuple(self._log[previous + 1 :])
         self._send(peer, Append(self.term, previous, self._log[previous].term, entries, self._commit))
 
@@ -280,112 +280,114 @@ class Node:
         if not is_old:
             self.role, self.leader = "follower", leader
             self._timers.reset_election()
-        if is_old or not self._holds(append.previous_index, append.previous_term):
+        if is_old or not self._has_entry(append.previous_index, append.previous_term):
             self._send(leader, Appended(self.term, False, 0, self._commit))
             return
-        self._take(append.previous_index, append.entries)
+        self._merge_entries(append.previous_index, append.entries)
         match = append.previous_index + len(append.entries)
-        self._advance(min(append.commit, match))
+        self._commit_up_to(min(append.commit, match))
         self._send(leader, Appended(self.term, True, match, self._commit))
 
-    def _holds(self, index: int, term: int) -> bool:
-        return index <= self._last and self._log[index].term == term
+    def _has_entry(self, index: int, term: int) -> bool:
+        return index <= self._last_index and self._log[index].term == term
 
-    def _take(self, previous_index: int, entries: Sequence[Entry]) -> None:
+    def _merge_entries(self, previous_index: int, entries: Sequence[Entry]) -> None:
         for index, entry in enumerate(entries, previous_index + 1):
-            if index <= self._last and self._log[index].term != entry.term:
+            if index <= self._last_index and self._log[index].term != entry.term:
                 del self._log[index:]
-            if index > self._last:
+            if index > self._last_index:
                 self._log.append(entry)
 
     def _on_appended(self, follower: int, reply: Appended) -> None:
         if self.role != "leader" or reply.term < self.term:
             return
-        self._told[follower] = max(self._told.get(follower, 0), reply.commit)
+        self._known_commit[follower] = max(self._known_commit.get(follower, 0), reply.commit)
         if reply.success:
             self._match[follower] = max(self._match.get(follower, 0), reply.match)
             self._next[follower] = self._match[follower] + 1
             if reply.match > self._commit:
-                self._holders.add(follower)
+                self._has_uncommitted.add(follower)
         else:
             # What it knows to be committed is in the log of every leader.
             self._next[follower] = reply.commit + 1
             self._send_entries(follower)
-        if not self._is_behind(follower):
-            self._behind.discard(follower)
+        if not self._is_lagging(follower):
+            self._lagging.discard(follower)
 
-    def _agreed(self) -> int:
+    def _committable_index(self) -> int:
         """The last index that is committed by now: only entries of my term count (5.4.2)."""
-        if not self._may_be_quorum(len(self._holders)):
+        if not self._may_be_quorum(len(self._has_uncommitted)):
             return self._commit
-        for index in range(self._last, self._commit, -1):
+        for index in range(self._last_index, self._commit, -1):
             holders = {self.rank, *(peer for peer, match in self._match.items() if match >= index)}
-            if self._counts(index) and self._is_quorum_of_each(holders, index):
+            if self._is_current_term(index) and self._is_quorum_of_each(holders, index):
                 return index
         return self._commit
 
-    def _counts(self, index: int) -> bool:
+    def _is_current_term(self, index: int) -> bool:
         return self._log[index].term == self.term
 
-    def _advance(self, index: int) -> None:
+    def _commit_up_to(self, index: int) -> None:
         while self._commit < index and not self.excluded:
             before = self.committed
             self._commit += 1
             if self.committed != before:
                 self._decisions.append(self.committed)
             if self.role == "leader":
-                self._behind = set(self._view.peers)
+                self._lagging = set(self._view.peers)
 
     # ---- memberships (6) ---------------------------------------------------------------------------------------------
 
     @property
-    def _last(self) -> int:
+    def _last_index(self) -> int:
         return len(self._log) - 1
 
     @property
     def _latest(self) -> Membership:
         return self._log[-1].membership
 
-    def _needed(self, index: int) -> list[Membership]:
+    def _active_memberships(self, index: int) -> list[Membership]:
         """All memberships that may have a say in what is decided up to this index."""
         return [entry.membership for entry in self._log[self._commit : index + 1]]
 
     def _is_quorum_of_each(self, ranks: Collection[int], index: int) -> bool:
-        return all(is_quorum(ranks, membership.members) for membership in self._needed(index))
+        return all(is_quorum(ranks, membership.members) for membership in self._active_memberships(index))
 
     def _may_be_quorum(self, others: int) -> bool:
         """Are this rank and so many others enough in number? It spares most answers the O(members) of a count."""
-        return 2 * (others + 1) >= len(self._needed(self._last)[0].members)
+        return 2 * (others + 1) >= len(self._active_memberships(self._last_index)[0].members)
 
     @property
     def _view(self) -> View:
         # Logs with the same last index and term are equal (5.3), and the two sets only grow.
         key = len(self._log), self._log[-1].term, self._commit, len(self._failed), len(self._joining)
-        if self._viewed is None or self._viewed[0] != key:
-            voters = frozenset[int]().union(*(membership.members for membership in self._needed(self._last)))
+        if self._cached_view is None or self._cached_view[0] != key:
+            voters = frozenset[int]().union(
+                *(membership.members for membership in self._active_memberships(self._last_index))
+            )
             peers = voters - self._failed - {self.rank}
             view = View(
                 excluded=self.rank not in self.committed.members and self.rank in self.former,
-                has_a_say=self.rank in voters,
+                is_voter=self.rank in voters,
                 peers=peers,
-                hopeless=not self._is_quorum_of_each(peers | {self.rank}, self._last),
-                outdated=self._target() != self._latest.members,
+                quorum_impossible=not self._is_quorum_of_each(peers | {self.rank}, self._last_index),
+                log_outdated=self._desired_members() != self._latest.members,
             )
-            self._viewed = key, view
-        return self._viewed[1]
+            self._cached_view = key, view
+        return self._cached_view[1]
 
     def _is_outsider(self, candidate: int, request: RequestVote) -> bool:
         """Is it no member, and without a chance to be elected?"""
-        lacks = (request.last_term, request.last_index) < (self._log[self._commit].term, self._commit)
-        return lacks and candidate not in self.committed.members
+        is_outdated = (request.last_term, request.last_index) < (self._log[self._commit].term, self._commit)
+        return is_outdated and candidate not in self.committed.members
 
-    def _target(self) -> tuple[int, ...]:
+    def _desired_members(self) -> tuple[int, ...]:
         """Who should be a member, as far as this rank has heard."""
         new = {rank for rank in self._joining if not any(rank in entry.membership.members for entry in self._log)}
         return tuple(sorted((new | set(self._latest.members)) - self._failed))
 
     def _proposal(self) -> Membership:
-        members = self._target()
+        members = self._desired_members()
         if members == self._latest.members:
             return self._latest
         stands_in = stand_ins(self.committed.members, members, self.backups)
@@ -393,76 +395,76 @@ class Node:
 
     # ---- what drives it ----------------------------------------------------------------------------------------------
 
-    def _learn(self, failed: Iterable[int], joining: Iterable[int]) -> None:
+    def _record_reports(self, failed: Iterable[int], joining: Iterable[int]) -> None:
         failed, joining = set(failed) - self._failed - {self.rank}, set(joining) - self._joining
         self._failed |= failed
-        self._behind -= failed
+        self._lagging -= failed
         self._joining |= joining
-        if self.lost_quorum or self.excluded or not (failed or joining) or not self._view.has_a_say:
+        if self.lost_quorum or self.excluded or not (failed or joining) or not self._view.is_voter:
             return
-        if self.role == "leader" and self._view.hopeless:
-            self._campaign()
-        elif self.role == "follower" and (self.leader in {None, *self._failed} or self._view.hopeless):
+        if self.role == "leader" and self._view.quorum_impossible:
+            self._start_election()
+        elif self.role == "follower" and (self.leader in {None, *self._failed} or self._view.quorum_impossible):
             # The others wait for a random time: the lowest is likely to be alone. It need not be (5.2).
             if self.rank < min(self._view.peers, default=self.rank + 1):
-                self._campaign()
+                self._start_election()
         elif self.role == "follower":
-            self._send_again()
+            self._send_pending()
 
-    def _settle(self) -> Outgoing:
+    def _finish_step(self) -> Outgoing:
         """What follows from all that is known now; the messages of this step."""
         if self.role == "candidate":
-            if self._view.hopeless:
-                self.lost_quorum = self._nobody_knows_better()
+            if self._view.quorum_impossible:
+                self.lost_quorum = self._no_peer_has_later_commit()
             elif self._is_elected():
-                self._lead()
+                self._become_leader()
         if self.role == "leader":
-            last, commit = self._last, self._commit
-            if self._view.outdated:
+            last, commit = self._last_index, self._commit
+            if self._view.log_outdated:
                 self._log.append(Entry(self.term, self._proposal()))
-            self._advance(self._agreed())
-            if (last, commit) != (self._last, self._commit):
-                self._holders = {peer for peer, match in self._match.items() if match > self._commit}
-                self._send_again()
-        if self.lost_quorum or self.excluded or (self.role == "candidate" and not self._view.has_a_say):
+            self._commit_up_to(self._committable_index())
+            if (last, commit) != (self._last_index, self._commit):
+                self._has_uncommitted = {peer for peer, match in self._match.items() if match > self._commit}
+                self._send_pending()
+        if self.lost_quorum or self.excluded or (self.role == "candidate" and not self._view.is_voter):
             self.role, self.leader = "follower", None
-        self.wants_ticks = self._is_outstanding()
+        self.wants_ticks = self._has_pending_work()
         if not self.wants_ticks:
             self._timers.failed_elections = 0
             self._timers.reset()
-        out, self._out = self._out, []
+        out, self._outbox = self._outbox, []
         return out
 
-    def _is_outstanding(self) -> bool:
-        if self.lost_quorum or not self._view.has_a_say or self.excluded:
+    def _has_pending_work(self) -> bool:
+        if self.lost_quorum or not self._view.is_voter or self.excluded:
             return False
-        if self._commit < self._last or self._view.outdated or self._view.hopeless:
+        if self._commit < self._last_index or self._view.log_outdated or self._view.quorum_impossible:
             return True
         if self.role == "leader":
-            return bool(self._behind)
+            return bool(self._lagging)
         return self.leader is None or self.leader in self._failed
 
-    def _nobody_knows_better(self) -> bool:
+    def _no_peer_has_later_commit(self) -> bool:
         """Have all who live answered, and none knows of a later commit, by which fewer would be needed?"""
-        answers = (self._answers.get(peer) for peer in self._view.peers)
-        return all(answer is not None and answer.commit_index <= self._commit for answer in answers)
+        votes = (self._votes.get(peer) for peer in self._view.peers)
+        return all(vote is not None and vote.commit_index <= self._commit for vote in votes)
 
-    def _is_behind(self, peer: int) -> bool:
-        return self._match.get(peer, 0) < self._last or self._told.get(peer, 0) < self._commit
+    def _is_lagging(self, peer: int) -> bool:
+        return self._match.get(peer, 0) < self._last_index or self._known_commit.get(peer, 0) < self._commit
 
-    def _send_again(self) -> None:
+    def _send_pending(self) -> None:
         """Say what is still to be said in this role."""
         if self.role == "leader":
-            self._behind = set(filter(self._is_behind, self._view.peers))
+            self._lagging = set(filter(self._is_lagging, self._view.peers))
             for peer in sorted(self._view.peers):
                 self._send_entries(peer)
         elif self.role == "candidate":
-            for peer in sorted(self._view.peers - self._answers.keys()):
-                self._send(peer, RequestVote(self.term, self._last, self._log[-1].term))
+            for peer in sorted(self._view.peers - self._votes.keys()):
+                self._send(peer, RequestVote(self.term, self._last_index, self._log[-1].term))
         elif self.leader is not None and self.leader not in self._failed:
-            target, latest = set(self._target()), set(self._latest.members)
+            target, latest = set(self._desired_members()), set(self._latest.members)
             if target != latest:
                 self._send(self.leader, Report(tuple(sorted(latest - target)), tuple(sorted(target - latest))))
 
     def _send(self, rank: int, message: Message) -> None:
-        self._out.append((rank, message))
+        self._outbox.append((rank, message))

@@ -11,7 +11,7 @@ ELECTION_TICKS = 12
 RANKS_PER_TICK = 32
 """A leader exchanges a message with about this many ranks in a tick of 1 ms. With more members all time-outs grow in
 proportion, since a broadcast must be much quicker than the election time-out (Raft, section 5.6)."""
-MOST_DOUBLINGS = 4
+MAX_DOUBLINGS = 4
 
 
 class Timers:
@@ -40,5 +40,5 @@ class Timers:
     def reset_election(self) -> None:
         """Restart the election timer, with a new random time-out."""
         ticks = ELECTION_TICKS * self._scale
-        spread = ticks << min(self.failed_elections, MOST_DOUBLINGS)
+        spread = ticks << min(self.failed_elections, MAX_DOUBLINGS)
         self.election = ticks * self._tier + self._random.randrange(spread, 2 * spread)

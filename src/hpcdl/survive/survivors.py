@@ -60,19 +60,19 @@ from hpcdl.logs import warn
 from hpcdl.runtime.native import op_name
 from hpcdl.runtime.plan import finish
 from hpcdl.survive import ending
-from hpcdl.survive.exchange import Exchange, Ground, placement
-from hpcdl.survive.faults import Fault, Messages
-from hpcdl.survive.members import Members, listed
-from hpcdl.survive.pulse import TRUE, given_up_s, setting
+from hpcdl.survive.exchange import Exchange, ExchangeContext, placement
+from hpcdl.survive.faults import CountingComm, Fault
+from hpcdl.survive.members import Members, format_ranks
+from hpcdl.survive.pulse import TRUE_VALUES, detection_time_s, setting
 
 Policy: TypeAlias = Literal["exact", "survivors", "raise"]
 
-KEPT_EXCHANGES = 16
+MAX_CACHED_EXCHANGES = 16
 """So many stay bound, the latest."""
-REPEATS = 5
+MAX_REPEATS = 5
 """So often an exchange is run again though nobody was lost, before the network is given up."""
 
-DIGEST = 0x7FFF
+DIGEST_MASK = 0x7FFF
 
 
 class Lost(NamedTuple):
@@ -92,30 +92,30 @@ class _Operation:
     """The members when it began."""
     op: str = ""
     signature: str = ""
-    refusal: Exception | None = None
-    first: Exchange | None = None
-    held: dict[int, Vector] = field(default_factory=dict)
+    argument_error: Exception | None = None
+    first_exchange: Exchange | None = None
+    inputs: dict[int, Vector] = field(default_factory=dict)
     """Whose inputs this rank has, all of them: its own, and those it got copies of."""
     result: Vector | None = None
-    finished: int = -1
+    finished_generation: int = -1
     """In which generation of the data communicator this rank has finished an exchange."""
-    speakers: dict[int, int] = field(default_factory=dict)
+    stand_ins: dict[int, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return f"all-reduce {self.number}, {self.signature}"
 
 
-class _Word(NamedTuple):
+class _Status(NamedTuple):
     """What the members tell each other behind a loss."""
 
     number: int
     signature: str
-    refusal: Exception | None
-    finished: int
+    argument_error: Exception | None
+    finished_generation: int
     holds: tuple[int, ...]
 
 
-class _Told(NamedTuple):
+class _GroupState(NamedTuple):
     """How all-reduces go, and which were lost in those that are over: what a rank that joins must know."""
 
     policy: Policy
@@ -163,27 +163,29 @@ class Survivors:
             collectives.find(algorithm, 3, nodes=((0,), (1,), (2,)))
         except ValueError as error:
             raise ValueError(f"any number of ranks may be left, which {algorithm} must support: {error}") from None
-        self._set_up(Members.begin(comm), _Told(policy, copies if policy == "exact" else 0, algorithm), faults)
+        self._set_up(
+            Members.from_comm(comm), _GroupState(policy, copies if policy == "exact" else 0, algorithm), faults
+        )
         if settings.BEGUN and comm.rank == 0:
             try:
                 Path(settings.BEGUN).touch()
             except OSError as error:
                 warn(f"HPCDL_BEGUN={settings.BEGUN}: {error.strerror}; the job may restart these ranks if they fail")
 
-    def _set_up(self, members: Members, told: _Told, faults: Iterable[Fault]) -> None:
-        self.policy, self._copies, self.algorithm, self._operations, lost = told
+    def _set_up(self, members: Members, state: _GroupState, faults: Iterable[Fault]) -> None:
+        self.policy, self._copies, self.algorithm, self._operations, lost = state
         self.lost = list(lost)
         self._members = members
-        self._messages = Messages(faults, members.rank) if (faults := [*faults]) else None
-        self._kept: dict[tuple[object, ...], Exchange] = {}
+        self._messages = CountingComm(faults, members.rank) if (faults := [*faults]) else None
+        self._exchanges: dict[tuple[object, ...], Exchange] = {}
         """Those that are bound, to be used again for arrays of the same size and type."""
         self._closed = False
-        ending.opened(self)
+        ending.group_opened(self)
 
     @property
     def members(self) -> tuple[int, ...]:
         """The ranks that are left, as far as is known."""
-        return self._members.names
+        return self._members.ranks
 
     @property
     def rank(self) -> int:
@@ -193,12 +195,12 @@ class Survivors:
     @property
     def size(self) -> int:
         """The number of surviving ranks."""
-        return len(self._members.names)
+        return len(self._members.ranks)
 
     @property
     def has_quorum(self) -> bool:
         """Whether the ranks that this one reaches may continue. If not, every call raises `RankFailedError`."""
-        return not isinstance(self._members.broken, RankFailedError)
+        return not isinstance(self._members.fatal_error, RankFailedError)
 
     @property
     def epoch(self) -> int:
@@ -217,196 +219,210 @@ class Survivors:
 
         As `hpcdl.allreduce`, of arrays in host memory. If it raises, x and out are as they were.
         """
-        return self._combined(x, op, out)
+        return self._allreduce(x, op, out)
 
-    def _combined(self, x: Array, op: str | MPI.Op, out: Array = None, what: str = "") -> Array:
+    def _allreduce(self, x: Array, op: str | MPI.Op, out: Array = None, description: str = "") -> Array:
         self._check_open()
         self._operations += 1
         operation = _Operation(self._operations, self.members)
         try:
-            source, target, name = _checked(x, op, out)
+            source, target, name = _check_arguments(x, op, out)
         except (TypeError, ValueError) as error:
             # Of a plain kind, as it travels to the others.
-            operation.refusal = (UnsupportedArrayError if isinstance(error, TypeError) else ValueError)(str(error))
+            operation.argument_error = (UnsupportedArrayError if isinstance(error, TypeError) else ValueError)(
+                str(error)
+            )
         else:
             shape = "x".join(map(str, source.layout.shape)) or "()"
-            operation.signature = what or f"{name} of {source.dtype} {shape} by {self.algorithm}"
-            self._begin(operation, source, name)
+            operation.signature = description or f"{name} of {source.dtype} {shape} by {self.algorithm}"
+            self._prepare(operation, source, name)
         try:
-            with self._members.call():
+            with self._members.collective_call():
                 result = self._run(operation)
         except (HpcdlError, ValueError):
             raise
         except BaseException:
-            self._members.broken = HpcdlError(f"{operation} was interrupted half-way: continue with a new Survivors")
+            self._members.fatal_error = HpcdlError(
+                f"{operation} was interrupted half-way: continue with a new Survivors"
+            )
             raise
         finally:
-            self._note(operation)
+            self._record_losses(operation)
         target.put(Span(0, target.size), result.flat)
         target.unpack()
         return x if out is None else out
 
-    def _begin(self, operation: _Operation, x: Vector, op: str) -> None:
+    def _prepare(self, operation: _Operation, x: Vector, op: str) -> None:
         """Keep the input; bind the exchange, or take what was bound to the like of it."""
         key = op, x.dtype, x.size, x.family
-        exchange = self._kept.pop(key, None)
+        exchange = self._exchanges.pop(key, None)
         if exchange is None:
             holders = {rank: {rank} for rank in self.members}
-            exchange = self._bound(op, x.empty(x.size), {self.rank: x.empty(x.size)}, holders, {}, self.size)
-        self._kept[key] = exchange
-        if len(self._kept) > KEPT_EXCHANGES:
-            self._kept.pop(next(iter(self._kept))).close()
+            exchange = self._new_exchange(op, x.empty(x.size), {self.rank: x.empty(x.size)}, holders, {}, self.size)
+        self._exchanges[key] = exchange
+        if len(self._exchanges) > MAX_CACHED_EXCHANGES:
+            self._exchanges.pop(next(iter(self._exchanges))).close()
         # The copies are sent from the source, perhaps still when an error has given x back to the caller.
         for each in (exchange.source, exchange.work):
             each.put(Span(0, x.size), x.flat)
-        operation.op, operation.first, operation.held = op, exchange, {self.rank: exchange.source}
+        operation.op, operation.first_exchange, operation.inputs = op, exchange, {self.rank: exchange.source}
 
-    def _bound(
+    def _new_exchange(
         self,
         op: str,
         work: Vector,
-        held: Mapping[int, Vector],
+        inputs: Mapping[int, Vector],
         holders: Mapping[int, Iterable[int]],
-        speakers: Mapping[int, int],
-        inputs: int,
+        stand_ins: Mapping[int, int],
+        input_count: int,
     ) -> Exchange:
         """An exchange over the data communicator as it is now."""
         members = self._members
         if self._messages:
-            self._messages.comm = members.wire
-        ground = Ground(self._messages or members.wire, members.wire.rank, members.names, inputs)
+            self._messages.comm = members.data_comm
+        context = ExchangeContext(
+            self._messages or members.data_comm, members.data_comm.rank, members.ranks, input_count
+        )
         algorithm = collectives.find(self.algorithm, self.size, nodes=(nodes := group_by(members.hosts)))
-        moves = placement(holders, members.backups, self._copies, speakers)
-        return Exchange(ground, algorithm, op, work, held, moves, nodes)
+        moves = placement(holders, members.backups, self._copies, stand_ins)
+        return Exchange(context, algorithm, op, work, inputs, moves, nodes)
 
     def _run(self, operation: _Operation) -> Vector:
         """Try until all have agreed; the result, or what all raise."""
-        alike = self._agreed(operation.first is not None, operation.signature)
-        done = alike and operation.first is not None and self._tried(operation, operation.first)
-        verdict: Exception | None = None
+        all_entered = self._vote(operation.first_exchange is not None, operation.signature)
+        done = (
+            all_entered
+            and operation.first_exchange is not None
+            and self._try_exchange(operation, operation.first_exchange)
+        )
+        error: Exception | None = None
         repeats = 0
-        while not self._agreed(done):
+        while not self._vote(done):
             before = self.members
-            self._kept.clear()
+            self._exchanges.clear()
             self._members.recover()
             repeats = repeats + 1 if before == self.members else 0
-            done, verdict = self._again(operation, repeats)
-        if verdict is not None:
-            raise verdict
+            done, error = self._continue_after_recovery(operation, repeats)
+        if error is not None:
+            raise error
         assert operation.result is not None
         return operation.result
 
-    def _tried(self, operation: _Operation, exchange: Exchange) -> bool:
+    def _try_exchange(self, operation: _Operation, exchange: Exchange) -> bool:
         """Run an exchange; whether it came to its end."""
         try:
             exchange.start()
             finish(exchange.plan.steps(), self._members.wait)
         except MPI.Exception:
-            operation.held |= exchange.copies(lambda request: request.Test())[0]
+            operation.inputs |= exchange.collect_copies(lambda request: request.Test())[0]
             self._members.revoke()
-            self._members.keep(exchange)
+            self._members.retain(exchange)
             return False
         except BaseException:
-            self._members.keep(exchange)
+            self._members.retain(exchange)
             raise
-        operation.result, operation.finished = exchange.work, self._members.generation
+        operation.result, operation.finished_generation = exchange.work, self._members.generation
         # By now a copy that does not arrive is no matter, but the buffers must be free before the next operation.
-        arrived, well = exchange.copies(self._members.wait)
-        operation.held |= arrived
-        if not well:
-            self._members.keep(exchange)
-            self._kept = {key: kept for key, kept in self._kept.items() if kept is not exchange}
+        arrived, complete = exchange.collect_copies(self._members.wait)
+        operation.inputs |= arrived
+        if not complete:
+            self._members.retain(exchange)
+            self._exchanges = {key: cached for key, cached in self._exchanges.items() if cached is not exchange}
         return True
 
-    def _agreed(self, ready: bool, call: str = "") -> bool:
+    def _vote(self, ready: bool, call: str = "") -> bool:
         """Is everybody ready, in the same call, and is nobody missing?"""
-        digest = crc32(call.encode()) & DIGEST
+        digest = crc32(call.encode()) & DIGEST_MASK
         # Each bit of the digest stands there twice, once turned round: where ranks differ in it, both become 0.
-        bits, missing = self._members.agree(digest | (digest ^ DIGEST) << 15 if ready else 0)
-        return (bits | bits >> 15) & DIGEST == DIGEST and not missing
+        bits, any_failed = self._members.agree(digest | (digest ^ DIGEST_MASK) << 15 if ready else 0)
+        return (bits | bits >> 15) & DIGEST_MASK == DIGEST_MASK and not any_failed
 
-    def _again(self, operation: _Operation, repeats: int) -> tuple[bool, Exception | None]:
+    def _continue_after_recovery(self, operation: _Operation, repeats: int) -> tuple[bool, Exception | None]:
         """Behind a recovery: decide alike what is to be done, and do it; whether it was, and what is to be raised."""
         try:
-            words = self._members.tell(self._word(operation))
-            missing = [rank for rank in operation.contributors if rank not in self.members]
+            statuses = self._members.allgather(self._status(operation))
+            failed = [rank for rank in operation.contributors if rank not in self.members]
             holders = {
-                rank: {holder for holder, word in words.items() if rank in word.holds}
+                rank: {holder for holder, status in statuses.items() if rank in status.holds}
                 for rank in operation.contributors
             }
-            if error := _quarrel(words) or self._failure(operation, missing, holders, words, repeats):
+            if error := _argument_error(statuses) or self._recovery_error(
+                operation, failed, holders, statuses, repeats
+            ):
                 return True, error
-            if _all_finished(words):
+            if _all_finished(statuses):
                 return True, None
-            speakers = {}
+            stand_ins = {}
             if self.policy == "exact":
                 backups = self._members.backups
-                speakers = {rank: next(each for each in backups(rank) if each in holders[rank]) for rank in missing}
-            return self._repeated(operation, speakers, holders), None
+                stand_ins = {rank: next(each for each in backups(rank) if each in holders[rank]) for rank in failed}
+            return self._repeat_exchange(operation, stand_ins, holders), None
         except MPI.Exception:
             self._members.revoke()
             return False, None
 
-    def _failure(
+    def _recovery_error(
         self,
         operation: _Operation,
-        missing: Sequence[int],
+        failed: Sequence[int],
         holders: Mapping[int, set[int]],
-        words: Mapping[int, _Word],
+        statuses: Mapping[int, _Status],
         repeats: int,
     ) -> Exception | None:
         """What all raise because of who is lost, or because nothing helps."""
-        if missing and self.policy == "raise":
-            return RankFailedError(f"{listed(missing)} failed in {operation}", missing)
-        if _all_finished(words):
+        if failed and self.policy == "raise":
+            return RankFailedError(f"{format_ranks(failed)} failed in {operation}", failed)
+        if _all_finished(statuses):
             return None
-        gone = [rank for rank in missing if not holders[rank]] if self.policy == "exact" else []
-        if gone:
-            lacking = f"no surviving rank holds the whole input of {listed(gone)}"
-            return RankFailedError(f"{listed(missing)} failed in {operation}, and {lacking}", missing)
-        if repeats > REPEATS:
+        without_copy = [rank for rank in failed if not holders[rank]] if self.policy == "exact" else []
+        if without_copy:
+            reason = f"no surviving rank holds the whole input of {format_ranks(without_copy)}"
+            return RankFailedError(f"{format_ranks(failed)} failed in {operation}, and {reason}", failed)
+        if repeats > MAX_REPEATS:
             return HpcdlError(
                 f"{operation} was aborted {repeats + 1} times although no rank has failed: MPI cannot deliver its "
                 "messages"
             )
         return None
 
-    def _repeated(self, operation: _Operation, speakers: dict[int, int], holders: Mapping[int, Iterable[int]]) -> bool:
+    def _repeat_exchange(
+        self, operation: _Operation, stand_ins: dict[int, int], holders: Mapping[int, Iterable[int]]
+    ) -> bool:
         """Run the exchange among those who are left, each of whom speaks for those it stands in for."""
-        source = operation.held[self.rank]
+        source = operation.inputs[self.rank]
         # Halves are to be rounded once, and a stand-in's own sum would be rounded before.
-        wide = bool(speakers) and source.dtype in HALVES and operation.op not in ("min", "max")
-        work = source.empty(source.size, "float32" if wide else None)
+        use_float32 = bool(stand_ins) and source.dtype in HALVES and operation.op not in ("min", "max")
+        work = source.empty(source.size, "float32" if use_float32 else None)
         whole = Span(0, work.size)
         work.put(whole, source.flat)
-        for rank, speaker in speakers.items():
-            if speaker == self.rank:
-                theirs = source.empty(source.size, work.dtype)
-                theirs.put(whole, operation.held[rank].flat)
-                work.combine(UFUNCS[operation.op], work.flat, theirs.flat, work.flat)()
-        inputs = len(operation.contributors) if self.policy == "exact" else self.size
-        operation.finished, operation.speakers = -1, speakers
-        exchange = self._bound(operation.op, work, operation.held, holders, speakers, inputs)
-        if not self._tried(operation, exchange):
+        for rank, stand_in in stand_ins.items():
+            if stand_in == self.rank:
+                failed_input = source.empty(source.size, work.dtype)
+                failed_input.put(whole, operation.inputs[rank].flat)
+                work.combine(UFUNCS[operation.op], work.flat, failed_input.flat, work.flat)()
+        input_count = len(operation.contributors) if self.policy == "exact" else self.size
+        operation.finished_generation, operation.stand_ins = -1, stand_ins
+        exchange = self._new_exchange(operation.op, work, operation.inputs, holders, stand_ins, input_count)
+        if not self._try_exchange(operation, exchange):
             return False
-        if wide:
+        if use_float32:
             operation.result = source.empty(source.size)
             operation.result.put(whole, work.flat)
         exchange.close()
         return True
 
-    def _word(self, operation: _Operation) -> _Word:
-        return _Word(
+    def _status(self, operation: _Operation) -> _Status:
+        return _Status(
             operation.number,
             operation.signature,
-            operation.refusal,
-            operation.finished,
-            tuple(operation.held),
+            operation.argument_error,
+            operation.finished_generation,
+            tuple(operation.inputs),
         )
 
-    def _note(self, operation: _Operation) -> None:
-        missing = [rank for rank in operation.contributors if rank not in self.members]
-        self.lost += [Lost(rank, operation.number, operation.speakers.get(rank)) for rank in missing]
+    def _record_losses(self, operation: _Operation) -> None:
+        failed = [rank for rank in operation.contributors if rank not in self.members]
+        self.lost += [Lost(rank, operation.number, operation.stand_ins.get(rank)) for rank in failed]
 
     # ---- joins -------------------------------------------------------------------------------------------------------
 
@@ -422,14 +438,14 @@ class Survivors:
             raise ValueError(f"count must be at least 1, got {count}")
         if not shutil.which(command):
             raise ValueError(f"the program {command} was not found or is not executable")
-        what = f"grow by {count}: {' '.join([command, *arguments])}"
-        self._combined(np.zeros(1, np.uint8), "max", what=what)
+        description = f"grow by {count}: {' '.join([command, *arguments])}"
+        self._allreduce(np.zeros(1, np.uint8), "max", description=description)
         self._operations += 1
-        self._kept.clear()
+        self._exchanges.clear()
         before = self.members
-        told = _Told(self.policy, self._copies, self.algorithm, self._operations, tuple(self.lost))
-        with self._members.call():
-            new = self._members.grow(count, command, arguments, told)
+        state = _GroupState(self.policy, self._copies, self.algorithm, self._operations, tuple(self.lost))
+        with self._members.collective_call():
+            new = self._members.grow(count, command, arguments, state)
         self.lost += [Lost(rank, self._operations, None) for rank in (*before, *new) if rank not in self.members]
         if not new:
             raise HpcdlError(f"no ranks have joined: {command} could not be started, or ended before it called join()")
@@ -441,9 +457,9 @@ class Survivors:
         _check_ulfm()
         if MPI.Comm.Get_parent() == MPI.COMM_NULL:
             raise RuntimeError("no ranks wait for this process: only one that Survivors.grow() has started can join")
-        members, told = Members.join()
+        members, state = Members.join()
         survivors = cls.__new__(cls)
-        survivors._set_up(members, told, faults)
+        survivors._set_up(members, state, faults)
         return survivors
 
     def broadcast(self, value: object) -> Any:
@@ -453,12 +469,12 @@ class Survivors:
         """
         while True:
             data = pickle.dumps(value) if self.rank == self.members[0] else b""
-            length = int(self._combined(np.array([len(data)]), "max", what="broadcast: length")[0])
-            passed = np.zeros(length, np.uint8)
-            passed[: len(data)] = bytearray(data)
-            self._combined(passed, "max", what=f"broadcast: {length} bytes")
-            if passed.any():  # as any pickle has a byte that is not 0
-                return pickle.loads(passed.tobytes())
+            length = int(self._allreduce(np.array([len(data)]), "max", description="broadcast: length")[0])
+            buffer = np.zeros(length, np.uint8)
+            buffer[: len(data)] = bytearray(data)
+            self._allreduce(buffer, "max", description=f"broadcast: {length} bytes")
+            if buffer.any():  # as any pickle has a byte that is not 0
+                return pickle.loads(buffer.tobytes())
 
     # ---- the end -----------------------------------------------------------------------------------------------------
 
@@ -468,23 +484,23 @@ class Survivors:
             return
         self._closed = True
         all_here = False
-        if self._members.broken is None:
-            with self._members.call():
-                all_here = self._agreed(True, "close")
+        if self._members.fatal_error is None:
+            with self._members.collective_call():
+                all_here = self._vote(True, "close")
         if self.lost or not all_here:
-            ending.lost()
+            ending.skip_finalize()
         else:
-            for kept in self._kept.values():
-                kept.close()
+            for cached in self._exchanges.values():
+                cached.close()
             self._members.free()
-        self._kept.clear()
-        ending.closed(self)
+        self._exchanges.clear()
+        ending.group_closed(self)
 
     def _check_open(self) -> None:
         if self._closed:
             raise ValueError("this Survivors is closed: create another one")
-        if self._members.broken is not None:
-            raise self._members.broken
+        if self._members.fatal_error is not None:
+            raise self._members.fatal_error
 
     def __enter__(self) -> Survivors:
         return self
@@ -505,21 +521,21 @@ def _check_ulfm() -> None:
             f"{vendor} {'.'.join(map(str, version))} ends the job when a rank fails; continuing without it requires "
             f"Open MPI 5, started with mpiexec --with-ft ulfm. {instead}"
         )
-    if setting("enable").lower() not in TRUE:
+    if setting("enable").lower() not in TRUE_VALUES:
         raise RuntimeError(f"Open MPI runs without ULFM here: start it with mpiexec --with-ft ulfm. {instead}")
-    if given_up_s() < math.inf and MPI.Query_thread() != MPI.THREAD_MULTIPLE:
+    if detection_time_s() < math.inf and MPI.Query_thread() != MPI.THREAD_MULTIPLE:
         raise RuntimeError(
             "Open MPI's failure detector needs a heartbeat thread, but MPI was started without thread support: leave "
             "mpi4py.rc.thread_level at its default"
         )
-    if setting("detector_thread").lower() in TRUE:
+    if setting("detector_thread").lower() in TRUE_VALUES:
         raise RuntimeError(
             "the thread of Open MPI's detector corrupts the ranks' agreements (docs/reference/survival.md), and "
             "is not needed here: start mpiexec without mpi_ft_detector_thread"
         )
 
 
-def _checked(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Given, str]:
+def _check_arguments(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Given, str]:
     """The arrays and the reduction, if they can be served."""
     name = op_name(op)
     source = Given(x, writable=out is None)
@@ -536,18 +552,21 @@ def _checked(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Given, str]
     return source, target, name
 
 
-def _quarrel(words: Mapping[int, _Word]) -> Exception | None:
+def _argument_error(statuses: Mapping[int, _Status]) -> Exception | None:
     """What all raise because of the arguments of some."""
-    for rank, word in words.items():
-        if word.refusal is not None:
-            return type(word.refusal)(f"rank {rank}: {word.refusal}")
-    if len({(word.number, word.signature) for word in words.values()}) > 1:
-        table = [f"rank {rank}: all-reduce {word.number}, {word.signature}" for rank, word in words.items()]
+    for rank, status in statuses.items():
+        if status.argument_error is not None:
+            return type(status.argument_error)(f"rank {rank}: {status.argument_error}")
+    if len({(status.number, status.signature) for status in statuses.values()}) > 1:
+        table = [f"rank {rank}: all-reduce {status.number}, {status.signature}" for rank, status in statuses.items()]
         return MismatchError("\n  ".join(["the ranks do not call the same all-reduce:", *table]), table)
     return None
 
 
-def _all_finished(words: Mapping[int, _Word]) -> bool:
+def _all_finished(statuses: Mapping[int, _Status]) -> bool:
     """Have all finished the same exchange?"""
-    finished = {word.finished for word in words.values()}
-    return len(finished) == 1 and finished != {-1}
+    finished_generation = {status.finished_generation for status in statuses.values()}
+    return len(finished_generation) == 1 and finished_generation != {-1}
+
+
+_checked = _check_arguments

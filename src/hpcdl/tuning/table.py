@@ -57,10 +57,10 @@ VERDICTS = {
     "broken": "failed its check or gave a wrong result, so it stays off",
 }
 
-MOST_RANKS = 1 << 20
+MAX_RANKS = 1 << 20
 """A larger number in a file is an error: checking what serves so many ranks would take all memory."""
 
-CLEARLY = 1.1
+MIN_SPEEDUP = 1.1
 """So many times as long as the fastest takes, and another algorithm is taken."""
 
 Measured = Mapping[str, Sequence[tuple[int, float]]]
@@ -151,9 +151,9 @@ class Table:
             for rule in self.rules
         ]
         links = {name: link._asdict() for name, link in self.fitted.items()}
-        form = WITH_TOPOLOGY if self.topology else WITH_IPC if self.ipc else FORMAT
-        cabled = {"topology": str(self.topology)} if self.topology else {}
-        data = {"format": form, "made": self.made, **cabled, "links": links, "rules": rules}
+        format_name = WITH_TOPOLOGY if self.topology else WITH_IPC if self.ipc else FORMAT
+        topology_entry = {"topology": str(self.topology)} if self.topology else {}
+        data = {"format": format_name, "made": self.made, **topology_entry, "links": links, "rules": rules}
         ipc = [{"nodes": nodes, **found._asdict()} for nodes, found in self.ipc.items()]
         text = json.dumps(data | ({"cuda_ipc": ipc} if ipc else {}), indent=1)
 
@@ -174,7 +174,7 @@ def path() -> Path | None:
     # Where there is none for any MPI, nobody need ask which one this is.
     if not (os.path.isdir(folder := _folder()) and any(Path(folder).glob("tuning-*.json"))):
         return None
-    return own if os.path.isfile(own := default_path()) else None
+    return default if os.path.isfile(default := default_path()) else None
 
 
 def default_path() -> Path:
@@ -232,20 +232,26 @@ def read(file: Path) -> Table:
 def parse(text: str, source: str = "?") -> Table:
     """A table from JSON. ValueError says what is wrong with it: later it would be an error in the midst of a call."""
     data = json.loads(text)
-    form = data.get("format") if isinstance(data, dict) else None
-    if form not in (FORMAT, WITH_IPC, WITH_TOPOLOGY):
-        if isinstance(form, str) and re.fullmatch(r"hpcdl-tuning-([4-9]|[1-9][0-9]{1,8})", form):
+    format_name = data.get("format") if isinstance(data, dict) else None
+    if format_name not in (FORMAT, WITH_IPC, WITH_TOPOLOGY):
+        if isinstance(format_name, str) and re.fullmatch(r"hpcdl-tuning-([4-9]|[1-9][0-9]{1,8})", format_name):
             raise ValueError(
-                f"its format {form} is newer than {WITH_TOPOLOGY}, the last that this hpcdl reads: upgrade hpcdl"
+                f"its format {format_name} is newer than {WITH_TOPOLOGY}, the last that this hpcdl reads: upgrade hpcdl"
             )
         raise ValueError(f'it lacks "format": "{FORMAT}"')
     try:
-        made = data["made"] | {word: str(data["made"][word]) for word in ("date", "host", "mpi")}
-        fitted = {name: Link(*(float(link[word]) for word in Link._fields)) for name, link in data["links"].items()}
-        rules = [_rule(**entry) for entry in data["rules"]]
-        verdicts = data["cuda_ipc"] if form == WITH_IPC else data.get("cuda_ipc", ()) if form == WITH_TOPOLOGY else ()
-        ipc = dict(_ipc(**entry) for entry in verdicts)
-        cabled = topology(data["topology"]) if form == WITH_TOPOLOGY else None
+        made = data["made"] | {key: str(data["made"][key]) for key in ("date", "host", "mpi")}
+        fitted = {name: Link(*(float(link[key]) for key in Link._fields)) for name, link in data["links"].items()}
+        rules = [_parse_rule(**entry) for entry in data["rules"]]
+        verdicts = (
+            data["cuda_ipc"]
+            if format_name == WITH_IPC
+            else data.get("cuda_ipc", ())
+            if format_name == WITH_TOPOLOGY
+            else ()
+        )
+        ipc = dict(_parse_ipc(**entry) for entry in verdicts)
+        network = topology(data["topology"]) if format_name == WITH_TOPOLOGY else None
     except KeyError as error:
         raise ValueError(f"it lacks the entry {error}") from error
     except (AttributeError, TypeError, OverflowError) as error:
@@ -254,41 +260,41 @@ def parse(text: str, source: str = "?") -> Table:
         raise ValueError(f"the links are inside, between and memory, got {', '.join(unknown)}")
     if not all(0 <= cost < math.inf for link in fitted.values() for cost in link):
         raise ValueError(f"the costs of links must be finite and non-negative, got {fitted}")
-    return Table(fitted, rules, made, source, ipc, cabled)
+    return Table(fitted, rules, made, source, ipc, network)
 
 
-def _ipc(nodes: Any, verdict: str, gpu: str) -> tuple[tuple[int, ...], Ipc]:
+def _parse_ipc(nodes: Any, verdict: str, gpu: str) -> tuple[tuple[int, ...], Ipc]:
     _check_nodes(f"CUDA IPC on nodes of {nodes}", nodes)
     if verdict not in VERDICTS:
         raise ValueError(f"the verdict on CUDA IPC must be one of {', '.join(VERDICTS)}, got {verdict!r}")
     return tuple(nodes), Ipc(verdict, str(gpu))
 
 
-def _check_nodes(what: str, nodes: Any) -> None:
-    if not (nodes and all(type(ranks) is int and ranks > 0 for ranks in nodes) and sum(nodes) <= MOST_RANKS):
-        raise ValueError(f"{what}: nodes must be numbers of ranks such as [2, 2]")
+def _check_nodes(label: str, nodes: Any) -> None:
+    if not (nodes and all(type(ranks) is int and ranks > 0 for ranks in nodes) and sum(nodes) <= MAX_RANKS):
+        raise ValueError(f"{label}: nodes must be numbers of ranks such as [2, 2]")
 
 
-def _rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, measured: Any) -> Rule:
-    what = f"{collective} of {dtype} in {kind} arrays on nodes of {nodes}"
-    _check_nodes(what, nodes)
+def _parse_rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, measured: Any) -> Rule:
+    label = f"{collective} of {dtype} in {kind} arrays on nodes of {nodes}"
+    _check_nodes(label, nodes)
     if collective not in COLLECTIVES or dtype not in TYPES or kind not in KINDS:
-        raise ValueError(f"{what}: unknown collective, type or kind of array")
-    shape, named = Shape(tuple(nodes), memory=True), [(each["from_bytes"], each["algorithm"]) for each in sizes]
-    for _, name in named:
+        raise ValueError(f"{label}: unknown collective, type or kind of array")
+    shape, thresholds = Shape(tuple(nodes), memory=True), [(each["from_bytes"], each["algorithm"]) for each in sizes]
+    for _, name in thresholds:
         if not serves(name, collective, shape, kind):
-            raise ValueError(f"{what}: {name} does not support it")
+            raise ValueError(f"{label}: {name} does not support it")
     points = {name: [(nbytes, float(seconds)) for nbytes, seconds in row] for name, row in measured.items()}
     if not all(0 <= seconds < math.inf for row in points.values() for _, seconds in row):
-        raise ValueError(f"{what}: measured times must be finite and non-negative")
-    for row in (named, *points.values()):
+        raise ValueError(f"{label}: measured times must be finite and non-negative")
+    for row in (thresholds, *points.values()):
         if not all(type(nbytes) in (int, float) and 0 <= nbytes < 2**64 for nbytes, _ in row):
-            raise ValueError(f"{what}: sizes must be numbers of bytes, got {row}")
+            raise ValueError(f"{label}: sizes must be numbers of bytes, got {row}")
         if not row or any(one >= next for (one, _), (next, _) in pairwise(row)):
-            raise ValueError(f"{what}: sizes must be ascending, got {row}")
-    if named[0][0] != 0:
-        raise ValueError(f"{what}: the first from_bytes must be 0, got {named[0][0]}")
-    return Rule(collective, shape.sizes, dtype, kind, named, points)
+            raise ValueError(f"{label}: sizes must be ascending, got {row}")
+    if thresholds[0][0] != 0:
+        raise ValueError(f"{label}: the first from_bytes must be 0, got {thresholds[0][0]}")
+    return Rule(collective, shape.sizes, dtype, kind, thresholds, points)
 
 
 # Making
@@ -297,13 +303,13 @@ def _rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, measur
 def fit(samples: Iterable[tuple[Cost, float]]) -> Link:
     """The alpha, beta and gamma that come nearest to the measured seconds, each of which counts alike; none below 0."""
     rows = np.array([[value / spent for value in cost] for cost, spent in samples])
-    found, able = np.zeros(3), [0, 1, 2]
-    while able:
-        part = np.linalg.lstsq(rows[:, able], np.ones(len(rows)), rcond=None)[0]
+    found, free_columns = np.zeros(3), [0, 1, 2]
+    while free_columns:
+        part = np.linalg.lstsq(rows[:, free_columns], np.ones(len(rows)), rcond=None)[0]
         if part.min() >= 0:
-            found[able] = part
+            found[free_columns] = part
             break
-        del able[int(part.argmin())]  # it comes out as 0
+        del free_columns[int(part.argmin())]  # it comes out as 0
     return Link(*map(float, found))
 
 
@@ -322,9 +328,9 @@ def sizes_of(measured: Measured) -> list[tuple[int, str]]:
         for nbytes, seconds in points if name not in FOR_COMPARISON else ():
             times.setdefault(nbytes, {})[name] = seconds
     sizes, before = [(0, "")], 0
-    for nbytes, at in sorted(times.items()):
-        fastest = min(at, key=at.__getitem__)
-        if at.get(sizes[-1][1], math.inf) > CLEARLY * at[fastest]:
+    for nbytes, seconds_by_name in sorted(times.items()):
+        fastest = min(seconds_by_name, key=seconds_by_name.__getitem__)
+        if seconds_by_name.get(sizes[-1][1], math.inf) > MIN_SPEEDUP * seconds_by_name[fastest]:
             sizes.append((math.isqrt(before * nbytes), fastest))
         before = nbytes
     return sizes[1:]
@@ -335,12 +341,12 @@ def ipc_pays(by_messages: Measured, by_ipc: Measured) -> bool:
 
     Each path counts with its fastest algorithm at each size that both have measured.
     """
-    before, after = _best(by_messages), _best(by_ipc)
+    before, after = _best_times(by_messages), _best_times(by_ipc)
     gains = [before[nbytes] / after[nbytes] for nbytes in sorted(before.keys() & after.keys())]
-    return bool(gains) and geometric_mean(gains) > CLEARLY and gains[-1] >= 1
+    return bool(gains) and geometric_mean(gains) > MIN_SPEEDUP and gains[-1] >= 1
 
 
-def _best(measured: Measured) -> dict[int, float]:
+def _best_times(measured: Measured) -> dict[int, float]:
     points = (point for name, row in measured.items() if name not in FOR_COMPARISON for point in row)
     return dict(sorted(points, reverse=True))  # of each size, the least time comes last
 
@@ -358,15 +364,15 @@ def merged(old: Table | None, new: Table) -> Table:
 def save(table: Table, file: Path) -> None:
     """Write a table such that nobody ever reads half of it."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    draft = file.with_name(f".{file.name}.{os.getpid()}")
+    temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        draft.write_text(table.text(), encoding="utf-8")
-        os.replace(draft, file)
+        temporary.write_text(table.text(), encoding="utf-8")
+        os.replace(temporary, file)
     finally:
         with suppress(FileNotFoundError):
-            draft.unlink()
+            temporary.unlink()
 
 
-def with_topology(table: Table | None, cabled: Topology | None) -> Table | None:
+def with_topology(table: Table | None, network: Topology | None) -> Table | None:
     """Return the table with another topology, if one is given. Without a table the links are the built-in ones."""
-    return table if cabled is None else replace(table or Table(), topology=cabled)
+    return table if network is None else replace(table or Table(), topology=network)

@@ -26,7 +26,7 @@ class Order:
         """How many gradients of each worker did not count."""
         self.taken = 0
         """The gradients that count and are not in an update yet."""
-        self._heard: dict[int, float] = {}
+        self._last_contact: dict[int, float] = {}
         if not self.workers:
             raise ValueError("a server needs at least one worker")
 
@@ -68,12 +68,14 @@ class Order:
 
     def hear(self, worker: int, now: float) -> None:
         """Something has come from a worker, or was sent to it."""
-        self._heard[worker] = now
+        self._last_contact[worker] = now
 
     def silent(self, now: float, timeout_s: float) -> list[int]:
         """Of whom nothing has come for so long, though it does not wait for an answer."""
-        owed = set(self.waiting)
-        return [each for each in self.workers if each not in owed and now - self._heard.get(each, now) > timeout_s]
+        waiting = set(self.waiting)
+        return [
+            each for each in self.workers if each not in waiting and now - self._last_contact.get(each, now) > timeout_s
+        ]
 
 
 class Asynchronous(Order):
@@ -98,7 +100,7 @@ class Asynchronous(Order):
         self.bound, self.group, self.warm = bound, group, warm
         self.clocks = dict.fromkeys(self.workers, 0)
         """Of those who have not left. They run from when all may work."""
-        self._out: set[int] = set()
+        self._computing: set[int] = set()
 
     @property
     def full(self) -> bool:
@@ -111,8 +113,8 @@ class Asynchronous(Order):
 
     def ask(self, worker: int) -> None:
         super().ask(worker)
-        if worker in self._out and worker in self.clocks:
-            self._out.discard(worker)
+        if worker in self._computing and worker in self.clocks:
+            self._computing.discard(worker)
             self.clocks[worker] += not self.warm
 
     def ready(self) -> list[int]:
@@ -123,7 +125,7 @@ class Asynchronous(Order):
 
     def answer(self, worker: int) -> None:
         super().answer(worker)
-        self._out.add(worker)
+        self._computing.add(worker)
 
     def leave(self, worker: int) -> None:
         super().leave(worker)
@@ -143,27 +145,27 @@ class Backup(Order):
         require_backups(backups, len(self.workers))
         self.needed = len(self.workers) - backups
         """Gradients of a step."""
-        self._in: set[int] = set()
+        self._contributed: set[int] = set()
 
     def push(self, worker: int, version: int) -> bool:
-        if version != self.version or worker in self._in:
+        if version != self.version or worker in self._contributed:
             self.late[worker] += 1
             return False
         counts = super().push(worker, version)
         if counts:
-            self._in.add(worker)
+            self._contributed.add(worker)
         return counts
 
     @property
     def full(self) -> bool:
-        return 0 < self.taken >= min(self.needed, len(self._in.union(self.workers)))
+        return 0 < self.taken >= min(self.needed, len(self._contributed.union(self.workers)))
 
     def update(self) -> None:
         super().update()
-        self._in.clear()
+        self._contributed.clear()
 
     def ready(self) -> list[int]:
-        return [worker for worker in self.waiting if worker not in self._in]
+        return [worker for worker in self.waiting if worker not in self._contributed]
 
 
 def require_backups(backups: int, workers: int, name: str = "backups") -> None:

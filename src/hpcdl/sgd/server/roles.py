@@ -62,8 +62,8 @@ def backup_workers(
     `loss` is called by workers with the number of the step, the same on all who compute for it; a late worker leaves
     steps out. `serving` are fields of `Serving`, but for the number of servers, `n_fetch` and `n_push`.
     """
-    alike = Serving(servers=1, n_fetch=1, n_push=1, by_version=True, **serving)
-    return play(model, loss, optimizer, comm, with_backups(backups), alike)
+    options = Serving(servers=1, n_fetch=1, n_push=1, by_version=True, **serving)
+    return play(model, loss, optimizer, comm, with_backups(backups), options)
 
 
 def play(
@@ -80,41 +80,41 @@ def play(
     if comm.rank:
         return session.follow(backward_of(loss))[0]
     first = session.first
-    _lead(first, serving)
+    _run_first_server(first, serving)
     report = first.report()
     first.gather()
     status = serving.judge(report)
     return report._replace(status=status, absent=session.end(status))
 
 
-def _lead(first: First, serving: Serving) -> None:
+def _run_first_server(first: First, serving: Serving) -> None:
     """Serve until the samples have counted or no worker is left, and call `on_pass` whenever it is due."""
     every = serving.every or serving.samples
     number, seen, updates, sums = serving.seen // every, serving.seen, 0, Updates()
 
-    def due(ahead: int = 0) -> bool:
-        return seen + ahead >= min((number + 1) * every, serving.samples)
+    def is_due(extra_samples: int = 0) -> bool:
+        return seen + extra_samples >= min((number + 1) * every, serving.samples)
 
     def serve() -> None:
-        first.serve_ahead(lambda new: due(new.samples))
+        first.serve_ahead(lambda new: is_due(new.samples))
 
-    def tell(*, stops: bool = False) -> None:
+    def report_progress(*, stops: bool = False) -> None:
         nonlocal number, sums
         first.gather()
         number += 1
         loss = sums.loss / sums.weight if sums.weight else math.nan
         waited = sums.waited_s / sums.worked_s if sums.worked_s else 0.0
-        told = number, sums.samples, loss, sums.seconds, waited, updates, first.shard.lr, sums.late
+        fields = number, sums.samples, loss, sums.seconds, waited, updates, first.shard.lr, sums.late
         sums = Updates()
-        first.stopping |= bool(serving.on_pass(Passed(*told, stops, serve)))
+        first.stopping |= bool(serving.on_pass(Passed(*fields, stops, serve)))
 
     while not first.stopping and (new := first.advance()):
         seen, updates, sums = seen + new.samples, updates + new.count, sums + new
-        while not first.stopping and due():
+        while not first.stopping and is_due():
             first.stopping = seen >= serving.samples
-            tell()
-        if not first.stopping and (first.enough or serving.stop()):
+            report_progress()
+        if not first.stopping and (first.stop_requested or serving.stop()):
             first.stopping = True
-            tell(stops=True)
+            report_progress(stops=True)
     if sums.samples:
-        tell()
+        report_progress()

@@ -38,7 +38,7 @@ class Server:
         """Whether the run is over: gradients no longer count, and workers are told to end."""
         self.paused = False
         """While it is set, `serve` reads and answers nothing."""
-        self.enough = False
+        self.stop_requested = False
         """Whether a worker was asked to stop."""
         self.left: dict[int, str] = {}
         self.received = 0
@@ -55,8 +55,8 @@ class Server:
         """How many gradients of each worker have arrived."""
         self._discarded: set[int] = set()
         """The workers whose last gradient did not count, until they are told."""
-        self._turns = deque(lines)
-        self._gone: set[int] = set()
+        self._round_robin = deque(lines)
+        self._disconnected: set[int] = set()
         """The workers from which nothing more comes."""
         self._deadline: float | None = None
         """Until when `collect` waits, however often it is called."""
@@ -69,20 +69,20 @@ class Server:
     def serve(self) -> bool:
         """Read what has arrived and answer the workers that may continue. Return whether anything happened."""
         happened, now = False, self.now()
-        for _ in range(len(self._turns)):
+        for _ in range(len(self._round_robin)):
             if self.paused:
                 return happened
-            line = self._turns[0]
-            self._turns.rotate(-1)  # after a pause, it is the next worker's turn
+            line = self._round_robin[0]
+            self._round_robin.rotate(-1)  # after a pause, it is the next worker's turn
             if line.arrived():
                 self._read(line, now)
                 line.next()
                 happened = True
-            if line.lost and line.peer not in self._gone:
-                self._gone.add(line.peer)
+            if line.lost and line.peer not in self._disconnected:
+                self._disconnected.add(line.peer)
                 self.leave(line.peer, "was lost")
         for worker in () if self.paused else list(self.order.waiting) if self.stopping else self.order.ready():
-            self._hand_out(self.lines[worker])
+            self._send_parameters(self.lines[worker])
             self.order.answer(worker)
             self.order.hear(worker, now)
             happened = True
@@ -91,7 +91,7 @@ class Server:
     def _read(self, line: Line, now: float) -> None:
         worker, header = line.peer, line.header
         self.order.hear(worker, now)
-        self.enough |= bool(header.kind & Kind.ENOUGH)
+        self.stop_requested |= bool(header.kind & Kind.ENOUGH)
         self.epoch_samples = self.epoch_samples or header.epoch_samples
         if header.kind & Kind.PUSH:
             self.received += 1
@@ -99,17 +99,17 @@ class Server:
             self.times[worker] = header.seconds, header.waited_s
             staleness = self.order.version - header.version
             if not self.stopping and self.order.push(worker, header.version):
-                self._take(self._decode(line, staleness))
+                self._accept(self._decode(line, staleness))
             else:
                 self._discarded.add(worker)
         if header.kind & Kind.BYE:
-            self._gone.add(worker)
+            self._disconnected.add(worker)
             self.leave(worker, FINISHED)
         elif header.kind & Kind.FETCH:
             if worker in self.order.workers:
                 self.order.ask(worker)
             else:
-                line.send(self._reply(worker))  # it was dropped
+                line.send(self._empty_reply(worker))  # it was dropped
 
     def _decode(self, line: Line, staleness: int) -> Push:
         """Return the gradient that `Worker._encode` wrote into the message."""
@@ -123,7 +123,7 @@ class Server:
             values = self.shard.compensate(values, self.shard.gathered(), line.sent)
         return Push(Gradient(line.peer, values, header.weight, staleness, used), header, buffers)
 
-    def _take(self, push: Push) -> None:
+    def _accept(self, push: Push) -> None:
         self._group.append(push)
         gradient = push.gradient
         self.counted += push.header.samples
@@ -160,14 +160,14 @@ class Server:
             self.left[worker] = why
         self._update()
 
-    def _hand_out(self, line: Line) -> None:
+    def _send_parameters(self, line: Line) -> None:
         if self.stopping:
-            line.send(self._reply(line.peer))
+            line.send(self._empty_reply(line.peer))
         else:
             self.fill(line)
-            line.send(self._reply(line.peer)._replace(version=self.order.version, lr=self.shard.lr, filled=1))
+            line.send(self._empty_reply(line.peer)._replace(version=self.order.version, lr=self.shard.lr, filled=1))
 
-    def _reply(self, worker: int) -> Header:
+    def _empty_reply(self, worker: int) -> Header:
         """Return an empty answer, which tells a worker whether its last gradient was discarded."""
         header = Header(discarded=worker in self._discarded)
         self._discarded.discard(worker)
@@ -200,7 +200,7 @@ class Server:
 
     def _awaited(self) -> set[int]:
         """Return the workers from which a message is still to come."""
-        return self.lines.keys() - self._gone
+        return self.lines.keys() - self._disconnected
 
 
 class Further(Server):
@@ -232,7 +232,7 @@ class Further(Server):
             if header.kind & Kind.BYE:
                 self._end = header
         if self._request and self._has_caught_up(*self._request) and self.first.has_room():
-            self._hand_out(self.first)
+            self._send_parameters(self.first)
             if self._request[0].kind & Kind.STATE:
                 self.first.send_object(self.shard.states())
             self._request = None

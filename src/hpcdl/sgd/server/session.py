@@ -65,7 +65,7 @@ class Session:
                 shard = Shard(Pieces(flat, slices[rank]), optimizer, serving, compression)
         self._survives = has_ulfm()
         if self._survives:  # from here on, an exception ends only its own rank
-            ending.opened(flat)
+            ending.group_opened(flat)
         with waiting(comm, "Dup"):
             self._private = comm.Dup()  # no message can be taken for one of the caller's
         self._lines: list[Line] = []
@@ -126,7 +126,7 @@ class Session:
 
     def is_asked_to_stop(self) -> bool:
         """On rank 0, return whether another rank was asked to stop, without serving any."""
-        return self.first.enough or any(line.peer_stops() for line in self._lines)
+        return self.first.stop_requested or any(line.peer_stops() for line in self._lines)
 
     def follow(self, compute: Compute, stop: Callable[[], bool] = lambda: False) -> tuple[Report, Any]:
         """Work or serve until rank 0 ends the run. Return this rank's report, and rank 0's result.
@@ -158,11 +158,11 @@ class Session:
         if parting is Parting.WELL:
             self._private.Free()
         elif self._survives:
-            ending.lost()
+            ending.skip_finalize()
             if parting is Parting.LOST:
                 with suppress(MPI.Exception):  # it reports the failed ranks again
                     self._private.Agree(0)  # no rank ends while another still waits for its last message
             else:
                 time.sleep(PARTING_S)
         if self._survives:
-            ending.closed(self._flat)
+            ending.group_closed(self._flat)

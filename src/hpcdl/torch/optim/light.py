@@ -14,7 +14,7 @@ from hpcdl.torch.private import without_compiler
 Kind = TypeVar("Kind", bound=Optimizer)
 
 
-class _Plain(Optimizer):
+class _WithoutCompiler(Optimizer):
     add_param_group = without_compiler(Optimizer.add_param_group)
     zero_grad = without_compiler(Optimizer.zero_grad)
     state_dict = without_compiler(Optimizer.state_dict)
@@ -26,7 +26,7 @@ def light(kind: type[Kind]) -> type[Kind]:
     step = kind.step
     if next(each for each in kind.__mro__ if "step" in vars(each)).__module__.startswith("torch.optim."):
         step = torch.no_grad()(unwrap(step))  # the decorators of any other step are its author's
-    return cast("type[Kind]", type(kind.__name__, (kind, _Plain), {"step": step}))
+    return cast("type[Kind]", type(kind.__name__, (kind, _WithoutCompiler), {"step": step}))
 
 
 __getattr__ = old_names(__name__)
