@@ -23,7 +23,7 @@ def __getattr__(name: str) -> object:
 
         return ending.leave
     if name in ("Lost", "Survivors"):
-        from hpcdl.survive import pulse, survivors  # noqa: F401  in this order: pulse has a say before MPI starts
+        from hpcdl.survive import pulse, survivors  # noqa: F401  pulse first: it configures MPI's start
 
         return getattr(survivors, name)
     return old_name(__name__, name)

@@ -1,4 +1,4 @@
-"""How a process ends when ranks have been lost: never by MPI_Finalize, which may wait for the dead for ever."""
+"""Process exit for fault-tolerant jobs: skip MPI_Finalize, which may wait forever for a failed rank."""
 
 from __future__ import annotations
 
@@ -12,20 +12,28 @@ from typing import Any, NoReturn
 from mpi4py import MPI
 
 _open_groups: set[object] = set()
-"""Whose other ranks must hear of it if this one ends."""
+"""The fault-tolerant groups that this process has not closed. Their other members must be notified if it exits."""
 _skip_finalize = False
-"""Does this process know of losses that MPI does not?"""
+"""Whether MPI_Finalize is unsafe even if MPI knows of no failure in COMM_WORLD."""
 
 
 def leave(status: int = 0) -> NoReturn:
-    """End this process now, with its exit hooks run and its output written, but without MPI_Finalize."""
+    """Exit with `status` after running the exit hooks and flushing the output, but without calling MPI_Finalize.
+
+    With a nonzero status and a `Survivors` that is still open, the process ends by SIGKILL, so that the other ranks
+    detect its failure.
+    """
     atexit.unregister(_at_exit)
     atexit._run_exitfuncs()
     _exit_now(status)
 
 
 def group_opened(group: object) -> None:
-    """From now on this process ends without MPI_Finalize where ranks are lost, and without the others if it raises."""
+    """Register a fault-tolerant group, and install two hooks unless they are already installed.
+
+    The excepthook makes an uncaught exception end only this rank, not the job. The exit hook skips MPI_Finalize if
+    ranks have failed or a group is still open.
+    """
     _open_groups.add(group)
     if not isinstance(sys.excepthook, _ExitOnlyThisRank):
         sys.excepthook = _ExitOnlyThisRank(sys.excepthook)
@@ -34,46 +42,51 @@ def group_opened(group: object) -> None:
 
 
 def group_closed(group: object) -> None:
-    """The others need not hear of it any more."""
+    """Unregister a group. Restore the previous excepthook if it was the last one and no rank has failed."""
     _open_groups.discard(group)
     if isinstance(sys.excepthook, _ExitOnlyThisRank) and not _open_groups and not _must_skip_finalize():
         sys.excepthook = sys.excepthook.before
 
 
 def skip_finalize() -> None:
-    """This process must not end by MPI_Finalize any more."""
+    """Make this process exit without MPI_Finalize, which could hang waiting for ranks that are gone."""
     global _skip_finalize
     _skip_finalize = True
 
 
 def _must_skip_finalize() -> bool:
+    """Return whether MPI_Finalize could hang: `skip_finalize` was called, or MPI knows of a failed rank."""
     return _skip_finalize or MPI.COMM_WORLD.Get_failed().size > 0
 
 
 def _at_exit() -> None:
+    """Exit before mpi4py calls MPI_Finalize, if a group is open or a rank has failed. Do nothing in a forked child."""
     if os.getpid() == _rank_pid and not MPI.Is_finalized() and (_open_groups or _must_skip_finalize()):
         _exit_now(0)
 
 
 def _exit_now(status: int) -> NoReturn:
+    """Flush the output and terminate the process immediately, in a way that the other ranks can detect."""
     for stream in (sys.stdout, sys.stderr):
         stream.flush()
     if status and _open_groups:
-        # Of a rank that exits with another status than 0 Open MPI tells the others nothing, and they would wait for it.
+        # Open MPI does not report a rank that exits with a nonzero status, so the others would hang. It reports a kill.
         os.kill(os.getpid(), signal.SIGKILL)
     os._exit(status)
 
 
 class _ExitOnlyThisRank:
-    """An excepthook that shows the error, and ends this process and no other one."""
+    """An excepthook that prints the exception and exits this process without aborting the job."""
 
     def __init__(self, before: Any) -> None:
+        """Remember `before`, the excepthook that this one replaces."""
         self.before = before
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        # The hook before this one ends the job, and the one before that only shows the error.
+        """Print the exception, then exit with status 130 for KeyboardInterrupt and 1 for any other."""
+        # If the replaced hook is hpcdl's, which aborts the job, bypass it and call the hook that it wraps.
         getattr(self.before, "before", self.before)(kind, error, trace)
-        if os.getpid() == _rank_pid:  # a forked child is no rank
+        if os.getpid() == _rank_pid:  # a forked child is not a rank
             leave(130 if issubclass(kind, KeyboardInterrupt) else 1)
 
 

@@ -1,4 +1,4 @@
-"""One exchange over a data communicator, bound: the schedule on a buffer, and beside it the copies for the backups."""
+"""One attempt at a fault-tolerant all-reduce: the reduction, and the backup copies of the inputs sent alongside it."""
 
 from __future__ import annotations
 
@@ -28,13 +28,16 @@ EXCHANGE_TAG, COPY_TAG = 1, 2
 
 
 class Testable(Protocol):
-    """A request, or what behaves like one."""
+    """An MPI request, or any object with its `Test` method."""
 
     def Test(self) -> bool: ...
 
 
 class Move(NamedTuple):
-    """`source` sends `destination` what `rank` has put in. All three are names, not places."""
+    """A backup transfer: `source` sends the input of `rank` to `destination`.
+
+    All three are the members' original rank numbers, not positions in the current communicator.
+    """
 
     source: int
     destination: int
@@ -43,26 +46,26 @@ class Move(NamedTuple):
 
 @dataclass
 class ExchangeContext:
-    """Where an exchange takes place."""
+    """The communicator and members of an exchange. It takes the place of a `Channel` for the exchange's `Plan`."""
 
     wire: Any
-    """The communicator, or what counts its messages."""
+    """The data communicator, or a `CountingComm` that wraps it."""
     rank: int
-    """This rank's place."""
+    """This process's position in the communicator."""
     members: Sequence[int]
-    """The names, by place."""
+    """The original rank number of each process in the communicator."""
     size: int
-    """By how many a mean divides: how many inputs are in the sum."""
+    """The number of inputs in the sum, by which a mean is divided."""
     plans: weakref.WeakSet[Plan] = field(default_factory=weakref.WeakSet)
 
     def check_errors(self) -> None:
-        """Who waits hears of losses otherwise."""
+        """Do nothing: a `Plan` calls this to poll the watchdog, but here `Members.wait` detects failures."""
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:
-        """Who has tried the exchange looks after that."""
+        """Do nothing: a `Plan` calls this after an error, but here `Survivors` keeps the buffers alive and recovers."""
 
     def remember(self, number: int, runs: int) -> None:
-        """No watch counts the exchanges."""
+        """Do nothing: a closing `Plan` reports its run count for the watchdog, which does not monitor exchanges."""
 
 
 def placement(
@@ -71,9 +74,11 @@ def placement(
     copies: int,
     stand_ins: Mapping[int, int],
 ) -> list[Move]:
-    """Who sends whose input to whom, so that besides its rank, or who speaks for it, so many hold each.
+    """Return the transfers after which each rank's input has `copies` backup copies.
 
-    `preferred` tells who should hold what a rank puts in; all of these live.
+    `holders` maps each rank to the live ranks that already have its input; an input that has none is skipped.
+    `preferred(rank)` lists the live candidates for its backups, best first. An input is sent by the rank itself, or by
+    its entry in `stand_ins` if it has failed.
     """
     moves = []
     for rank in sorted(holders):
@@ -85,9 +90,9 @@ def placement(
 
 
 class Exchange:
-    """An all-reduce of `work`, which begins with what this rank puts in for itself and others.
+    """An in-place all-reduce of the buffer `work`, which overlaps with the transfer of backup copies.
 
-    Beside it inputs are on their way to those who are to hold them: what this rank holds of others goes out by `moves`.
+    Fill `work` with this rank's contribution, call `start`, run `plan`, and then call `collect_copies`.
     """
 
     def __init__(
@@ -100,6 +105,11 @@ class Exchange:
         moves: Iterable[Move],
         nodes: Nodes = (),
     ) -> None:
+        """Create persistent requests for this rank's part of `moves`, and compile the all-reduce into `plan`.
+
+        `inputs` maps ranks to the inputs that this process holds, including its own; backup copies are sent from them.
+        `nodes` lists the communicator's ranks on each node.
+        """
         self.work, self.source = work, inputs[context.members[context.rank]]
         self._sends: list[Any] = []
         self._receives: dict[int, tuple[Vector, list[Any]]] = {}
@@ -135,41 +145,43 @@ class Exchange:
         self.plan.requests = [host_program]
 
     def start(self) -> None:
-        """Send the copies off; the all-reduce goes by the steps of the plan."""
+        """Start sending and receiving the backup copies. The caller runs the all-reduce separately, through `plan`."""
         self._idle = False
         for request in self._requests():
             request.Start()
 
     def collect_copies(self, wait: Callable[[Testable], bool]) -> tuple[dict[int, Vector], bool]:
-        """What has come once each request was waited for so, and whether all has come and left.
+        """Call `wait` on each backup transfer. Return the received inputs by rank, and whether all transfers succeeded.
 
-        To be asked once, as an error is told once.
+        Call this only once per run, because MPI reports a request's error only once.
         """
         complete = {rank: _wait_all(requests, wait) for rank, (_, requests) in self._receives.items()}
         self._idle = _wait_all(self._sends, wait) and all(complete.values())
         return {rank: buffer for rank, (buffer, _) in self._receives.items() if complete[rank]}, self._idle
 
     def close(self) -> None:
-        """Free what is MPI's no more."""
+        """Free the plan and the requests. If a backup transfer may still be active, keep its requests alive instead."""
         self.plan.close()
         if not self._idle:
-            abandoned.append(self._requests())  # they own the buffers that MPI may still use
+            abandoned.append(self._requests())  # they reference buffers that MPI may still use
         for request in self._requests() if self._idle else ():
             request.Free()
         self._sends, self._receives = [], {}
 
     def _requests(self) -> list[Any]:
+        """Return the persistent requests of all backup transfers, receives first."""
         return [*(request for _, requests in self._receives.values() for request in requests), *self._sends]
 
 
 def _message_buffers(vector: Vector) -> list[list[Any]]:
+    """Split a host vector into mpi4py buffer specifications of at most MESSAGE_BYTES bytes each."""
     assert vector.host is not None
     spans = segments(Span(0, vector.host.size), MESSAGE_BYTES)
     return [[vector.host[lo:hi], hi - lo, MPI.BYTE] for lo, hi in spans]
 
 
 def _wait_all(requests: Iterable[Testable], wait: Callable[[Testable], bool]) -> bool:
-    """Wait for each; whether all are over, and have gone well."""
+    """Call `wait` on every request, even after an MPI error. Return whether all of them completed successfully."""
     complete = True
     for request in requests:
         try:

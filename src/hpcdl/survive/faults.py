@@ -1,6 +1,6 @@
-"""Failures on purpose: at a given message of a given rank, so that a loop's way through them can be tried.
+"""Fault injection: kill, freeze or delay a rank at a chosen message, to test how a program recovers.
 
-There are no timers: the same faults strike at the same messages in every run.
+No timers are involved, so a fault occurs at the same message in every run.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ Kind: TypeAlias = Literal["kill", "stop", "delay"]
 class Fault:
     """A fault to inject at one of a rank's messages: before or after it is posted, or when it has completed.
 
-    A rank counts its messages from 0, in the order in which it posts them: those that it sends and those that it
-    receives, of the exchange and of the copies for the backups, over all its all-reduces, first runs and repetitions.
-    "kill" is SIGKILL, "stop" is SIGSTOP (until somebody sends SIGCONT), "delay" sleeps for `seconds` while the rank's
-    heartbeat continues.
+    Each rank numbers its messages from 0, in the order in which it posts them. The count includes sends, receives and
+    backup copies, and continues across all-reduces and their retries. "kill" is SIGKILL, "stop" is SIGSTOP (until the
+    process receives SIGCONT), and "delay" sleeps for `seconds` while the rank's heartbeat continues.
     """
 
     rank: int
@@ -45,7 +44,7 @@ class Fault:
             raise ValueError(f"seconds must be positive for a delay and 0 for other kinds, got {self}")
 
     def strike(self) -> None:
-        """Apply the fault to this process."""
+        """Kill, stop or delay this process. A delay keeps the heartbeat running, so the rank is slow but not failed."""
         if self.kind == "delay":
             from hpcdl.survive.pulse import BEAT_S, beat
 
@@ -58,35 +57,43 @@ class Fault:
 
 
 class CountingComm:
-    """Counts the messages of this rank, through whatever communicator `comm` is, and lets its faults strike."""
+    """A communicator proxy that numbers this rank's messages and injects the faults scheduled for them.
+
+    Set `comm` to the current data communicator before creating requests.
+    """
 
     def __init__(self, faults: Iterable[Fault], rank: int) -> None:
+        """Keep only the faults that apply to `rank`, and start counting messages at 0."""
         self.posted = 0
         self.comm: Any = None
         self._faults = [fault for fault in faults if fault.rank == rank]
 
     def reached(self, message: int, when: When) -> None:
-        """So far has that message come."""
+        """Inject the faults that are scheduled for the stage `when` of the message with this number."""
         for fault in self._faults:
             if (fault.message, fault.when) == (message, when):
                 fault.strike()
 
     def Send_init(self, *arguments: Any) -> _CountedRequest:
+        """Create a persistent send as mpi4py does, wrapped so that it is counted and can trigger faults."""
         return _CountedRequest(self.comm.Send_init(*arguments), self)
 
     def Recv_init(self, *arguments: Any) -> _CountedRequest:
+        """Create a persistent receive as mpi4py does, wrapped so that it is counted and can trigger faults."""
         return _CountedRequest(self.comm.Recv_init(*arguments), self)
 
 
 class _CountedRequest:
-    """A persistent request that says how far it has come."""
+    """A persistent request that reports its start and completion to a `CountingComm`."""
 
     def __init__(self, request: MPI.Prequest, counter: CountingComm) -> None:
+        """Wrap `request`. It gets a message number from `counter` each time it is started."""
         self._request, self._counter = request, counter
         self._number: int | None = None
         self.Free = request.Free
 
     def Start(self) -> None:
+        """Start the request as the next numbered message, and inject any fault scheduled before or after its start."""
         number = self._counter.posted
         self._counter.reached(number, "before")
         self._request.Start()
@@ -94,6 +101,7 @@ class _CountedRequest:
         self._counter.reached(number, "after")
 
     def Test(self) -> bool:
+        """Return whether the request is complete. When it first is, inject any fault scheduled for its completion."""
         done = self._request.Test()
         if done and self._number is not None:
             number, self._number = self._number, None

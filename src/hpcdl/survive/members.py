@@ -1,7 +1,8 @@
-"""Those who are left: the communicator they share, and the consensus on who they are.
+"""Group membership: the surviving ranks, their communicator, and the consensus that commits each change.
 
-Communicators come and go, with each loss and each join; the control communicator is never revoked, and the
-names of the ranks stay what they were at the beginning.
+The data communicator is replaced after every failure and join. The control communicator carries the Raft messages and
+is never revoked. A member keeps its original number (`rank`), while its position in the current communicator
+(`comm_rank`) may change.
 """
 
 from __future__ import annotations
@@ -30,42 +31,49 @@ from hpcdl.survive.raft import Node
 
 ALLGATHER_TAG = 3
 POLL_S = 1e-3
-"""Who waits looks after the consensus so often."""
+"""The interval at which a waiting rank polls the consensus."""
 SUSPENDED_S = 0.5
-"""Who was away for so long while it waited, as no rank that computes is, may have been taken for dead: it asks."""
+"""A longer gap between two polls within one call suggests that the process was suspended. The others may have declared
+it dead, so it checks whether it is still a member."""
 
 JOIN_S = 60
-"""A rank that was started to join, and by then has not, ends: those who have started it may be lost."""
+"""The time limit for a join. A spawned process that has not joined by then exits, since its parents may have failed."""
 EXEC_WITH_ALARM = "import os, signal, sys; signal.alarm(int(sys.argv[1])); os.execvp(sys.argv[2], sys.argv[2:])"
 
 MEMBERS_COMMITTED, QUORUM_POSSIBLE = 1, 2
+"""The flags on which the members agree in `Members._agree_on_members`."""
 
 CommT = TypeVar("CommT", bound=MPI.Comm)
 
 
 class JoinInfo(NamedTuple):
-    """What a rank that joins must know."""
+    """The state of the group that a joining rank needs."""
 
     initial_ranks: tuple[int, ...]
-    """The members of the very beginning."""
+    """The members when the group was created."""
     ranks: tuple[int, ...]
-    """Of all that are to be members, by place."""
+    """The members after the join, in communicator order."""
     hosts: tuple[str, ...]
-    """Of all that ever were."""
+    """The host of every past and present member, indexed by rank."""
     payload: Any = None
+    """The caller's data for the new ranks."""
 
 
 class Members:
-    """The ranks that are left, by their names in the order of their places in `wire`."""
+    """This rank's view of the group, with the operations that stay safe when members fail.
+
+    `ranks[i]` is the original rank number of process i in `data_comm`.
+    """
 
     def __init__(self, data_comm: MPI.Intracomm, control: MPI.Intracomm, info: JoinInfo) -> None:
+        """Start this rank's Raft node. `control` is a separate communicator with the same processes as `data_comm`."""
         self.data_comm = data_comm
-        """The data communicator."""
+        """The communicator for all-reduces and votes."""
         self.ranks, self.rank = info.ranks, info.ranks[data_comm.rank]
         self.generation = 0
-        """How often the data communicator has been another one."""
+        """How many times the data communicator has been replaced."""
         self.fatal_error: HpcdlError | None = None
-        """Why this rank cannot go on."""
+        """The error that prevents this rank from continuing, if any."""
         self._hosts = info.hosts
         self._control = Control(control, self.ranks, Node(self.rank, info.initial_ranks, Random(self.rank)))
         self._retained: list[object] = []
@@ -74,7 +82,7 @@ class Members:
 
     @classmethod
     def from_comm(cls, comm: MPI.Intracomm) -> Members:
-        """All ranks of a communicator, named by their numbers in it."""
+        """Create a group of all processes in `comm`, on two duplicates of it. This is a collective call."""
         ranks = tuple(range(comm.size))
         with PULSE.mpi_lock:
             info = JoinInfo(ranks, ranks, tuple(comm.allgather(os.uname().nodename)))
@@ -82,44 +90,57 @@ class Members:
 
     @property
     def epoch(self) -> int:
-        """How often the members have changed."""
+        """The number of membership changes that the consensus has committed."""
         return self._control.node.committed.epoch
 
     @property
     def hosts(self) -> list[str]:
-        """Of the members, in their order."""
+        """The host name of each current member, in communicator order."""
         return [self._hosts[rank] for rank in self.ranks]
 
     def backups(self, rank: int) -> list[int]:
-        """Who should hold a copy of what a rank puts in, and speak for it: who follows it, others' hosts first."""
+        """Return the other members in order of preference for holding a backup copy of the input of `rank`.
+
+        Members on other hosts come first, so that a copy outlives a host failure. Ties go to the members that follow
+        `rank` in cyclic order.
+        """
 
         def order(other: int) -> tuple[bool, int]:
             return self._hosts[other] == self._hosts[rank], (other - rank) % len(self._hosts)
 
         return sorted((each for each in self.ranks if each != rank), key=order)
 
-    # ---- waiting, agreeing, telling ----------------------------------------------------------------------------------
+    # ---- communication -----------------------------------------------------------------------------------------------
 
     @contextmanager
     def collective_call(self) -> Iterator[None]:
-        """A call in which ranks wait for each other."""
+        """Enter a section of MPI calls: lock out the heartbeat thread, and reset the detection of suspensions.
+
+        Without the reset, the time spent computing since the last call would count as a suspension.
+        """
         with PULSE.mpi_lock:
             self._last_poll, self._was_suspended = time.monotonic(), False
             yield
 
     def retain(self, owner: object) -> None:
-        """Never let go of it: MPI may read from it, or write to it, when a frozen rank wakes."""
+        """Keep an object that owns message buffers alive: MPI may still access them when a frozen peer resumes."""
         self._retained.append(owner)
 
     def wait(self, request: Testable) -> Literal[True]:
-        """Test one request until it is over; never several at once, where an error in one of them aborts Open MPI."""
+        """Wait for one request while polling the consensus, and return True.
+
+        Requests are tested one at a time, because Open MPI aborts if one of several that are tested together fails.
+        """
         while not request.Test():
             self._poll_consensus()
             os.sched_yield()  # the rank waited for may need this core; time.sleep(0) takes 70 us
         return True
 
     def agree(self, flags: int, comm: MPI.Intracomm | None = None) -> tuple[int, bool]:
-        """The bits that are set on all members that live, and whether one of them is missing."""
+        """Run ULFM's fault-tolerant agreement on `comm`, by default the data communicator.
+
+        Return the bitwise AND of the live members' `flags`, and whether any member has failed.
+        """
         bits = np.array([flags], np.int32)
         try:
             self.wait(keep_alive((comm or self.data_comm).Iagree(bits)))
@@ -130,7 +151,10 @@ class Members:
         return int(bits[0]), False
 
     def allgather(self, value: Any) -> dict[int, Any]:
-        """What every member says, by its name; MPI.Exception if one of them is lost."""
+        """Exchange a picklable value among all members, and return the values by rank.
+
+        Point-to-point messages let the consensus be polled meanwhile. Raise MPI.Exception if a member fails.
+        """
         data, me = pickle.dumps(value), self.data_comm.rank
         others = [comm_rank for comm_rank in range(len(self.ranks)) if comm_rank != me]
         sends = [PendingSend(self.data_comm, data, comm_rank, ALLGATHER_TAG) for comm_rank in others]
@@ -148,17 +172,21 @@ class Members:
         }
 
     def revoke(self) -> None:
-        """Free all who wait on the data communicator: it cannot be used any more."""
+        """Revoke the data communicator, so that all pending and future operations on it fail instead of hanging."""
         if not self.data_comm.Is_revoked():
             self.data_comm.Revoke()
 
     def free(self) -> None:
-        """Give back what MPI holds; all members call it, where nobody was ever lost."""
+        """Free both communicators. All members must call this, and only if no rank has ever failed."""
         self.data_comm.Free()
         self._control.comm.Free()
 
     def _poll_consensus(self) -> None:
-        """While waiting: let the consensus go on."""
+        """Advance the consensus from a wait loop, at most once per POLL_S.
+
+        A long gap since the last poll means that this process was suspended. In that case, raise RankFailedError once
+        it is clear that the others have excluded it or that it has no quorum.
+        """
         now = time.monotonic()
         elapsed = now - self._last_poll
         if elapsed < POLL_S:
@@ -169,18 +197,22 @@ class Members:
             self._control.inquire()
         self._control.poll()
         node = self._control.node
-        # Who was frozen for longer than the detector waits was given up. To ask would take the time in which its own
-        # detector, which has missed the others as well, tells them that one of them is dead.
+        # A process frozen for longer than the detection time has certainly been declared dead. Do not wait for the
+        # peers to confirm it: meanwhile its detector, which missed their heartbeats, would report a live rank as dead.
         if elapsed > self._detection_time_s and PULSE.longest_pause() > self._detection_time_s / 2:
             self._declared_dead = True
         if self._declared_dead or (self._was_suspended and (node.excluded or node.lost_quorum)):
             raise self._quorum_error()
 
-    # ---- losses ------------------------------------------------------------------------------------------------------
+    # ---- failures ----------------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
-        """Go on with those who are left: a new data communicator, whose members are committed, and all know it."""
-        # Whoever still makes a new communicator, in Shrink, crashes if it is revoked: all agree before the next round.
+        """Replace the data communicator by one without the failed ranks. All survivors must call this.
+
+        Revoke and shrink it until Raft has committed exactly its members and all of them know that. Raise
+        RankFailedError if the survivors are not a quorum.
+        """
+        # Each round ends with an agreement, because a rank still inside Shrink crashes if the result is revoked.
         while True:
             self.revoke()
             old_group, old_ranks = self.data_comm.Get_group(), self.ranks
@@ -195,11 +227,13 @@ class Members:
                 return
 
     def _shrink(self) -> MPI.Intracomm:
+        """Return a new communicator of the live processes in the data communicator, by ULFM's blocking Shrink."""
         done: list[Any] = []
         if not self._was_suspended:
             done.append(self.data_comm.Shrink())
         else:
-            # Those who have excluded this rank might not answer it.
+            # If the others have excluded this rank, Shrink may never return. Run it in a thread, so that polling
+            # the consensus can detect the exclusion and raise.
             threading.Thread(target=lambda: done.append(self.data_comm.Shrink()), daemon=True).start()
         while not done:
             self._poll_consensus()
@@ -208,7 +242,11 @@ class Members:
         return data_comm
 
     def _agree_on_members(self) -> bool:
-        """Has the consensus committed just these members, and does each of them know it?"""
+        """Wait for Raft to commit the current members, then vote on the outcome.
+
+        Return True if every member saw the commit, and False if a further failure requires another recovery. Raise
+        RankFailedError on all members if any has lost the quorum.
+        """
         node, members = self._control.node, set(self.ranks)
         flags = QUORUM_POSSIBLE
         while not members & (node.former | self._control.failed):
@@ -226,7 +264,7 @@ class Members:
         return bool(bits & MEMBERS_COMMITTED) and not any_failed
 
     def _quorum_error(self) -> RankFailedError:
-        """What is raised from now on."""
+        """Mark this rank as unable to continue, and return the error that this and every later call will raise."""
         node = self._control.node
         members = node.committed.members
         failed = [rank for rank in members if rank in self._control.failed]
@@ -245,8 +283,12 @@ class Members:
     # ---- joins -------------------------------------------------------------------------------------------------------
 
     def grow(self, count: int, command: str, arguments: Sequence[str], payload: Any) -> tuple[int, ...]:
-        """Start so many ranks, which join, and are told `more`; their names, none if they could not be started."""
-        ending.skip_finalize()  # MPI_Finalize would wait for them too
+        """Spawn `count` processes and add them to the group. They receive `payload` from `join`.
+
+        All members must call this. Return the new ranks, or () if spawning or merging failed, in which case the
+        existing members have recovered and can continue.
+        """
+        ending.skip_finalize()  # MPI_Finalize would also wait for the spawned processes
         merged = self._spawn(count, command, arguments)
         all_merged, any_failed = self.agree(merged is not None)
         if merged is None or not all_merged or any_failed:
@@ -272,11 +314,15 @@ class Members:
         return new
 
     def _spawn(self, count: int, command: str, arguments: Sequence[str]) -> MPI.Intracomm | None:
-        """The members and so many processes, on one communicator; None if that failed, or took too long."""
+        """Spawn `count` processes, and return a communicator of the members followed by the new processes.
+
+        Return None if MPI reports an error, a member fails, or it takes longer than JOIN_S.
+        """
         result: list[MPI.Intracomm | None] = []
 
         def start() -> None:
-            # The alarm outlives exec, and ends who waits in vain for those who have started it.
+            """Spawn and merge, and append the merged communicator to `result`, or None after an MPI error."""
+            # The wrapper sets an alarm that survives exec, and kills a child whose parents never complete the join.
             argv = ["-c", EXEC_WITH_ALARM, str(JOIN_S), command, *arguments]
             try:
                 result.append(
@@ -287,7 +333,7 @@ class Members:
             except MPI.Exception:
                 result.append(None)
 
-        # Where a member or a new rank dies in it, it may wait for ever.
+        # Use a thread, because Spawn and Merge may hang forever if a member or a new process dies during them.
         threading.Thread(target=start, daemon=True).start()
         end = time.monotonic() + JOIN_S
         while not result and not self.data_comm.Is_revoked():
@@ -299,7 +345,7 @@ class Members:
 
     @classmethod
     def join(cls) -> tuple[Members, Any]:
-        """Become a member, in a process that `grow` has started; and what it was told."""
+        """Join the group from a process that `grow` has spawned. Return the group and the payload passed to `grow`."""
         ending.skip_finalize()
         with PULSE.mpi_lock:
             merged = with_exceptions(with_exceptions(MPI.Comm.Get_parent()).Merge(high=True))
@@ -307,22 +353,24 @@ class Members:
             if shared is None:
                 raise RankFailedError("the ranks that started this one have continued without it", ())
             control, info = shared
-            signal.alarm(0)
+            signal.alarm(0)  # cancel the time limit that _spawn has set
             members = cls(merged, control, info)
             with members.collective_call():
                 members._await_new_members()
         return members, info.payload
 
     def _await_new_members(self) -> None:
-        """Wait until the consensus has committed the new members, or those who are left of them."""
+        """Wait until Raft has committed the enlarged membership, recovering from any failures in the meantime."""
         while not self._agree_on_members():
             self.recover()
 
 
 def _share_join_info(merged: MPI.Intracomm, info: JoinInfo | None) -> tuple[MPI.Intracomm, JoinInfo] | None:
-    """On all, old and new, with the welcome of the first: the control communicator and the welcome; None if it failed.
+    """Broadcast `info` from the first member to all processes in `merged`, and create their control communicator.
 
-    mpi4py's collectives, which would hang at a loss if whoever is told of it did not revoke the communicator.
+    Joining processes pass None. Return the control communicator and `info` with the new ranks' hosts added, or None on
+    all processes if any step failed. A process that sees an error revokes `merged`, since the others would hang in
+    these blocking collectives.
     """
     result: tuple[MPI.Intracomm, JoinInfo] | None = None
     try:
@@ -341,11 +389,11 @@ def _share_join_info(merged: MPI.Intracomm, info: JoinInfo | None) -> tuple[MPI.
 
 
 def with_exceptions(comm: CommT) -> CommT:
-    """The communicator, which tells of errors from now on."""
-    comm.Set_errhandler(MPI.ERRORS_RETURN)  # which mpi4py raises
+    """Make MPI errors on `comm` raise MPI.Exception instead of aborting the job, and return `comm`."""
+    comm.Set_errhandler(MPI.ERRORS_RETURN)
     return comm
 
 
 def format_ranks(ranks: Sequence[int]) -> str:
-    """These ranks, in words."""
+    """Format ranks for a message, as in "rank 3" or "ranks 1, 2"."""
     return f"rank{'s' * (len(ranks) != 1)} {', '.join(map(str, ranks)) or 'none'}"

@@ -11,25 +11,27 @@ class _Members(NamedTuple):
 
 
 class Membership(_Members):
-    """Who is a member, as the pair (epoch, members); the epoch counts the changes.
+    """The members of the group, as the pair (epoch, members). The epoch counts the membership changes.
 
-    The attribute `stands_in` pairs each rank that has left since the last committed membership with its first living
-    backup, or with None. It is no item of the tuple, and comparisons ignore it.
+    The attribute `stands_in` pairs each rank that has left since the last committed membership with its first surviving
+    backup, or with None. It is not an item of the tuple, and comparisons ignore it.
     """
 
     stands_in: StandIns = ()
 
     def __new__(cls, epoch: int, members: tuple[int, ...], stands_in: StandIns = ()) -> Membership:
+        """Create the pair (epoch, members), and attach `stands_in` as an attribute outside the tuple."""
         membership = super().__new__(cls, epoch, members)
         membership.stands_in = stands_in
         return membership
 
     def _replace(self, **changes: Any) -> Membership:
+        """Return a copy with some fields changed. Unlike NamedTuple's method, this preserves `stands_in`."""
         return Membership(**{**self._asdict(), "stands_in": self.stands_in, **changes})
 
 
 class Entry(NamedTuple):
-    """One line of the log. One that repeats the membership before it is the no-op of section 8."""
+    """A log entry. One that repeats the previous membership is the no-op of section 8."""
 
     term: int
     membership: Membership
@@ -45,7 +47,7 @@ class State(NamedTuple):
 
 
 class RequestVote(NamedTuple):
-    """Elect me (5.2)."""
+    """A candidate's request for a vote (5.2)."""
 
     term: int
     last_index: int
@@ -53,7 +55,7 @@ class RequestVote(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """The answer, and the last entry that the voter knows to be committed."""
+    """The reply to RequestVote, with the last entry that the voter knows to be committed."""
 
     term: int
     granted: bool
@@ -62,7 +64,7 @@ class Vote(NamedTuple):
 
 
 class Append(NamedTuple):
-    """I lead; append these entries behind the previous one, and commit up to this index (5.3)."""
+    """The leader's AppendEntries: the entries that follow `previous_index`, and its commit index (5.3)."""
 
     term: int
     previous_index: int
@@ -72,7 +74,7 @@ class Append(NamedTuple):
 
 
 class Appended(NamedTuple):
-    """The answer: up to which index the follower's log is the leader's if it took them, and its commit index."""
+    """The reply to Append, with the follower's commit index. On success, the logs are equal up to `match`."""
 
     term: int
     success: bool
@@ -81,20 +83,20 @@ class Appended(NamedTuple):
 
 
 class Report(NamedTuple):
-    """To the leader: these have failed, and those want to join. From it: no, those have failed."""
+    """A follower's report of failed and joining ranks. The leader sends one back if a joining rank has failed."""
 
     failed: tuple[int, ...]
     joining: tuple[int, ...]
 
 
 class Committed(NamedTuple):
-    """You ask for a vote and lack what is committed: here it is. It is the truth in any term, whoever says it."""
+    """The committed log, sent to an outdated non-member that requests a vote. Valid in any term, from any sender."""
 
     log: tuple[Entry, ...]
 
 
 Message: TypeAlias = RequestVote | Vote | Append | Appended | Report | Committed
 Outgoing: TypeAlias = list[tuple[int, Message]]
-"""Whom to send what."""
+"""The messages to send, as (destination rank, message) pairs."""
 Role: TypeAlias = Literal["follower", "candidate", "leader"]
 StandIns: TypeAlias = tuple[tuple[int, int | None], ...]

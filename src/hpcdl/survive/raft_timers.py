@@ -1,13 +1,13 @@
-"""When a rank of the consensus sends again, and when it starts an election; counted in ticks."""
+"""The retry and election timers of a Raft node, counted in ticks."""
 
 from __future__ import annotations
 
 from random import Random
 
 RETRY_TICKS = 3
-"""Ticks after which what was not answered is sent again."""
+"""The ticks after which an unanswered message is resent."""
 ELECTION_TICKS = 12
-"""A rank starts an election when it has heard from no leader for this many ticks to twice as many, at random."""
+"""A rank starts an election after a random time without a leader's message, between this many ticks and twice that."""
 RANKS_PER_TICK = 32
 """A leader exchanges a message with about this many ranks in a tick of 1 ms. With more members all time-outs grow in
 proportion, since a broadcast must be much quicker than the election time-out (Raft, section 5.6)."""
@@ -15,16 +15,17 @@ MAX_DOUBLINGS = 4
 
 
 class Timers:
-    """The ticks that are left until a retry and until an election, for a rank at `position` among `members` ranks."""
+    """The ticks remaining until a node's next retry and its next election."""
 
     def __init__(self, members: int, position: int, random: Random) -> None:
+        """Start both timers for the rank at index `position` in a sorted group of `members` ranks."""
         self._scale = -(-members // RANKS_PER_TICK)
-        # Among hundreds, random time-outs alone leave many candidates within one broadcast, who split the vote. So the
-        # time-out also grows with the logarithm of the position: few ranks share the earliest ones.
+        # With hundreds of ranks, many random time-outs would expire during one broadcast and split the vote. So the
+        # time-out also grows with the logarithm of the position, and only a few ranks have the shortest ones.
         self._tier = 2 * position.bit_length() if self._scale > 1 else 0
         self._random = random
         self.failed_elections = 0
-        """Each doubles the next time-out, in case the network is slower than assumed."""
+        """Each failed election doubles the next time-out, in case the network is slower than assumed."""
         self.retry = self.election = 0
         self.reset()
 
@@ -34,11 +35,11 @@ class Timers:
         self.reset_election()
 
     def reset_retry(self) -> None:
-        """Restart the timer for sending again."""
+        """Restart the timer after which unanswered messages are resent."""
         self.retry = RETRY_TICKS * self._scale
 
     def reset_election(self) -> None:
-        """Restart the election timer, with a new random time-out."""
+        """Restart the election timer with a random time-out, which backs off exponentially after failed elections."""
         ticks = ELECTION_TICKS * self._scale
         spread = ticks << min(self.failed_elections, MAX_DOUBLINGS)
         self.election = ticks * self._tier + self._random.randrange(spread, 2 * spread)

@@ -7,7 +7,7 @@ leader of `raft` commits the next epoch's members, and the schedules of `collect
 2. Each rank keeps its input and sends copies to its backups. Meanwhile the exchange runs, on a separate buffer.
 3. Commit vote: has every member finished, and has none failed? If so, all write the result and return.
 4. Otherwise all revoke and shrink the communicator, and wait until Raft has committed exactly those members.
-5. The members report who has finished and who holds which input. From these reports all take the same decision: keep
+5. The members report whether they have finished and which inputs they hold. All then take the same decision: keep
    the result, repeat the exchange (under the policy "exact", with a backup for each failed rank), or raise. Then 3.
 
 Assumptions:
@@ -68,15 +68,16 @@ from hpcdl.survive.pulse import TRUE_VALUES, detection_time_s, setting
 Policy: TypeAlias = Literal["exact", "survivors", "raise"]
 
 MAX_CACHED_EXCHANGES = 16
-"""So many stay bound, the latest."""
+"""How many of the most recently used exchanges are kept for reuse."""
 MAX_REPEATS = 5
-"""So often an exchange is run again though nobody was lost, before the network is given up."""
+"""How often an exchange is retried without any rank having failed, before the network is considered broken."""
 
 DIGEST_MASK = 0x7FFF
+"""Selects 15 bits of a call's checksum, so that they and their complement fit into the 32-bit integer of a vote."""
 
 
 class Lost(NamedTuple):
-    """A failed rank, the all-reduce (from 1) in which it failed, and the backup that stood in for it, or None."""
+    """A failed rank, the all-reduce (from 1) in which it failed, and the backup that supplied its input, or None."""
 
     rank: int
     operation: int
@@ -85,38 +86,41 @@ class Lost(NamedTuple):
 
 @dataclass
 class _Operation:
-    """One all-reduce, until it is committed."""
+    """The state of one all-reduce, kept across retries until the members commit it."""
 
     number: int
     contributors: tuple[int, ...]
     """The members when it began."""
     op: str = ""
     signature: str = ""
+    """A description of the call, which must be the same on all members."""
     argument_error: Exception | None = None
     first_exchange: Exchange | None = None
     inputs: dict[int, Vector] = field(default_factory=dict)
-    """Whose inputs this rank has, all of them: its own, and those it got copies of."""
+    """The complete inputs that this process holds, by rank: the local one and the backup copies received."""
     result: Vector | None = None
     finished_generation: int = -1
-    """In which generation of the data communicator this rank has finished an exchange."""
+    """The generation of the data communicator in which this rank completed the exchange, or -1."""
     stand_ins: dict[int, int] = field(default_factory=dict)
+    """For each failed rank, the backup that contributes its input."""
 
     def __str__(self) -> str:
         return f"all-reduce {self.number}, {self.signature}"
 
 
 class _Status(NamedTuple):
-    """What the members tell each other behind a loss."""
+    """A member's progress in an all-reduce, which it sends to the others after a recovery."""
 
     number: int
     signature: str
     argument_error: Exception | None
     finished_generation: int
     holds: tuple[int, ...]
+    """The ranks whose inputs the member has."""
 
 
 class _GroupState(NamedTuple):
-    """How all-reduces go, and which were lost in those that are over: what a rank that joins must know."""
+    """The settings and history of a `Survivors`, which a joining rank needs."""
 
     policy: Policy
     copies: int
@@ -128,20 +132,20 @@ class _GroupState(NamedTuple):
 class Survivors:
     """All-reduces that continue when ranks fail. Requires Open MPI, started with `mpiexec --with-ft ulfm`.
 
-    Ranks keep their numbers in `comm`. All ranks create it, with the same arguments, and call the same all-reduces in
-    the same order. `policy` says what happens when ranks fail:
+    Ranks keep their numbers from `comm`. All ranks must create it with the same arguments, and call the same
+    all-reduces in the same order. `policy` determines what happens when ranks fail:
 
-    - "exact": the result is that of all ranks that were members when the all-reduce began, as long as each of them, or
-      one of its `copies` backups, survives; else all raise `RankFailedError`, and the arrays are as they were.
-    - "survivors": the result is that of the ranks that have finished it; a mean divides by their number.
+    - "exact": the result includes every rank that was a member when the all-reduce began, provided that the rank or one
+      of its `copies` backups survives. Otherwise all raise `RankFailedError`, and the arrays are unchanged.
+    - "survivors": the result includes the ranks that completed the all-reduce; a mean divides by their number.
     - "raise": all raise `RankFailedError` at each failure.
 
     After that error the survivors may continue with the next all-reduce, provided that they are a quorum: more than
-    half of the last members, or half including the lowest. Otherwise every call raises it.
+    half of the previous members, or half including the lowest. Otherwise every call raises it.
 
-    An uncaught exception ends only its own rank. All ranks must call `close`; one that exits without it counts as
-    failed. After a failure MPI_Finalize is skipped at exit, so call `hpcdl.survive.leave(status)` for a nonzero exit
-    status.
+    An uncaught exception ends only the rank that raised it. All ranks must call `close`; one that exits without it
+    counts as failed. After a failure MPI_Finalize is skipped at exit, so call `hpcdl.survive.leave(status)` for a
+    nonzero exit status.
     """
 
     def __init__(
@@ -153,6 +157,7 @@ class Survivors:
         algorithm: str = "binary_blocks",
         faults: Iterable[Fault] = (),
     ) -> None:
+        """Validate the arguments and form a group of all ranks in `comm`. This is a collective call."""
         _check_ulfm()
         comm = MPI.COMM_WORLD if comm is None else comm
         if policy not in get_args(Policy):
@@ -166,6 +171,7 @@ class Survivors:
         self._set_up(
             Members.from_comm(comm), _GroupState(policy, copies if policy == "exact" else 0, algorithm), faults
         )
+        # This file signals to the job script that the ranks have connected, so that it must not restart them.
         if settings.BEGUN and comm.rank == 0:
             try:
                 Path(settings.BEGUN).touch()
@@ -173,18 +179,19 @@ class Survivors:
                 warn(f"HPCDL_BEGUN={settings.BEGUN}: {error.strerror}; the job may restart these ranks if they fail")
 
     def _set_up(self, members: Members, state: _GroupState, faults: Iterable[Fault]) -> None:
+        """Initialise the attributes and install the exit hooks, for a new group or for a rank that joins one."""
         self.policy, self._copies, self.algorithm, self._operations, lost = state
         self.lost = list(lost)
         self._members = members
         self._messages = CountingComm(faults, members.rank) if (faults := [*faults]) else None
         self._exchanges: dict[tuple[object, ...], Exchange] = {}
-        """Those that are bound, to be used again for arrays of the same size and type."""
+        """Exchanges cached for reuse by operation and array type and size, the least recently used first."""
         self._closed = False
         ending.group_opened(self)
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The ranks that are left, as far as is known."""
+        """The original numbers of the ranks that have not been found to have failed."""
         return self._members.ranks
 
     @property
@@ -199,7 +206,7 @@ class Survivors:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether the ranks that this one reaches may continue. If not, every call raises `RankFailedError`."""
+        """Whether this rank can still reach a quorum of the members. If not, every call raises `RankFailedError`."""
         return not isinstance(self._members.fatal_error, RankFailedError)
 
     @property
@@ -209,26 +216,31 @@ class Survivors:
 
     @property
     def messages(self) -> int:
-        """How many messages this rank has posted, as a `Fault` counts them; 0 where there are no faults."""
+        """The number of messages that this rank has posted, as `Fault` counts them; 0 if no faults were given."""
         return self._messages.posted if self._messages else 0
 
     # ---- the all-reduce ----------------------------------------------------------------------------------------------
 
     def allreduce(self, x: Array, op: str | MPI.Op = "sum", *, out: Array = None) -> Array:
-        """Reduce the x of all members element by element, and return the result on each, in x or `out`.
+        """Reduce `x` element-wise over all members. Store the result in `out`, or else in `x`, and return that array.
 
-        As `hpcdl.allreduce`, of arrays in host memory. If it raises, x and out are as they were.
+        Like `hpcdl.allreduce`, but only for arrays in host memory. If it raises, `x` and `out` are unchanged.
         """
         return self._allreduce(x, op, out)
 
     def _allreduce(self, x: Array, op: str | MPI.Op, out: Array = None, description: str = "") -> Array:
+        """Run a fault-tolerant all-reduce, and write the result only after all members have committed it.
+
+        The members check that they are in the same call by comparing `description`, which by default is derived from
+        the arguments. A rank with invalid arguments still takes part, so that all ranks raise its error.
+        """
         self._check_open()
         self._operations += 1
         operation = _Operation(self._operations, self.members)
         try:
             source, target, name = _check_arguments(x, op, out)
         except (TypeError, ValueError) as error:
-            # Of a plain kind, as it travels to the others.
+            # Convert to a known exception type, since it is pickled and sent to the other ranks.
             operation.argument_error = (UnsupportedArrayError if isinstance(error, TypeError) else ValueError)(
                 str(error)
             )
@@ -253,7 +265,7 @@ class Survivors:
         return x if out is None else out
 
     def _prepare(self, operation: _Operation, x: Vector, op: str) -> None:
-        """Keep the input; bind the exchange, or take what was bound to the like of it."""
+        """Get an exchange for `x` from the LRU cache, or create one, and copy `x` into its buffers."""
         key = op, x.dtype, x.size, x.family
         exchange = self._exchanges.pop(key, None)
         if exchange is None:
@@ -262,7 +274,7 @@ class Survivors:
         self._exchanges[key] = exchange
         if len(self._exchanges) > MAX_CACHED_EXCHANGES:
             self._exchanges.pop(next(iter(self._exchanges))).close()
-        # The copies are sent from the source, perhaps still when an error has given x back to the caller.
+        # Backups are sent from a private copy: after an error, MPI may still be sending when the caller modifies x.
         for each in (exchange.source, exchange.work):
             each.put(Span(0, x.size), x.flat)
         operation.op, operation.first_exchange, operation.inputs = op, exchange, {self.rank: exchange.source}
@@ -276,7 +288,11 @@ class Survivors:
         stand_ins: Mapping[int, int],
         input_count: int,
     ) -> Exchange:
-        """An exchange over the data communicator as it is now."""
+        """Create an exchange that reduces `work` over the current members, and sends the missing backup copies.
+
+        `inputs` are the inputs that this process holds. `holders` maps each rank to the members that have its input,
+        and `stand_ins` maps each failed rank to the member that sends it. A mean is divided by `input_count`.
+        """
         members = self._members
         if self._messages:
             self._messages.comm = members.data_comm
@@ -288,7 +304,10 @@ class Survivors:
         return Exchange(context, algorithm, op, work, inputs, moves, nodes)
 
     def _run(self, operation: _Operation) -> Vector:
-        """Try until all have agreed; the result, or what all raise."""
+        """Run the all-reduce protocol: entry vote, exchange, then commit vote, with a recovery after each failed vote.
+
+        Return the result, or raise the error on which all members have agreed.
+        """
         all_entered = self._vote(operation.first_exchange is not None, operation.signature)
         done = (
             all_entered
@@ -309,7 +328,10 @@ class Survivors:
         return operation.result
 
     def _try_exchange(self, operation: _Operation, exchange: Exchange) -> bool:
-        """Run an exchange; whether it came to its end."""
+        """Run an exchange, store its result and the received backups in `operation`, and return whether it completed.
+
+        On an MPI error, revoke the communicator so that no other member waits for this one.
+        """
         try:
             exchange.start()
             finish(exchange.plan.steps(), self._members.wait)
@@ -322,7 +344,7 @@ class Survivors:
             self._members.retain(exchange)
             raise
         operation.result, operation.finished_generation = exchange.work, self._members.generation
-        # By now a copy that does not arrive is no matter, but the buffers must be free before the next operation.
+        # A missing backup no longer matters, but the transfers must end before the buffers can be reused.
         arrived, complete = exchange.collect_copies(self._members.wait)
         operation.inputs |= arrived
         if not complete:
@@ -331,14 +353,19 @@ class Survivors:
         return True
 
     def _vote(self, ready: bool, call: str = "") -> bool:
-        """Is everybody ready, in the same call, and is nobody missing?"""
+        """Return whether all members are alive, `ready`, and passing the same `call`. All get the same answer."""
         digest = crc32(call.encode()) & DIGEST_MASK
-        # Each bit of the digest stands there twice, once turned round: where ranks differ in it, both become 0.
+        # The agreement is a bitwise AND. Send the digest and its complement: a bit that differs becomes 0 in both.
         bits, any_failed = self._members.agree(digest | (digest ^ DIGEST_MASK) << 15 if ready else 0)
         return (bits | bits >> 15) & DIGEST_MASK == DIGEST_MASK and not any_failed
 
     def _continue_after_recovery(self, operation: _Operation, repeats: int) -> tuple[bool, Exception | None]:
-        """Behind a recovery: decide alike what is to be done, and do it; whether it was, and what is to be raised."""
+        """Gather the members' progress after a recovery, and keep the result, repeat the exchange or fail.
+
+        All members see the same statuses, so they take the same decision. Return whether this rank is ready for the
+        commit vote, and the error to raise after it, if any. `repeats` counts the consecutive recoveries in which no
+        rank had failed.
+        """
         try:
             statuses = self._members.allgather(self._status(operation))
             failed = [rank for rank in operation.contributors if rank not in self.members]
@@ -369,7 +396,11 @@ class Survivors:
         statuses: Mapping[int, _Status],
         repeats: int,
     ) -> Exception | None:
-        """What all raise because of who is lost, or because nothing helps."""
+        """Return the error that all members must raise after a recovery, or None if the all-reduce can complete.
+
+        It cannot if the policy is "raise" and a rank has failed, if the policy is "exact" and no survivor holds a
+        failed rank's input, or if the exchange keeps aborting without any failed rank.
+        """
         if failed and self.policy == "raise":
             return RankFailedError(f"{format_ranks(failed)} failed in {operation}", failed)
         if _all_finished(statuses):
@@ -388,9 +419,13 @@ class Survivors:
     def _repeat_exchange(
         self, operation: _Operation, stand_ins: dict[int, int], holders: Mapping[int, Iterable[int]]
     ) -> bool:
-        """Run the exchange among those who are left, each of whom speaks for those it stands in for."""
+        """Repeat the all-reduce among the survivors, and return whether it completed.
+
+        `stand_ins` maps each failed rank to the survivor that holds a copy of its input. That survivor first reduces
+        the copy into its contribution.
+        """
         source = operation.inputs[self.rank]
-        # Halves are to be rounded once, and a stand-in's own sum would be rounded before.
+        # A 16-bit result must be rounded only once, so a stand-in's partial sum needs float32.
         use_float32 = bool(stand_ins) and source.dtype in HALVES and operation.op not in ("min", "max")
         work = source.empty(source.size, "float32" if use_float32 else None)
         whole = Span(0, work.size)
@@ -412,6 +447,7 @@ class Survivors:
         return True
 
     def _status(self, operation: _Operation) -> _Status:
+        """Return this rank's progress in `operation`, to be sent to the other members after a recovery."""
         return _Status(
             operation.number,
             operation.signature,
@@ -421,6 +457,7 @@ class Survivors:
         )
 
     def _record_losses(self, operation: _Operation) -> None:
+        """Append the ranks that failed during `operation` to `self.lost`, each with the backup that replaced it."""
         failed = [rank for rank in operation.contributors if rank not in self.members]
         self.lost += [Lost(rank, operation.number, operation.stand_ins.get(rank)) for rank in failed]
 
@@ -429,16 +466,17 @@ class Survivors:
     def grow(self, count: int, command: str = sys.executable, arguments: Sequence[str] = ()) -> tuple[int, ...]:
         """Start `count` processes of a program, which become members by `Survivors.join()`, and return their ranks.
 
-        All members call it, with the same arguments, where they might call an all-reduce. The new ranks have unused
-        numbers, and take part from the members' next call. Raises `HpcdlError` on all members if the processes could
-        not be started, and `RankFailedError` as an all-reduce does; in both cases no rank is added. A process that has
-        not joined in a minute ends.
+        All members must call it with the same arguments, between two all-reduces. The new ranks get unused numbers, and
+        take part from the members' next call. Raises `HpcdlError` on all members if the processes could not be started,
+        and `RankFailedError` as an all-reduce does; in both cases no rank is added. A process that has not joined
+        within a minute exits.
         """
         if count < 1:
             raise ValueError(f"count must be at least 1, got {count}")
         if not shutil.which(command):
             raise ValueError(f"the program {command} was not found or is not executable")
         description = f"grow by {count}: {' '.join([command, *arguments])}"
+        # A dummy all-reduce checks that all members are alive and have passed the same arguments.
         self._allreduce(np.zeros(1, np.uint8), "max", description=description)
         self._operations += 1
         self._exchanges.clear()
@@ -453,7 +491,7 @@ class Survivors:
 
     @classmethod
     def join(cls, *, faults: Iterable[Fault] = ()) -> Survivors:
-        """Become a member, in a process that the members' `grow` has started."""
+        """Join the group from a process that `grow` has started, and return this rank's `Survivors`."""
         _check_ulfm()
         if MPI.Comm.Get_parent() == MPI.COMM_NULL:
             raise RuntimeError("no ranks wait for this process: only one that Survivors.grow() has started can join")
@@ -467,16 +505,17 @@ class Survivors:
 
         If that member fails before its value has spread, the next lowest takes its place.
         """
+        # The other members contribute zeros, so an all-reduce with "max" acts as a fault-tolerant broadcast.
         while True:
             data = pickle.dumps(value) if self.rank == self.members[0] else b""
             length = int(self._allreduce(np.array([len(data)]), "max", description="broadcast: length")[0])
             buffer = np.zeros(length, np.uint8)
             buffer[: len(data)] = bytearray(data)
             self._allreduce(buffer, "max", description=f"broadcast: {length} bytes")
-            if buffer.any():  # as any pickle has a byte that is not 0
+            if buffer.any():  # a pickle is never all zeros, so zeros mean that the sender failed
                 return pickle.loads(buffer.tobytes())
 
-    # ---- the end -----------------------------------------------------------------------------------------------------
+    # ---- closing -----------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Leave the group; all members must call it. MPI's resources are freed if no rank has failed."""
@@ -497,6 +536,7 @@ class Survivors:
         ending.group_closed(self)
 
     def _check_open(self) -> None:
+        """Raise if this object is closed, or if an earlier error has left this rank unable to continue."""
         if self._closed:
             raise ValueError("this Survivors is closed: create another one")
         if self._members.fatal_error is not None:
@@ -508,12 +548,13 @@ class Survivors:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Close the group, unless an exception is propagating: the other members may not be calling `close` then."""
         if kind is None:
             self.close()
 
 
 def _check_ulfm() -> None:
-    """Only Open MPI's ULFM lets ranks go on without a lost one, and only where it was asked for."""
+    """Raise RuntimeError unless this is Open MPI 5 or later, with ULFM enabled and safe failure detector settings."""
     instead = "Without it: checkpoints, and a job that is requeued (docs/how-to/failures.md)"
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI" or version < (5,):
@@ -536,7 +577,7 @@ def _check_ulfm() -> None:
 
 
 def _check_arguments(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Given, str]:
-    """The arrays and the reduction, if they can be served."""
+    """Validate the arguments of an all-reduce. Return the wrapped input and output arrays, and the name of `op`."""
     name = op_name(op)
     source = Given(x, writable=out is None)
     target = source if out is None else Given(out)
@@ -553,7 +594,7 @@ def _check_arguments(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Giv
 
 
 def _argument_error(statuses: Mapping[int, _Status]) -> Exception | None:
-    """What all raise because of the arguments of some."""
+    """Return the error that all members raise if one had invalid arguments or their calls differ, or else None."""
     for rank, status in statuses.items():
         if status.argument_error is not None:
             return type(status.argument_error)(f"rank {rank}: {status.argument_error}")
@@ -564,7 +605,7 @@ def _argument_error(statuses: Mapping[int, _Status]) -> Exception | None:
 
 
 def _all_finished(statuses: Mapping[int, _Status]) -> bool:
-    """Have all finished the same exchange?"""
+    """Return whether all members have completed the exchange, in the same generation of the communicator."""
     finished_generation = {status.finished_generation for status in statuses.values()}
     return len(finished_generation) == 1 and finished_generation != {-1}
 

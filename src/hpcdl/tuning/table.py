@@ -1,6 +1,6 @@
-"""Tuning tables: which algorithm was measured to be the fastest, and what a message costs; as a JSON file.
+"""Tuning tables: JSON files with the measured costs of links and the fastest algorithm for each size.
 
-`hpcdl tune` makes them. A file holds the links and the rules, near to the shape of Open MPI's rule files:
+`hpcdl tune` writes them. Their structure resembles that of Open MPI's rule files:
 
     {"format": "hpcdl-tuning-1",
      "made": {"date": "2026-01-31", "host": "h1", "mpi": "MPICH 5.0.2", ...},
@@ -9,11 +9,11 @@
                 "sizes": [{"from_bytes": 0, "algorithm": "doubling"}, {"from_bytes": 65536, "algorithm": "ring"}],
                 "measured": {"ring": [[8, 4.1e-05], [131072, 0.0021]], ...}}, ...]}
 
-Format 2 adds what was found of CUDA IPC. A table without that is written as format 1, which all releases read.
+Format 2 adds the results of testing CUDA IPC. A table without them is written as format 1, which all releases read.
 
      "cuda_ipc": [{"nodes": [2, 2], "verdict": "faster", "gpu": "NVIDIA A100-SXM4-40GB"}, ...]
 
-Format 3 adds how the nodes are cabled, and is written only for a table that has that.
+Format 3 adds the network topology, and is written only for a table that has one.
 
      "topology": "fat-tree:nodes=24,uplinks=6"
 """
@@ -58,19 +58,19 @@ VERDICTS = {
 }
 
 MAX_RANKS = 1 << 20
-"""A larger number in a file is an error: checking what serves so many ranks would take all memory."""
+"""The most ranks that a file may name. Validating the algorithms for more would exhaust the memory."""
 
 MIN_SPEEDUP = 1.1
-"""So many times as long as the fastest takes, and another algorithm is taken."""
+"""The speed-up that an algorithm or transport must exceed to replace another. Less may be measurement noise."""
 
 Measured = Mapping[str, Sequence[tuple[int, float]]]
-"""Of each algorithm the seconds of some sizes, ascending: (bytes, seconds)."""
+"""The measurements of each algorithm: (bytes, seconds) pairs in ascending order of size."""
 
 
 class Rule(NamedTuple):
-    """What was found for one collective, node shape, type and kind of array.
+    """The tuning result for one collective, distribution of ranks over nodes, dtype and kind of array.
 
-    It says nothing of arrays that are less than a quarter as long as any measured, or more than four times.
+    It applies from a quarter of the smallest measured size to four times the largest.
     """
 
     collective: str
@@ -78,23 +78,23 @@ class Rule(NamedTuple):
     dtype: str
     kind: str
     sizes: Sequence[tuple[int, str]]
-    """From so many bytes on, this algorithm."""
+    """(bytes, algorithm) pairs in ascending order: each algorithm is used from that size up to the next."""
     measured: Measured
 
     @property
     def key(self) -> tuple[object, ...]:
-        """What it is for."""
+        """The case that this rule applies to: (collective, nodes, dtype, kind)."""
         return self[:4]
 
     def algorithm(self, nbytes: int) -> str | None:
-        """The algorithm for so many bytes; None if it does not say."""
+        """Return the algorithm for an array of `nbytes`, or None if that is over 4x outside the measured sizes."""
         measured = [nbytes for points in self.measured.values() for nbytes, _ in points]
         if measured and not min(measured) // 4 <= nbytes <= max(measured) * 4:
             return None
         return self.sizes[bisect_right([start for start, _ in self.sizes], nbytes) - 1][1]
 
     def time(self, name: str, nbytes: int) -> float | None:
-        """An algorithm's seconds, between two measured sizes interpolated; None beyond them."""
+        """Return the seconds of algorithm `name` for `nbytes` by linear interpolation, or None outside its sizes."""
         points = self.measured.get(name, ())
         if not points or not points[0][0] <= nbytes <= points[-1][0]:
             return None
@@ -103,7 +103,7 @@ class Rule(NamedTuple):
 
 
 class Ipc(NamedTuple):
-    """What was found of CUDA IPC on one node shape."""
+    """The result of testing CUDA IPC on one distribution of ranks over nodes."""
 
     verdict: str
     """A key of VERDICTS."""
@@ -113,39 +113,40 @@ class Ipc(NamedTuple):
         return f"CUDA IPC on {self.gpu} {VERDICTS[self.verdict]}"
 
 
-@dataclass(frozen=True, eq=False)  # told apart, and hashed, by identity: a table is made once and looked up often
+@dataclass(frozen=True, eq=False)  # compared and hashed by identity, which makes it a cheap cache key
 class Table:
-    """Rules and links; `str()` says where they come from."""
+    """A tuning table: fitted link costs and algorithm rules. `str()` names its file and where it was measured."""
 
     fitted: Mapping[str, Link] = field(default_factory=dict)
     rules: Sequence[Rule] = ()
     made: Mapping[str, str] = field(default_factory=dict)
+    """The date, host and MPI library of the measurement."""
     source: str = "?"
     ipc: Mapping[tuple[int, ...], Ipc] = field(default_factory=dict)
-    """By the number of ranks on each node."""
+    """The CUDA IPC results, keyed by the number of ranks on each node."""
     topology: Topology | None = None
 
     @property
     def links(self) -> Links:
-        """Those that were measured; the others are the built-in ones."""
+        """The link costs for the performance model: the fitted ones, and built-in defaults for the rest."""
         return Links(**{**BUILT_IN._asdict(), **self.fitted, "topology": self.topology})
 
     def __str__(self) -> str:
         return f"The tuning table {self.source} ({self.made['date']}, {self.made['mpi']} on {self.made['host']})"
 
     def rule(self, collective: str, nodes: tuple[int, ...], dtype: str, kind: str) -> Rule | None:
-        """The rule to go by: of this type, else of float32."""
+        """Return the rule for this case, falling back to the rule for float32, or None if there is neither."""
         rules = {rule.key: rule for rule in self.rules}
         return rules.get((collective, nodes, dtype, kind)) or rules.get((collective, nodes, "float32", kind))
 
     def of_size(self, size: int) -> Table:
-        """The same without the rules for other numbers of ranks."""
+        """Return a copy with only the rules and CUDA IPC results for `size` ranks in total."""
         rules = [rule for rule in self.rules if sum(rule.nodes) == size]
         ipc = {nodes: found for nodes, found in self.ipc.items() if sum(nodes) == size}
         return replace(self, rules=rules, ipc=ipc)
 
     def text(self) -> str:
-        """As JSON."""
+        """Return the table as JSON, in the oldest format version that can represent it."""
         rules = [
             {**rule._asdict(), "sizes": [{"from_bytes": start, "algorithm": name} for start, name in rule.sizes]}
             for rule in self.rules
@@ -158,9 +159,10 @@ class Table:
         text = json.dumps(data | ({"cuda_ipc": ipc} if ipc else {}), indent=1)
 
         def one_line(match: re.Match[str]) -> str:
+            """Join the lines of the matched JSON text with single spaces."""
             return re.sub(r"\n\s*", " ", match[0]).strip()
 
-        # What holds nothing but numbers and words goes on one line.
+        # For readability, put each innermost list or object on one line.
         return re.sub(r"(?<=[\[{])\n[^\[\]{}]*\n\s*(?=[\]}])", one_line, text) + "\n"
 
 
@@ -168,29 +170,33 @@ class Table:
 
 
 def path() -> Path | None:
-    """The file to go by: HPCDL_TUNING, else the one that `hpcdl tune` writes for this MPI, if it exists; or none."""
+    """Return the path of the tuning table to use, or None if there is none.
+
+    HPCDL_TUNING names it, or disables tuning if it is "" or "0". Without that variable, use the file that `hpcdl tune`
+    has written for this MPI library.
+    """
     if settings.TUNING is not None:
         return None if settings.TUNING in ("", "0") else Path(settings.TUNING)
-    # Where there is none for any MPI, nobody need ask which one this is.
+    # If there are no tables at all, avoid querying the MPI library for its name.
     if not (os.path.isdir(folder := _folder()) and any(Path(folder).glob("tuning-*.json"))):
         return None
     return default if os.path.isfile(default := default_path()) else None
 
 
 def default_path() -> Path:
-    """In the user's cache folder; one file for each MPI, whose times have nothing to do with another's."""
+    """Return the table's path in the user's cache folder. Each MPI library has a separate file, as timings differ."""
     library, _, _ = mpi().rpartition(" ")
     return Path(_folder(), f"tuning-{library.lower().replace(' ', '-')}.json")
 
 
 def _folder() -> str:
-    """Without pathlib, which would take a fifth of a new communicator's set-up."""
+    """Return hpcdl's cache folder. This avoids pathlib, which would take a fifth of a communicator's set-up time."""
     cache = os.environ.get("XDG_CACHE_HOME", "")
     return os.path.join(cache if os.path.isabs(cache) else os.path.expanduser("~/.cache"), "hpcdl")
 
 
 def mpi() -> str:
-    """The MPI library and its version, as "MPICH 5.0.2"."""
+    """Return the MPI library's name and version, such as "MPICH 5.0.2"."""
     from mpi4py import MPI
 
     name, version = MPI.get_vendor()
@@ -198,7 +204,11 @@ def mpi() -> str:
 
 
 def known() -> Table | None:
-    """This process's table. An unchanged file is neither read nor warned of again."""
+    """Return the tuning table that this process should use, or None if there is no usable one.
+
+    The result is cached by the file's modification time and size, so an unchanged file is read only once, and an
+    invalid one causes only one warning.
+    """
     file = path()
     try:
         status = os.stat(file) if file else None
@@ -209,7 +219,10 @@ def known() -> Table | None:
 
 @lru_cache(maxsize=16)
 def _usable(file: Path, stamp: object) -> Table | None:
-    """The table in a file as it was at that time; None, behind a warning, if it cannot be used here."""
+    """Read a tuning table, or warn and return None if that fails.
+
+    `stamp` is only part of the cache key: it changes with the file, which is then read again.
+    """
     try:
         return read(file)
     except (OSError, ValueError) as error:
@@ -218,7 +231,7 @@ def _usable(file: Path, stamp: object) -> Table | None:
 
 
 def read(file: Path) -> Table:
-    """The table in a file. OSError if it cannot be read, ValueError if it is none; both say which file."""
+    """Read a tuning table. Raise OSError if the file is unreadable and ValueError if it is invalid, naming the file."""
     try:
         if not stat.S_ISREG(os.stat(file).st_mode):
             raise ValueError("it is not a regular file")
@@ -230,7 +243,10 @@ def read(file: Path) -> Table:
 
 
 def parse(text: str, source: str = "?") -> Table:
-    """A table from JSON. ValueError says what is wrong with it: later it would be an error in the midst of a call."""
+    """Parse a tuning table from JSON. `source` names its origin in messages.
+
+    Validate everything and raise ValueError now, so that a bad entry cannot fail later in the middle of a collective.
+    """
     data = json.loads(text)
     format_name = data.get("format") if isinstance(data, dict) else None
     if format_name not in (FORMAT, WITH_IPC, WITH_TOPOLOGY):
@@ -264,6 +280,7 @@ def parse(text: str, source: str = "?") -> Table:
 
 
 def _parse_ipc(nodes: Any, verdict: str, gpu: str) -> tuple[tuple[int, ...], Ipc]:
+    """Validate an entry of a table's "cuda_ipc" list. Return the ranks per node, and the test result for them."""
     _check_nodes(f"CUDA IPC on nodes of {nodes}", nodes)
     if verdict not in VERDICTS:
         raise ValueError(f"the verdict on CUDA IPC must be one of {', '.join(VERDICTS)}, got {verdict!r}")
@@ -271,11 +288,19 @@ def _parse_ipc(nodes: Any, verdict: str, gpu: str) -> tuple[tuple[int, ...], Ipc
 
 
 def _check_nodes(label: str, nodes: Any) -> None:
+    """Raise ValueError unless `nodes` lists positive rank counts that total at most MAX_RANKS.
+
+    `label` names the table's entry in the message.
+    """
     if not (nodes and all(type(ranks) is int and ranks > 0 for ranks in nodes) and sum(nodes) <= MAX_RANKS):
         raise ValueError(f"{label}: nodes must be numbers of ranks such as [2, 2]")
 
 
 def _parse_rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, measured: Any) -> Rule:
+    """Validate an entry of a table's "rules" list, whose JSON fields are the arguments, and return it as a `Rule`.
+
+    Raise ValueError for an unknown or unsupported name, an invalid time, or sizes that are not ascending.
+    """
     label = f"{collective} of {dtype} in {kind} arrays on nodes of {nodes}"
     _check_nodes(label, nodes)
     if collective not in COLLECTIVES or dtype not in TYPES or kind not in KINDS:
@@ -297,11 +322,15 @@ def _parse_rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, 
     return Rule(collective, shape.sizes, dtype, kind, thresholds, points)
 
 
-# Making
+# Building and writing
 
 
 def fit(samples: Iterable[tuple[Cost, float]]) -> Link:
-    """The alpha, beta and gamma that come nearest to the measured seconds, each of which counts alike; none below 0."""
+    """Fit a link's alpha (latency), beta (transfer) and gamma (reduction) costs to (cost, measured seconds) samples.
+
+    Least squares on the relative error gives short and long messages equal weight. If a coefficient is negative, the
+    most negative one is fixed at 0 and the others are fitted again.
+    """
     rows = np.array([[value / spent for value in cost] for cost, spent in samples])
     found, free_columns = np.zeros(3), [0, 1, 2]
     while free_columns:
@@ -309,19 +338,19 @@ def fit(samples: Iterable[tuple[Cost, float]]) -> Link:
         if part.min() >= 0:
             found[free_columns] = part
             break
-        del free_columns[int(part.argmin())]  # it comes out as 0
+        del free_columns[int(part.argmin())]
     return Link(*map(float, found))
 
 
 FOR_COMPARISON = {name for name, entry in UNSCHEDULED.items() if entry.writer is Writer.NATIVE}
-"""What a table measures beside the candidates, and `auto` never takes."""
+"""The algorithms that are measured only as a baseline. `auto` never selects them."""
 
 
 def sizes_of(measured: Measured) -> list[tuple[int, str]]:
-    """From how many bytes on which algorithm: it stays the same until another one is clearly faster.
+    """Choose an algorithm for each range of sizes. Return (from_bytes, algorithm) pairs in ascending order.
 
-    What happens to win at one size by a little does not count: times are noisy. A change comes half-way between two
-    sizes.
+    Timings are noisy, so the choice changes only where another algorithm is more than MIN_SPEEDUP times as fast. The
+    threshold is the geometric mean of the two adjacent measured sizes.
     """
     times: dict[int, dict[str, float]] = {}
     for name, points in measured.items():
@@ -337,9 +366,9 @@ def sizes_of(measured: Measured) -> list[tuple[int, str]]:
 
 
 def ipc_pays(by_messages: Measured, by_ipc: Measured) -> bool:
-    """Return whether IPC is clearly faster in the geometric mean over the sizes, and no slower at the largest.
+    """Return whether CUDA IPC is clearly faster than messages in the geometric mean, and no slower at the largest size.
 
-    Each path counts with its fastest algorithm at each size that both have measured.
+    The fastest algorithm of each transport is compared at every size that was measured for both.
     """
     before, after = _best_times(by_messages), _best_times(by_ipc)
     gains = [before[nbytes] / after[nbytes] for nbytes in sorted(before.keys() & after.keys())]
@@ -347,12 +376,13 @@ def ipc_pays(by_messages: Measured, by_ipc: Measured) -> bool:
 
 
 def _best_times(measured: Measured) -> dict[int, float]:
+    """Return the fastest time at each size, over all algorithms that `auto` may select."""
     points = (point for name, row in measured.items() if name not in FOR_COMPARISON for point in row)
-    return dict(sorted(points, reverse=True))  # of each size, the least time comes last
+    return dict(sorted(points, reverse=True))  # the shortest time of each size comes last, so it is kept
 
 
 def merged(old: Table | None, new: Table) -> Table:
-    """The new links, rules, verdicts and topology, and those of the old table that they do not replace."""
+    """Merge two tables. The links, rules, CUDA IPC results and topology of `new` override those of `old`."""
     if old is None:
         return new
     replaced = {rule.key for rule in new.rules}
@@ -362,7 +392,7 @@ def merged(old: Table | None, new: Table) -> Table:
 
 
 def save(table: Table, file: Path) -> None:
-    """Write a table such that nobody ever reads half of it."""
+    """Write a table atomically, through a temporary file and a rename, so that readers never see a partial file."""
     file.parent.mkdir(parents=True, exist_ok=True)
     temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
@@ -374,5 +404,8 @@ def save(table: Table, file: Path) -> None:
 
 
 def with_topology(table: Table | None, network: Topology | None) -> Table | None:
-    """Return the table with another topology, if one is given. Without a table the links are the built-in ones."""
+    """Return `table` with its topology replaced by `network`, or unchanged if that is None.
+
+    If there is a topology but no table, start from an empty table, which has the built-in link costs.
+    """
     return table if network is None else replace(table or Table(), topology=network)

@@ -1,6 +1,7 @@
-"""What a server decides, with no message in it: which gradients count, when they are taken, and who may go on.
+"""A parameter server's scheduling policies: which gradients to accept, when to update, and which workers to answer.
 
-Arrivals go in (`push`, `ask`, `leave`), decisions come out (`full`, `ready`, `silent`). Times are handed in too.
+The policies send no messages and read no clock. The server feeds in events (`push`, `ask`, `leave`, `hear`) and queries
+decisions (`full`, `ready`, `silent`).
 """
 
 from __future__ import annotations
@@ -11,27 +12,28 @@ from collections.abc import Callable, Iterable
 
 
 class Order:
-    """Who works and who waits for parameters, behind how many updates."""
+    """The base policy: update after every gradient, and answer every request for parameters immediately."""
 
     def __init__(self, workers: Iterable[int]) -> None:
+        """Start at version 0 with these worker ranks. Raise ValueError if there are none."""
         self.version = 0
-        """How many updates the parameters have behind them."""
+        """The number of updates applied to the parameters."""
         self.workers = sorted(workers)
-        """Who has not left."""
+        """The ranks of the active workers."""
         self.waiting: list[int] = []
-        """Who has asked for parameters and has no answer yet, the first to ask first."""
+        """The workers with an unanswered request for parameters, oldest first."""
         self.staleness: Counter[int] = Counter()
-        """How many gradients counted, by how many updates came between their parameters and them."""
+        """A histogram of the accepted gradients by staleness: the updates made since their parameters were fetched."""
         self.late: Counter[int] = Counter()
-        """How many gradients of each worker did not count."""
+        """The number of discarded gradients of each worker."""
         self.taken = 0
-        """The gradients that count and are not in an update yet."""
+        """The number of gradients accepted since the last update."""
         self._last_contact: dict[int, float] = {}
         if not self.workers:
             raise ValueError("a server needs at least one worker")
 
     def push(self, worker: int, version: int) -> bool:
-        """A gradient has come that was computed from these parameters; does it count?"""
+        """Record a gradient that `worker` computed from this version of the parameters. Return whether to accept it."""
         if worker not in self.workers:
             self.late[worker] += 1
             return False
@@ -41,37 +43,37 @@ class Order:
 
     @property
     def full(self) -> bool:
-        """Do the gradients that count make an update?"""
+        """Whether enough gradients have been accepted for an update."""
         return self.taken > 0
 
     def update(self) -> None:
-        """The parameters were changed by those that count."""
+        """Record that the accepted gradients have been applied, and advance the parameters' version."""
         self.version, self.taken = self.version + 1, 0
 
     def ask(self, worker: int) -> None:
-        """A worker wants parameters."""
+        """Queue a worker's request for parameters. Ignore it if the worker has left."""
         if worker in self.workers:
             self.waiting.append(worker)
 
     def ready(self) -> list[int]:
-        """Who is to be answered now."""
+        """Return the waiting workers that may be sent parameters now."""
         return list(self.waiting)
 
     def answer(self, worker: int) -> None:
-        """A worker has its parameters."""
+        """Record that a waiting worker has been sent the parameters."""
         self.waiting.remove(worker)
 
     def leave(self, worker: int) -> None:
-        """A worker has finished, or is given up: nobody waits for it any more."""
+        """Remove a worker that has finished or been dropped, so that no decision waits for it."""
         self.workers = [each for each in self.workers if each != worker]
         self.waiting = [each for each in self.waiting if each != worker]
 
     def hear(self, worker: int, now: float) -> None:
-        """Something has come from a worker, or was sent to it."""
+        """Record a message from or to `worker` at the time `now`, which restarts its time-out."""
         self._last_contact[worker] = now
 
     def silent(self, now: float, timeout_s: float) -> list[int]:
-        """Of whom nothing has come for so long, though it does not wait for an answer."""
+        """Return the workers without contact for more than `timeout_s`, except those waiting for the server's reply."""
         waiting = set(self.waiting)
         return [
             each for each in self.workers if each not in waiting and now - self._last_contact.get(each, now) > timeout_s
@@ -79,17 +81,19 @@ class Order:
 
 
 class Asynchronous(Order):
-    """A server's rule: apply each gradient as it arrives, or each `group` of them together.
+    """The asynchronous server policy: apply each gradient as it arrives, or every `group` gradients together.
 
-    - Downpour (Dean et al. 2012, "Large scale distributed deep networks", section 4.1): a group of one. With `warm` the
-      lowest worker alone brings the first `warm` gradients; the others get their first parameters after them.
-    - n-softsync (Zhang et al. 2015, arXiv 1511.05950, section 3): groups of floor(workers / n), of whoever comes.
-    - `bound`, stale synchronous parallel (Ho et al. 2013, "More effective distributed ML via a stale synchronous
-      parallel parameter server", section 2): a worker's clock counts the times that it came back for parameters. A
-      worker more than `bound` clocks ahead of the slowest waits.
+    - Downpour (Dean et al. 2012, "Large scale distributed deep networks", section 4.1) has `group=1`. With a warm
+      start, the lowest worker alone computes the first `warm` gradients, and only then do the others get parameters.
+    - n-softsync (Zhang et al. 2015, arXiv 1511.05950, section 3) has groups of floor(workers / n) gradients, from any
+      workers.
+    - Stale synchronous parallel (Ho et al. 2013, "More effective distributed ML via a stale synchronous parallel
+      parameter server", section 2) sets `bound`. A worker's clock counts how often it has returned for new parameters.
+      A worker more than `bound` clocks ahead of the slowest one waits.
     """
 
     def __init__(self, workers: Iterable[int], *, bound: float = math.inf, group: int = 1, warm: int = 0) -> None:
+        """Validate the staleness bound, the gradients per update (`group`) and the warm start's length (`warm`)."""
         super().__init__(workers)
         if not bound >= 0:
             raise ValueError(f"the staleness bound must be at least 0, got {bound}")
@@ -99,55 +103,70 @@ class Asynchronous(Order):
             raise ValueError(f"the warm start must be at least 0 gradients, got {warm}")
         self.bound, self.group, self.warm = bound, group, warm
         self.clocks = dict.fromkeys(self.workers, 0)
-        """Of those who have not left. They run from when all may work."""
+        """The clock of each active worker. Clocks start after the warm start."""
         self._computing: set[int] = set()
+        """The workers that have been sent parameters and have not yet requested new ones."""
 
     @property
     def full(self) -> bool:
-        # Alone, the one that begins would wait for others in vain.
+        """Whether enough gradients have been accepted for an update: `group`, or one during the warm start."""
         return self.taken >= (1 if self.warm else self.group)
 
     def update(self) -> None:
+        """Record an update, and count it towards the warm start if that is still running."""
         super().update()
         self.warm -= self.warm > 0
 
     def ask(self, worker: int) -> None:
+        """Queue a request for parameters, and advance the worker's clock.
+
+        The clock does not advance at a worker's first request or during the warm start.
+        """
         super().ask(worker)
         if worker in self._computing and worker in self.clocks:
             self._computing.discard(worker)
             self.clocks[worker] += not self.warm
 
     def ready(self) -> list[int]:
+        """Return the waiting workers that are at most `bound` clocks ahead of the slowest worker.
+
+        During the warm start, only the lowest worker is answered.
+        """
         if self.warm:
             return [worker for worker in self.waiting if worker == self.workers[0]]
         slowest = min(self.clocks.values(), default=0)
         return [worker for worker in self.waiting if self.clocks[worker] - slowest <= self.bound]
 
     def answer(self, worker: int) -> None:
+        """Record that a worker has been sent the parameters, so that its next request advances its clock."""
         super().answer(worker)
         self._computing.add(worker)
 
     def leave(self, worker: int) -> None:
+        """Remove a worker and its clock, so that it no longer holds back faster workers."""
         super().leave(worker)
         self.clocks.pop(worker, None)
 
 
 class Backup(Order):
-    """Steps that all take together, without waiting for the last (Chen et al. 2016, arXiv 1604.00981, algorithms 3, 4).
+    """The synchronous server policy with backup workers (Chen et al. 2016, arXiv 1604.00981, algorithms 3 and 4).
 
-    Of `backups` workers too many, the first others make a step. A gradient carries the number of the step whose
-    parameters it was computed from: one that comes when the step is over does not count. Where workers leave, a step
-    takes what is left of them.
+    Each step uses the first `len(workers) - backups` gradients, and does not wait for the stragglers. A gradient
+    carries the version of the parameters that it was computed from, and is discarded if that step is over. If too few
+    workers remain, a step uses the gradients of all that do.
     """
 
     def __init__(self, workers: Iterable[int], *, backups: int) -> None:
+        """Require gradients from all but `backups` of the workers in each step."""
         super().__init__(workers)
         require_backups(backups, len(self.workers))
         self.needed = len(self.workers) - backups
-        """Gradients of a step."""
+        """The number of gradients per step."""
         self._contributed: set[int] = set()
+        """The workers whose gradients have been accepted in the current step."""
 
     def push(self, worker: int, version: int) -> bool:
+        """Record a gradient, and return whether to accept it: only a worker's first one for the current step counts."""
         if version != self.version or worker in self._contributed:
             self.late[worker] += 1
             return False
@@ -158,18 +177,21 @@ class Backup(Order):
 
     @property
     def full(self) -> bool:
+        """Whether the step has `needed` gradients, or one from every remaining worker if there are fewer."""
         return 0 < self.taken >= min(self.needed, len(self._contributed.union(self.workers)))
 
     def update(self) -> None:
+        """Record an update and begin the next step, to which every worker may contribute again."""
         super().update()
         self._contributed.clear()
 
     def ready(self) -> list[int]:
+        """Return the waiting workers that have not contributed to this step. The others must wait for the update."""
         return [worker for worker in self.waiting if worker not in self._contributed]
 
 
 def require_backups(backups: int, workers: int, name: str = "backups") -> None:
-    """Raise ValueError, which calls the option `name`, unless a worker is left that is no backup."""
+    """Raise ValueError unless 0 <= backups < workers. `name` is the option's name in the message."""
     if backups < 0:
         raise ValueError(f"{name} must be at least 0, got {backups}")
     if backups >= workers:
@@ -177,23 +199,27 @@ def require_backups(backups: int, workers: int, name: str = "backups") -> None:
 
 
 def softsync_group(softsync: int | None, workers: int, name: str = "softsync") -> int:
-    """Return how many gradients make an update. Raise ValueError, which calls the option `name`, if there are none."""
+    """Return the number of gradients per update for n-softsync: workers // softsync, or 1 if `softsync` is None.
+
+    Raise ValueError unless 1 <= softsync <= workers. `name` is the option's name in the message.
+    """
     if softsync is not None and not 1 <= softsync <= workers:
         raise ValueError(f"{name} must be from 1 to the number of workers ({workers}), got {softsync}")
     return workers // (softsync or workers)
 
 
 def asynchronous(bound: float, softsync: int | None, warm: int) -> Callable[[range, bool], Order]:
-    """Return what makes a parameter server's `Order`, given the workers and whether the server is the first."""
+    """Return a factory of `Asynchronous` policies, which takes the workers and whether the server is the first."""
 
     def order(workers: range, first: bool) -> Order:
+        """Create the policy of one parameter server."""
         group = softsync_group(softsync, len(workers))
-        # Only the first server holds up workers that are ahead: they ask it first.
+        # Only the first server enforces the staleness bound, because workers fetch from it before the others.
         return Asynchronous(workers, group=group, bound=bound if first else math.inf, warm=warm)
 
     return order
 
 
 def with_backups(backups: int) -> Callable[[range, bool], Order]:
-    """Return the same for synchronous steps with backup workers."""
+    """Return a factory of `Backup` policies, which takes the workers and whether the server is the first."""
     return lambda workers, first: Backup(workers, backups=backups)

@@ -1,4 +1,4 @@
-"""Asynchronous SGD with parameter servers, and synchronous SGD with backup workers: some ranks serve, others work."""
+"""Entry points for training with parameter servers: asynchronous SGD, and synchronous SGD with backup workers."""
 
 from __future__ import annotations
 
@@ -28,16 +28,20 @@ def parameter_server(
     warm: int = 0,
     **serving: Any,
 ) -> Report:
-    """Train by Downpour SGD (Dean et al. 2012, section 4.1); all ranks call it, and end with the trained model.
+    """Train `model` by Downpour SGD (Dean et al. 2012, section 4.1), and return this rank's report.
 
-    Workers push gradients, which the servers take as they come, by the `optimizer` that is made for their part: any of
-    torch's that is element-wise. With one server and one worker it is plain SGD, bit by bit. `loss` is called by
-    workers with their own step's number; `serving` are fields of `Serving`, of which `samples` must be there:
+    All ranks must call it, and all end with the trained model. Workers push gradients, and each server applies them as
+    they arrive. `optimizer` creates the optimiser of a server's shard, which can be any element-wise torch optimiser.
+    With one server and one worker the result equals plain SGD bit for bit.
+
+    Each worker calls `loss` with its step number. `serving` holds fields of `Serving`, of which `samples` is required:
     `parameter_server(model, loss, optimizer, samples=5_000, servers=2)`.
 
-    What is done about stale gradients, besides `rate` and `compensate`: `softsync` (n: an update takes the mean of
-    floor(workers / n) gradients), `bound` (a worker more than that many clocks ahead of the slowest waits) and `warm`
-    (that many first gradients come from one worker); see `Asynchronous`.
+    Besides `rate` and `compensate`, three options limit the effect of stale gradients (see `Asynchronous`):
+
+    - `softsync=n`: each update uses the mean of floor(workers / n) gradients.
+    - `bound`: a worker more than this many fetches ahead of the slowest one waits.
+    - `warm`: this many initial gradients come from a single worker.
     """
     return play(model, loss, optimizer, comm, asynchronous(bound, softsync, warm), Serving(**serving))
 
@@ -51,16 +55,16 @@ def backup_workers(
     backups: int = 1,
     **serving: Any,
 ) -> Report:
-    """Train by synchronous SGD, `backups` late gradients being dropped in each step; all ranks call it.
+    """Train `model` by synchronous SGD that drops the `backups` slowest gradients of each step.
 
-    Chen et al. 2016, "Revisiting distributed synchronous SGD", arXiv 1604.00981, section 3. Rank 0 keeps the parameters
-    and makes the steps, all others work. Of N + b workers the first N gradients of a step are added up and divided by
-    N; a later one carries an old step's number, and is dropped and counted (`Report.late`). They are added in the order
-    of their ranks, so with b = 0 a run has the same bits each time, and they are those of synchronous SGD on the
-    workers' batches up to how that rounds its sum.
+    All ranks must call it, and each returns its report. See Chen et al. 2016, "Revisiting distributed synchronous SGD",
+    arXiv 1604.00981, section 3. Rank 0 holds and updates the parameters, and all other ranks are workers. With N + b
+    workers, each step averages the first N gradients; later ones are dropped and counted in `Report.late`. Gradients
+    are summed in rank order, so with b = 0 a run is reproducible bit for bit. It then equals synchronous SGD on the
+    workers' batches, up to the rounding of the sum.
 
-    `loss` is called by workers with the number of the step, the same on all who compute for it; a late worker leaves
-    steps out. `serving` are fields of `Serving`, but for the number of servers, `n_fetch` and `n_push`.
+    Workers call `loss` with the global step number, so a slow worker skips steps. `serving` holds fields of `Serving`,
+    except `servers`, `n_fetch`, `n_push` and `by_version`.
     """
     options = Serving(servers=1, n_fetch=1, n_push=1, by_version=True, **serving)
     return play(model, loss, optimizer, comm, with_backups(backups), options)
@@ -74,7 +78,11 @@ def play(
     order: Callable[[range, bool], Order],
     serving: Serving,
 ) -> Report:
-    """Serve or work to the end, and return this rank's report. `Session` describes `order`."""
+    """Run this rank's role until training ends, and return its report.
+
+    Rank 0 is the first server, which reports progress and ends the run. Every other rank is a secondary server or a
+    worker. `order` creates a server's scheduling policy, given the workers and whether it is the first server.
+    """
     comm = MPI.COMM_WORLD if comm is None else comm
     session = Session(model, optimizer, comm, order, serving)
     if comm.rank:
@@ -88,17 +96,26 @@ def play(
 
 
 def _run_first_server(first: First, serving: Serving) -> None:
-    """Serve until the samples have counted or no worker is left, and call `on_pass` whenever it is due."""
+    """Run rank 0's server until the sample target is reached, a stop is requested, or no worker is left.
+
+    Call `serving.on_pass` every `serving.every` samples, and at the end for any samples not yet reported.
+    """
     every = serving.every or serving.samples
     number, seen, updates, sums = serving.seen // every, serving.seen, 0, Updates()
 
     def is_due(extra_samples: int = 0) -> bool:
+        """Return whether the next progress report is due, counting `extra_samples` on top of those seen."""
         return seen + extra_samples >= min((number + 1) * every, serving.samples)
 
     def serve() -> None:
+        """Serve the workers from within `on_pass`, but not beyond the point at which the next report is due."""
         first.serve_ahead(lambda new: is_due(new.samples))
 
     def report_progress(*, stops: bool = False) -> None:
+        """Gather the parameters into the model, and call `on_pass` with the statistics since the last report.
+
+        Stop the run if it returns True. `stops` marks the final report after a stop request.
+        """
         nonlocal number, sums
         first.gather()
         number += 1

@@ -1,4 +1,4 @@
-"""Parameter servers: they take gradients as they arrive and hand out parameters, and never wait for one worker."""
+"""Parameter servers: they apply gradients as these arrive and send back parameters, without blocking on any worker."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hpcdl.sgd.server.shard import Gradient, Shard
 
 
 class Push(NamedTuple):
-    """A gradient that counts, with the rest of its message."""
+    """An accepted gradient, with its message's header and the worker's model buffers."""
 
     gradient: Gradient
     header: Header
@@ -29,51 +29,64 @@ class Push(NamedTuple):
 
 
 class Server:
-    """One server: its shard of the parameters, its decisions and a line to each worker, in one loop (`serve`)."""
+    """A parameter server: a shard of the parameters, a scheduling policy, and a connection to each worker.
+
+    Call `serve` repeatedly to run it.
+    """
 
     def __init__(self, flat: Flat, shard: Shard, order: Order, lines: Sequence[Line], timeout_s: float) -> None:
+        """Create a server for `shard`, a part of the flattened model `flat`.
+
+        `order` is its scheduling policy, and `lines` are its connections to the workers. `timeout_s` limits how long it
+        waits for an unresponsive worker.
+        """
         self.flat, self.shard, self.order, self.timeout_s = flat, shard, order, timeout_s
         self.lines = {line.peer: line for line in lines}
         self.stopping = False
-        """Whether the run is over: gradients no longer count, and workers are told to end."""
+        """Whether the run is over: gradients are discarded, and workers are sent the signal to exit."""
         self.paused = False
-        """While it is set, `serve` reads and answers nothing."""
+        """While this is set, `serve` neither reads nor answers messages."""
         self.stop_requested = False
-        """Whether a worker was asked to stop."""
+        """Whether a worker has passed on a request to stop."""
         self.left: dict[int, str] = {}
+        """The workers that left before the end, each with the reason."""
         self.received = 0
-        """The gradients that have arrived, whether they counted or not: every server gets its shard of each."""
+        """The number of gradients received, accepted or not. Every server receives its shard of each gradient."""
         self.counted = 0
-        """The samples whose gradients counted."""
+        """The number of samples in the accepted gradients."""
         self.epoch_samples = 0
         """The length of an epoch, if a worker has reported it."""
         self.not_finite: tuple[int, int] | None = None
         self.times: dict[int, tuple[float, float]] = {}
-        """Each worker's seconds, and how many of them it has waited."""
+        """For each worker: its elapsed seconds, and how many of them it spent waiting."""
         self._group: list[Push] = []
+        """The gradients accepted for the next update."""
         self._pushes = Counter[int]()
-        """How many gradients of each worker have arrived."""
+        """The number of gradients received from each worker."""
         self._discarded: set[int] = set()
-        """The workers whose last gradient did not count, until they are told."""
+        """The workers whose last gradient was discarded and that have not been notified yet."""
         self._round_robin = deque(lines)
         self._disconnected: set[int] = set()
-        """The workers from which nothing more comes."""
+        """The workers that have failed or sent their last message."""
         self._deadline: float | None = None
-        """Until when `collect` waits, however often it is called."""
+        """The time at which `collect` stops waiting. Its first call sets it."""
         self._began, self._cpu_s = perf_counter(), process_time()
 
     def now(self) -> float:
-        """Return the time by which workers are found to be silent."""
+        """Return the current time on the clock that is used for worker time-outs."""
         return time.monotonic()
 
     def serve(self) -> bool:
-        """Read what has arrived and answer the workers that may continue. Return whether anything happened."""
+        """Poll each worker once, then answer the pending requests for parameters that the policy allows.
+
+        When the run is stopping, answer all of them. Return whether any message was read or sent.
+        """
         happened, now = False, self.now()
         for _ in range(len(self._round_robin)):
             if self.paused:
                 return happened
             line = self._round_robin[0]
-            self._round_robin.rotate(-1)  # after a pause, it is the next worker's turn
+            self._round_robin.rotate(-1)  # if the server pauses, it resumes with the next worker
             if line.arrived():
                 self._read(line, now)
                 line.next()
@@ -89,6 +102,7 @@ class Server:
         return happened
 
     def _read(self, line: Line, now: float) -> None:
+        """Handle a worker's message, which may combine a gradient with a request for parameters or a sign-off."""
         worker, header = line.peer, line.header
         self.order.hear(worker, now)
         self.stop_requested |= bool(header.kind & Kind.ENOUGH)
@@ -109,11 +123,15 @@ class Server:
             if worker in self.order.workers:
                 self.order.ask(worker)
             else:
-                line.send(self._empty_reply(worker))  # it was dropped
+                line.send(self._empty_reply(worker))  # the worker was dropped; this makes it exit
 
     def _decode(self, line: Line, staleness: int) -> Push:
-        """Return the gradient that `Worker._encode` wrote into the message."""
+        """Unpack the gradient in the message just received on `line`, which `Worker._encode` has written.
+
+        Decompress it and apply delay compensation, if these are configured.
+        """
         values, header, extra = line.received, line.header, line.received_extra.clone()
+        # The extra bytes are one flag per parameter (whether it has a gradient), followed by the model's buffers.
         used, buffers = extra[: len(self.flat.parameters)], extra[len(self.flat.parameters) :]
         if self.shard.compression:
             values = torch.zeros_like(values)
@@ -124,19 +142,23 @@ class Server:
         return Push(Gradient(line.peer, values, header.weight, staleness, used), header, buffers)
 
     def _accept(self, push: Push) -> None:
+        """Add a gradient to the pending group, and update the parameters if the group is complete.
+
+        Also count its samples, and record the first loss that is NaN or infinite.
+        """
         self._group.append(push)
         gradient = push.gradient
         self.counted += push.header.samples
         if not math.isfinite(push.header.loss) and self.not_finite is None:
             self.not_finite = self.order.version, gradient.worker
-        if not self._update():  # its memory is that of the next message
+        if not self._update():  # copy the gradient: the next message will overwrite the receive buffer
             self._group[-1] = push._replace(gradient=gradient._replace(values=gradient.values.clone()))
 
     def _update(self) -> bool:
-        """Update the parameters if there are enough gradients. Return whether there were."""
+        """Apply the pending gradients in one optimiser step, if the policy has enough. Return whether it had."""
         if self.stopping or not self.order.full:
             return False
-        # In the order of the ranks, so that the sum does not depend on that of arrival.
+        # Sort by rank, so that the rounding of the sum does not depend on the order of arrival.
         pushes, self._group = sorted(self._group, key=lambda each: each.gradient.worker), []
         pushes = [each for each in pushes if each.header.samples]
         lr = self.shard.lr
@@ -147,10 +169,14 @@ class Server:
         return True
 
     def updated(self, pushes: Sequence[Push], lr: float) -> None:
-        """Called after each update, with what went into it."""
+        """A hook for subclasses, called after each update with the gradients and the learning rate that it used."""
 
     def leave(self, worker: int, why: str) -> None:
-        """Continue without a worker."""
+        """Remove a worker from the run, and record the reason unless it finished at the regular end.
+
+        If it is waiting for parameters, send it an empty reply, which makes it exit. Then try an update, which may have
+        been waiting only for this worker.
+        """
         if worker not in self.order.workers:
             return
         if worker in self.order.waiting:
@@ -161,6 +187,7 @@ class Server:
         self._update()
 
     def _send_parameters(self, line: Line) -> None:
+        """Reply with the shard's parameters, version and learning rate, or with the exit signal if the run is over."""
         if self.stopping:
             line.send(self._empty_reply(line.peer))
         else:
@@ -168,17 +195,17 @@ class Server:
             line.send(self._empty_reply(line.peer)._replace(version=self.order.version, lr=self.shard.lr, filled=1))
 
     def _empty_reply(self, worker: int) -> Header:
-        """Return an empty answer, which tells a worker whether its last gradient was discarded."""
+        """Return a reply header without a payload. It notifies the worker, once, if its last gradient was discarded."""
         header = Header(discarded=worker in self._discarded)
         self._discarded.discard(worker)
         return header
 
     def fill(self, line: Line) -> None:
-        """Write what a worker fetches into the next message."""
+        """Copy this server's shard of the parameters into the send buffer of `line`."""
         self.shard.gathered(line.room())
 
     def report(self) -> Report:
-        """Return what this server has seen so far."""
+        """Return this server's statistics for the run so far."""
         order = self.order
         return Report(
             order.version,
@@ -192,31 +219,39 @@ class Server:
         )
 
     def collect(self) -> tuple[int, ...]:
-        """Tell the workers to end, and wait for their last messages. Return those that send none in `timeout_s`."""
+        """Shut down the workers: answer each with the exit signal, and wait up to `timeout_s` for its last message.
+
+        Return the workers that did not send one.
+        """
         self._deadline = end = self._deadline or time.monotonic() + self.timeout_s
         self.stopping, self.paused = True, False
         until(lambda: not self._awaited() or time.monotonic() > end, self.serve)
         return tuple(sorted(self._awaited()))
 
     def _awaited(self) -> set[int]:
-        """Return the workers from which a message is still to come."""
+        """Return the workers that have neither failed nor sent their last message."""
         return self.lines.keys() - self._disconnected
 
 
 class Further(Server):
-    """A server other than the first, which asks it for its shard and tells it who is dropped and when to end."""
+    """A secondary server. The first server fetches its shard, notifies it of dropped workers, and ends its run."""
 
     def __init__(
         self, flat: Flat, shard: Shard, order: Order, lines: Sequence[Line], first: Line, timeout_s: float
     ) -> None:
+        """Create a secondary server. `first` is its connection to the first server; see `Server` for the rest."""
         super().__init__(flat, shard, order, lines, timeout_s)
         self.first = first
         self._end: Header | None = None
+        """The first server's last message, once it has arrived."""
         self._request: tuple[Header, float] | None = None
         """The first server's request for this shard, and when it arrived."""
 
     def serve(self) -> bool:
-        """Serve the workers and the first server."""
+        """Poll the workers, then handle the first server's messages: drop a worker, fetch this shard, or end the run.
+
+        Return whether any message was handled. Raise RankFailedError if the first server has failed.
+        """
         happened = super().serve()
         if self._end is not None:
             return happened
@@ -239,6 +274,11 @@ class Further(Server):
         return happened
 
     def _has_caught_up(self, request: Header, since: float) -> bool:
+        """Return whether to answer the first server's request for this shard, which arrived at the time `since`.
+
+        To keep the shards consistent, wait until this server has received as many gradients as the first one had
+        (`request.number`), unless a worker was dropped or the request has timed out.
+        """
         # A shard of a failed or silent worker's last gradient may never arrive.
         dropped = any(each != FINISHED for each in self.left.values())
         return self.received >= request.number or dropped or self.now() - since > self.timeout_s

@@ -1,4 +1,4 @@
-"""How a training with servers is to go, and what is told of it."""
+"""The options, progress reports and final report of a training run with parameter servers."""
 
 from __future__ import annotations
 
@@ -17,46 +17,55 @@ from hpcdl.torch.learner import Scheduler
 
 @with_optional_stops
 class Passed(NamedTuple):
-    """Progress: how many samples the model on the first server has been trained on."""
+    """A progress report for `Serving.on_pass`. Sums and means cover the interval since the previous report."""
 
-    number: int  # of the times that it is told, from 1
-    samples: int  # since the last time, as are the other sums
-    loss: float  # the mean over these
+    number: int
+    """The number of this report, from 1."""
+    samples: int
+    """The samples trained on in the interval."""
+    loss: float
+    """Their mean loss."""
     seconds: float
-    waited: float  # the share of the workers' time in which they waited for servers
-    updates: int  # all of them
-    lr: float  # of the next one
-    late: int  # gradients that did not count
-    stops: bool  # a rank was asked to stop, and all do
+    """The duration of the interval."""
+    waited: float
+    """The fraction of the workers' time spent waiting for servers."""
+    updates: int
+    """The total number of updates in this run."""
+    lr: float
+    """The learning rate of the next update."""
+    late: int
+    """The number of gradients discarded in the interval."""
+    stops: bool
+    """Whether training is ending because a rank received a stop request."""
     serve: Callable[[], object]
-    """Call it now and then, where what is done with the model takes longer: it answers whoever has asked."""
+    """Serves pending worker requests. Call it regularly during slow work, such as evaluation, to keep workers busy."""
 
 
 class Report(NamedTuple):
-    """The outcome of a run with servers, as one rank saw it. Only servers have the gradients' statistics."""
+    """The outcome of a run with parameter servers, as seen by one rank. Only servers have gradient statistics."""
 
     updates: int
-    """A worker: its steps."""
+    """The number of parameter updates, or on a worker the number of its steps."""
     samples: int
     seconds: float
     cpu_s: float
-    """In which it kept a core busy. A server sleeps while nothing comes; what is done with the model is not in it."""
+    """The CPU time in seconds. It excludes a server's idle time and the time spent in `Serving.on_pass`."""
     status: int = 0
-    """What `judge` has said on the first server."""
+    """The value that `Serving.judge` returned on rank 0."""
     staleness: dict[int, int] = {}  # noqa: RUF012 - never changed
-    """How many gradients counted, by how many updates came between their parameters and them."""
+    """A histogram of the accepted gradients by staleness: the updates made since their parameters were fetched."""
     late: dict[int, int] = {}  # noqa: RUF012
-    """How many of each worker did not count."""
+    """The number of discarded gradients of each worker."""
     left: dict[int, str] = {}  # noqa: RUF012
-    """Which workers went ahead of the end, and why."""
+    """The workers that left before the end, each with the reason."""
     not_finite: tuple[int, int] | None = None
-    """Behind which update, and from which worker, the first loss came that was no number, or infinite."""
+    """For the first NaN or infinite loss: the number of updates made before it, and the worker that reported it."""
     absent: tuple[int, ...] = ()
-    """Who was given up and has not come back to be told so: MPI_Finalize would wait for them."""
+    """The workers that never responded at shutdown. MPI_Finalize would wait for them."""
 
     @property
     def lost(self) -> tuple[int, ...]:
-        """The workers that were given up."""
+        """The workers that failed or timed out, as opposed to finishing early."""
         return tuple(rank for rank, why in self.left.items() if why != FINISHED)
 
 
@@ -65,53 +74,56 @@ FINISHED = "finished early"
 
 @dataclass(frozen=True)
 class Serving:
-    """The options of a run with servers."""
+    """The options of a training run with parameter servers."""
 
     samples: int
-    """It goes on until so many samples have counted."""
+    """Train until the accepted gradients cover this many samples."""
     every: int | None = None
-    """After so many samples each time `on_pass` is called; else at the end."""
+    """The number of samples between calls of `on_pass`. With None it is called only at the end."""
     seen: int = 0
-    """So many samples have counted before, where a training is gone on with."""
+    """The number of samples already trained on, when resuming a run."""
     servers: int = 1
-    """The first so many ranks keep a part of the parameters each, and never compute a gradient."""
+    """The number of servers. They are the lowest ranks; each holds a shard of the parameters and computes no gradients.
+    """
     n_fetch: int = 1
-    """A worker fetches parameters every so many steps, and changes its own by plain SGD between."""
+    """The number of steps between a worker's parameter fetches. In between it updates its local copy by plain SGD."""
     n_push: int = 1
-    """It pushes the sum of its gradients every so many steps."""
+    """The number of steps over which a worker accumulates gradients before it pushes their sum."""
     by_version: bool = False
-    """The steps that `loss` is told are the servers' updates, and not the worker's own steps."""
+    """Pass `loss` the server's update count as the step number, instead of the worker's step count."""
     rate: Callable[[int], float] | None = None
-    """By what the rate is multiplied for a gradient's staleness, such as `staleness_aware`."""
+    """Maps a gradient's staleness to a factor for the learning rate, as `staleness_aware` does."""
     compensate: Callable[[Tensor, Tensor, Tensor], Tensor] | None = None
-    """What is taken instead of a gradient, the present parameters and those that it is of: `DelayCompensation`."""
+    """Corrects a stale gradient, as `DelayCompensation` does. It is called with the gradient, the current parameters,
+    and the parameters from which the gradient was computed."""
     scheduler: Callable[[torch.optim.Optimizer], Scheduler | None] = lambda _: None
-    """A schedule for a server's optimiser, which is stepped behind each update."""
+    """Creates a learning-rate scheduler for a server's optimiser. The scheduler is stepped after each update."""
     clip_norm: float | None = None
-    """The length to which workers clip their gradients."""
+    """The maximum norm to which workers clip their gradients."""
     timeout_s: float = 60.0
-    """A worker is given up that was silent for so long, outside of its waits for a server."""
+    """Drop a worker that sends nothing for this many seconds, not counting the time it waits for a server."""
     pace: Pace | None = None
-    """How long the workers' steps last at least."""
+    """The minimum duration of the workers' steps, to simulate stragglers."""
     stop: Callable[[], bool] = lambda: False
-    """Asked on all ranks: where it says True on one, all end behind the next update."""
+    """Polled on all ranks. If it returns True on any of them, training ends after the next update."""
     on_pass: Callable[[Passed], object] = lambda passed: None
-    """Called on rank 0, when the model holds the parameters that are told of. True ends the training."""
+    """Called on rank 0 with a progress report, while the model holds the matching parameters. True stops training."""
     on_leave: Callable[[int, str], object] = lambda worker, why: None
-    """Called on rank 0 when a worker is given up."""
+    """Called on rank 0 with the worker's rank and the reason when a worker is dropped."""
     judge: Callable[[Report], int] = lambda report: 0
-    """Called on rank 0 at the end, when the model holds the final parameters. All ranks' reports have what it says."""
+    """Called on rank 0 at the end, while the model holds the final parameters. Its result is `Report.status` on all
+    ranks."""
     clip_update_norm: float | None = None
     """The norm to which the server clips the mean gradient of an update, as synchronous SGD does."""
     compress: Compress = None
     """A method of `hpcdl.compress` or its name, for the gradients that workers push. To keep a worker's residual for a
     later run or a checkpoint, pass an `UpdateCompression`."""
     wire_dtype: torch.dtype | None = None
-    """torch.bfloat16 or torch.float16, for these gradients. Parameters are fetched as they are."""
+    """Push gradients as torch.bfloat16 or torch.float16. Fetched parameters keep their type."""
     whole_parameters: bool = False
-    """No parameter is cut between two servers, as LARS requires. It is implied by compression."""
+    """Never split a parameter between two servers. LARS requires this, and compression implies it."""
     worker_state: Callable[[], dict[str, Any]] = dict
-    """Returns what a worker adds to its compression's state when the first server collects them."""
+    """Returns extra state that a worker sends with its compression state when the first server collects them."""
 
     def check(self, ranks: int) -> None:
         """Raise ValueError if a field is out of range for this number of ranks."""

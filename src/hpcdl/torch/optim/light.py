@@ -1,4 +1,4 @@
-"""torch's optimisers without its compiler, which the first step would import: 2 to 3 s a process."""
+"""Variants of torch's optimisers that avoid importing torch's compiler, which takes 2 to 3 s per process."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ Kind = TypeVar("Kind", bound=Optimizer)
 
 
 class _WithoutCompiler(Optimizer):
+    """A mixin with Optimizer's methods, stripped of the decorators that import torch's compiler when first called."""
+
     add_param_group = without_compiler(Optimizer.add_param_group)
     zero_grad = without_compiler(Optimizer.zero_grad)
     state_dict = without_compiler(Optimizer.state_dict)
@@ -22,10 +24,13 @@ class _WithoutCompiler(Optimizer):
 
 
 def light(kind: type[Kind]) -> type[Kind]:
-    """The same optimiser, for who compiles nothing."""
+    """Return a subclass of the optimiser class `kind` that starts faster, because it never imports torch's compiler.
+
+    It computes the same updates. Use it only in programs that do not call `torch.compile`.
+    """
     step = kind.step
     if next(each for each in kind.__mro__ if "step" in vars(each)).__module__.startswith("torch.optim."):
-        step = torch.no_grad()(unwrap(step))  # the decorators of any other step are its author's
+        step = torch.no_grad()(unwrap(step))  # unwrap only torch's steps: other authors' decorators may be needed
     return cast("type[Kind]", type(kind.__name__, (kind, _WithoutCompiler), {"step": step}))
 
 
