@@ -126,15 +126,20 @@ class Exchange:
                     buffer,
                     [wire.Recv_init(piece, comm_rank, COPY_TAG) for piece in _message_buffers(buffer)],
                 )
-        comm_ranks, whole = range(len(context.members)), Span(0, work.size)
-        script, region = Script(work.dtype, op), Region(X, 0, work.itemsize)
-        divisor, vectors = context.size if op == "mean" else 1, Vectors(work.size, region, region, whole)
+        # Compile this rank's part of the algorithm into a script that reduces `work` in place.
+        comm_ranks = range(len(context.members))
+        whole = Span(0, work.size)
+        region = Region(X, 0, work.itemsize)
+        vectors = Vectors(work.size, region, region, whole)
+        divisor = context.size if op == "mean" else 1
+        script = Script(work.dtype, op)
         if is_streamed_by_node(algorithm):
             call = Signature("allreduce", work.dtype, (work.size,), None, op, algorithm.name, 0, None, "private")
             write_streamed(script, call, algorithm, vectors, nodes, context.rank, divisor, Pacing())
         else:
             program = collectives.program("allreduce", algorithm, comm_ranks, context.rank, whole)
             write(script, program, algorithm, vectors, context.rank, len(comm_ranks), divisor)
+        # Bind the script to the buffers and the communicator.
         buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         host_program = programs.program_of(script, persistent=True)
@@ -162,10 +167,11 @@ class Exchange:
     def close(self) -> None:
         """Free the plan and the requests. If a backup transfer may still be active, keep its requests alive instead."""
         self.plan.close()
-        if not self._idle:
+        if self._idle:
+            for request in self._requests():
+                request.Free()
+        else:
             abandoned.append(self._requests())  # they reference buffers that MPI may still use
-        for request in self._requests() if self._idle else ():
-            request.Free()
         self._sends, self._receives = [], {}
 
     def _requests(self) -> list[Any]:

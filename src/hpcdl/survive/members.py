@@ -219,9 +219,8 @@ class Members:
             self.data_comm = self._shrink()
             self._last_poll = time.monotonic()
             self.generation += 1
-            self.ranks = tuple(
-                old_ranks[comm_rank] for comm_rank in self.data_comm.Get_group().Translate_ranks(None, old_group)
-            )
+            old_positions = self.data_comm.Get_group().Translate_ranks(None, old_group)
+            self.ranks = tuple(old_ranks[position] for position in old_positions)
             self._control.report(set(old_ranks) - set(self.ranks))
             if self._agree_on_members():
                 return
@@ -325,11 +324,8 @@ class Members:
             # The wrapper sets an alarm that survives exec, and kills a child whose parents never complete the join.
             argv = ["-c", EXEC_WITH_ALARM, str(JOIN_S), command, *arguments]
             try:
-                result.append(
-                    with_exceptions(
-                        with_exceptions(self.data_comm.Spawn(sys.executable, argv, count)).Merge(high=False)
-                    )
-                )
+                children = with_exceptions(self.data_comm.Spawn(sys.executable, argv, count))
+                result.append(with_exceptions(children.Merge(high=False)))
             except MPI.Exception:
                 result.append(None)
 
@@ -348,7 +344,8 @@ class Members:
         """Join the group from a process that `grow` has spawned. Return the group and the payload passed to `grow`."""
         ending.skip_finalize()
         with PULSE.mpi_lock:
-            merged = with_exceptions(with_exceptions(MPI.Comm.Get_parent()).Merge(high=True))
+            parents = with_exceptions(MPI.Comm.Get_parent())
+            merged = with_exceptions(parents.Merge(high=True))
             shared = _share_join_info(merged, None)
             if shared is None:
                 raise RankFailedError("the ranks that started this one have continued without it", ())

@@ -33,7 +33,7 @@ from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
 from statistics import geometric_mean
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,9 +45,6 @@ from hpcdl.collectives.entry import Writer
 from hpcdl.logs import warn
 from hpcdl.textfiles import read_text
 from hpcdl.tuning.model import BUILT_IN, KINDS, Links, Shape, serves
-
-if TYPE_CHECKING:
-    pass
 
 FORMAT, WITH_IPC, WITH_TOPOLOGY = "hpcdl-tuning-1", "hpcdl-tuning-2", "hpcdl-tuning-3"
 
@@ -178,9 +175,11 @@ def path() -> Path | None:
     if settings.TUNING is not None:
         return None if settings.TUNING in ("", "0") else Path(settings.TUNING)
     # If there are no tables at all, avoid querying the MPI library for its name.
-    if not (os.path.isdir(folder := _folder()) and any(Path(folder).glob("tuning-*.json"))):
+    folder = _folder()
+    if not (os.path.isdir(folder) and any(Path(folder).glob("tuning-*.json"))):
         return None
-    return default if os.path.isfile(default := default_path()) else None
+    default = default_path()
+    return default if os.path.isfile(default) else None
 
 
 def default_path() -> Path:
@@ -305,7 +304,8 @@ def _parse_rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, 
     _check_nodes(label, nodes)
     if collective not in COLLECTIVES or dtype not in TYPES or kind not in KINDS:
         raise ValueError(f"{label}: unknown collective, type or kind of array")
-    shape, thresholds = Shape(tuple(nodes), memory=True), [(each["from_bytes"], each["algorithm"]) for each in sizes]
+    shape = Shape(tuple(nodes), memory=True)
+    thresholds = [(each["from_bytes"], each["algorithm"]) for each in sizes]
     for _, name in thresholds:
         if not serves(name, collective, shape, kind):
             raise ValueError(f"{label}: {name} does not support it")
@@ -354,7 +354,9 @@ def sizes_of(measured: Measured) -> list[tuple[int, str]]:
     """
     times: dict[int, dict[str, float]] = {}
     for name, points in measured.items():
-        for nbytes, seconds in points if name not in FOR_COMPARISON else ():
+        if name in FOR_COMPARISON:
+            continue
+        for nbytes, seconds in points:
             times.setdefault(nbytes, {})[name] = seconds
     sizes, before = [(0, "")], 0
     for nbytes, seconds_by_name in sorted(times.items()):

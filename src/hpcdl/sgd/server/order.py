@@ -115,7 +115,8 @@ class Asynchronous(Order):
     def update(self) -> None:
         """Record an update, and count it towards the warm start if that is still running."""
         super().update()
-        self.warm -= self.warm > 0
+        if self.warm > 0:
+            self.warm -= 1
 
     def ask(self, worker: int) -> None:
         """Queue a request for parameters, and advance the worker's clock.
@@ -125,7 +126,8 @@ class Asynchronous(Order):
         super().ask(worker)
         if worker in self._computing and worker in self.clocks:
             self._computing.discard(worker)
-            self.clocks[worker] += not self.warm
+            if not self.warm:
+                self.clocks[worker] += 1
 
     def ready(self) -> list[int]:
         """Return the waiting workers that are at most `bound` clocks ahead of the slowest worker.
@@ -178,7 +180,8 @@ class Backup(Order):
     @property
     def full(self) -> bool:
         """Whether the step has `needed` gradients, or one from every remaining worker if there are fewer."""
-        return 0 < self.taken >= min(self.needed, len(self._contributed.union(self.workers)))
+        possible = len(self._contributed.union(self.workers))
+        return self.taken > 0 and self.taken >= min(self.needed, possible)
 
     def update(self) -> None:
         """Record an update and begin the next step, to which every worker may contribute again."""

@@ -101,7 +101,10 @@ def _run_first_server(first: First, serving: Serving) -> None:
     Call `serving.on_pass` every `serving.every` samples, and at the end for any samples not yet reported.
     """
     every = serving.every or serving.samples
-    number, seen, updates, sums = serving.seen // every, serving.seen, 0, Updates()
+    number = serving.seen // every  # of the last progress report
+    seen = serving.seen
+    updates = 0
+    sums = Updates()  # since the last progress report
 
     def is_due(extra_samples: int = 0) -> bool:
         """Return whether the next progress report is due, counting `extra_samples` on top of those seen."""
@@ -121,12 +124,15 @@ def _run_first_server(first: First, serving: Serving) -> None:
         number += 1
         loss = sums.loss / sums.weight if sums.weight else math.nan
         waited = sums.waited_s / sums.worked_s if sums.worked_s else 0.0
-        fields = number, sums.samples, loss, sums.seconds, waited, updates, first.shard.lr, sums.late
+        lr = first.shard.lr
+        progress = Passed(number, sums.samples, loss, sums.seconds, waited, updates, lr, sums.late, stops, serve)
         sums = Updates()
-        first.stopping |= bool(serving.on_pass(Passed(*fields, stops, serve)))
+        first.stopping |= bool(serving.on_pass(progress))
 
     while not first.stopping and (new := first.advance()):
-        seen, updates, sums = seen + new.samples, updates + new.count, sums + new
+        seen += new.samples
+        updates += new.count
+        sums += new
         while not first.stopping and is_due():
             first.stopping = seen >= serving.samples
             report_progress()

@@ -94,7 +94,10 @@ class Server:
             if line.lost and line.peer not in self._disconnected:
                 self._disconnected.add(line.peer)
                 self.leave(line.peer, "was lost")
-        for worker in () if self.paused else list(self.order.waiting) if self.stopping else self.order.ready():
+        if self.paused:
+            return happened
+        to_answer = list(self.order.waiting) if self.stopping else self.order.ready()
+        for worker in to_answer:
             self._send_parameters(self.lines[worker])
             self.order.answer(worker)
             self.order.hear(worker, now)

@@ -29,7 +29,8 @@ def light(kind: type[Kind]) -> type[Kind]:
     It computes the same updates. Use it only in programs that do not call `torch.compile`.
     """
     step = kind.step
-    if next(each for each in kind.__mro__ if "step" in vars(each)).__module__.startswith("torch.optim."):
+    defining_class = next(each for each in kind.__mro__ if "step" in vars(each))
+    if defining_class.__module__.startswith("torch.optim."):
         step = torch.no_grad()(unwrap(step))  # unwrap only torch's steps: other authors' decorators may be needed
     return cast("type[Kind]", type(kind.__name__, (kind, _WithoutCompiler), {"step": step}))
 
