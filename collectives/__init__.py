@@ -1,4 +1,4 @@
-"""The collective algorithms as data: who sends what to whom. Needs only the standard library, and no MPI.
+"""The collective algorithms as schedules of sends and receives. Needs only the standard library, not MPI.
 
 >>> from hpcdl import collectives
 >>> schedule = collectives.schedule("ring", size=3, n=6)

@@ -48,31 +48,31 @@ from .timing.cost import Cost, CostOf, StagesOf
 
 @dataclass(frozen=True)
 class Algorithm(Entry):
-    """An algorithm's reducing half, from which all collectives are derived, with its cost and restrictions."""
+    """An algorithm's reducing phase, from which all collectives are derived, with its cost and restrictions."""
 
     gather: Gather
     cost: CostOf
     any_size: bool = True
     in_order: bool = False
-    """Place r ends with block r of `cut(span, size)`."""
+    """Whether the rank at index r ends with block r of `cut(span, size)`."""
     raw: bool = False
-    """Only a rank's own, untouched numbers are sent to be added, never a partial sum."""
+    """Whether ranks send only their original inputs to be added, never partial sums."""
     whole: bool = False
-    """For all-reduce only: the ranks exchange whole vectors and no rank owns a part."""
+    """Whether the ranks exchange whole vectors and none owns a part. Such an algorithm supports only all-reduce."""
     own: bool = False
-    """A user's function, which nobody has proved yet: `proved` does."""
+    """Whether this is a user-defined function, which `proved` must verify before it is used."""
     owners: Owners | None = None
-    """Who ends with what. Without it, that is found by playing every place's rounds."""
+    """Computes which rank ends with which elements. Without it, that is found by generating every rank's rounds."""
     stages: StagesOf | None = None
-    """How far its messages travel. Without it, a built-in one counts as all ranks sending to all others."""
+    """Computes the traffic pattern for the network model. A built-in algorithm without it is modelled as all-to-all."""
     ordered: bool = False
-    """A round adds its terms from left to right in the order of their ranks, the receiver's own among them."""
+    """Whether a round adds all its terms, including the receiver's, from left to right in rank order."""
 
     def __str__(self) -> str:
         return self.name
 
     def __eq__(self, other: object) -> bool:
-        """It also equals its name, which `Schedule.algorithm` was in release 8368694."""
+        """Compare with an algorithm or a name, because `Schedule.algorithm` was a string in release 8368694."""
         if isinstance(other, str):
             return self.name == other
         return vars(self) == vars(other) if type(other) is type(self) else NotImplemented

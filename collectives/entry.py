@@ -40,27 +40,27 @@ class Pattern(Enum):
 
 @dataclass(frozen=True)
 class Entry:
-    """An algorithm's line in the catalogue, without its schedule."""
+    """An algorithm's catalogue entry: its name and properties, without its schedule."""
 
     name: str
     _: KW_ONLY
     writer: Writer = Writer.MESSAGES
     preference: int = 100
-    """Of algorithms with about the same predicted time, `auto` takes the one with the lowest number."""
+    """A tie-breaker: among algorithms with about the same predicted time, `auto` selects the lowest number."""
     auto: Auto = Auto.BY_COST
     pattern: Pattern = Pattern.OTHER
     pairwise: bool = False
-    """Whether it also serves gather, scatter and all-to-all."""
+    """Whether it also supports gather, scatter and all-to-all."""
     even_pieces: bool = False
-    """Whether each rank ends with a piece of one block's length, though not with its own block."""
+    """Whether each rank ends with a piece of one block's length, although rank r may not end with block r."""
     between: Entry | None = None
     """What a hierarchical algorithm runs between the nodes; None for a flat one."""
     all_lanes: bool = False
-    """Whether the ranks of a node each take a lane of the vector between the nodes, or else only its first rank."""
+    """Whether each rank of a node exchanges a slice of the vector between nodes, rather than only the first rank."""
 
     @property
     def flat(self) -> Entry:
-        """The algorithm that runs between the nodes, which for a flat one is itself."""
+        """The algorithm that runs between nodes: `between` for a hierarchical algorithm, and otherwise this one."""
         return self.between or self
 
     @property

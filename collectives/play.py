@@ -49,9 +49,9 @@ def play(
 ) -> dict[int, list[Any]]:
     """Run the schedule in one process on `vectors` (rank -> n values), and return every rank's final vector.
 
-    The values can be anything that `add` takes: numbers, strings, sets. `finish` is applied to each once it is reduced,
-    as a mean is divided. Raises ScheduleError if the ranks deadlock, a message meets a receive of another span, or a
-    round touches what is received in place.
+    The values can be anything that `add` accepts: numbers, strings, sets. `finish` is applied to each fully reduced
+    value, for example to divide for a mean. Raises ScheduleError if the ranks deadlock, a send is matched with a
+    receive of a different span, or a step accesses elements that a `Copy` of the same round overwrites.
     """
     players = {rank: _Player(rank, list(vectors[rank]), schedule.program(rank)) for rank in schedule.group}
     if getattr(type(schedule), "rounds", Schedule.rounds) is not Schedule.rounds:  # a subclass's own are what is played
@@ -171,13 +171,15 @@ def _clash(steps: Sequence[Step]) -> tuple[Step, Step] | None:
 
 
 def verify(schedule: Schedule) -> None:
-    """Prove that a schedule is right. Raises ScheduleError, naming the place, unless
+    """Check a schedule by symbolic execution, and raise ScheduleError with the location of any mistake.
 
-    - every send meets one receive of the same span, in an order that cannot deadlock;
-    - every rank ends with what its collective promises, each contribution counted exactly once;
-    - each sum is in the span that whoever completes it returns, where a mean is divided;
-    - all ranks add in the same bracketing, (lower rank's, higher rank's): their bits are equal. In a scan each
-      rank has a sum of its own.
+    A correct schedule meets these conditions:
+
+    - Every send matches one receive of the same span, in an order that cannot deadlock.
+    - Every rank ends with the collective's result, with each contribution counted exactly once.
+    - A rank that completes a sum includes it in the span that it returns, which is where a mean is divided.
+    - All ranks add an element's terms in the same order, so their results have the same bits. In a scan each rank has a
+      different sum.
     """
     bit = {rank: 1 << place for place, rank in enumerate(schedule.group)}
     everybody = sum(bit.values())
@@ -246,10 +248,11 @@ def verify(schedule: Schedule) -> None:
 
 @lru_cache(maxsize=256)
 def proved(algorithm: Algorithm, size: int, collective: str = "allreduce", nodes: Nodes | None = None) -> str:
-    """Verify your own algorithm before its first use, and return a digest by which the ranks compare theirs.
+    """Verify a user-defined algorithm before its first use, and return a digest for comparing it across ranks.
 
-    Up to MOST_PROVED ranks are verified fully, as by `verify`; of more, only some are checked. The digest is "" for the
-    built-in algorithms, which the tests verify. Raises ScheduleError if the algorithm is wrong.
+    Up to MOST_PROVED ranks, the schedule is fully checked by `verify`. With more, only a sample of the ranks' rounds is
+    generated. The digest is "" for the built-in algorithms, which the tests verify. Raises ScheduleError if the
+    algorithm is incorrect.
     """
     if not algorithm.own:
         return ""

@@ -1,12 +1,14 @@
-"""The nouns of a schedule: spans of a vector, and three verbs.
+"""The building blocks of a schedule: spans of a vector, and the steps `Send`, `Reduce` and `Copy`.
 
-A schedule is, for each rank, a list of rounds; a round is a tuple of steps. What it means:
+A schedule has a list of rounds for each rank, and a round is a tuple of steps. The semantics are:
 
-- Sends read the vector as it stood when the round began.
-- What was received is put in place at the round's end, in the order of the steps.
-- Empty spans send nothing, on either side.
+- Sends read the vector as it was when the round began.
+- Received data is applied at the end of the round, in the order of the steps.
+- A step with an empty span sends or receives no message.
 - Messages between two ranks match in order.
-- Reduce adds (lower rank's, higher rank's), so that two ranks that exchange get the same bits.
+- `Reduce` takes the lower rank's value as the left operand, so two ranks that exchange a span get the same bits.
+
+A place is an index into a group of ranks; `me` is the place of the rank whose rounds are being generated.
 """
 
 from __future__ import annotations
@@ -30,21 +32,21 @@ class Span(NamedTuple):
 
 
 class Send(NamedTuple):
-    """Send my copy of the span to peer. Roughly: `wire.send(vector[lo:hi], peer)`."""
+    """Send this rank's `span` to `peer`. Roughly: `comm.send(vector[lo:hi], peer)`."""
 
     peer: int
     span: Span
 
 
 class Reduce(NamedTuple):
-    """Receive the span from peer and add it to mine. Roughly: `vector[lo:hi] += wire.receive(peer)`."""
+    """Receive `span` from `peer` and add it to this rank's. Roughly: `vector[lo:hi] += comm.recv(peer)`."""
 
     peer: int
     span: Span
 
 
 class Copy(NamedTuple):
-    """Receive the span from peer in place of mine. Roughly: `vector[lo:hi] = wire.receive(peer)`."""
+    """Receive `span` from `peer` and overwrite this rank's. Roughly: `vector[lo:hi] = comm.recv(peer)`."""
 
     peer: int
     span: Span
@@ -53,37 +55,37 @@ class Copy(NamedTuple):
 Step: TypeAlias = Send | Reduce | Copy
 Round: TypeAlias = tuple[Step, ...]
 Rounds: TypeAlias = Generator[Round, None, Span]
-"""What an algorithm is: it yields rounds and returns the span that I hold reduced at the end."""
+"""A generator that yields one rank's rounds, and returns the span that the rank has fully reduced."""
 Gather: TypeAlias = Callable[[Sequence[int], int, Span], Rounds]
-"""An algorithm that still has to be given its group, my place in it and a span: gather(group, me, span)."""
+"""The reducing phase of an algorithm, called as `gather(group, me, span)`."""
 Function: TypeAlias = Callable[[Sequence[int], int, Span], Generator[Step | Iterable[Step], None, Span]]
-"""An algorithm of one's own: a Gather whose rounds may also be a lone step, or a list of steps."""
+"""A user-defined algorithm: like `Gather`, but it may also yield a single step or a list of steps as a round."""
 Owners: TypeAlias = Callable[[Sequence[int], Span, Span], Iterable[tuple[int, Span]]]
-"""owners(group, span, part): the places that end with elements of a part of the span, each with those elements."""
+"""`owners(group, span, part)` gives (place, elements) for each rank that ends up holding elements of `part`."""
 Nodes: TypeAlias = tuple[tuple[int, ...], ...]
 """The ranks of each node."""
 
 
 class ScheduleError(ValueError):
-    """A schedule is wrong. The message names the schedule, the round, the rank and the span."""
+    """A schedule is incorrect. The message names the schedule, the round, the rank and the span."""
 
 
 def cut(span: Span, parts: int) -> list[Span]:
-    """Cut a span into parts that differ by one element at most, the longer ones first."""
+    """Split a span into `parts` spans whose sizes differ by at most one element, the longer ones first."""
     each, longer = divmod(span.size, parts)
     edges = [span.lo + part * each + min(part, longer) for part in range(parts + 1)]
     return [Span(lo, hi) for lo, hi in pairwise(edges)]
 
 
 def block(span: Span, parts: int, number: int) -> Span:
-    """`cut(span, parts)[number]`, in constant time."""
+    """Return `cut(span, parts)[number]` in constant time."""
     each, longer = divmod(span.size, parts)
     lo = span.lo + number * each + min(number, longer)
     return Span(lo, lo + each + (number < longer))
 
 
 def block_owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple[int, Span]]:
-    """The `Owners` where place r ends with block r."""
+    """Yield (place, elements) for each owner of elements of `part`, if place r owns block r of `cut`."""
     each, longer = divmod(span.size, len(group))
     lo, hi = part
     if lo >= hi:
@@ -98,7 +100,7 @@ def block_owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple
 
 
 def edge_owners(edges: Sequence[int], part: Span) -> Iterator[tuple[int, Span]]:
-    """The places with elements of a part, each with those, where place r has `edges[r]` to `edges[r + 1]`."""
+    """Yield (place, elements) for each owner of elements of `part`, if place r owns `edges[r]` to `edges[r + 1]`."""
     lo, hi = part
     while lo < hi:
         place = bisect_right(edges, lo) - 1
@@ -107,7 +109,7 @@ def edge_owners(edges: Sequence[int], part: Span) -> Iterator[tuple[int, Span]]:
 
 
 def blocks(n: int, parts: int, edges: Sequence[int] | None = None) -> list[Span]:
-    """Cut n elements at the edges, which begin with 0 and end with n; without edges, evenly."""
+    """Split `n` elements at `edges`, which begin with 0 and end with `n`, or else evenly into `parts` spans."""
     return cut(Span(0, n), parts) if edges is None else [Span(lo, hi) for lo, hi in pairwise(edges)]
 
 
@@ -118,15 +120,14 @@ def overlap(one: Span, other: Span) -> Span:
 
 
 def mirror(rounds: Iterable[Round]) -> list[Round]:
-    """Return the rounds in reverse, with every message reversed: results are distributed along the reducing paths.
+    """Return the rounds in reverse order with every message reversed, which turns a reduce-scatter into an all-gather.
 
-    Two ranks that sent each other the same span and added both have the sum: such an exchange leaves nothing to
-    distribute, and has no mirror image.
+    Where two ranks exchanged and added the same span, both already have the sum, so that exchange is omitted.
     """
     turned: dict[type, type[Send] | type[Copy]] = {Send: Copy, Reduce: Send, Copy: Send}
     handed: list[Round] = []
     for steps in reversed(list(rounds)):
-        # Steps compare as (peer, span), whatever their verb.
+        # Steps compare as (peer, span), whatever their type.
         added: set[Step] = {step for step in steps if isinstance(step, Reduce)}
         if both := added and {step for step in steps if isinstance(step, Send) and step in added}:
             steps = tuple([step for step in steps if step not in both])
@@ -135,7 +136,7 @@ def mirror(rounds: Iterable[Round]) -> list[Round]:
 
 
 def as_round(yielded: object) -> Round:
-    """Return what an algorithm has yielded as a round. That may also be a lone step, or a list of steps."""
+    """Normalise what an algorithm has yielded (a tuple of steps, a list or a single step) to a tuple of steps."""
     if type(yielded) is tuple:
         return yielded
     is_lone = isinstance(yielded, Send | Reduce | Copy) or not isinstance(yielded, Iterable)  # a step is a tuple itself
@@ -143,7 +144,7 @@ def as_round(yielded: object) -> Round:
 
 
 def drain(rounds: Rounds) -> tuple[list[Round], Span]:
-    """All rounds of a generator, and what it returns."""
+    """Run a generator of rounds to its end. Return the list of rounds, and the span that it returns."""
     drained: list[Round] = []
     while True:
         try:
@@ -153,9 +154,10 @@ def drain(rounds: Rounds) -> tuple[list[Round], Span]:
 
 
 def deal(group: Sequence[int], me: int, owned: Sequence[Span], wanted: Sequence[Span]) -> Round:
-    """Return the round that moves every reduced piece from the rank that owns it to the rank that wants it.
+    """Return this rank's round that moves each reduced piece from its owner to the rank that needs it.
 
-    `owned` and `wanted` describe every index of the group; no two ranks own the same element.
+    `owned[i]` is the span that index i of the group has, and `wanted[i]` the span it needs. Owned spans must not
+    overlap.
     """
     others = [place for place in range(len(group)) if place != me]
     steps: list[Step] = [Send(group[you], overlap(owned[me], wanted[you])) for you in others]
@@ -164,10 +166,10 @@ def deal(group: Sequence[int], me: int, owned: Sequence[Span], wanted: Sequence[
 
 
 def power_of_two(size: int) -> int:
-    """The largest power of two that is not above size."""
+    """Return the largest power of two that does not exceed `size`."""
     return 1 << (size.bit_length() - 1)
 
 
 def bits(size: int) -> list[int]:
-    """1, 2, 4, ... below size: the distances between partners."""
+    """Return the powers of two below `size`: 1, 2, 4, ..., the distances between partners."""
     return [1 << bit for bit in range((size - 1).bit_length())]

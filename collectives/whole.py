@@ -48,7 +48,11 @@ MAX_RANKS = 1 << 22
 
 
 class RankSchedule(NamedTuple):
-    """One rank's part: the reducing rounds, the span that it finishes (divides, rounds), the distributing rounds."""
+    """One rank's part of a collective.
+
+    It runs the `reducing` rounds, finalises the span `finished` (dividing for a mean, rounding to the output type), and
+    then runs the `handing` rounds, which distribute the result.
+    """
 
     reducing: list[Round]
     finished: Span
@@ -140,12 +144,12 @@ class Schedule:
     root: int = 0
     """A rank of the group."""
     nodes: Nodes | None = None
-    """The ranks on each node, for the algorithms that tell nodes apart."""
+    """The ranks on each node, for hierarchical algorithms."""
     edges: Sequence[int] | None = None
-    """Where each rank's part of the vector begins, and the last one ends, if the parts are not even."""
+    """For uneven blocks: the offset of each rank's part of the vector, followed by the end of the last."""
 
     ordered: ClassVar[bool] = False
-    """Whether a round adds all its terms in the order of their ranks, the receiver's own among them."""
+    """Whether a round adds all its terms, including the receiver's, in rank order."""
 
     def __post_init__(self) -> None:
         given: Algorithm | str = self.algorithm  # a name, as in release 8368694
@@ -192,12 +196,15 @@ def schedule(
 ) -> Schedule:
     """Return the `Schedule` of an algorithm, given by its name or as your own function.
 
-    `n` elements (two for each rank and one more, unless given) on the ranks 0, 1, ..., size - 1, or on those of
-    `group`, in its order. `nodes` are the ranks of each node, or the sizes of nodes that are filled with the group's
-    ranks one after the other; one node unless given. `counts` are the elements of each rank in a reduce_scatter or
-    an allgather with uneven blocks. `shares` are the weights by which the ranks own the vector in an all-reduce by
-    `stream`, or the nodes under `by_node:stream`. Raises ValueError for an unknown name, or if the algorithm does not
-    support this number of ranks or nodes.
+    - `n` is the number of elements, by default 2 * size + 1.
+    - `group` lists the ranks in order, by default 0, 1, ..., size - 1.
+    - `nodes` lists the ranks of each node, or the sizes of nodes to fill with the group's ranks in order. By default
+      there is one node.
+    - `counts` gives each rank's number of elements in a reduce_scatter or an allgather with uneven blocks.
+    - `shares` weights how much of the vector each rank reduces in an all-reduce by `stream`, or each node in one by
+      `by_node:stream`.
+
+    Raises ValueError for an unknown name, or if the algorithm does not support this number of ranks or nodes.
     """
     if not isinstance(size, Integral) or size > MAX_RANKS:
         raise ValueError(f"size must be a whole number of ranks, at most {MAX_RANKS}, got {size!r}")

@@ -1,1 +1,1 @@
-"""Each algorithm as a textbook has it: the half that gathers. The other half is its mirror image."""
+"""The reducing phase of each algorithm. `schedule.mirror` derives the phase that distributes the result."""

@@ -1,6 +1,6 @@
-"""Binary blocks: halving for any number of ranks, with nobody idle.
+"""Binary blocks all-reduce: halving/doubling for any number of ranks, without leaving any of them idle.
 
-600 ranks are blocks of 512 + 64 + 16 + 8.
+The ranks are split into blocks whose sizes are powers of two: 600 = 512 + 64 + 16 + 8.
 Source: Thakur, Rabenseifner and Gropp, IJHPCA 19 (2005), section 4.5; used by Goyal et al., arXiv 1706.02677.
 """
 
@@ -15,7 +15,7 @@ from .halving import halved, halving, halving_cost, halving_stages
 
 
 def blocks_of(size: int) -> list[range]:
-    """The blocks of 2**k places, largest first: 12 is range(0, 8), range(8, 12)."""
+    """Split `size` indices into ranges of 2**k, largest first: 12 gives range(0, 8) and range(8, 12)."""
     blocks, start = [], 0
     while start < size:
         length = power_of_two(size - start)
@@ -25,10 +25,13 @@ def blocks_of(size: int) -> list[range]:
 
 
 def binary_blocks(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """Halve inside each block; then, from the smallest block up, deal each sum to the next larger block.
+    """Yield this rank's rounds of a binary-blocks reduce-scatter, and return the span that it has fully reduced.
 
-    Member m of a block of b deals what it holds to members m, m + b, m + 2 b, ... of the larger block, which
-    hold just those pieces: their places agree in the lower bits, and so do their first halvings.
+    Each block of ranks runs `halving`. Then, starting with the smallest, each block scatters its partial sums to the
+    next larger one, so that the largest block ends with the result and the others with empty spans.
+
+    Member m of a block of b ranks sends to members m, m + b, m + 2 b, ... of the larger block. These hold exactly the
+    pieces of its span, because their indices have the same low bits and so their first halvings were the same.
     """
     blocks = blocks_of(len(group))
     mine = next(number for number, block in enumerate(blocks) if me in block)
@@ -48,9 +51,10 @@ def binary_blocks(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 
 def binary_blocks_cost(size: int, n: float) -> Cost:
-    """An all-reduce's, along its longest chain: up through the blocks, each waiting for the smaller, and down again.
+    """Return the critical-path cost of an all-reduce of `n` bytes: from the smallest block to the largest and back.
 
-    What a small block deals, it deals one by one. From three blocks on it is a bound: who is served early goes on.
+    A smaller block sends its pieces one at a time. With three or more blocks the result is an upper bound, because a
+    rank that receives its piece early continues without waiting for the others.
     """
     lengths = [len(block) for block in reversed(blocks_of(size))]
     messages, sent, added = halving_cost(lengths[0], n)
@@ -63,7 +67,7 @@ def binary_blocks_cost(size: int, n: float) -> Cost:
 
 
 def binary_blocks_stages(size: int) -> list[Stage]:
-    """An all-reduce's: the halving of the largest block, and the dealing between each two blocks."""
+    """Return the traffic pattern for the network model: the largest block's halving, and the sends between blocks."""
     lengths = [len(block) for block in blocks_of(size)]
     dealing = [Stage(2, 2 * large // small, 2 / small, large, small) for large, small in pairwise(lengths)]
     return [*halving_stages(lengths[0]), *dealing]

@@ -30,9 +30,10 @@ def numbered(sizes: tuple[int, ...]) -> Nodes:
 
 
 def by_node(group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[int]], between: Gather) -> Rounds:
-    """Everybody sends the owners on its node their lanes; then the owners of a lane on all nodes run `between` on it.
+    """Yield the rounds of a hierarchical reduction: first within each node, then between nodes by `between`.
 
-    There are as many lanes as the smallest node has ranks: each lane needs an owner on every node.
+    The vector is split into one lane per rank of the smallest node. Within a node, each rank sends every lane to its
+    owner. The owners of the same lane on all nodes then reduce it with `between`.
     """
     lanes = min(map(len, nodes))
     return (yield from _in_two_steps(group, me, span, nodes, lanes, partial(direct, owners=lanes), between))
@@ -41,7 +42,7 @@ def by_node(group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[
 def by_master(
     group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[int]], between: Gather = ring
 ) -> Rounds:
-    """Up a tree to each node's first rank, its master; then the masters run `between` on the whole vector."""
+    """Yield the rounds of a tree reduction to each node's first rank, and then of `between` among those ranks."""
     return (yield from _in_two_steps(group, me, span, nodes, 1, tree, between))
 
 

@@ -11,9 +11,10 @@ from ..timing.cost import Cost
 
 
 def direct(group: Sequence[int], me: int, span: Span, owners: int | None = None) -> Rounds:
-    """Everybody sends everybody its piece; the next neighbour first, so that no rank is everyone's first.
+    """Yield a single round in which every rank sends each piece of its vector directly to that piece's owner.
 
-    With fewer owners than members, the first members own a piece each and the others nothing.
+    Each rank starts with its next neighbour, so that no rank receives all the first messages. If `owners` is given,
+    only that many leading ranks own a piece.
     """
     owners = owners or len(group)
     pieces = cut(span, owners)

@@ -11,10 +11,10 @@ from .halving import fold, with_fold
 
 
 def doubling(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """Partners 1, 2, 4, ... apart exchange all they have and add it: nothing is left to hand out.
+    """Yield the rounds of recursive doubling: partners at distance 1, 2, 4, ... exchange and add whole vectors.
 
-    The ranks add the same numbers, each on its own: only one bracketing gives them equal bits. So the places
-    are taken in ascending rank order, whatever the group's, and (lower rank's, higher rank's) is added.
+    No distribution phase is needed. Every rank computes the sum itself, so all must add in the same order to get the
+    same bits. The group is therefore sorted by rank, and the lower rank's term is always the left operand.
     """
     rank, group = group[me], sorted(group)
     core, place = yield from fold(group, group.index(rank), span)

@@ -1,4 +1,4 @@
-"""Recursive vector halving, distance doubling: logarithmically few rounds, the least data on the wire.
+"""Halving/doubling all-reduce: bandwidth-optimal, in a logarithmic number of rounds.
 
 Source: Rabenseifner, "Optimization of collective reduction operations" (ICCS 2004); Thakur, Rabenseifner and
 Gropp, "Optimization of collective communication operations in MPICH" (IJHPCA 19, 2005), sections 4.4 and 4.5.
@@ -13,10 +13,12 @@ from ..timing.cost import Cost, Stage
 
 
 def halving(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """Partners 1, 2, 4, ... apart halve what both hold, each keeping one half (2**k ranks).
+    """Yield this rank's rounds of a recursive-halving reduce-scatter, and return the block that it has reduced.
 
-    The first partners are the nearest and exchange the most: with ranks packed on nodes that half of the
-    data stays inside. Place r ends with the block whose number is r with its bits reversed.
+    The group must have 2**k ranks; `me` is this rank's index in it. In each round, partners at distance 1, 2, 4, ...
+    split their common span: each sends one half and adds the partner's copy of the other. The nearest partners exchange
+    the most data, so that traffic stays inside a node if ranks are numbered node by node. Index r ends with the block
+    whose number is r with its bits reversed. The doubling all-gather is `mirror` of these rounds.
     """
     if len(group) & (len(group) - 1):
         raise ValueError(f"halving needs 2**k ranks, not {len(group)}; circulant takes any number")
@@ -28,14 +30,17 @@ def halving(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 
 def halved(span: Span, place: int, size: int) -> Span:
-    """The span that a place holds after `halving` among size ranks."""
+    """Return the part of `span` that the rank at index `place` holds after `halving` among `size` ranks."""
     for bit in bits(size):
         span = cut(span, 2)[1 if place & bit else 0]
     return span
 
 
 def halving_owners(group: Sequence[int], span: Span, part: Span) -> list[tuple[int, Span]]:
-    """The `Owners` after `halving` among the first 2**k places. Halves outside the part are not followed."""
+    """Return (index, elements) for each of the first 2**k ranks that holds elements of `part` after `halving`.
+
+    Only the halves that overlap `part` are subdivided, so a small part takes logarithmic time.
+    """
     first, last = part
     held = [(0, span.lo, span.hi)] if first < last else []
     for bit in bits(power_of_two(len(group))):
@@ -51,10 +56,10 @@ def halving_owners(group: Sequence[int], span: Span, part: Span) -> list[tuple[i
 
 
 def fold(group: Sequence[int], me: int, span: Span) -> Generator[Round, None, tuple[Sequence[int], int | None]]:
-    """Bring a group down to 2**k ranks: each surplus rank hands its vector to its neighbour, and waits.
+    """Yield the round that shrinks a group to 2**k ranks: each surplus rank sends its vector to a neighbour.
 
-    Of the first 2 r ranks (r of them surplus) the even ones are folded into the odd ones. Returns the core
-    and my place in it, which is None for a rank that waits.
+    With r surplus ranks, the even indices below 2 r send to the next odd ones, and then wait for the result. Return the
+    2**k remaining ranks (the core) and this rank's index among them, or None for a rank that waits.
     """
     surplus = len(group) - power_of_two(len(group))
     core = [*group[1 : 2 * surplus : 2], *group[2 * surplus :]]
@@ -69,7 +74,10 @@ def fold(group: Sequence[int], me: int, span: Span) -> Generator[Round, None, tu
 
 
 def folded(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """Fold the surplus ranks into their neighbours, then halve among the 2**k that are left."""
+    """Yield the rounds of `halving` for any number of ranks, and return the block that this rank has reduced.
+
+    The ranks beyond a power of two first send their whole vectors to a neighbour, and end with an empty block.
+    """
     core, place = yield from fold(group, me, span)
     if place is None:
         return Span(span.lo, span.lo)
@@ -77,23 +85,23 @@ def folded(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 
 def folded_owners(group: Sequence[int], span: Span, part: Span) -> list[tuple[int, Span]]:
-    """The `Owners` after `folded`."""
+    """Return (index, elements) for each rank that holds elements of `part` after `folded`."""
     return [(unfolded(place, len(group)), piece) for place, piece in halving_owners(group, span, part)]
 
 
 def unfolded(place: int, size: int) -> int:
-    """Return the place in a group of `size` that has this place in the core after `fold`."""
+    """Convert an index in the core that `fold` leaves into an index in the original group of `size` ranks."""
     return place + min(place + 1, size - power_of_two(size))
 
 
 def halving_cost(size: int, n: float) -> Cost:
-    """An all-reduce's on 2**k ranks: both lower bounds of data at once, in twice the fewest rounds."""
+    """Return the cost of an all-reduce of `n` bytes on 2**k ranks: minimal data sent and added, in 2 k messages."""
     share = n * (size - 1) / size
     return Cost(messages=2 * len(bits(size)), sent=2 * share, added=share)
 
 
 def folded_cost(size: int, n: float) -> Cost:
-    """An all-reduce's, along its longest chain: surplus ranks have whole vectors travel there and back besides."""
+    """Return the critical-path cost of an all-reduce by `folded`: `halving`, plus a whole vector each way to fold."""
     core = power_of_two(size)
     surplus = 0 if core == size else 1
     messages, sent, added = halving_cost(core, n)
@@ -101,12 +109,12 @@ def folded_cost(size: int, n: float) -> Cost:
 
 
 def halving_stages(size: int) -> list[Stage]:
-    """An all-reduce's on 2**k ranks."""
+    """Return the traffic pattern of an all-reduce by `halving` on 2**k ranks, for the network model."""
     return [Stage(2, 2, 1 / bit, bit, bit, 2 * bit) for bit in bits(size)]
 
 
 def with_fold(size: int, stages: list[Stage]) -> list[Stage]:
-    """Return the stages of the core after `fold`, whose ranks are further apart than their places in it."""
+    """Adapt the stages of a 2**k algorithm to `size` ranks: add the fold, and stretch the distances of the core."""
     if (core := power_of_two(size)) == size:
         return stages
     spread = [stage._replace(distance=stage.distance * size // core, block=0) for stage in stages]
@@ -114,5 +122,5 @@ def with_fold(size: int, stages: list[Stage]) -> list[Stage]:
 
 
 def folded_stages(size: int) -> list[Stage]:
-    """An all-reduce's."""
+    """Return the traffic pattern of an all-reduce by `folded`, for the network model."""
     return with_fold(size, halving_stages(power_of_two(size)))

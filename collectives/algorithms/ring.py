@@ -1,4 +1,4 @@
-"""Ring: the least data on the wire for any number of ranks, at the price of many rounds.
+"""Ring all-reduce: bandwidth-optimal for any number of ranks, but the number of rounds grows linearly.
 
 Source: Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations",
 J. Parallel Distrib. Comput. 69 (2009).
@@ -11,9 +11,12 @@ from ..timing.cost import Cost, Stage
 
 
 def ring(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """Every block travels once round the ring, growing by one rank's share at each stop.
+    """Yield this rank's rounds of a ring reduce-scatter, and return the block that it has fully reduced.
 
-    Block b sets out at the rank to the right of its owner and comes home, complete, to rank b.
+    `group` lists the ranks, `me` is this rank's index in it, and `span` is the range of elements to reduce. In each
+    round a rank sends one block to its right neighbour and adds one from its left neighbour. Block b starts at index b
+    + 1 and arrives at index b with every rank's contribution. The all-gather that completes the all-reduce is `mirror`
+    of these rounds.
     """
     size = len(group)
     right, left = group[(me + 1) % size], group[(me - 1) % size]
@@ -24,12 +27,12 @@ def ring(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 
 def ring_cost(size: int, n: float) -> Cost:
-    """An all-reduce's: the lower bound in data, rounds that grow with the number of ranks."""
+    """Return the cost of a ring all-reduce of `n` bytes on `size` ranks: minimal data, in 2 (size - 1) messages."""
     share = n * (size - 1) / size
     return Cost(messages=2 * (size - 1), sent=2 * share, added=share)
 
 
 def ring_stages(size: int) -> list[Stage]:
-    """An all-reduce's. The longest message is the one that closes the ring."""
+    """Return a ring all-reduce's traffic pattern for the network model. The message closing the ring goes farthest."""
     rounds = 2 * (size - 1)
     return [Stage(rounds, rounds, rounds / size, size - 1, 1)] if rounds else []

@@ -10,7 +10,7 @@ from ..timing.cost import Cost, Stage
 
 
 def tree(group: Sequence[int], me: int, span: Span) -> Rounds:
-    """In round k the places with bit k set hand what they have to the place without it; place 0 ends with all."""
+    """Yield the rounds of a binomial-tree reduction to index 0: in round k, indices with bit k set send their sums."""
     for bit in bits(len(group)):
         if me & bit:
             yield (Send(group[me ^ bit], span),)

@@ -114,9 +114,9 @@ def evenly(
     collective: str = "allreduce",
     root: int | None = None,
 ) -> Schedule:
-    """The schedule of the fewest elements of which the algorithm makes equal shares wherever it cuts.
+    """Return the schedule for the smallest vector that the algorithm always splits into equal pieces.
 
-    ValueError as `schedule` raises it.
+    Raises ValueError as `schedule` does.
     """
     # A size that cannot be is refused by schedule().
     n = divisible(size, nodes) if size > 0 else 1
@@ -196,7 +196,10 @@ def edges(schedule: Schedule, rounds: list[list[Message]]) -> list[int]:
 
 
 def drawn(schedule: Schedule) -> Drawing:
-    """All frames of a schedule; it is not verified here."""
+    """Return the `Drawing` of a schedule: its messages round by round, and each rank's data in between.
+
+    The schedule is not verified here.
+    """
     rounds = in_rounds(schedule)
     blocks = [Span(lo, hi) for lo, hi in pairwise(edges(schedule, rounds))]
     number_at = {block.lo: number for number, block in enumerate(blocks)} | {schedule.n: len(blocks)}

@@ -69,9 +69,9 @@ class _Layout:
 
 
 def svg(drawing: Drawing) -> str:
-    """The picture, self-contained, on white; it has a title and a description for those who cannot see it.
+    """Return the drawing as a self-contained SVG image, with a title and a description for screen readers.
 
-    ValueError if it were too large to look at.
+    Raises ValueError if it would have more than MOST_CELLS cells.
     """
     cells = len(drawing.held) * drawing.schedule.size * len(drawing.blocks)
     if cells > MOST_CELLS:

@@ -49,13 +49,13 @@ class Trouble(NamedTuple):
     """The stragglers, slow links and jitter of a simulation."""
 
     late: tuple[tuple[int, float], ...] = ()
-    """Ranks, and by how many seconds they begin late."""
+    """(rank, seconds) pairs: these ranks start late by that time."""
     slow: tuple[tuple[int, float], ...] = ()
-    """Ranks, and how many times as long their messages and sums take."""
+    """(rank, factor) pairs: the messages and additions of these ranks are slower by that factor."""
     links: tuple[tuple[int, int, float], ...] = ()
-    """Two ranks, and how many times as long a message between them takes, either way."""
+    """(rank, rank, factor) triples: messages between these two ranks are slower by that factor, in both directions."""
     jitter: float = 0
-    """Each message's alpha is longer by a random share, exponentially distributed, of this mean."""
+    """The mean of a random, exponentially distributed fraction by which each message's latency is increased."""
     seed: int = 0
 
 
@@ -87,10 +87,11 @@ class _Round:
 
 
 class Clock:
-    """A schedule, ready to be simulated at any number of bytes on any links.
+    """A discrete-event simulator of a schedule, which can be run for any number of bytes and any links.
 
-    Equivalent ranks are simulated once, unless `alike` is False or there is trouble. Raises ValueError if `trouble`
-    names an unknown rank, and its subclass `TooManyMessages` if the simulation would be too large.
+    Ranks that are equivalent by symmetry are simulated only once, unless `alike` is False or `trouble` is given. Raises
+    ValueError if `trouble` names an unknown rank, and its subclass `TooManyMessages` if the simulation would be too
+    large.
     """
 
     def __init__(self, schedule: Schedule, trouble: Trouble = CALM, *, alike: bool = True) -> None:

@@ -11,7 +11,7 @@ from ..schedule import Reduce, Round, Send
 
 
 class Cost(NamedTuple):
-    """Messages, data sent and data added, along an algorithm's longest chain or on one rank, in the unit of n."""
+    """The messages, data sent and data added, on an algorithm's critical path or on one rank, in the unit of n."""
 
     messages: int
     sent: float

@@ -32,10 +32,10 @@ def predicted(
     between: Link,
     topology: Topology | None = None,
 ) -> float:
-    """Return the predicted seconds of an all-reduce of nbytes on nodes of these sizes: (4,), (2, 2), (3, 1).
+    """Return the predicted seconds of an all-reduce of `nbytes` on nodes of these sizes: (4,), (2, 2), (3, 1).
 
-    With a topology, `between` joins two neighbouring nodes, longer routes and shared cables count, and `name` may be
-    your own function.
+    With a topology, `between` describes the link between two neighbouring nodes, the prediction accounts for longer
+    routes and shared cables, and `name` may be your own function.
     """
     near, far = parts(name, sizes) if topology is None else _routed_parts(name, sizes, topology)
     a_byte = near.sent * inside.beta + far.sent * between.beta + (near.added + far.added) * inside.gamma

@@ -37,14 +37,14 @@ class Topology:
 
     kind: ClassVar[str] = "switch"
     cables: ClassVar[int] = 2
-    """The cables between two neighbouring nodes."""
+    """The number of cables on the route between two neighbouring nodes."""
 
     def route(self, stage: Stage, count: int) -> Route:
         """Return the worst route of a stage among the first `count` nodes."""
         return DIRECT
 
     def check(self, count: int) -> None:
-        """Raise ValueError if there is no room for `count` nodes."""
+        """Raise ValueError if the network has fewer than `count` nodes."""
 
     def __str__(self) -> str:
         values = ",".join(f"{field.name}={getattr(self, field.name)}" for field in fields(self))

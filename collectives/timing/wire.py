@@ -8,16 +8,16 @@ from .cost import Link
 
 
 class Wire(NamedTuple):
-    """A link for the clock whose cost is piecewise linear, and whose messages may overlap at a port."""
+    """A link model for `Clock` whose cost is piecewise linear, and whose messages may overlap at a port."""
 
     pieces: tuple[tuple[float, Link], ...]
-    """Up to how many bytes a message costs what; the last piece holds for all that are longer."""
+    """(maximum bytes, costs) pairs in ascending order. The last pair also applies to all longer messages."""
     held: float = 1
-    """The share of alpha for which a message holds its ports. After it the next may begin (LogP's overhead)."""
+    """The fraction of alpha for which a message occupies its ports before the next can start (LogP's overhead)."""
     alone: float = 1
-    """The share of alpha that a message takes if no other is under way, where ranks share cores."""
+    """The fraction of alpha that a message takes if it is the only one in flight, where ranks share cores."""
     crowd: int = 2
-    """How many messages were under way at once when alpha was measured."""
+    """The number of messages that were in flight when alpha was measured."""
 
     def at(self, nbytes: float) -> Link:
         """Return the costs of a message of this length."""
@@ -27,7 +27,7 @@ class Wire(NamedTuple):
         return self.pieces[-1][1]
 
     def crowded(self, messages: int) -> float:
-        """Return the factor of alpha when so many messages are under way: linear through 1 and `crowd` messages."""
+        """Return the factor for alpha with `messages` in flight, interpolated between one message and `crowd`."""
         return 1 if self.alone == 1 else self.alone + (1 - self.alone) * (messages - 1) / (self.crowd - 1)
 
 
