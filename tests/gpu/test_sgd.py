@@ -121,7 +121,7 @@ def test_servers_and_workers_train_the_cpus_model(comm, gpu, stream, serve):
 
 def test_survivors_refuse_an_array_on_a_gpu(gpu):
     """By the check that their all-reduce begins with: to start them needs an MPI with ULFM."""
-    from hpcdl.survive.survivors import _checked
+    from hpcdl.survive.survivors import _check_arguments
 
     with pytest.raises(UnsupportedArrayError, match="survivors sum in host memory"):
-        _checked(torch.ones(2, device=gpu), "sum", None)
+        _check_arguments(torch.ones(2, device=gpu), "sum", None)

@@ -19,7 +19,7 @@ from mpi4py import MPI
 from hpcdl.cli import selftest
 from hpcdl.comm import memory
 from hpcdl.comm.pending import keep_alive, release_completed
-from hpcdl.survive.control import Arrival, Letter
+from hpcdl.survive.control import PendingReceive, PendingSend
 from hpcdl.survive.members import Members
 
 
@@ -73,8 +73,8 @@ CALLERS: dict[str, Callable[[Any], object]] = {
     "memory": lambda wire: next(memory.exchange(wire, "text")),
     "selftest": lambda wire: selftest.exchange(wire, SimpleNamespace(problem="wrong"), 0.0),
     "agreement": lambda wire: Members.agree(SimpleNamespace(wait=interrupt), 1, wire),
-    "consensus-send": lambda wire: Letter(wire, b"vote", 1, 0),
-    "consensus-receive": lambda wire: Arrival(wire, 1, 0).Test(),
+    "consensus-send": lambda wire: PendingSend(wire, b"vote", 1, 0),
+    "consensus-receive": lambda wire: PendingReceive(wire, 1, 0).Test(),
     "parameter-server": send_to_a_server,
 }
 

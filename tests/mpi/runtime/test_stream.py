@@ -19,7 +19,7 @@ from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import spared
 from hpcdl.diagnostics.trace import Tracer
 from hpcdl.runtime.plan import finish
-from hpcdl.survive.exchange import Exchange, Ground
+from hpcdl.survive.exchange import Exchange, ExchangeContext
 from hpcdl.tuning.sparing import Tally
 
 pytestmark = [pytest.mark.ranks(3, 4), pytest.mark.thorough(only=["np4", "np5", "np7"])]
@@ -190,7 +190,7 @@ def test_owners_exchange_terms_before_the_late_rank_has_come(comm, monkeypatch):
 @pytest.mark.parametrize("name", ["stream", "by_node:stream", "by_master:stream"])
 def test_an_exchange_of_survivors_can_be_streamed(comm, name):
     nodes, x = ((0, 1), (2,)), terms(comm.rank)
-    work, ground = Vector(x, "float32"), Ground(comm, comm.rank, [0, 1, 2], 3)
+    work, ground = Vector(x, "float32"), ExchangeContext(comm, comm.rank, [0, 1, 2], 3)
     exchange = Exchange(ground, collectives.find(name, 3, nodes=nodes), "sum", work, {comm.rank: work}, [], nodes)
     finish(exchange.plan.steps())
     exchange.close()
