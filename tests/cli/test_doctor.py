@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import mmap
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -113,7 +114,8 @@ SEEN_AND_SAID = [
     (devices(0, torch={"error": "OSError: libc10.so"}), WARNING, "torch cannot be used: OSError: libc10.so"),
     (devices(2, cupy=GPUS | {"broken": "RuntimeError: no NVRTC"}), WARNING, "cannot add there: RuntimeError: no NVRTC"),
     (devices(1, torch={"version": "2", "devices": ["A"]}), NOTE, "2 ranks for 1 GPU: some share one"),
-    (devices(0, at="torch", ended="ended with status -11"), WARNING, "status -11 while it was at torch"),
+    (devices(0, at="torch", ended="ended with status -11"), ERROR, "status -11 while it was at torch"),
+    (devices(0, mpi={"error": "OSError: no library"}), ERROR, "MPI could not be asked"),
     # Measurements.
     (about_speed([1.0, 1.1, 1.0, 1.2], HOSTS), OK, "the ranks compute the same in 1.00 s to 1.20 s"),
     (
@@ -342,7 +344,23 @@ sys.exit(main(["doctor", "--quick"]))
 def test_a_wrong_setting_and_what_cannot_be_found_out_are_findings() -> None:
     done = run_ranks(2, "-c", FAILS, env={"HPCDL_NODES": "3+4"}, timeout_s=HANG_S)
     assert (done.returncode, done.stdout.count("expected sizes of nodes")) == (1, 1), done.stderr
-    assert "this check failed: OSError: no clock" in done.stdout, done.stdout + done.stderr
+    assert "error    doctor: this check failed: OSError: no clock" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(not shutil.which("mpiexec.openmpi"), reason="apt-get install openmpi-bin")
+@pytest.mark.skipif(is_open_mpi(), reason="mpi4py would load this environment's own Open MPI")
+def test_the_libraries_are_examined_under_the_systems_open_mpi(tmp_path: Path) -> None:
+    """Debian 12 has version 4.1, whose variables made MPI abort in the process that examines them."""
+    for name in ("torch", "cupy"):
+        (tmp_path / f"{name}.py").write_text("raise ImportError('a stand-in')\n")
+    env = {"PATH": os.defpath, "PYTHONPATH": str(tmp_path), "MPI4PY_MPIABI": "openmpi"}
+    env["MPI4PY_LIBMPI"] = str(next(Path("/usr/lib").glob("*/libmpi.so.40")))
+    launcher = [shutil.which("mpiexec.openmpi"), "--oversubscribe", "--allow-run-as-root", "-n", "2"]
+    command = [*launcher, sys.executable, "-m", "hpcdl", "doctor", "--json"]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=HANG_S)
+    report = json.loads(done.stdout)
+    assert report["ranks"] == 2 and {"torch", "cupy", "CUDA-aware"} <= {each["topic"] for each in report["findings"]}
 
 
 @pytest.mark.parametrize(

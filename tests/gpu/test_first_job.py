@@ -58,3 +58,15 @@ def test_the_doctor_writes_a_report_that_can_be_pasted(gpu, tmp_path):
     assert "NCCL alone" in text and re.search(r"2 of a node +torch +8188 B +auto +\d", text) and text.count("\n") < 40
     assert "NCCL_NET_NOTE=<user>@<host 0>" in text and str(tmp_path) not in text and platform.node() not in text
     assert ("EMULATED" in text) == ("FAKENCCL_BUILT" in os.environ)
+
+
+def test_selftest_waits_for_nccls_time_limit_and_names_it(cupy, nccl):
+    """A case's limit is shorter than NCCL's, as by default."""
+    env = DEFAULT_ROUTE | {"FAKENCCL_BROKEN": "silent", "HPCDL_NCCL_SECONDS": "1"}
+    limit = "from hpcdl.cli import selftest; from hpcdl.runtime.device import nccl_setup as setup; "
+    limit += "selftest.Limit.start = lambda _: print('outcomes when the clock starts:', len(setup.outcomes))"
+    program = f"{limit}; import sys; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"
+    words = "selftest", "--only", "cupy,auto,float32,sum,allreduce"
+    done = run_ranks(2, "-c", program, *words, env=env, timeout_s=HANG_S)
+    assert done.returncode == 0 and "outcomes when the clock starts: 1" in done.stdout, done.stdout + done.stderr
+    assert "travel by MPI" in done.stderr and "NCCL did not answer" in done.stderr

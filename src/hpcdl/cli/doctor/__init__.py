@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.cli.agreed import in_a_line, refuse_if, rest, unwritable, versions
 from hpcdl.cli.doctor import bug_report, devices, fabric, launch, node, probe, routes, settings, start
-from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, as_json, as_text, merged, several, status
+from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, several, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
 from hpcdl.comm.launch import TORCHRUN, classify, contradiction
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 EPILOG = """\
 Alone it does what one process can; under the launcher (mpiexec -n 4 hpcdl doctor) it looks at all ranks and nodes.
-Exit status: 0 if nothing is an error; 1 if something is; 2 if it could not begin.
+Exit status: 0 if nothing is an error; 1 if something is, or a check could not run; 2 if it could not begin.
 --json prints one object: "format" is "hpcdl doctor 2"; "status" the exit status; "ranks" and "hosts" how many and
 which; "seconds" how long it took; "findings" a list of objects with "level" (ok, note, warning, error), "topic",
 "seen", "do", "command" and "host", each a text, empty where there is none.
@@ -99,7 +99,7 @@ def examine(arguments: argparse.Namespace, own: Child) -> int:
         try:
             findings.extend(find(*known))
         except Exception as error:
-            findings.append(Finding(WARNING, "doctor", f"this check failed: {in_a_line(error)}"))
+            findings.append(Finding(ERROR, "doctor", f"this check failed: {in_a_line(error)}"))
 
     own.tell("gathering what each rank sees")
     ranks: list[Rank] = watched(comm).allgather(about_rank(comm, mpi))

@@ -15,8 +15,12 @@ from hpcdl.cli.agreed import in_a_line
 
 LIMIT_S = 40
 
-# What would have MPI look for the ranks that the parent is one of.
-LAUNCHERS = ("PMI", "PMIX_", "OMPI_COMM_", "OMPI_WORLD", "PRTE_", "HYD", "MPI_LOCAL", "SLURM_", "I_MPI_HYDRA", "MV2_")
+# The prefixes of the launchers' variables. With them, MPI in the child would look for its parent's job.
+LAUNCHERS = (
+    *("PMI", "HYD", "MPI_LOCAL", "I_MPI_HYDRA", "MV2_", "SLURM_", "PALS_", "ALPS_", "FLUX_"),
+    *("OMPI_COMM_", "OMPI_WORLD", "PRTE_"),
+    *("OMPI_MCA_ess", "OMPI_MCA_orte_", "OMPI_MCA_pmix", "OMPI_APP_CTX", "OMPI_UNIVERSE"),  # Open MPI 4
+)
 GPU_SWITCHES = ("MV2_USE_CUDA", "MV2_USE_ROCM", "MV2_USE_GPUDIRECT", "MV2_USE_GDRCOPY", "MV2_CUDA_", "MV2_GPUDIRECT_")
 
 

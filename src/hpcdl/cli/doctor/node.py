@@ -127,13 +127,13 @@ def about_devices(found: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[F
         yield Finding(NOTE, "GPUs", seen, "Use one rank per GPU: ask for as many ranks per node as it has GPUs")
     if found["ended"]:
         seen = f"the process that looked at MPI, torch and CuPy {found['ended']} while it was at {found['at']}"
-        yield Finding(WARNING, "GPUs", seen, "Try it alone, as in python -c 'import torch'")
+        yield Finding(ERROR, "GPUs", seen, "The later checks did not run. Try it alone, as in python -c 'import torch'")
 
 
 def about_aware_mpi(mpi: Mapping[str, Any], gpus: int) -> Finding:
     """Does MPI read device memory, as it says and as it was tried?"""
     if "error" in mpi:
-        return Finding(NOTE, "CUDA-aware", f"MPI could not be asked: {mpi['error']}")
+        return Finding(ERROR, "CUDA-aware", f"MPI could not be asked: {mpi['error']}")
     if not gpus:
         return Finding(OK, "CUDA-aware", "no GPU here")
     why = f" ({mpi['reason']})" if "reason" in mpi else ""

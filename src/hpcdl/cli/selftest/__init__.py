@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -17,7 +17,7 @@ import numpy as np
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import TYPES
-from hpcdl.cli.agreed import Refused, init_command, require_same_arguments
+from hpcdl.cli.agreed import Refused, in_a_line, init_command, require_same_arguments
 from hpcdl.cli.arguments import duration
 from hpcdl.cli.bench import names, surroundings
 from hpcdl.cli.launch import progress
@@ -114,6 +114,7 @@ def run(arguments: argparse.Namespace) -> int:
     if comm.rank == 0 and not arguments.json:
         where = f"{comm.size} rank{'s' * (comm.size > 1)} on {here.nodes} node{'s' * (here.nodes > 1)}"
         print(f"hpcdl selftest: {where}, {head['mpi']}; arrays: {', '.join(here.layouts)}\n", flush=True)
+    connect_nccl(comm, left)
     counts, failures, seconds = check_all(comm, left, arguments.seconds, arguments.limit)
     if comm.rank == 0 and arguments.json:
         results = [{"of": name, "type": dtype, "came": came, "cases": n} for (name, dtype, came), n in counts.items()]
@@ -141,6 +142,31 @@ def what_is_here(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
     own = channel(comm)
     cases.use_device(layouts, own.node.index(own.rank))
     return Here(comm.size, len(own.nodes), layouts)
+
+
+def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
+    """Set up NCCL if a case will use it. That has a longer time limit than a case, after which the ranks use MPI.
+
+    Rank 0 then warns with NCCL's problem. Raise Refused if NCCL fails although it is required.
+    """
+    on_gpus = [case for case in planned if case.layout in cases.DEVICES]
+    if not on_gpus:
+        return
+    from hpcdl.runtime.device.routes import why_not_nccl
+
+    is_wanted = any(not why_not_nccl(None, case.algorithm) for case in on_gpus)
+    if not any(watched(comm).allgather(is_wanted)):  # the ranks' variables may differ
+        return
+    x = Shelf(comm, comm.size).arrange(on_gpus[0].layout, "float32", 1)
+    x.write(None)
+    stall_s = settings.STALL_S
+    settings.STALL_S = stall_s and stall_s + settings.NCCL_S
+    try:
+        hpcdl.allreduce(x.x, comm)
+    except ValueError as error:
+        raise Refused(in_a_line(error)) from None
+    finally:
+        settings.STALL_S = stall_s
 
 
 # ---- running ---------------------------------------------------------------------------------------------------------
