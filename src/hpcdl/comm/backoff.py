@@ -70,17 +70,13 @@ class Backoff:
         self._sleep, self._shares_core = sleep, shares_core
         self._bursts = pump.bursts
 
-    def reset(self) -> None:
-        """Note that the last poll has made progress."""
-        self._quiet_since, self._nap_s, self.is_long = 0.0, SHORTEST_NAP_S, False
-
     def pause(self, moved: bool = False, *, is_contended: bool = False) -> None:
         """Pass the time until the next poll of a wait that blocks its rank. Return at once if the last has `moved`.
 
         `is_contended` says that another process has been seen to take the core.
         """
         if moved:
-            self.reset()
+            self._quiet_since, self._nap_s, self.is_long = 0.0, SHORTEST_NAP_S, False
             return
         now_s = time.monotonic()
         self._quiet_since = self._quiet_since or now_s

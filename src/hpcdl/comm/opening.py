@@ -50,7 +50,7 @@ class Opening:
         """Wait until they have ended."""
         backoff = Backoff()
         while not self.Test():
-            backoff.reset() if self.moved else backoff.pause()
+            backoff.pause(self.moved)
 
     def _end(self, error: BaseException | None) -> None:
         if error is not None:

@@ -17,15 +17,12 @@ from mpi4py import MPI
 from torch import Tensor
 from torch import distributed as dist
 
-from hpcdl import settings
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.progress import give_way
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.ends import ends_job
 from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, WAITS, About, Operation, begin, now
-from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, direct, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
@@ -51,12 +48,6 @@ LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
 
 
-def _failing(absent: str, call: str) -> Steps:
-    """Return steps that raise at once, so that the error reaches whoever waits for the call."""
-    yield from ()
-    raise RankEndedError(f"{absent}, so {call} cannot complete")
-
-
 @never_compiled
 class ProcessGroupHpcdl(NamedGroup):
     """Ranks of one MPI communicator, which is the group's own and is freed with it."""
@@ -64,7 +55,6 @@ class ProcessGroupHpcdl(NamedGroup):
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
         super().__init__(comm, algorithm, timeout_s, store)
         self._health = Health(self.channel)
-        self._exits = watch.watch().exits if comm.size > 1 else None
         self._lane = Lane(self._health)
         self._messages: set[Lane] = set()
         self._coalesced: list[GroupWork] | None = None
@@ -85,8 +75,7 @@ class ProcessGroupHpcdl(NamedGroup):
     ) -> GroupWork:
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
         operation = begin(About(name, self.channel.key), 0, 0, None)
-        steps = _failing(absent, name) if (absent := self._absent()) else together(self, operation, start)
-        task = Task(steps, operation, self._limit(given), self._missing, outputs, inputs)
+        task = Task(together(self, operation, start), operation, self._limit(given), self._missing, outputs, inputs)
         work = GroupWork(self._lane, task, outputs)
         if is_async := given.asyncOp:
             operation[WAITS] = 0  # nobody does yet
@@ -107,7 +96,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def _run_directly(self, collective: str, given: Any, x: Tensor, out: Tensor | None = None) -> GroupWork | None:
         """Run a blocking collective by direct.py, if that can serve it and nothing is ahead of it. Else return None."""
         lane, task = self._lane, SUCCEEDED
-        if given.asyncOp or self._coalesced is not None or is_observed() or self._absent() or not lane.reserve():
+        if given.asyncOp or self._coalesced is not None or is_observed() or self.absent() or not lane.reserve():
             return None
         try:
             if (begun := direct.start(self, collective, given, x, out)) is None:
@@ -123,13 +112,6 @@ class ProcessGroupHpcdl(NamedGroup):
         work = GroupWork(lane, task, (x if out is None else out,))
         work.wait()
         return work
-
-    def _absent(self) -> str:
-        """Name a member whose process has ended, if that is an error here. Over TCP, MPICH crashes in a send to it."""
-        exits = self._exits
-        if exits is None or not (exits.lost or (exits.notices and settings.CHECK)) or ends_job():
-            return ""  # without the check, a rank may complete a call and exit before another has entered it
-        return exits.absent(self.channel, range(self.channel.size))
 
     def _is_short(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether these tensors pass through the node's shared memory in one step."""
@@ -418,12 +400,11 @@ class ProcessGroupHpcdl(NamedGroup):
         tensor = one(tensors)
         self._check_message(rank, tag)
         name = f"send of {moves.name_of(tensor)} to rank {rank}, tag {tag}"
-        absent = self._exits and self._exits.absent(self.channel, [rank])  # MPI would accept a short message
         work: GroupWork = self._message(
             name,
             rank,
             turn := messages.Turn(self.unposted_sends),
-            _failing(absent, name) if absent else messages.send(self, turn, tensor, rank, tag),
+            messages.send(self, turn, tensor, rank, tag, name),
             [tensor],
             lambda lane, task: GroupWork(lane, task, [tensor]),
         )

@@ -13,6 +13,7 @@ from torch.distributed import DistBackendError
 
 from hpcdl.comm.channel import held
 from hpcdl.diagnostics.record import traffic
+from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat
 from hpcdl.torch.backend.mailbox import mailbox_of
@@ -79,13 +80,15 @@ def awaited(requests: list[Any]) -> Steps:
         raise
 
 
-def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int) -> Steps:
+def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
     """Return the steps of a send."""
     flat = Flat(tensor)
     mailbox, nbytes = mailbox_of(group, flat), len(flat.bytes)
     yield from mailbox.before_send()
     if not turn.Test():
         yield turn
+    if absent := group.absent(rank):
+        raise RankEndedError(f"{absent}, so {name} cannot complete")
     requests = [group.comm.Isend(mailbox.buffer(piece), rank, tag) for piece in messages(nbytes)]
     turn.leave()
     traffic.sent_bytes += nbytes

@@ -78,7 +78,7 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
     answer[:8].view(np.int64)[0] = number
     text = np.frombuffer(verdict.encode()[:TEXT_BYTES], np.uint8)
     answer[8 : 8 + len(text)] = text
-    requests = [keep_alive(wire.Isend(answer, rank, VERDICT)) for rank in range(1, size)]
+    requests = [keep_alive(wire.Isend(answer, rank, VERDICT)) for rank in range(1, size) if not group.absent(rank)]
     # A rank that comes late is told so then.
     group.kept.append((answer, requests))
     _wait(lambda: MPI.Request.Testall(requests), 0.0 if verdict else timeout_s)
@@ -86,6 +86,8 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
 
 
 def _report(group: Any, timeout_s: float) -> str:
+    if absent := group.absent(0):
+        return f"{absent}, so monitored_barrier cannot complete"
     wire, number = group.channel.wire, group.monitored
     word, answer = np.array([number]), np.zeros(8 + TEXT_BYTES, np.uint8)
     sent = keep_alive(wire.Isend(word, 0, CAME))

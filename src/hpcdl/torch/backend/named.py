@@ -13,6 +13,7 @@ from torch import distributed as dist
 
 from hpcdl import collectives
 from hpcdl.comm.channel import Channel, channel
+from hpcdl.diagnostics import watch
 from hpcdl.torch.private import never_compiled
 
 if TYPE_CHECKING:
@@ -38,11 +39,22 @@ class NamedGroup(Base):
         self.comm = comm
         self.channel: Channel = channel(comm)
         self.channel.compares_shapes = False
+        self._exits = watch.watch().exits if comm.size > 1 else None
         self.set_algorithm(algorithm)
         self.timeout_s, self._store = timeout_s, store
         self._name, self._desc = "", "undefined"
         self.unposted_sends, self.unposted_receives = deque[object](), deque[object]()
         """The messages that MPI has yet to get, in the order of their calls."""
+
+    def absent(self, rank: int | None = None) -> str:
+        """Say that this rank has ended, or without one a member that a collective needs. Else return an empty string.
+
+        Test it before sending: MPI may accept a message for such a rank, or crash, or hang.
+        """
+        exits = self._exits
+        if exits is None or not exits.any_absent:
+            return ""
+        return exits.absent_member(self.channel) if rank is None else exits.absent(self.channel, [rank])
 
     def set_algorithm(self, algorithm: str) -> None:
         """Run later collectives by this algorithm. Raise ValueError if it cannot serve the group's ranks."""

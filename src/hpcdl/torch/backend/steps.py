@@ -10,7 +10,8 @@ import torch
 from hpcdl.arrays.device import Device, Event
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.comm.agreement import agree
-from hpcdl.diagnostics.record import NUMBER, Operation
+from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation
+from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.named import NamedGroup
 
@@ -22,6 +23,8 @@ any_gpu_in_use: Callable[[], bool] = torch.cuda.is_initialized
 
 def together(group: NamedGroup, operation: Operation, start: Start) -> Steps:
     """The steps; where this rank refuses its arguments, all ranks get its error, for the others would wait for it."""
+    if absent := group.absent():
+        raise RankEndedError(f"{absent}, so {operation[ABOUT].call} cannot complete")
     operation[NUMBER] = 0
     try:
         yield from start(operation)
