@@ -138,15 +138,15 @@ def _means(magnitudes: Tensor, group: Tensor, groups: int) -> Tensor:
 
 
 class ChunkedTopK(Sparsifier):
-    """Send the largest elements of each chunk in a few bits each, with error feedback.
+    """Sends the largest elements of each chunk in a few bits each, with error feedback.
 
     - `density`: the fraction of each chunk that is sent, at least one element.
-    - `value_bits`: 1, 2 or 4. They hold the sign, and which of a few mean magnitudes of its chunk the value gets.
-    - `chunk`: the most elements in a chunk, up to 65,536.
-    - `decay`: the residual is multiplied by this before each use. Below 1, old errors are forgotten.
+    - `value_bits`: 1, 2 or 4. They encode the sign, and select one of a few mean magnitudes of the chunk.
+    - `chunk`: the maximum number of elements in a chunk, up to 65,536.
+    - `decay`: the residual is multiplied by this before each use. Below 1, old errors fade.
 
-    An index takes about 2 - log2(density) bits, so the defaults send half a bit for each element of a matrix. Vectors
-    are sent as they are. What rounding loses stays in the residual too. After SparseLoCo, arXiv 2508.15706.
+    An index takes about 2 - log2(density) bits, so the defaults send half a bit per element of a matrix. Vectors are
+    sent uncompressed. Rounding errors also go into the residual. Based on SparseLoCo, arXiv 2508.15706.
     """
 
     name = "chunked"
@@ -162,11 +162,11 @@ class ChunkedTopK(Sparsifier):
         self.value_bits, self.chunk, self.decay = value_bits, chunk, decay
 
     def encoding(self) -> Chunks:
-        """Return how one matrix is sent."""
+        """Return the encoding of a single matrix with these options."""
         return Chunks(self.density, self.value_bits, self.chunk)
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by the sum over the ranks of what they send of it."""
+        """Replace each piece by the sum of the ranks' compressed values (a collective call)."""
         dense([piece for piece in pieces if not piece.is_matrix], wire)
         matrices = [piece for piece in pieces if piece.is_matrix and piece.values.numel()]
         if not matrices:

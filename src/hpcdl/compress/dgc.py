@@ -17,25 +17,27 @@ MOMENTUM = 0.9
 class DGC(Chooser):
     """Deep gradient compression: accumulate each rank's momentum, send the largest elements, and keep the rest.
 
-    Pass the optimiser to `Compression`, and DGC takes over the momentum of SGD or LARS; any other keeps its own. If you
-    do not, the optimiser must be plain SGD without momentum (which is here); its weight decay, if any, stays there.
+    If you pass the optimiser to `Compression`, DGC takes over the momentum of SGD or LARS, and other optimisers keep
+    theirs. If you do not, the optimiser must be SGD without momentum, since DGC applies it. That optimiser still
+    applies the weight decay.
 
-    - `density`: the fraction of each matrix's elements that is sent, at least one.
-    - `momentum`, `nesterov`: as torch.optim.SGD has them.
-    - `clip_norm`: the limit on the norm of the global batch's gradient; each rank clips its own part.
-    - `warmup_epochs`: the epochs over which the density falls to its value, by the same factor each (to 0.001 in 4:
-      0.25, 0.063, 0.016, 0.004). It begins with epoch 0; call `begin_epoch` at each, and after a restart.
+    - `density`: the fraction of each matrix's elements that is sent, at least one element.
+    - `momentum`, `nesterov`: as in torch.optim.SGD.
+    - `clip_norm`: the limit on the norm of the global batch's gradient; each rank clips its contribution.
+    - `warmup_epochs`: the epochs over which the density falls geometrically to its final value (to 0.001 in 4 epochs:
+      0.25, 0.063, 0.016, 0.004). Call `begin_epoch` at the start of each epoch and after a restart.
     - `masking`: clear the momentum of the elements that are sent, which would be stale.
-    - `value_dtype`: float32, float16 or bfloat16; rounding errors go into the residual too.
+    - `value_dtype`: float32, float16 or bfloat16; rounding errors also go into the residual.
 
-    Vectors are sent as they are, and so is all at density 1 and where that takes fewer bytes than indices and values
-    would, which is logged once; momentum still applies there. Lin et al., Deep Gradient Compression, 2018, section 3.
+    Vectors are sent uncompressed. So are matrices at density 1, or when that takes fewer bytes than indices and values
+    would, which is logged once. Momentum still applies to them. See Lin et al. 2018, Deep Gradient Compression, section
+    3.
     """
 
     name = "dgc"
     keeps_momentum = clips_locally = True
     corrects_momentum = True
-    """False where the optimiser keeps the momentum: gradients are then accumulated as they are."""
+    """Whether DGC applies the momentum. If False, the optimiser does, and DGC accumulates plain gradients."""
 
     def __init__(
         self,
@@ -79,7 +81,7 @@ class DGC(Chooser):
             self.velocity.of(piece).view(-1).index_fill_(0, indices, 0)
 
     def memories(self) -> Iterator[tuple[str, Memory]]:
-        """Return U and V of the paper."""
+        """Yield the momentum and the residual (U and V in the paper), each with its name."""
         yield "velocity", self.velocity
         yield from super().memories()
 

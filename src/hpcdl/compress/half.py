@@ -14,15 +14,15 @@ NAMES = {torch.float16: "fp16", torch.bfloat16: "bf16"}
 
 
 class Half(Method):
-    """Sends every element in 16 bits: each rank rounds its own, they are added in float32, and the sum is rounded once.
+    """Sends every element in 16 bits: each rank rounds its values, the sum is taken in float32 and rounded once.
 
-    float16 has a narrow range: each parameter is multiplied by a power of two, the same on all ranks, so that the
-    largest sums just fit, and small values do not underflow. There is no error feedback. A schedule that sends partial
-    sums rounds those too.
+    Because float16 has a narrow range, each parameter's gradient is scaled by a power of two, the same on all ranks, so
+    that the largest sums just fit and small values do not underflow. There is no error feedback. A schedule that sends
+    partial sums rounds those too.
 
     - `dtype`: torch.float16 or torch.bfloat16.
 
-    Micikevicius et al. 2017, Mixed precision training, arXiv 1710.03740, has the types and the reason to scale.
+    For the types and the reason for scaling, see Micikevicius et al. 2017, Mixed precision training, arXiv 1710.03740.
     """
 
     def __init__(self, dtype: torch.dtype) -> None:
@@ -57,10 +57,10 @@ class Half(Method):
 
 
 def fp16() -> Half:
-    """As it is known by name."""
+    """Return the method named "fp16", which sends float16."""
     return Half(torch.float16)
 
 
 def bf16() -> Half:
-    """As it is known by name."""
+    """Return the method named "bf16", which sends bfloat16."""
     return Half(torch.bfloat16)

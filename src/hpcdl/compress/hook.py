@@ -36,45 +36,46 @@ EXCHANGES = ("flat", "by_node")
 
 @dataclass
 class Told:
-    """What compression has come to, on this rank, since it was last asked."""
+    """This rank's compression statistics since the last call of `Compression.told`."""
 
     steps: int = 0
     sent_bytes: int = 0
     dense_bytes: float = 0.0
-    """What a ring all-reduce of float32 would have sent; with by_node of this rank's share, between the nodes."""
+    """The bytes that a float32 ring all-reduce would have sent; with "by_node", for this rank's shard between nodes."""
     seconds: float = 0.0
-    """In all, the exchange included, but not the waiting for later ranks before it (with a scaler that is in it)."""
+    """The total time, including the exchange. The initial wait for slower ranks is included only with a scaler."""
     exchange_seconds: float = 0.0
     error: float = math.nan
-    """|exchanged - exact| / |exact| of the last gradient that was looked at."""
+    """The relative error |compressed - exact| / |exact| of the last gradient that was compared with the exact sum."""
     plain_seconds: float = math.nan
-    """How long the exact sum took that it was compared with."""
+    """The duration of the exact all-reduce in that comparison."""
 
 
 class Compression:
-    """Compresses the gradients of a DistributedDataParallel; create it on all ranks, before the first step.
+    """Compresses the gradients of a DistributedDataParallel. Create it on all ranks, before the first step.
 
-    The wrapper is hpcdl's DistributedDataParallel, or torch's over the backend "hpcdl", where the first step is not
+    `ddp` is hpcdl's DistributedDataParallel, or torch's over the backend "hpcdl". With torch's, the first step is not
     compressed.
 
-    Gradients are unscaled, divided by the ranks where the module averages, clipped if the method clips, added up by the
-    method and scaled again: what a method keeps is in true size. If any rank has an inf or nan in a bucket, the method
-    is left alone, and its gradients are nan on all ranks.
+    Gradients are unscaled, divided by the number of ranks if the wrapper averages, clipped if the method clips, summed
+    by the method, and scaled again. The method's state is therefore independent of the loss scale. If any rank has an
+    inf or NaN in a bucket, the method is skipped, and that bucket's gradients are NaN on all ranks.
 
-    - `exchange`: "flat", among all ranks; or "by_node": the ranks of a node add up densely, and each then compresses
-      its share of the sum for its peers on the other nodes. A method that needs whole parameters gets those dealt out
-      instead. Nodes must have equally many ranks. What is kept belongs to shares of buckets then.
-    - `scaler`: the GradScaler in use, hpcdl's or torch's; by default the one that hpcdl's wrapper was given. With one,
-      as where the method clips, no bucket is reduced before the last one is there: a step that is skipped must not
-      have sent anything.
-    - `optimizer`: the one that steps by these gradients. DGC then takes over the momentum of SGD and of LARS, whose
-      trust ratio it applies before the exchange, and leaves any other optimiser its own. Other methods need none.
-    - `algorithm`: the all-reduce schedule whose messages carry the exchange, with "by_node" between the nodes.
-    - `wire_dtype`: torch.bfloat16 or torch.float16 for the floats that the method sends. Both are by default those of
-      hpcdl's wrapper.
+    - `exchange`: "flat" compresses among all ranks. With "by_node", the ranks of a node first sum without compression,
+      and each then compresses its shard of the sum for the exchange between nodes. If the method needs whole
+      parameters, these are distributed among the node's ranks instead. All nodes must have the same number of ranks,
+      and the method's state is then tied to the bucket layout.
+    - `scaler`: the GradScaler in use, hpcdl's or torch's; by default the one given to hpcdl's wrapper. With a scaler,
+      or if the method clips, no bucket is reduced until the last one is ready, because a skipped step must not have
+      sent anything.
+    - `optimizer`: the optimiser that applies these gradients; only DGC needs it. DGC takes over the momentum of SGD and
+      LARS, and applies LARS's trust ratio before the exchange. Other optimisers keep their momentum.
+    - `algorithm`: the all-reduce schedule that carries the exchange; with "by_node", the one between nodes.
+    - `wire_dtype`: torch.bfloat16 or torch.float16 for the floats that the method sends. This and `algorithm` default
+      to those of hpcdl's wrapper.
 
-    ValueError, on all ranks: unequal nodes with "by_node"; another backend; an algorithm that cannot serve the ranks;
-    options of DGC that contradict the optimiser's.
+    Raises ValueError on all ranks for unequal nodes with "by_node", another backend, an algorithm that does not support
+    the number of ranks, or options of DGC that contradict the optimiser's.
     """
 
     def __init__(
@@ -120,7 +121,7 @@ class Compression:
         self.use(algorithm)
         self._correction = correction_for(method, optimizer)
         self.look = False
-        """Compare the next reduction with the exact sum, which costs a dense all-reduce; on all ranks alike."""
+        """Set this on all ranks to compare the next reduction with the exact sum, which costs a dense all-reduce."""
         self.look_bins: int | None = None
         """If set, `look` compares sketches of this length instead, which estimates the error and sends little."""
         self._told, self._looked = Told(), [0.0, 0.0, 0.0]
@@ -134,7 +135,7 @@ class Compression:
             foreign.serve(ddp, self._add_up, self.reduce)
 
     def use(self, algorithm: str | Callable[..., Any]) -> None:
-        """Exchange by this algorithm from now on (a collective call). ValueError if it cannot serve the ranks."""
+        """Switch to this algorithm (a collective call). Raise ValueError if it does not support the number of ranks."""
         if algorithm != "auto":
             hpcdl.allreduce(torch.zeros(1, device=HOST.name), self._between, algorithm=algorithm)
         self.wire = Wire(self._between, algorithm, self._wire_dtype)
@@ -265,12 +266,12 @@ class Compression:
         return math.sqrt(float(total))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's state. Every rank must save its own, as `extra` of `save_checkpoint`."""
+        """Return this rank's state. It differs between ranks, so each must save it, as `extra` of `save_checkpoint`."""
         own = {"version": VERSION, "method": self.method.name, "nodes": self._nodes, "recut": self._recut}
         return own | self.method.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. ValueError: it is of a newer format, another method, or other nodes."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format, another method, or another node layout."""
         if version_of(state, "the state of Compression") == 1:
             state = from_version_1(state, self._nodes)
         if state["method"] != self.method.name:

@@ -1,4 +1,4 @@
-"""What a way to compress gradients is: it adds up what all ranks have, by sending less."""
+"""The interface of compression methods, which approximate the sum of the ranks' gradients with fewer bytes."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class Piece(NamedTuple):
     """A parameter's gradient, or the shard of it that this rank handles."""
 
     key: str
-    """What state is kept by: the parameter's name, and the part of it."""
+    """The key of the piece's state: the parameter's name, and for a shard its range."""
     values: Tensor
     """float32 or float64, unscaled, to be replaced by the sum over the ranks; a view, which need not be contiguous."""
     is_matrix: bool
-    """Has the parameter more than one dimension? Biases and batch norms have not."""
+    """Whether the parameter has more than one dimension. Biases and batch-norm parameters do not."""
 
 
 class Draw(NamedTuple):
@@ -65,23 +65,23 @@ class Memory:
 class Method:
     """The base class of compression methods.
 
-    Its state is each rank's own, by parameter, so that buckets may be rebuilt.
+    A method's state differs between ranks. It is keyed by parameter, so that it survives when buckets are rebuilt.
     """
 
     name = ""
     needs_whole = False
-    """Does it need whole parameters, rather than a node's shares of them?"""
+    """Whether the method needs whole parameters, and so cannot work on the shards of a "by_node" exchange."""
     options: Mapping[str, Any] = {}
-    """What `make` was told."""
+    """The options that were passed to `make`."""
     clip_norm: float | None = None
-    """The length of the whole batch's gradient beyond which each rank shortens its own (by the square root of the
-    ranks' number less), ahead of anything else."""
+    """The limit on the norm of the global batch's gradient. Each rank first clips its contribution to this limit
+    divided by the square root of the number of ranks."""
     keeps_momentum = False
     """Whether it can accumulate the momentum in place of SGD. It then has `momentum`, `nesterov` and `masking`."""
     clips_locally = False
     """Whether a run's `clip_norm` is applied by the method, to each rank's gradient, instead of to the sum."""
     rate_factor: float | None = None
-    """Its factor of the default learning rate, if its result may be on another scale than the sum."""
+    """A factor for the default learning rate, if the method's result may be on a different scale from the sum."""
     keeps_residuals = True
     """Whether compressed updates get error feedback."""
 
@@ -100,7 +100,7 @@ class Method:
         )
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell the method that an epoch, counted from 0, begins."""
+        """Notify the method of the start of an epoch, counted from 0."""
 
     def memories(self) -> Iterator[tuple[str, Memory]]:
         """Return its `Memory` objects, by name."""
@@ -115,7 +115,7 @@ class Method:
         return {"version": VERSION, **{name: dict(memory.kept) for name, memory in self.memories()}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format."""
         version_of(state, f"the state of {self.name or 'the compression method'}")
         for name, memory in self.memories():
             # Kept on the host until its first use, which uploads it on the stream that reduces.

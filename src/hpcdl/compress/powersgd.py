@@ -17,12 +17,12 @@ from hpcdl.compress.wire import Wire
 class PowerSGD(Method):
     """Sends a matrix, plus its error-feedback residual, as the product of two matrices of `rank` columns.
 
-    They come from one step of the power method, warm-started from the previous step, so they approach the best
-    approximation while gradients change slowly. Parameters of more than two dimensions are matrices of the first by all
-    the others. Biases, batch norms and what would not become smaller are added up as they are.
+    The factors come from one step of the power method, warm-started from the previous step, so they approach the best
+    approximation while gradients change slowly. A parameter with more than two dimensions is flattened after the first.
+    Biases, batch-norm parameters and matrices that would not shrink are summed uncompressed.
 
-    - `rank`: how many columns; the two are `rank` (n + m) elements instead of n m.
-    - `seed`: of the columns that the first step begins with; the same on all ranks.
+    - `rank`: the number of columns; an n x m matrix is sent as `rank` (n + m) elements.
+    - `seed`: the seed of the initial columns, which must be the same on all ranks.
 
     Vogels, Karimireddy and Jaggi 2019, PowerSGD, arXiv 1905.13727, algorithms 1 and 2.
     """
@@ -103,5 +103,5 @@ class PowerSGD(Method):
         return iter(self.error.kept.values())
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return two thin matrices."""
+        """Return the encoding of an update as two low-rank factors."""
         return LowRank(self.rank, Values(dtype or torch.float32))

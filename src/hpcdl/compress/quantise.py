@@ -29,18 +29,18 @@ class _Packed(Method):
     sum: PackedSum
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by what the bits of all ranks come to."""
+        """Replace each piece by the reduction of the ranks' quantised values (a collective call)."""
         dense([each for each in pieces if not each.is_matrix], wire)
         self.sum.reduce([each for each in pieces if each.is_matrix], wire)
 
     def memories(self) -> Iterator[tuple[str, Memory]]:
-        """What was lost of this rank's numbers, and of the sums that it makes."""
+        """With error feedback, yield by name the residuals of this rank's gradients and of the sums it encodes."""
         if self.sum.feedback:
             yield "own", self.sum.own
             yield "summed", self.sum.summed
 
     def residuals(self) -> Iterator[Tensor]:
-        """Both are of the size of a sum."""
+        """Return the error-feedback residuals of both kinds, which are on the same scale."""
         return chain.from_iterable(memory.kept.values() for _, memory in self.memories())
 
 
@@ -48,7 +48,7 @@ class OneBit(_Packed):
     """Sends each element's sign, and two means for each column: of the negative elements and of the others.
 
     Error feedback applies to each rank's gradient, and to the sum, which its owner encodes in the same way. Biases and
-    batch norms are added up as they are.
+    batch-norm parameters are summed uncompressed.
 
     - `column`: the number of consecutive elements that share their means.
 
@@ -61,7 +61,7 @@ class OneBit(_Packed):
         self.sum = PackedSum(Means(_checked("column", column)), feedback=True)
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return a bit for each element, and two means for each block."""
+        """Return the encoding of an update as one bit per element and two means per block."""
         return Blocks(self.sum.codec, 1, 2)
 
 
@@ -69,13 +69,13 @@ class QSGD(_Packed):
     """Quantises each element to a few levels of its bucket's 2-norm, with unbiased stochastic rounding.
 
     The owner of a part of the sum rounds it in the same way before distributing it. There is no error feedback. Biases
-    and batch norms are added up as they are.
+    and batch-norm parameters are summed uncompressed.
 
-    - `bits`: 8, 4 or 2 for each element: 127, 7 or 1 levels above zero, and as many below.
+    - `bits`: 8, 4 or 2 per element, for 127, 7 or 1 levels on each side of zero.
     - `bucket`: the number of consecutive elements that share a norm.
-    - `seed`: of the rounding; each rank has random numbers of its own.
+    - `seed`: the seed of the rounding; each rank derives a different random stream from it.
 
-    Alistarh et al. 2017, QSGD, arXiv 1610.02132, section 3; without its coding of variable length.
+    Alistarh et al. 2017, QSGD, arXiv 1610.02132, section 3, without its variable-length coding.
     """
 
     name = "qsgd"
@@ -91,28 +91,28 @@ class QSGD(_Packed):
         super().reduce(pieces, wire)
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the random numbers stand."""
+        """Return this rank's state, including that of its random number generator."""
         return {**super().state_dict(), "noise": self._noise.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from there."""
+        """Load a `state_dict()`, and continue its random stream."""
         super().load_state_dict(state)
         self._noise.load_state_dict(state["noise"])
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return the random levels, shrunk for error feedback."""
+        """Return the encoding of an update as stochastic levels, scaled down so that error feedback is stable."""
         return Shrunk(RandomLevels(self.bits, self.sum.codec.block))
 
 
 class TernGrad(Method):
     """Sends -1, 0 or 1 for each element, by unbiased stochastic rounding; ranks share one scale per parameter.
 
-    So the sum is one of integers, of 8 bits, for 127 ranks at most. The scale is the largest magnitude on any rank.
-    There is no error feedback. Biases and batch norms are added up as they are.
+    The scale is the largest magnitude on any rank. The sum is taken in 8-bit integers, which allows at most 127 ranks.
+    There is no error feedback. Biases and batch-norm parameters are summed uncompressed.
 
     - `clip`: clip elements at this many standard deviations (about zero), which shrinks the scale but adds bias; None
-      does not clip. The paper has 2.5.
-    - `seed`: of the rounding; each rank has random numbers of its own.
+      does not clip. The paper uses 2.5.
+    - `seed`: the seed of the rounding; each rank derives a different random stream from it.
 
     Wen et al. 2017, TernGrad, arXiv 1705.07878, section 3.
     """
@@ -127,7 +127,7 @@ class TernGrad(Method):
         self._codes: dict[tuple[str, int], Tensor] = {}
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by the scale times a sum of integers. ValueError: there are too many ranks."""
+        """Replace each piece by the scale times the sum of the ternary values. Raise ValueError above 127 ranks."""
         if wire.size > MOST_RANKS:
             raise ValueError(f"terngrad adds up in 8 bits, which allows at most {MOST_RANKS} ranks, got {wire.size}")
         dense([each for each in pieces if not each.is_matrix], wire)
@@ -161,33 +161,34 @@ class TernGrad(Method):
         return x.clamp(-most, most)
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the random numbers stand."""
+        """Return this rank's state, including that of its random number generator."""
         return {**super().state_dict(), "noise": self._noise.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from there."""
+        """Load a `state_dict()`, and continue its random stream."""
         super().load_state_dict(state)
         self._noise.load_state_dict(state["noise"])
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return the three values, shrunk for error feedback."""
+        """Return the encoding of an update as ternary values, scaled down so that error feedback is stable."""
         return Shrunk(Ternary(self.clipped))
 
 
 class SignSGD(_Packed):
-    """Sends the sign of each element, and has the ranks vote: the result is 1 or -1, not a sum.
+    """Sends the sign of each element, and takes a majority vote: the result is 1 or -1, not a sum.
 
-    The learning rate is therefore the size of each element's step, and must be some hundred times smaller than usual.
-    The sign of 0 and of a tied vote is +. Of biases and batch norms, which are added up as they are, it is the sign as
-    well, so that one learning rate fits all.
+    The learning rate is therefore the size of each element's step, and must be a few hundred times smaller than usual.
+    Zero and a tied vote count as positive. Biases and batch-norm parameters are summed uncompressed, and then also
+    replaced by their signs, so that one learning rate suits all parameters.
 
-    - `feedback`: the sign times the mean magnitude of its block instead, added up and encoded again; both steps have
-      error feedback. The result is then a sum, for ordinary learning rates, and biases and batch norms keep theirs.
+    - `feedback`: instead send each sign times its block's mean magnitude, and encode the sum in the same way, both with
+      error feedback. The result approximates the sum, so ordinary learning rates apply, and biases and batch-norm
+      parameters get their exact sums.
     - `block`: the number of consecutive elements that share a mean magnitude.
 
-    Bernstein et al. 2018, signSGD, arXiv 1802.04434, algorithm 3; with feedback: Karimireddy et al. 2019, arXiv
-    1901.09847, algorithm 1, of which the error here is one of gradients and not of steps; for several ranks and in
-    blocks Zheng, Huang and Kwok 2019, arXiv 1905.10936.
+    Bernstein et al. 2018, signSGD, arXiv 1802.04434, algorithm 3. Error feedback follows Karimireddy et al. 2019, arXiv
+    1901.09847, algorithm 1, with the error kept for gradients rather than steps. The distributed, blockwise form is
+    from Zheng, Huang and Kwok 2019, arXiv 1905.10936.
     """
 
     name = "signsgd"
@@ -205,7 +206,7 @@ class SignSGD(_Packed):
                 piece.values.copy_(torch.where(piece.values >= 0, 1.0, -1.0))
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return scaled signs: signs alone would lose the length of the update."""
+        """Return the encoding of an update as scaled signs, since signs alone would lose its magnitude."""
         return Blocks(Signs(self.sum.codec.block, scaled=True), 1, 1)
 
 

@@ -87,7 +87,7 @@ def _add_at(values: Tensor, index: Tensor, added: Tensor) -> None:
 
 
 class Sparsifier(Method):
-    """What methods have in common that send few elements of matrices and all of anything else."""
+    """The base class of methods that send a few elements of each matrix, and vectors uncompressed."""
 
     def __init__(self, density: float) -> None:
         if not 0 < density <= 1:
@@ -96,11 +96,11 @@ class Sparsifier(Method):
         self.unsent = Memory()
 
     def memories(self) -> Iterator[tuple[str, Memory]]:
-        """What it remembers, by names."""
+        """Yield the `Memory` of the unsent values, with its name."""
         yield "unsent", self.unsent
 
     def residuals(self) -> Iterator[Tensor]:
-        """What was not sent yet."""
+        """Return the error-feedback residuals: the values that have not been sent yet."""
         return iter(self.unsent.kept.values())
 
     def _send_all(self, piece: Piece) -> None:
@@ -111,10 +111,10 @@ class Sparsifier(Method):
 
 
 class Chooser(Sparsifier):
-    """What methods have in common that choose the largest elements, each rank its own."""
+    """The base class of methods in which each rank independently selects its largest elements."""
 
     fewest = 0
-    """So many elements of a matrix are sent at any density, and all of one that is less than twice as long."""
+    """The minimum number of elements sent per matrix. A matrix with fewer than twice as many is sent whole."""
 
     def __init__(self, density: float, value_dtype: torch.dtype) -> None:
         super().__init__(density)
@@ -124,7 +124,7 @@ class Chooser(Sparsifier):
         self._told = False
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by the sum over the ranks of what they send of it."""
+        """Replace each piece by the sum of the elements that the ranks have selected (a collective call)."""
         value_dtype = wire.dtype or self.value_dtype
         few = [piece for piece in pieces if piece.is_matrix and piece.values.numel() >= 2 * self.fewest]
         counts = [max(self.fewest, count(self.density, piece.values.numel())) for piece in few]
@@ -142,11 +142,11 @@ class Chooser(Sparsifier):
                 self.sent(piece, indices)
 
     def step(self, piece: Piece) -> Tensor:
-        """What a gradient adds to what is to be sent."""
+        """Return the values to add to a piece's residual: its gradient, unless a subclass transforms it."""
         return piece.values
 
     def sent(self, piece: Piece, indices: Tensor) -> None:
-        """These elements are on their way."""
+        """A hook for subclasses, called with the indices of the piece's elements that were sent."""
 
     def _pays(self, pieces: Sequence[Piece], counts: Sequence[int], wire: Wire, value_dtype: torch.dtype) -> bool:
         """Would fewer bytes travel than by a ring all-reduce of float32, or of the wire's type?"""
@@ -173,19 +173,19 @@ class Chooser(Sparsifier):
         return pays
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return the largest elements with coded indices."""
+        """Return the encoding of an update as its largest elements and their coded indices."""
         return Largest(density, Values(dtype or self.value_dtype))
 
 
 class TopK(Chooser):
     """Sends the largest elements of gradient plus residual, and keeps the rest as the new residual.
 
-    - `density`: the fraction of each matrix's elements that is sent, at least one.
-    - `value_dtype`: float32, float16 or bfloat16; rounding errors go into the residual too.
+    - `density`: the fraction of each matrix's elements that is sent, at least one element.
+    - `value_dtype`: float32, float16 or bfloat16; rounding errors also go into the residual.
 
-    Vectors are sent as they are; so is all where that takes fewer bytes than indices and values would (float32: a
-    density above 1 / ranks), which is logged once. Aji and Heafield, Sparse Communication for Distributed Gradient
-    Descent, 2017, section 3.
+    Vectors are sent uncompressed. So are matrices when that takes fewer bytes than indices and values would (for
+    float32, at a density above 1 / ranks), which is logged once. See Aji and Heafield 2017, Sparse Communication for
+    Distributed Gradient Descent, section 3.
     """
 
     name = "topk"
@@ -197,10 +197,10 @@ class TopK(Chooser):
 class RandomK(Sparsifier):
     """Sends random elements of gradient plus residual, the same ones on all ranks, and keeps the rest.
 
-    - `density`: the fraction of each matrix's elements that is sent, at least one.
-    - `seed`: of the selection, from 0 to 2**32 - 1; the same on all ranks, so that no indices travel.
+    - `density`: the fraction of each matrix's elements that is sent, at least one element.
+    - `seed`: the seed of the selection, from 0 to 2**32 - 1. It must be the same on all ranks, as no indices are sent.
 
-    Vectors are sent as they are. Stich, Cordonnier and Jaggi, Sparsified SGD with Memory, 2018, section 2.
+    Vectors are sent uncompressed. See Stich, Cordonnier and Jaggi 2018, Sparsified SGD with Memory, section 2.
     """
 
     name = "randomk"
@@ -213,7 +213,7 @@ class RandomK(Sparsifier):
         self._agreed = False
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by the sum over the ranks of what they send of it."""
+        """Replace each piece by the sum of the selected elements over the ranks (a collective call)."""
         self._agree(wire)
         # The generator takes 32 bits of a seed and no more.
         random = torch.Generator().manual_seed(crc32(f"{self.seed} {self.calls}".encode()))
@@ -257,5 +257,5 @@ class RandomK(Sparsifier):
         self.calls = state["calls"]
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
-        """Return random elements without indices."""
+        """Return the encoding of an update as randomly selected elements, without indices."""
         return Sampled(density, Values(dtype or torch.float32))

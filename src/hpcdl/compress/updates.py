@@ -47,17 +47,17 @@ KEPT = ("residuals", "velocities")
 class UpdateCompression:
     """One sender's compression of updates, such as parameter changes or gradients, with error feedback.
 
-    An update is added to the residual, the sum is encoded, and what the message lacks is the new residual. Matrices
-    are encoded by the method; vectors, and matrices that would not get smaller, are sent whole. Updates are dicts of
-    tensors by name, and each call may have other names.
+    An update is added to the residual, the sum is encoded, and the encoding error becomes the new residual. Matrices
+    are encoded by the method; vectors, and matrices that would not shrink, are sent whole. An update is a dict of
+    tensors by name, and the names may differ between calls.
 
     - `method`: a compression method or its name. Only its options are used, so senders can share one.
     - `wire_dtype`: torch.bfloat16 or torch.float16, for all values that the method does not quantise.
-    - `decay`: the residual is multiplied by it before each use. The default is the method's own, or 1.
+    - `decay`: the residual is multiplied by it before each use. The default is the method's `decay`, or 1.
 
     DGC keeps the momentum of the updates, so the optimiser should have none. SignSGD sends scaled signs, and has a
-    residual only with `feedback`. An update that is not finite is decoded as NaN, and leaves the state as it was.
-    Raises ValueError for a bad argument.
+    residual only with `feedback`. An update that is not finite is decoded as NaN, and leaves the state unchanged.
+    Raises ValueError for an invalid argument.
     """
 
     def __init__(
@@ -72,11 +72,12 @@ class UpdateCompression:
         """Whether DGC accumulates the momentum of the updates. Set it to False if the optimiser does."""
         self.keeps_residuals = method is None or method.keeps_residuals
         self.residuals: dict[str, Tensor] = {}
-        """What was not sent yet, by name. Its tensors are replaced, never changed."""
+        """The values not sent yet, by name. Its tensors are replaced, never modified in place."""
         self._velocities: dict[str, Tensor] = {}
         self._messages = 0
         self.sent_bytes = self.dense_bytes = self.seconds = 0.0
-        """What `mean` and the users of `encode` have sent, what that is uncompressed, and the time spent coding."""
+        """The bytes sent by `mean` and by the callers of `encode`, their uncompressed size, and the time spent coding.
+        """
 
     def _check(self) -> None:
         method, dtype = self.method, self.wire_dtype
@@ -95,7 +96,7 @@ class UpdateCompression:
     def of(
         cls, compress: Compress, wire_dtype: torch.dtype | None = None, algorithm: Any = "auto"
     ) -> UpdateCompression | None:
-        """Return what the arguments `compress` and `wire_dtype` of a mode ask for; None if both are None.
+        """Return the compression for a mode's arguments `compress` and `wire_dtype`, or None if both are None.
 
         Raise ValueError if the mode's all-reduce algorithm cannot carry the messages.
         """
@@ -108,18 +109,18 @@ class UpdateCompression:
         return compress
 
     def another(self) -> UpdateCompression:
-        """Return the same compression for another sender, with a state of its own."""
+        """Return a compression with the same settings and a fresh state, for another sender."""
         other = UpdateCompression(self.method, wire_dtype=self.wire_dtype, decay=self.decay)
         other.keeps_momentum, other.keeps_residuals = self.keeps_momentum, self.keeps_residuals
         return other
 
     @property
     def only_rounds(self) -> bool:
-        """Whether it sends every element, in 16 bits."""
+        """Whether it sends every element, and compresses only by rounding to 16 bits."""
         return self.method is None or isinstance(self.method, Half)
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell the method that an epoch, counted from 0, begins: DGC's warm-up depends on it."""
+        """Notify the method of the start of an epoch, counted from 0. DGC's warm-up depends on it."""
         if self.method:
             self.method.begin_epoch(epoch)
 
@@ -135,12 +136,12 @@ class UpdateCompression:
         return self._nbytes(like, self._header())
 
     def max_nbytes(self, like: Tensors) -> int:
-        """Return a length that no message of such tensors exceeds, in any epoch."""
+        """Return an upper bound, for any epoch, on the length of a message of such tensors."""
         return self._nbytes(like, self._header(uses_method=False))
 
     @torch.no_grad()
     def encode(self, updates: Tensors, *, sender: int = 0) -> Tensor:
-        """Return the message, a uint8 vector on the host, and keep what it lacks. `sender` seeds random rounding."""
+        """Encode the updates as a uint8 vector on the host, and update the residuals. `sender` seeds the rounding."""
         header = self._header(updates)
         given, velocities = self._given(updates)
         before = {name: given[name].clone() for name in velocities if self._masks(given[name], header)}
@@ -153,7 +154,7 @@ class UpdateCompression:
 
     @torch.no_grad()
     def add(self, message: Tensor, totals: Tensors, weight: float = 1.0) -> None:
-        """Add `weight` times what a message stands for to tensors with the names and shapes of the updates."""
+        """Decode a message and add it, times `weight`, to `totals`, which has the updates' names and shapes."""
         began, header = perf_counter(), _header_of(message)
         for name, total, encoding, where in self._parts(totals, header):
             work = total.to(_work_dtype(total)).contiguous()
@@ -176,9 +177,9 @@ class UpdateCompression:
 
     @torch.no_grad()
     def mean(self, updates: Tensors, wire: Wire) -> None:
-        """Replace the updates by the mean of what all ranks send, the same bits on all of them (a collective call).
+        """Replace the updates by the mean of all ranks' compressed updates, with equal bits (a collective call).
 
-        If any rank's are not finite, all are NaN, and no rank's state changes.
+        If any rank's updates are not finite, all results are NaN, and no rank's state changes.
         """
         before, size = self._state(), wire.size
         sliced = self._header(updates, uses_method=is_elementwise(self._encoding(self._header())))
@@ -286,13 +287,13 @@ class UpdateCompression:
         self._velocities, self._messages = {**self._velocities, **velocities}, self._messages + 1
 
     def residual_squares(self) -> float:
-        """Return the squared norm of what was not sent yet."""
+        """Return the squared norm of the residuals."""
         return sum(float(each.abs().square().sum(dtype=torch.float64)) for each in self.residuals.values())
 
     # ---- checkpoints ---------------------------------------------------------------------------------------------
 
     def settings(self) -> dict[str, Any]:
-        """Return what must be the same on all ranks, and to resume."""
+        """Return the settings that must be equal on all ranks, and when resuming from a checkpoint."""
         method = self.method
         # A method that was not made by name has not recorded its options.
         options = defaults(method.name) | storable(method.options) if method and "options" in vars(method) else {}
@@ -308,7 +309,7 @@ class UpdateCompression:
     def mean_state_dict(self, comm: MPI.Intracomm | None = None) -> dict[str, Any]:
         """Return the mean of the ranks' states (a collective call).
 
-        If each of any number of ranks loads it, their `mean` still delivers all that was not sent.
+        Any number of ranks can load it, and their later calls of `mean` still deliver the unsent residuals.
         """
         state = self.state_dict()
         for kind in KEPT:
@@ -322,7 +323,7 @@ class UpdateCompression:
         self.residuals, self._velocities = dict(state["residuals"]), dict(state["velocities"])
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format or another method."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format or another method."""
         version_of(state, "the state of UpdateCompression")
         if state["method"] != (own := self.method and self.method.name):
             raise ValueError(f"the state is of the compression {state['method']}, not of {own}: resume with that one")

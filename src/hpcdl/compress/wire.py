@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 
 class Wire(NarrowSums):
-    """The collectives of a compressor; all ranks make the same calls in the same order.
+    """The collectives that a compression method uses. All ranks must make the same calls in the same order.
 
-    A plan is bound once for each key, shape and type. What `gather` and `swap` give is theirs: the next call with the
-    same key writes over it.
+    One persistent plan is kept per key, shape and dtype. `gather` and `swap` return that plan's buffer, which the next
+    call with the same key overwrites.
 
-    - `algorithm`: the all-reduce schedule whose messages carry everything. `gather` and `swap` forward payloads along
+    - `algorithm`: the all-reduce schedule that carries all messages. `gather` and `swap` only forward payloads along
       it, so their results do not depend on it.
     - `dtype`: torch.bfloat16 or torch.float16, in which `sum` sends floats and sparse methods send their values.
     """
@@ -37,11 +37,14 @@ class Wire(NarrowSums):
     ) -> None:
         super().__init__(comm, algorithm, dtype)
         self.seconds = 0.0
-        """How long the collectives have taken, with the time that this rank waited for others."""
+        """The time spent in the collectives, including waits for other ranks."""
         self._bound: dict[Hashable, tuple[Tensor, Plan]] = {}
 
     def sum(self, x: Tensor, algorithm: str = "auto") -> Tensor:
-        """Add up in place, densely; by `algorithm` unless the wire has its own. 16-bit floats travel as such."""
+        """Sum `x` over the ranks in place, and return it. 16-bit floats are sent in 16 bits.
+
+        `algorithm` applies only if the wire's algorithm is "auto".
+        """
         if self.dtype and x.dtype in (torch.float32, torch.float64) and x.numel():
             narrow, scale = run(self._narrowing(x), self._timed)
             return x.copy_(self.sum(narrow, algorithm)).div_(scale)
@@ -54,11 +57,11 @@ class Wire(NarrowSums):
         return x
 
     def sum_to_shares(self, x: Tensor) -> Tensor:
-        """Return this rank's share of the sum of a float vector, which travels in the wire's dtype."""
+        """Reduce-scatter a float vector, sent in the wire's dtype, and return this rank's shard of the sum."""
         return run(self.summing_to_shares(x), self._timed)
 
     def sum_to_root(self, x: Tensor, root: int) -> None:
-        """Put the sum of a float vector, which travels in the wire's dtype, into that of one rank."""
+        """Reduce a float vector, sent in the wire's dtype, into `x` on the rank `root`."""
         run(self.summing_to_root(x, root), self._timed)
 
     def float16_scales(self, largest: Tensor) -> Tensor:
@@ -78,7 +81,7 @@ class Wire(NarrowSums):
         return rows
 
     def swap(self, key: Hashable, pieces: Tensor) -> Tensor:
-        """Row r of `pieces` is for rank r; row r of what comes back is from rank r."""
+        """Run an all-to-all: send row r of `pieces` to rank r, and return a tensor whose row r came from rank r."""
         both, plan = self._plan(("swap", key), pieces, (2, *pieces.shape), _plan_swap)
         both[0].copy_(pieces)
         self._timed(plan)
@@ -103,7 +106,7 @@ class Wire(NarrowSums):
         self.seconds += perf_counter() - began
 
     def close(self) -> None:
-        """Free its plans."""
+        """Free the persistent plans."""
         for _, plan in self._bound.values():
             plan.close()
         self._bound.clear()

@@ -30,10 +30,10 @@ def until(done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: Fals
 
 @dataclass(frozen=True)
 class Pace:
-    """The minimum duration of a rank's steps, to simulate stragglers: `step_s`, on `slow_rank` times `slow_factor`.
+    """The minimum duration of a step, to simulate stragglers: `step_s`, multiplied by `slow_factor` on `slow_rank`.
 
-    Each is longer or shorter by up to the fraction `jitter` of that, at random, which depends on the seed, the rank and
-    the step alone. A rank sleeps for the rest of the step, so that it takes no core from another.
+    Each step's duration varies at random by up to the fraction `jitter`, as a function of the seed, the rank and the
+    step. A rank sleeps for the remainder of the step, so it takes no CPU time from other ranks.
     """
 
     step_s: float = 0.0
@@ -70,10 +70,10 @@ class Pace:
             time.sleep(left)
 
     def hold(self, model: nn.Module, rank: int, *, passes: int = 1) -> None:
-        """Have forward and backward of a module last their part of a step, whose `passes` they are.
+        """Install hooks that make each forward and backward pass of `model` last at least 1 / `passes` of a step.
 
-        Backward sleeps once all gradients are computed and before it returns: hence, under DistributedDataParallel,
-        before the reduction.
+        The backward pass sleeps after all gradients are computed and before it returns. Under DistributedDataParallel
+        that is before the reduction.
         """
         from torch.autograd.graph import register_multi_grad_hook
 

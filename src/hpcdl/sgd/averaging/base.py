@@ -46,17 +46,18 @@ def difference(one: Tensor, other: Tensor) -> Tensor:
 
 
 class Averaging:
-    """A model that is averaged over the ranks every so many steps: `step()` behind each `optimizer.step()`.
+    """Averages a model over the ranks every `every` steps. Call `step()` after each `optimizer.step()`.
 
-    At the start all ranks get rank 0's parameters and buffers. What is averaged are the parameters that want gradients,
-    or did at an earlier average, and the buffers of floating point (running statistics); other buffers and the
-    optimiser's state stay each rank's own. Layers may be unfrozen, frozen, exchanged or converted on the way, by all
-    ranks behind the same step. All ranks take as many steps.
+    All ranks start from rank 0's parameters and buffers, and must take the same number of steps. The average covers the
+    parameters that require gradients, or did at an earlier average, and the floating-point buffers (running
+    statistics). Other buffers and the optimiser's state stay local to each rank. Layers may be unfrozen, frozen,
+    replaced or converted during training, provided that all ranks do so after the same step.
 
-    A model may be sharded, as by `fully_shard`. Then `comm` joins the ranks that hold the same shards, which are what
-    is averaged and compressed, and each rank has its own `state_dict()`.
+    A model may be sharded, as by `fully_shard`. Then `comm` must connect the ranks that hold the same shards. Shards
+    are averaged and compressed separately, and `state_dict()` differs between ranks.
 
-    ValueError, on all ranks: a bad argument. MismatchError, on all ranks: their models, arguments or steps differ.
+    Raises ValueError on all ranks for an invalid argument, and MismatchError on all ranks if their models, arguments or
+    step counts differ.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class Averaging:
         return tensors, crc32(repr(kinds).encode())
 
     def never_averaged(self) -> set[str]:
-        """Return all names of the parameters that have always been frozen, and so are the same on all ranks."""
+        """Return every name of the parameters that have always been frozen, and so are the same on all ranks."""
         averaged = {id(each) for each in self._averaged()[0].values()}
         named = self.model.named_parameters(remove_duplicate=False)
         return {name for name, each in named if id(local(each)) not in averaged}
@@ -118,7 +119,7 @@ class Averaging:
         wait(awaited)
 
     def step(self) -> bool:
-        """Count a step of the optimiser, and average if it is time for that; was it? All ranks call it alike."""
+        """Count an optimiser step, and average if that is due. Return whether it was. All ranks must call it."""
         self.steps += 1
         due = self.steps % self.every == 0
         if due:
@@ -126,7 +127,7 @@ class Averaging:
         return due
 
     def average(self) -> None:
-        """Bring the ranks together now."""
+        """Average the ranks' models now (a collective call)."""
         self.settle()
 
     def _meet(self, tensors: dict[str, Tensor]) -> None:
@@ -134,14 +135,15 @@ class Averaging:
         grouped_allreduce(list(tensors.values()), self.comm, op="mean", algorithm=self.algorithm)
 
     def settle(self) -> None:
-        """Give all ranks for good what stands for them all, such as the mean; a collective call."""
+        """Permanently replace every rank's model by the consensus model, such as the mean (a collective call)."""
         self._meet(self._come("settle"))
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Inside, the model is what stands for all ranks, the same on all of them: to be evaluated or saved.
+        """Temporarily replace every rank's model by the consensus model, to evaluate or save it.
 
-        That is the mean of the ranks' models, or of ElasticAveraging the centre. To enter it is a collective call.
+        That is the mean of the ranks' models, or the centre for ElasticAveraging. Entering the context is a collective
+        call; leaving it restores this rank's model.
         """
         tensors = self._come("consensus")
         whole = whole_tensors_of(self.model)
@@ -156,18 +158,18 @@ class Averaging:
                     local(each).copy_(own)
 
     def state_dict(self) -> dict[str, Any]:
-        """What a checkpoint must hold of this rank's averaging."""
+        """Return this rank's averaging state, for a checkpoint."""
         return {"version": VERSION, "steps": self.steps} | shards_state(self.model)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format."""
         version_of(state, f"the state of {type(self).__name__}")
         check_shards(state, self.model)
         self.steps = state["steps"]
 
 
 class CompressedAveraging(Averaging):
-    """An averaging that can compress what it sends of the parameters. Buffers and `settle()` are never compressed.
+    """Averaging that can compress the parameter updates. Buffers and `settle()` are never compressed.
 
     - `compress`: a method of `hpcdl.compress`, its name, or an `UpdateCompression`.
     - `wire_dtype`: torch.bfloat16 or torch.float16.
@@ -196,23 +198,23 @@ class CompressedAveraging(Averaging):
         self.compression.mean(updates, self._wire)
 
     def state_dict(self) -> dict[str, Any]:
-        """What a checkpoint must hold of this rank's averaging. With compression it differs from rank to rank."""
+        """Return this rank's averaging state, for a checkpoint. With compression it differs between ranks."""
         return super().state_dict() | self.own_state_dict()
 
     def own_state_dict(self) -> dict[str, Any]:
-        """Return the part of `state_dict()` that is this rank's own."""
+        """Return the part of `state_dict()` that differs between ranks."""
         return {"compression": self.compression.state_dict()} if self.compression else {}
 
     def shared_state_dict(self) -> dict[str, Any]:
         """Return a state from which any number of ranks can resume without losing an update (a collective call).
 
-        They start from the model of `consensus()`.
+        Save it together with the model of `consensus()`.
         """
         mean = {"compression": self.compression.mean_state_dict(self.comm)} if self.compression else {}
         return self.state_dict() | mean
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format or another compression."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format or another compression."""
         super().load_state_dict(state)
         load_compression(self.compression, state.get("compression"))
 
@@ -226,15 +228,14 @@ def load_compression(compression: UpdateCompression | None, state: dict[str, Any
 
 
 class LocalSGD(CompressedAveraging):
-    """Every `every` steps all ranks continue from the mean of their parameters.
+    """Local SGD: every `every` steps, all ranks continue from the mean of their parameters.
 
-    With `every=1`, plain SGD and as many samples on each rank it is synchronous SGD, up to how the numbers are rounded:
-    the mean of the steps is the step along the mean. It sends a message where that sends `every`. Of a momentum each
-    rank has its own. After Stich 2018, Local SGD Converges Fast and Communicates Little, arXiv 1805.09767, algorithm 1.
-    See Averaging for what is averaged.
+    It communicates once where synchronous SGD does so `every` times. With `every=1`, plain SGD and equal batch sizes it
+    equals synchronous SGD up to rounding. Momentum stays local to each rank. See `Averaging` for what is averaged, and
+    Stich 2018, Local SGD Converges Fast and Communicates Little, arXiv 1805.09767, algorithm 1.
 
     With `compress` or `wire_dtype`, each rank sends its change since the last average, with error feedback, and all
-    continue from the last average plus the mean of what was sent (Basu et al. 2019, Qsparse-local-SGD).
+    continue from the last average plus the mean of the compressed changes (Basu et al. 2019, Qsparse-local-SGD).
     """
 
     def __init__(
@@ -257,7 +258,7 @@ class LocalSGD(CompressedAveraging):
 
     @torch.no_grad()
     def average(self) -> None:
-        """Bring the ranks together now. A new layer is averaged without compression once."""
+        """Average the ranks' models now (a collective call). A new layer's first average is not compressed."""
         if self.compression is None:
             self.settle()
             return
@@ -281,11 +282,11 @@ class LocalSGD(CompressedAveraging):
         self._anchor(self._averaged()[0])
 
     def state_dict(self) -> dict[str, Any]:
-        """With compression it has the last average too."""
+        """Return this rank's state, for a checkpoint. With compression it includes the last average."""
         return super().state_dict() | ({"start": dict(self._start)} if self.compression else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format or another compression."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format or another compression."""
         super().load_state_dict(state)
         self._start = {name: each.clone() for name, each in state.get("start", {}).items()}
         self._names.update(self._start)

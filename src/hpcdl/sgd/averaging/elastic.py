@@ -20,20 +20,20 @@ MOVING_RATE = 0.9
 
 
 class ElasticAveraging(CompressedAveraging):
-    """EASGD: every `every` steps each rank and the centre are drawn together, by the fraction alpha of their distance.
+    """Elastic averaging SGD (EASGD): every `every` steps, each rank and a shared centre move towards each other.
 
-    Rank i has the parameters x_i, all have the centre c, and alpha is `moving_rate` over the number of ranks:
+    With x_i the parameters of rank i, c the centre, and alpha = `moving_rate` / p on p ranks, one all-reduce computes
 
         d_i = alpha (x_i - c),    x_i <- x_i - d_i,    c <- c + sum of all d_i
 
-    which is one all-reduce. Without steps between, the distance of the mean from the centre becomes 1 - alpha (1 + p)
-    times itself, so that has to lie between -1 and 1. It is the centre that is to be evaluated: `with
-    averaging.consensus()`. With torch.optim.SGD(nesterov=True) on each rank it is EAMSGD. Running statistics do not go
-    into the dynamics; the centre's are the mean of the ranks'. After Zhang, Choromanska, LeCun 2015, Deep learning with
-    Elastic Averaging SGD, arXiv 1412.6651, section 3, in its synchronous form. See Averaging for what is averaged.
+    This multiplies the distance between the ranks' mean and the centre by 1 - alpha (1 + p), which must therefore be
+    between -1 and 1. Evaluate the centre, inside `with averaging.consensus()`. With torch.optim.SGD(nesterov=True) on
+    each rank this is EAMSGD. Running statistics take no part in the update; the centre uses the ranks' mean. See
+    `Averaging` for what is averaged. This is the synchronous form of Zhang, Choromanska and LeCun 2015, Deep learning
+    with Elastic Averaging SGD, arXiv 1412.6651, section 3.
 
-    With `compress` or `wire_dtype`, d_i is replaced by what its message stands for, on both sides. What is not sent
-    stays in the rank's distance from the centre, which is the error feedback here.
+    With `compress` or `wire_dtype`, the compressed d_i is used in both updates. The compression error remains in the
+    rank's distance from the centre, which acts as error feedback.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class ElasticAveraging(CompressedAveraging):
     ) -> None:
         self.moving_rate = moving_rate
         self.centre: dict[str, Tensor] = {}
-        """By the parameter's name, the same on all ranks."""
+        """The centre's parameters by name, the same on all ranks."""
         self._known: dict[str, Tensor] = {}
         """The parameters that it is the centre of."""
         options: dict[str, Any] = {"algorithm": algorithm, "compress": compress, "wire_dtype": wire_dtype}
@@ -88,7 +88,7 @@ class ElasticAveraging(CompressedAveraging):
 
     @torch.no_grad()
     def average(self) -> None:
-        """Draw the ranks and the centre together once."""
+        """Move the ranks and the centre towards each other once (a collective call)."""
         tensors = self._come("average")
         if self.compression:
             pulls = {name: difference(tensors[name], centre).mul_(self.alpha) for name, centre in self.centre.items()}
@@ -116,7 +116,7 @@ class ElasticAveraging(CompressedAveraging):
         return {**super().state_dict(), "centre": {name: centre.clone() for name, centre in self.centre.items()}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format."""
         super().load_state_dict(state)
         saved = centre_by_name(state["centre"], self.model) if isinstance(state["centre"], list) else state["centre"]
         self.centre = {name: centre.clone() for name, centre in saved.items()}

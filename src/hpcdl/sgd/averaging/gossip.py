@@ -29,18 +29,18 @@ MESSAGE_BYTES = 1 << 30
 
 
 class Gossip(CompressedAveraging):
-    """Every `every` steps the ranks form random pairs, and each pair continues from the mean of their parameters.
+    """Gossip SGD: every `every` steps the ranks form random pairs, and each pair continues from its mean parameters.
 
-    A pair's exchange is symmetric, and both compute the same bits, so the mean over all ranks stays what it was (where
-    halves are exact, to the last bit). A rank waits for one other, and no message crosses more than one link. After
-    Boyd et al. 2006, Randomized Gossip Algorithms, IEEE Transactions on Information Theory 52(6), and for training Jin
-    et al. 2016, How to scale distributed deep learning?, arXiv 1611.04581. See Averaging for what is averaged.
+    Both partners compute the same bits, so the mean over all ranks is preserved up to rounding. A rank waits only for
+    its partner, and no message is forwarded. See `Averaging` for what is averaged. Based on Boyd et al. 2006,
+    Randomized Gossip Algorithms, IEEE Transactions on Information Theory 52(6), and Jin et al. 2016, How to scale
+    distributed deep learning?, arXiv 1611.04581.
 
     If a rank's partner is at another step, or in another call, all ranks eventually raise the same `MismatchError`.
 
-    With `compress`, each pair keeps a common reference r on the host, one copy of the parameters for each partner. The
-    two send q_i = C(x_i - r); then x_i += (q_j - q_i) / 2 and r += (q_i + q_j) / 2. The mean stays what it was, and
-    what is not sent stays in x_i - r. With 16 bits alone r is zero, and takes no memory.
+    With `compress`, each pair keeps a common reference r on the host, which costs one copy of the parameters per
+    partner. The two send q_i = C(x_i - r); then x_i += (q_j - q_i) / 2 and r += (q_i + q_j) / 2. The mean is preserved,
+    and the compression error remains in x_i - r. With only a 16-bit dtype, r is zero and takes no memory.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Gossip(CompressedAveraging):
             operation[ENDED] = now()
 
     def sum_with_next_partner(self, values: list[float]) -> list[float]:
-        """Return the sums of two numbers over this rank and its partner of the next step, which calls it too."""
+        """Return the element-wise sum of `values` over this rank and its next partner, which must call this too."""
         partner = matching(self.size, self.steps + 1, self.seed)[self.rank]
         if partner == self.rank:
             return values
@@ -141,7 +141,7 @@ class Gossip(CompressedAveraging):
             }
 
     def own_state_dict(self) -> dict[str, Any]:
-        """Return the part of `state_dict()` that is this rank's own."""
+        """Return the part of `state_dict()` that differs between ranks."""
         references = {"start": self._start, "references": dict(self._references)}
         return super().own_state_dict() | (references if self.compression else {})
 
@@ -151,7 +151,7 @@ class Gossip(CompressedAveraging):
         return {name: each for name, each in self.state_dict().items() if name not in own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format or another compression."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format or another compression."""
         super().load_state_dict(state)
         self._start, self._references = dict(state.get("start", {})), dict(state.get("references", {}))
 

@@ -4,9 +4,9 @@ import numpy as np
 
 
 def matching(size: int, step: int, seed: int = 0) -> list[int]:
-    """Return each rank's partner in this step; with an odd number of ranks one is its own, and sits out.
+    """Return each rank's gossip partner in this step. With an odd number of ranks, one is paired with itself.
 
-    All ranks find the same one, and every pairing is as likely as any other.
+    The pairing is uniformly random, and depends only on the arguments, so all ranks compute the same one.
     """
     order = np.random.default_rng([seed, step]).permutation(size).tolist()
     partners = list(range(size))

@@ -45,23 +45,23 @@ class Exchange:
 class DiLoCo(Averaging):
     """Local SGD with an outer Nesterov step, whose exchanges overlap the next steps. Call `step()` after each step.
 
-    The model is cut into `fragments` of whole tensors, which are sent in turn, each once in `every` steps. With the
-    outer parameters W and a rank's own w, a thread computes for a fragment
+    The model is split into `fragments` of whole tensors, which are sent in turn, each once in `every` steps. With the
+    outer parameters W and a rank's local parameters w, a background thread computes for a fragment
 
         D = mean over the ranks of (W - w),    u <- outer_momentum u + D,    W <- W - outer_lr (D + outer_momentum u)
 
-    and `delay` steps later each rank continues from W plus all that it has not sent: the steps that it has taken
-    meanwhile, and what compression has left out.
+    `delay` steps later, each rank continues from W plus its unsent changes: the steps that it has taken in the
+    meantime, and the compression error.
 
     - `fragments`, `delay`: at most `every`. By default up to 3 fragments, each merged when the next is sent.
-    - `mixing`: continue from `mixing * w + (1 - mixing) * W` instead, as Streaming DiLoCo does, and keep what
-      compression has left out in a residual, as SparseLoCo does.
+    - `mixing`: continue from `mixing * w + (1 - mixing) * W` instead, as Streaming DiLoCo does, and keep the
+      compression error in a residual, as SparseLoCo does.
     - `compress`, `wire_dtype`: how W - w is sent, with error feedback; as for `LocalSGD`.
 
-    Buffers, and parameters that were frozen or replaced on the way, get their plain mean if they have changed. The
-    outer state is kept in host memory, in at least float32. The bits do not depend on how long an exchange takes. End
-    with `settle()`. See Averaging for what is averaged, and for the errors. After DiLoCo, arXiv 2311.08105, Streaming
-    DiLoCo, 2501.18512, and SparseLoCo, 2508.15706.
+    Buffers, and parameters that were frozen or replaced during training, get a plain mean if they have changed. The
+    outer state is kept in host memory, in at least float32. The result does not depend on how long an exchange takes.
+    Call `settle()` at the end of training. See `Averaging` for what is averaged, and for the errors. Based on DiLoCo,
+    arXiv 2311.08105, Streaming DiLoCo, 2501.18512, and SparseLoCo, 2508.15706.
     """
 
     def __init__(
@@ -115,12 +115,12 @@ class DiLoCo(Averaging):
 
     @property
     def outer_parameters(self) -> dict[str, Tensor]:
-        """The outer parameters and buffers by name, the same bits on all ranks. Waits for the exchanges under way."""
+        """The outer parameters and buffers by name, the same bits on all ranks. Waits for pending exchanges."""
         self.wait()
         return dict(self._outer.values)
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell a compression that changes with time which epoch begins, counted from 0."""
+        """Notify the compression method of the start of an epoch, counted from 0."""
         if self.compression and self._exchanges:  # those must not see it, however long they take
             self._background.submit(partial(self.compression.begin_epoch, epoch))
         elif self.compression:
@@ -130,7 +130,7 @@ class DiLoCo(Averaging):
     # ---- steps -------------------------------------------------------------------------------------------------------
 
     def step(self) -> bool:
-        """Count a step of the optimiser, and merge and send what is due. Return whether a fragment was merged."""
+        """Count an optimiser step, and merge and send the fragments that are due. Return whether any was merged."""
         self.steps += 1
         self._consensus = None
         has_merged = self._merge_due()
@@ -206,7 +206,7 @@ class DiLoCo(Averaging):
             exchange.future.result()
 
     def wait(self) -> None:
-        """Wait until the exchanges under way have arrived. They are still merged only when they are due."""
+        """Wait until the pending exchanges have completed. Their results are still merged only when they are due."""
         self._background.drain()
         for exchange in self._exchanges:
             self._wait_for(exchange)
@@ -260,9 +260,9 @@ class DiLoCo(Averaging):
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Inside, the model is the mean of the ranks' models, with all that is under way or unsent.
+        """Temporarily replace the model by the ranks' mean, including pending exchanges and unsent residuals.
 
-        To enter it is a collective call, which sends the whole model uncompressed. It does not change the training.
+        Entering the context is a collective call, which sends the whole model uncompressed. Training is not affected.
         """
         was_inside = self._is_in_consensus
         with super().consensus():
@@ -273,7 +273,7 @@ class DiLoCo(Averaging):
                 self._is_in_consensus = was_inside
 
     def settle(self) -> None:
-        """Give all ranks the consensus for good (a collective call). Nothing is under way or unsent afterwards."""
+        """Permanently replace the model by the consensus (a collective call). No exchange or residual remains."""
         super().settle()
         self._start_alike()
 
@@ -286,10 +286,10 @@ class DiLoCo(Averaging):
     # ---- checkpoints -------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state that goes with the model as it is now. It waits for the exchanges under way.
+        """Wait for pending exchanges, and return the state to save with the current model.
 
-        Outside `consensus()`, the entry "own" is this rank's, and the run resumes to the same bits. Inside there is no
-        such entry, and any number of ranks can resume from the state and that model.
+        Outside `consensus()`, the entry "own" holds this rank's local state, and a run resumes bit for bit. Inside,
+        there is no such entry, and any number of ranks can resume from the state and the consensus model.
         """
         self.wait()
         self._drop_replaced()
@@ -305,7 +305,7 @@ class DiLoCo(Averaging):
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a state. Raise ValueError if it is of a newer format, another model or other fragments."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format, another model or other fragments."""
         version_of(state, "the state of DiLoCo")
         tensors, own = tensors_of(self.model), state.get("own")
         self._check_state(state, tensors)

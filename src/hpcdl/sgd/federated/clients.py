@@ -38,15 +38,15 @@ def parse_skew(text: str) -> tuple[str, float]:
 
 
 def deal(labels: Sequence[int] | Numbers, clients: int, *, skew: str = "none", seed: int = 0) -> list[Numbers]:
-    """Partition the sample indices among the clients.
+    """Partition the sample indices among the clients, and return each client's indices. `skew` is one of:
 
-    - `none`: shuffled, and dealt out evenly.
-    - `sizes:A`: shuffled, and unequal: each client has at least one, and of the others shares from a Dirichlet
-      distribution; the smaller A, the less equal.
-    - `labels:A`: the samples of every label are dealt out by shares of its own from a Dirichlet distribution: clients
-      are unequal, and each knows some labels best (Yurochkin et al. 2019, arXiv 1905.12022, section 4). The smaller A,
-      the more so; some clients may have none at all.
-    - `sorted:N`: sorted by label and cut into equal pieces, N of them to each client, which so sees about N labels
+    - `none`: shuffled, and split evenly.
+    - `sizes:A`: shuffled, and split unevenly. Each client gets one sample, and a Dirichlet-distributed fraction of the
+      rest. A smaller A gives more unequal sizes.
+    - `labels:A`: each label's samples are split by a separate Dirichlet draw, so clients differ in size and in label
+      distribution (Yurochkin et al. 2019, arXiv 1905.12022, section 4). A smaller A gives more skew, and some clients
+      may get no samples.
+    - `sorted:N`: sorted by label and split into equal shards. Each client gets N shards, and so sees about N labels
       (McMahan et al., section 3).
     """
     kind, value = parse_skew(skew)
@@ -79,7 +79,7 @@ def deal(labels: Sequence[int] | Numbers, clients: int, *, skew: str = "none", s
 
 
 def asked(clients: int, fraction: float, number: int, seed: int = 0) -> list[int]:
-    """Return the clients sampled for a round: max(1, fraction of all), uniformly at random."""
+    """Return the clients sampled for round `number`: `fraction` of all, but at least one, uniformly at random."""
     count = max(1, round(fraction * clients))
     return sorted(np.random.default_rng([seed, ASK, number]).permutation(clients)[:count].tolist())
 

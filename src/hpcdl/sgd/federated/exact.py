@@ -32,15 +32,16 @@ if TYPE_CHECKING:
 class ExactFederatedAveraging(FederatedAveraging):
     """`FederatedAveraging` that is bitwise reproducible on any number of ranks, with or without compression.
 
-    A client's random numbers (torch's, NumPy's and those of `random`) follow from the seed, the client and the round,
-    and the clients' changes are summed in fixed point, 16 bytes an element. A client that changes a frozen parameter,
-    or adds a tensor to the model's state dict, ends the round with an error: the next one on its rank would see that.
+    A client's random numbers (torch's, NumPy's and those of `random`) depend only on the seed, the client and the
+    round. The clients' changes are summed in fixed point, which takes 16 bytes per element. A client that changes a
+    frozen parameter or adds a tensor to the model's state dict ends the round with an error, because the next client on
+    the same rank would see the change.
 
-    - `audit`: the fraction of clients that a second rank trains again, to detect silent data corruption;
-      `FaultyRankError` if their changes differ.
-    - `among`: the participating ranks in place of `comm`, if they may fail. They must start with the same model. The
-      others then train a failed rank's clients again, for which every rank keeps all clients' residuals. What a client
-      raises is raised on its rank alone.
+    - `audit`: the fraction of clients that a second rank trains again, to detect silent data corruption. A mismatch
+      raises `FaultyRankError`.
+    - `among`: a fault-tolerant group of ranks to use instead of `comm`. They must start with the same model. The
+      survivors retrain a failed rank's clients, so every rank keeps all clients' residuals. A client's exception is
+      then raised only on its rank.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class ExactFederatedAveraging(FederatedAveraging):
             raise ValueError(f"exact sums have room for {MOST_TERMS} clients, got {len(clients)}")
         self.audit, self._among, self.rank = audit, among, among.rank if among else self.rank
         self.outcomes: dict[int, tuple[float, ...]] = {}
-        """What `train` has returned for each client of the last round, on all ranks."""
+        """The result of `train` for each client of the last round, on all ranks."""
 
     def _add_up(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
         """Deal out the clients that no member has trained, until the members' sums are complete."""

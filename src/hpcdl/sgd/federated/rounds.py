@@ -38,12 +38,18 @@ Train: TypeAlias = Callable[[int, list[Numbers]], tuple[float, ...]]
 class Round(NamedTuple):
     """The outcome of one round, the same on all ranks."""
 
-    number: int  # from 0
-    asked: tuple[int, ...]  # the clients
-    dropped: tuple[int, ...]  # those of them that have not reported back
-    samples: int  # of those that have: by these the mean is weighted
-    steps: int  # taken by the client that took most
-    loss: float  # the mean over all samples that they were trained on; NaN if there were none, or if nothing came of it
+    number: int
+    """The number of the round, from 0."""
+    asked: tuple[int, ...]
+    """The sampled clients."""
+    dropped: tuple[int, ...]
+    """The sampled clients that dropped out."""
+    samples: int
+    """The total samples of the clients that reported, by which the mean is weighted."""
+    steps: int
+    """The largest number of steps that a client took."""
+    loss: float
+    """The mean training loss over all samples; NaN if there were none, or if the update was not finite."""
 
 
 class Work(NamedTuple):
@@ -58,31 +64,32 @@ class Work(NamedTuple):
 
 
 class FederatedAveraging:
-    """FedAvg: in each round some clients train the model on their own samples, and it becomes their weighted mean.
+    """FedAvg: in each round some clients train the model on their local samples, and it becomes their weighted mean.
 
-    A round samples `fraction` of the clients. Each takes the model and a fresh optimiser, makes `local_epochs` passes
-    over its samples in batches of `batch_size` (None: all at once; a last sample that would be alone goes with the
-    batch before), and reports the change; the model changes by the mean of those, weighted by the clients' numbers of
-    samples. Those that drop out (each with the probability `drop_out`) do not count; where all do, or where one has a
-    non-finite result, the model stays. Which clients are sampled and drop out follows from the seed and the round, and
-    a client's shuffles from the seed, the client and the round: not from the ranks, each of which simulates several
-    clients.
+    A round samples `fraction` of the clients. Each starts from the current model with a fresh optimiser, and makes
+    `local_epochs` passes over its samples in batches of `batch_size` (None: all at once). A single leftover sample
+    joins the previous batch. The model then changes by the mean of the clients' changes, weighted by their numbers of
+    samples. Each client drops out with probability `drop_out`, and is then left out. If all drop out, or any result is
+    not finite, the model is unchanged.
+
+    Each rank simulates several clients. Sampling and dropout depend only on the seed and the round, and a client's
+    shuffles on the seed, the client and the round.
 
     - `loss`: takes a model and sample indices, and returns their mean loss as a tensor.
     - `clients`: each client's sample indices, as `hpcdl.sgd.deal` returns them; the same on all ranks.
     - `optimizer`: takes a module, and returns a client's optimiser.
-    - `drop_last`: a client leaves out its short last batch, unless that is its only one.
+    - `drop_last`: a client skips its incomplete last batch, unless that is its only one.
     - `compress`, `wire_dtype`: a method of `hpcdl.compress`, its name or an `UpdateCompression`, and a 16-bit dtype,
-      for the clients' changes of the parameters. Each client has its own residual, and so stays on one rank.
+      for the clients' parameter changes. Each client has a separate residual, and so always runs on the same rank.
 
-    The buffers of floating point (running statistics) are averaged as parameters are; others, such as counters, stay as
-    they were at the beginning. One local step, on all samples, of all clients, by plain SGD, is a step of synchronous
-    SGD, up to rounding. What a client raises ends the round on all ranks by one HpcdlError, with the model as it was
-    before. Raises ValueError on all ranks for an invalid argument. After McMahan et al. 2017, Communication-Efficient
-    Learning of Deep Networks from Decentralized Data, arXiv 1602.05629, algorithm 1.
+    Floating-point buffers (running statistics) are averaged like parameters; others, such as counters, keep their
+    initial values. If all clients take one full-batch step of plain SGD, a round equals a step of synchronous SGD up to
+    rounding. An exception in a client raises HpcdlError on all ranks, and leaves the model unchanged. An invalid
+    argument raises ValueError on all ranks. See McMahan et al. 2017, Communication-Efficient Learning of Deep Networks
+    from Decentralized Data, arXiv 1602.05629, algorithm 1.
 
-    A model may be sharded, as by `fully_shard`. Then the ranks of its mesh train a client together, `comm` joins the
-    ranks that hold the same shards, and each rank has its own `state_dict()`.
+    A model may be sharded, as by `fully_shard`. Then the ranks of its mesh train a client together, `comm` must connect
+    the ranks that hold the same shards, and `state_dict()` differs between ranks.
     """
 
     def __init__(
@@ -120,15 +127,15 @@ class FederatedAveraging:
         self.seed, self.pace, self._learning = seed, pace or Pace(), learning
         self.rank, self.size = own.rank, own.size
         self.rounds = self.steps = 0
-        """So far; the steps are this rank's own."""
+        """The rounds run so far, and the optimiser steps that this rank has taken in them."""
         self.weight = 0.0
         """The sum of the clients' weights in the last round."""
         self.waited_s = 0.0
-        """What this rank has spent in adding up, and waiting for others to."""
+        """The seconds that this rank has spent summing the changes, including waits for other ranks."""
         self._done_at = 0.0
         """When this rank had trained its last client."""
         self.around: Callable[[list[int]], AbstractContextManager[object]] = nullcontext
-        """Given this rank's clients, returns the context of their training. All ranks enter it together."""
+        """Takes this rank's clients, and returns a context manager for their training. All ranks enter it together."""
         require_same_parts(own.wire, whole_tensors_of(model).items())
         require_separate_meshes(own.wire, model)
         broadcast_parameters(model, comm)
@@ -137,14 +144,14 @@ class FederatedAveraging:
         self.uploads = Uploads(compression, [*map(len, clients)], own.other("uploads")) if compression else None
 
     def __iter__(self) -> Iterator[Round]:
-        """Rounds without end."""
+        """Run rounds indefinitely, and yield the outcome of each."""
         while True:
             yield self.round()
 
     def batch_sizes(
         self, number: int, max_steps: int | None = None, batch_size: int | None = None
     ) -> dict[int, list[int]]:
-        """Return the size of each batch of each client that reports in this round, at this or the own batch size."""
+        """Return each reporting client's batch sizes in round `number`. `batch_size` overrides the configured one."""
         return {
             client: ([cut.stop - cut.start for cut in self._cuts(client, batch_size)] * self.local_epochs)[:max_steps]
             for client in self._reporting(number)[2]
@@ -167,8 +174,8 @@ class FederatedAveraging:
     def round(self, *, max_steps: int | None = None, train: Train | None = None) -> Round:
         """Run one round (a collective call), in which no client takes more than `max_steps` steps.
 
-        `train(client, batches)` replaces a client's training. It returns the sum of the losses and their number, such
-        as that of the valid targets, by which the client is then weighted.
+        `train(client, batches)` replaces a client's training. It must return the sum of the losses and their count,
+        such as the number of valid targets. That count is then the client's weight.
         """
         number, self.rounds = self.rounds, self.rounds + 1
         chosen, lost, reporting = self._reporting(number)
@@ -273,7 +280,7 @@ class FederatedAveraging:
         return self.state_dict() | clients
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from that state. Raise ValueError if it is of a newer format, or if residuals would be lost."""
+        """Load a `state_dict()`. Raise ValueError if it has a newer format, or if residuals would be lost."""
         version_of(state, "the state of FederatedAveraging")
         check_shards(state, self.model)
         if "clients" in state and not self.uploads:

@@ -19,12 +19,12 @@ def staleness_aware(staleness: int) -> float:
 
 @dataclass
 class DelayCompensation:
-    """What the gradient would be at the present parameters, to first order (Zheng et al. 2016, arXiv 1609.08326).
+    """Estimates a stale gradient at the current parameters, to first order (Zheng et al. 2016, arXiv 1609.08326).
 
-    g + l * g * g * (now - then), element by element, where then are the parameters that g was computed from: g * g
-    stands for the diagonal of the Hessian. l is `strength` (DC-ASGD-c, algorithm 2), or where there is a `decay` that
-    over the root of the mean square of the gradients (DC-ASGD-a, section 6). The paper uses 0.04 for the first, 2 and
-    0.95 for the second.
+    The result is g + l * g * g * (now - then), element-wise, where `then` are the parameters from which g was computed,
+    and g * g approximates the diagonal of the Hessian. l is `strength` (DC-ASGD-c, algorithm 2). With a `decay`, l is
+    `strength` divided by the running root mean square of the gradients (DC-ASGD-a, section 6). The paper uses strength
+    0.04 for the first variant, and strength 2 with decay 0.95 for the second.
     """
 
     strength: float = 0.04
