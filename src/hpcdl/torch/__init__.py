@@ -1,4 +1,4 @@
-"""The PyTorch layer. Importing it starts no MPI, and makes the backend "hpcdl" known to torch.distributed."""
+"""The PyTorch layer. Importing it registers the backend "hpcdl" with torch.distributed, but does not start MPI."""
 
 from hpcdl.compat.imports import old_names
 from hpcdl.torch import backend

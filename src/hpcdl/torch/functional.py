@@ -27,18 +27,17 @@ OPS = ("sum", "mean")
 
 
 def all_reduce(x: Tensor, comm: MPI.Comm | None = None, *, op: str = "sum", algorithm: str = "auto") -> Tensor:
-    """Return the element-wise sum or mean of the x of all ranks, as a new, differentiable tensor.
+    """Return the element-wise sum or mean of `x` over all ranks, as a new, differentiable tensor.
 
-    `x` is a strided tensor of any shape and layout, of the same shape and type on all ranks: floating-point or complex,
-    for a sum also of integers. The gradient of x is the all-reduce, by the same op, of the gradients of the results:
-    that of the sum (or mean) of all ranks' losses. It can be differentiated again. So every rank that calls this
-    must go backward through it as often as the others, or the others wait.
+    `x` is a strided tensor of any shape and layout, with the same shape and dtype on all ranks. It must be
+    floating-point or complex; a sum also accepts integers.
 
-    All ranks get the same ValueError for another op, the same `UnsupportedArrayError` (a TypeError) for an x that is
-    not supported, and the same `MismatchError` if they disagree.
+    The backward pass all-reduces the output gradients with the same `op`, which gives the gradient of the sum (or mean)
+    of all ranks' losses, as in torch.distributed.nn.functional.all_reduce. It can be differentiated again. Because it
+    is a collective, every rank must run backward through this call equally often, or the others hang.
 
-    The same rule as in torch.distributed.nn.functional.all_reduce, which has it from the chain rule: each rank's x adds
-    to every rank's result.
+    All ranks raise the same ValueError for another `op`, `UnsupportedArrayError` (a TypeError) for an unsupported `x`,
+    and `MismatchError` if their calls differ.
     """
     _check(x, comm, op)
 
@@ -93,7 +92,7 @@ def reduce_scatter(x: Tensor, comm: MPI.Comm | None = None, *, op: str = "sum") 
 
 
 def all_to_all(x: Tensor, comm: MPI.Comm | None = None, *, counts: Sequence[int] | None = None) -> Tensor:
-    """Send `counts[r]` rows of x to rank r, or equally many to each; return those received, in the ranks' order."""
+    """Send `counts[r]` rows of `x` to rank r, by default equal parts. Return the received rows in rank order."""
     _check(x, comm)
     if counts is None:
         return _linear(x, partial(hpcdl.alltoall, comm=comm), partial(hpcdl.alltoall, comm=comm))
@@ -109,7 +108,7 @@ def all_to_all(x: Tensor, comm: MPI.Comm | None = None, *, counts: Sequence[int]
 def gather(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor:
     """Return the x of all ranks on the root, concatenated along the first dimension.
 
-    The other ranks get a tensor without rows. They go backward through it to get their gradients.
+    The other ranks get a tensor with no rows. They must run backward through it to receive their gradients.
     """
     _check(x, comm)
     rows = x if x.dim() else x.reshape(1)

@@ -29,11 +29,12 @@ _latest: weakref.WeakKeyDictionary[Any, weakref.ref[Work]] = weakref.WeakKeyDict
 def grouped_allreduce(
     tensors: Sequence[Tensor], comm: MPI.Comm | None = None, *, op: str | MPI.Op = "sum", algorithm: str = "auto"
 ) -> list[Tensor]:
-    """All-reduce each tensor in place, fusing those of one type into one message, and return the tensors.
+    """All-reduce each tensor in place, fusing those of one dtype into one message, and return the tensors.
 
-    They are dense tensors of any types, shapes and layouts, empty ones too, the same on all ranks in the same order;
-    else all ranks get the same `MismatchError` or TypeError. The default is the sum, whereas Horovod's is the mean.
-    Of DTensors the local shards are reduced, so all ranks of `comm` must hold the same shards.
+    The tensors must be dense, and may have any dtype, shape and layout, or be empty. All ranks must pass matching
+    tensors in the same order; otherwise all raise the same `MismatchError` or TypeError. The default is the sum,
+    whereas Horovod's is the mean. For DTensors the local shards are reduced, so all ranks of `comm` must hold the same
+    shards.
     """
     from hpcdl.comm.channel import channel  # starts MPI, which a data loader's worker must not
 

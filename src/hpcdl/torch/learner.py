@@ -54,7 +54,7 @@ class Scheduler(Protocol):
 
 
 class Learner:
-    """A model with its optimiser: gradients are added up by `backward`, and used by `update`."""
+    """A model with its optimiser. `backward` accumulates gradients, and `update` applies them."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Learner:
         clip_value: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
-        """`loss` gives the model's mean loss over the samples that `backward` is given, which else is the loss."""
+        """`loss(model, samples)` returns the mean loss. By default the argument of `backward` is itself the loss."""
         self.model, self.optimizer, self.loss = model, optimizer, loss
         self.precision, self.clip_norm, self.scaler = precision, clip_norm, scaler
         self.clip_value, self.measures_norm = clip_value, False
@@ -75,28 +75,28 @@ class Learner:
         """The norm of the last update's gradient before clipping, if that had `clip_norm` or `measures_norm`."""
         self.scheduler: Scheduler | None = None
         self.gradient_view = Gradients(model.module if isinstance(model, DistributedDataParallel) else model)
-        """Where the gradients are. A layout that divides them among ranks replaces it."""
+        """Gives access to the gradients. A layout that shards them among ranks replaces it."""
         self.steps = 0
         self.not_finite: tuple[int, str | None] | None = None
-        """The first step whose loss was not finite, and the first parameter whose gradient was not either then."""
+        """The first step with a non-finite loss, and the first parameter with a non-finite gradient in that step."""
 
     @property
     def lr(self) -> float:
-        """The rate of the next update; NaN if the optimiser has none."""
+        """The learning rate of the next update; NaN if the optimiser has none."""
         return rate_of(self.optimizer.param_groups[0])
 
     def autocast(self) -> AbstractContextManager[Any]:
-        """What forward runs within."""
+        """Return the autocast context in which the forward pass must run."""
         return autocast(self.precision, self.model)
 
     def backward(self, samples: Any, weight: float = 1.0) -> float:
-        """Add the gradient of these samples' mean loss times the weight; gives that loss times the weight."""
+        """Accumulate the gradient of the samples' mean loss times `weight`, and return that weighted loss."""
         with self.autocast():
             loss = self.loss(self.model, samples) * weight
         return self.backpropagate(loss).item()
 
     def backpropagate(self, loss: Tensor) -> Tensor:
-        """Add a loss's gradient, with loss scaling. Return the loss detached: reading it would wait for a GPU."""
+        """Run backward with loss scaling. Return the loss as a detached tensor, since reading it waits for a GPU."""
         (self.scaler.scale(loss) if self.scaler else loss).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
@@ -105,7 +105,7 @@ class Learner:
         self.optimizer.zero_grad()
 
     def scale_gradients(self, factor: float) -> None:
-        """Multiply the gradients."""
+        """Multiply the gradients by `factor`."""
         self.gradient_view.scale(factor)
 
     def clip_gradients(self) -> None:
@@ -119,7 +119,7 @@ class Learner:
                 _clamp(values, self.clip_value)
 
     def prepare_gradients(self) -> None:
-        """Unscale and clip."""
+        """Unscale and clip the gradients, and measure their norm if that is enabled."""
         if self.scaler:
             self.scaler.unscale_(self.optimizer)
         self.grad_norm = None
@@ -130,9 +130,10 @@ class Learner:
                 self.grad_norm = norm()
 
     def update(self, loss: float, *, rate: float = 1.0) -> bool:
-        """Step by the gradients of this loss. Return False if loss scaling has skipped the step for an overflow.
+        """Take an optimiser step with the accumulated gradients. Return False if an overflow made the scaler skip it.
 
-        The rates are multiplied by `rate` for this step alone: a schedule computes the next ones from what it finds.
+        `loss` is only checked for being finite. The learning rates are multiplied by `rate` for this step and then
+        restored, because schedulers compute the next rates from the current ones.
         """
         taken = True
         with self.gradient_view.updating():
@@ -151,7 +152,7 @@ class Learner:
         return taken
 
     def advance(self) -> None:
-        """An update was taken: the schedule of rates comes to the next one."""
+        """Step the learning-rate scheduler after an update, unless it has reached its last step."""
         # A one-cycle schedule raises after its last step, and an asynchronous mode may take more than were planned.
         if self.scheduler and getattr(self.scheduler, "last_epoch", 0) < getattr(
             self.scheduler, "total_steps", math.inf
@@ -159,7 +160,7 @@ class Learner:
             self.scheduler.step()
 
     def look(self, loss: float) -> None:
-        """Remember the first step whose loss is not finite."""
+        """Record this step in `not_finite` if it is the first whose loss is not finite."""
         if not math.isfinite(loss) and self.not_finite is None:
             spoilt = (name for name, gradient in self.gradients() if not is_finite(gradient))
             self.not_finite = self.steps, next(spoilt, None)

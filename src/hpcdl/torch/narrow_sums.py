@@ -32,7 +32,7 @@ def of_raw_terms(x: Tensor, comm: MPI.Comm, asked: Any) -> str:
 
 
 class NarrowSums:
-    """The calls that sum float vectors over `comm` by `algorithm`, sent as `dtype` and scaled into its range."""
+    """Sums float vectors over `comm` with `algorithm`, sending them as the 16-bit `dtype`, scaled into its range."""
 
     dtype: torch.dtype | None = None
 
@@ -45,14 +45,14 @@ class NarrowSums:
         self.algorithm, self._relayed, self.dtype = algorithm, relayed(algorithm), dtype
 
     def summing_to_shares(self, x: Tensor) -> Calls[Tensor]:
-        """Return the calls whose result is this rank's share of the sum."""
+        """Yield the collective calls of a reduce-scatter of `x`, and return this rank's shard of the sum."""
         narrow, scale = yield from self._narrowing(x)
         algorithm = of_raw_terms(narrow, self.comm, "auto") if self.algorithm == "auto" else self._relayed
         yield call("reduce_scatter", narrow, self.comm, algorithm=algorithm)
         return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
 
     def summing_to_root(self, x: Tensor, root: int) -> Calls[None]:
-        """Return the calls that put the sum into the vector of `root`."""
+        """Yield the collective calls that reduce `x` into the vector of `root`."""
         narrow, scale = yield from self._narrowing(x)
         yield call("reduce", narrow, self.comm, root=root, algorithm=preferred("tree", self.algorithm))
         if self.rank == root:

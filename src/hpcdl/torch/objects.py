@@ -1,4 +1,4 @@
-"""What all ranks should have alike: objects, parameters, optimiser state, metrics."""
+"""Broadcasting and comparing what the ranks share: objects, parameters, optimiser state and metrics."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def _channel(comm: MPI.Comm | None, root: int = 0) -> Channel:
 
 
 def broadcast_object(obj: Any, comm: MPI.Comm | None = None, *, root: int = 0) -> Any:
-    """Return the root's object on every rank: itself on the root, a copy elsewhere.
+    """Return the root's object on every rank: the object itself on the root, and a copy elsewhere.
 
-    It may be anything that pickle accepts, of any size; what the other ranks pass is ignored. All ranks get the same
+    It may be any picklable object, of any size; the other ranks' argument is ignored. All ranks raise the same
     TypeError if it cannot be pickled, or cannot be unpickled on some rank. As in torch, a tensor on a GPU arrives on
-    the GPU of the same number: send its `.cpu()`, or use `broadcast_parameters`.
+    the GPU with the same index: send its `.cpu()`, or use `broadcast_parameters`.
     """
     own = _channel(comm, root)
     return _from_roots(own, obj, [root])[0]
@@ -97,12 +97,14 @@ def _attempt(own: Channel, failure: str, make: Callable[[], Any]) -> Any:
 
 
 def broadcast_parameters(parameters: Parameters, comm: MPI.Comm | None = None, *, root: int = 0) -> None:
-    """Give every rank the root's parameters, in place.
+    """Overwrite every rank's parameters with the root's, in place.
 
-    Takes a module (its parameters and buffers), a state_dict, named_parameters() or plain tensors: dense ones of any
-    shape, layout and type, on all ranks with the same names in the same order, and with the same shapes and types; else
-    all ranks get the same `MismatchError`, which names the first parameter that differs, and its rank. Anything but
-    such a tensor raises the same TypeError on all ranks. Of a DTensor each rank gets its own shard of the root's copy.
+    `parameters` is a module (its parameters and buffers), a state_dict, named_parameters() or plain tensors. They must
+    be dense, and may have any shape, layout and dtype; anything else raises the same TypeError on all ranks. For a
+    DTensor, each rank receives its shard of the root's copy.
+
+    All ranks must pass the same names, shapes and dtypes in the same order. Otherwise all raise the same
+    `MismatchError`, which names the first parameter that differs and the rank.
     """
     own = _channel(comm, root)
     named = checked(own, parameters)
@@ -116,10 +118,12 @@ def broadcast_parameters(parameters: Parameters, comm: MPI.Comm | None = None, *
 def check_consistent(parameters: Parameters, comm: MPI.Comm | None = None) -> str | None:
     """Return a message naming the first parameter that is not bitwise identical on all ranks, or None if all are.
 
-    Takes what `broadcast_parameters` does, with the same TypeError: of a module it compares the buffers too. All ranks
-    get the same answer, also where the names, shapes or types differ. Bits are compared, so 0.0 is not -0.0, and a NaN
-    is itself; layouts are not. One hash per rank is exchanged (BLAKE2b, 16 bytes), and if these differ, one per
-    parameter. A DTensor's shard is compared among the ranks that hold it.
+    It accepts the same input as `broadcast_parameters`, and raises the same TypeError. A module's buffers are compared
+    too. All ranks get the same answer, even if names, shapes or dtypes differ. Bits are compared, so 0.0 differs from
+    -0.0, and a NaN equals itself; memory layouts are ignored. A DTensor's shard is compared among the ranks that hold
+    it.
+
+    The ranks exchange one hash each (BLAKE2b, 16 bytes), and one per parameter only if those differ.
     """
     own = _channel(comm)
     named = checked(own, parameters)
@@ -268,10 +272,11 @@ def as_bytes(tensor: Tensor) -> Tensor:
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, comm: MPI.Comm | None = None, *, root: int = 0) -> None:
     """Give every rank the root's optimiser state and options, such as the learning rate.
 
-    This also works if the root alone has loaded a checkpoint, or has no state yet.
+    This also works if only the root has loaded a checkpoint, or if the root has no state yet. For a DTensor's state,
+    each rank receives its shard of the root's copy.
 
-    The optimisers must be of one class and hold parameters of the same shapes and types in the same groups; else all
-    ranks get the same `MismatchError`. Of a DTensor's state each rank gets its own shard of the root's copy.
+    The optimisers must have the same class, and parameters of the same shapes and dtypes in the same groups. Otherwise
+    all ranks raise the same `MismatchError`.
     """
     own = _channel(comm, root)
     require_equal(own.wire, "class of optimiser", type(optimizer).__qualname__)
@@ -337,11 +342,11 @@ def average_metrics(
 ) -> dict[str, float]:
     """Return the mean of each metric over the ranks, in float64, bitwise identical on all of them.
 
-    A metric is a number or a tensor of one element. `weights` is this rank's number of samples, or a dict of one for
-    each metric; without it all ranks count equally. A rank of weight 0 counts for nothing, whatever its value, and
-    where all weights are 0 the mean is nan. A DTensor counts with its whole value, for which all its ranks must call.
+    A metric is a number or a tensor of one element. `weights` is this rank's number of samples, or a dict with one
+    number per metric; by default all ranks count equally. A rank with weight 0 is ignored, whatever its value, and if
+    all weights are 0 the mean is NaN. A DTensor contributes its full value, so all ranks of its mesh must call this.
 
-    All ranks must have the same metrics, in any order, else they get the same `MismatchError`.
+    All ranks must pass the same metric names, in any order. Otherwise all raise the same `MismatchError`.
     """
     own = _channel(comm)
     require_equal(own.wire, "metrics", sorted(metrics))

@@ -1,4 +1,4 @@
-"""A sampler for evaluation: every sample is looked at once, by one rank."""
+"""A sampler for evaluation, which gives each sample to exactly one rank."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ if TYPE_CHECKING:
 class ExactSampler(Sampler[int]):
     """Gives each sample to exactly one rank, in order: shards differ by at most one sample, and may be empty.
 
-    Takes a dataset or its length, the same on all ranks, and a communicator (MPI.COMM_WORLD if not given), or without
-    MPI `rank=` and `size=`. A metric over the samples of all ranks (`average_metrics`, weighted by samples) then does
-    not depend on the number of ranks. Not a collective call: a bad argument is a ValueError or TypeError on this rank.
+    Pass a dataset or its length, the same on all ranks, and either a communicator (MPI.COMM_WORLD by default) or
+    `rank=` and `size=`, which need no MPI. A metric over all samples (`average_metrics`, weighted by samples) then does
+    not depend on the number of ranks. This is not a collective call: an invalid argument raises ValueError or TypeError
+    on this rank only.
 
-    Training needs the same number of batches on all ranks instead. There torch's own sampler pads:
+    Training instead needs the same number of batches on all ranks. For that, use torch's sampler, which pads:
     `DistributedSampler(dataset, num_replicas=comm.size, rank=comm.rank)`, with `set_epoch(epoch)` before each epoch.
     """
 

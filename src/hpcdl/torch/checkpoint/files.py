@@ -34,7 +34,7 @@ CHUNK_BYTES = 4 << 20
 
 
 class CheckpointError(HpcdlError):
-    """A checkpoint that could not be written, is corrupt, or does not fit; raised on all ranks."""
+    """A checkpoint could not be written, is corrupt, or does not match the model. Raised on all ranks."""
 
 
 def rank_file(rank: int) -> str:

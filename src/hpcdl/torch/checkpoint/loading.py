@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 class Checkpoint(NamedTuple):
-    """What was loaded: the step, and what this rank gave `save_checkpoint` as `sampler` and `extra`."""
+    """A loaded checkpoint: its step and path, and the `sampler` and `extra` that this rank saved in it."""
 
     step: int
     sampler: Any
@@ -79,18 +79,19 @@ def load_checkpoint(
 ) -> Checkpoint | None:
     """Load the newest complete checkpoint and return its `Checkpoint`, or None if there is none. A collective call.
 
-    `folder` may also be one checkpoint. That one is then loaded, and no other if it is missing or corrupt.
-    No file of a checkpoint can run code. Several optimizers, schedulers or scalers are passed as they were saved.
+    `folder` may also name a single checkpoint, in which case there is no fallback if it is missing or corrupt. Loading
+    never runs code from the files. Pass several optimizers, schedulers or scalers in the same structure in which they
+    were saved. The model may be on a different device than when it was saved.
 
-    With the same number of ranks training continues bit for bit as if it had not been interrupted. With another number
-    only the replicated state can be loaded, and only if asked to, by `per_rank=False`, or by None, which takes the rest
-    too if there are as many ranks. Random states then stay as they are, and `sampler` and `extra` are None if they were
-    not the same on all ranks. The model may be on another device than the one that was saved.
+    With the same number of ranks, training continues bit for bit as if it had not been interrupted. With a different
+    number, only the replicated state can be loaded, and `per_rank` must allow that: False always skips the per-rank
+    state, and None skips it only if the number of ranks differs. Random states are then unchanged, and `sampler` and
+    `extra` are None unless they were the same on all ranks.
 
-    A checkpoint with a corrupt or missing file is skipped, with a warning on rank 0 that names the file, and the one
-    before it is loaded. Where none is complete, or the newest is of a newer format or does not fit the model, all ranks
-    raise the same `CheckpointError`, and nothing has changed. Once the checksums are verified, tensors are read in
-    chunks straight into the model and the optimizer's state, so loading needs no second copy of them.
+    A checkpoint with a corrupt or missing file is skipped in favour of the previous one, with a warning on rank 0 that
+    names the file. If none is complete, or the newest has a newer format or does not fit the model, all ranks raise the
+    same `CheckpointError`, and nothing has changed. After the checksums are verified, tensors are read in chunks
+    directly into the model and the optimizer's state, so loading needs no second copy of them.
     """
     content = read_newest(folder, per_rank, comm)
     parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}

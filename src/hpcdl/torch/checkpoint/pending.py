@@ -30,7 +30,7 @@ Entries = dict[str, Any]
 
 
 class PendingCheckpoint:
-    """A checkpoint that `start_checkpoint` has begun. It counts once all ranks have called `wait`."""
+    """A checkpoint that `start_checkpoint` has begun. It is complete only after all ranks have called `wait`."""
 
     def __init__(self, wire: MPI.Intracomm, folder: Path, keep: int, manifest: dict[str, Any]) -> None:
         self._wire, self._keep, self.manifest = wire, keep, manifest
@@ -48,7 +48,7 @@ class PendingCheckpoint:
                 self._lock.enter_context(writing(numbered(folder, number)))
         self._number = wire.bcast(number)
         self.path = numbered(folder, self._number)
-        """Its directory."""
+        """The checkpoint's directory."""
         self._reminder = weakref.finalize(self, _remind, self.path if first else None, self._lock)
 
     def is_written(self) -> bool:
@@ -58,7 +58,7 @@ class PendingCheckpoint:
     def wait(self) -> Path:
         """Complete the checkpoint, remove surplus older ones, and return its path (a collective call).
 
-        Raise CheckpointError, on all ranks, if it could not be written. The earlier ones are then as they were.
+        Raise CheckpointError on all ranks if it could not be written. The earlier checkpoints are then unchanged.
         """
         if self._error:
             raise CheckpointError(self._error)
@@ -71,7 +71,10 @@ class PendingCheckpoint:
         return self.path
 
     def close(self) -> None:
-        """Let go of it, without a message to other ranks. If it is incomplete, the next save removes it."""
+        """Wait for this rank's writer and release the checkpoint, without communicating with other ranks.
+
+        If it is incomplete, the next save removes it.
+        """
         self._reminder.detach()
         if self._job:
             self._job.exception()  # waits
@@ -80,7 +83,7 @@ class PendingCheckpoint:
     # ---- for saving.py -------------------------------------------------------------------------------------------
 
     def create_on_other_disks(self, *, needs_one_disk: bool) -> None:
-        """Create the directory where a rank does not see rank 0's (a collective call)."""
+        """Create the directory on the ranks that do not share rank 0's file system (a collective call)."""
         with raise_on_all_ranks(self._wire, CheckpointError):
             if self._wire.rank and not self.path.exists():
                 if needs_one_disk:
@@ -88,14 +91,14 @@ class PendingCheckpoint:
                 self._deletes = create(self.path)
 
     def write_in_background(self, write: Callable[[], Entries], snapshot: Snapshot) -> None:
-        """Have a thread write this rank's files, and then release the snapshot that they come from."""
+        """Start a thread that writes this rank's files, and then releases the snapshot of their data."""
         pool = ThreadPoolExecutor(1, "hpcdl-checkpoint")
         self._job = pool.submit(_read_back, write, snapshot, self.path)
         pool.shutdown(wait=False)
 
     @contextmanager
     def removed_on_error(self) -> Iterator[None]:
-        """Remove the directory on all disks if the ranks raise a CheckpointError inside."""
+        """Return a context that removes the directory from all disks if the ranks raise a CheckpointError in it."""
         try:
             yield
         except BaseException as error:

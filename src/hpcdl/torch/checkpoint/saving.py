@@ -55,26 +55,28 @@ def save_checkpoint(
     keep: int = 2,
     share_frozen: bool = False,
 ) -> Path:
-    """Write a new checkpoint of all ranks, and remove all but the newest `keep` intact ones; a collective call.
+    """Write a new checkpoint of all ranks, remove all but the newest `keep` intact ones, and return its path.
 
-    If `folder` is itself a checkpoint, the new one is written beside it, and it and the later ones are never removed.
-    Nor are they after `load_checkpoint` has gone back to an earlier one. Unfinished checkpoints are removed first.
+    This is a collective call. Unfinished checkpoints are removed first. If `folder` is itself a checkpoint, the new one
+    is written beside it, and neither it nor later ones are ever removed. The same holds after `load_checkpoint` has
+    gone back to an earlier checkpoint.
 
-    The replicated state of the model, the optimizer, the scheduler and the scaler is written once. Where ranks differ,
-    as between two averages of `LocalSGD` or in a pipeline, each rank's own is kept, and only as many ranks can resume
-    from it; a warning says so, and names the first difference. Buffers, such as running statistics, may differ without
-    that. A model under `fully_shard` resumes on any number of ranks; they must all see the folder.
+    The replicated state of the model, the optimizer, the scheduler and the scaler is written once. If it differs
+    between ranks, as between two averages of `LocalSGD` or in a pipeline, each rank's state is saved, and resuming
+    requires the same number of ranks; a warning names the first difference. Buffers, such as running statistics, may
+    differ without this restriction. A model under `fully_shard` resumes on any number of ranks, all of which must see
+    the folder. A model or optimizer with the methods of `Sharded` is saved by shard, and also resumes on any number of
+    ranks.
 
-    Several optimizers, schedulers or scalers go in a list or a dict. With `share_frozen`, parameters that need no
+    Pass several optimizers, schedulers or scalers as a list or a dict. With `share_frozen`, parameters that need no
     gradient are left out of model.pt, and the folder's checkpoints share one file of them while they do not change.
 
-    A model or an optimizer with the methods of `Sharded` is saved by shard, and resumes on any number of ranks.
+    The random states of torch (also on the model's GPUs and the current one), NumPy and `random` are saved per rank. So
+    are `sampler` and `extra`, which may hold tensors, numbers, strings, and lists, tuples, sets and dicts of them.
+    Their tensors and arrays are loaded as CPU tensors, paths as strings, and NumPy numbers as Python numbers. A
+    DTensor, which all ranks of its mesh must pass, is saved whole and is loaded sharded, on any number of ranks.
 
-    The random states of torch (also on the model's GPUs and the current one), NumPy and `random` are each rank's own,
-    and so are `sampler` and `extra`: tensors, numbers, strings, and lists, tuples, sets and dicts of them. Their
-    tensors and arrays come back as CPU tensors, paths as strings, NumPy's numbers as Python's. A DTensor, which all
-    ranks of its mesh must pass, is saved whole and comes back sharded, on any number of ranks. If a rank fails, all
-    raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are as they were.
+    If a rank fails, all raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are unchanged.
     """
     given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     own = {"sampler": sampler, "extra": extra}
@@ -95,12 +97,12 @@ def start_checkpoint(
     keep: int = 2,
     share_frozen: bool = False,
 ) -> PendingCheckpoint:
-    """As `save_checkpoint`, but copy the state and return while a thread writes it; a collective call.
+    """Like `save_checkpoint`, but copy the state and return while a thread writes it; a collective call.
 
-    Training may go on at once. All ranks must later call `wait()` of the result, which completes the checkpoint. If the
-    job is killed before that, the earlier checkpoints are as they were. Each rank needs host memory for what it writes,
-    and keeps it for the next such save while the model lives. Frozen weights that are shared, and the DTensors of
-    `fully_shard`, are saved before this returns.
+    Training may continue immediately. All ranks must later call `wait()` on the result, which completes the checkpoint.
+    If the job is killed before that, the earlier checkpoints are unchanged. Each rank needs host memory for the data
+    that it writes, and keeps that memory for the next such save as long as the model exists. Shared frozen weights and
+    the DTensors of `fully_shard` are saved before this returns.
     """
     given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     own = {"sampler": sampler, "extra": extra}

@@ -43,9 +43,9 @@ class Culprit(NamedTuple):
     """Where the first non-finite gradient of a skipped step came from."""
 
     step: int
-    """The number of update() calls before it."""
+    """The number of `GradScaler.update` calls before that step."""
     rank: int | None
-    """None if only the sum over the ranks was not finite, or if the ranks' own gradients were not checked."""
+    """The rank, or None if only the sum over the ranks was not finite or the local gradients were not checked."""
     parameter: str
 
 

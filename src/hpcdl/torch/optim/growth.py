@@ -11,14 +11,15 @@ from hpcdl.compat.imports import old_names
 
 @dataclass(frozen=True)
 class BatchGrowth:
-    """A global batch that is multiplied by `factor` at each milestone, in place of a learning-rate decay by it.
+    """A schedule that multiplies the global batch size by `factor` at each milestone, instead of decaying the rate.
 
-    The gradient noise is proportional to lr N / (B (1 - m)): learning rate, samples, batch, momentum (Smith et al.
-    2017, arXiv 1711.00489). So a batch times 5 does what a learning rate divided by 5 does, in a fifth of the updates.
+    The gradient noise is proportional to lr N / (B (1 - m)), for learning rate lr, N samples, batch size B and momentum
+    m (Smith et al. 2017, arXiv 1711.00489). So multiplying the batch size by 5 has the effect of dividing the learning
+    rate by 5, with a fifth of the updates.
 
-    - `first`: the global batch up to the first milestone.
-    - `milestones`: epochs, ascending, counted from 0: with 10 the eleventh epoch begins with the larger batch.
-    - `limit`: no batch is larger. The growth that it or rounding prevents is applied as learning-rate decay:
+    - `first`: the global batch size until the first milestone.
+    - `milestones`: ascending epochs, counted from 0. With 10, the eleventh epoch is the first with the larger batch.
+    - `limit`: the maximum batch size. Growth that the limit or rounding prevents is applied as learning-rate decay:
       `rate(epoch) / batch(epoch)` is always `decay(epoch) / first`. The paper stops at a tenth of the samples.
 
     Raises ValueError for an argument out of range.

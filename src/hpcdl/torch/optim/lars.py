@@ -30,7 +30,7 @@ RANGES: dict[str, tuple[str, Callable[[float], bool]]] = {
 class LARS(Optimizer):
     """SGD with momentum that scales each layer's step to its weights: layer-wise adaptive rate scaling.
 
-    For each parameter w with gradient g, where both norms are above 0 (else the ratio is 1):
+    For each parameter w with gradient g, if both norms are above 0 (otherwise the ratio is 1):
 
         ratio = trust_coefficient |w| / (|g| + weight_decay |w| + eps)
         v = momentum v + lr ratio (g + weight_decay w)
@@ -39,16 +39,16 @@ class LARS(Optimizer):
     The learning rate is applied inside the momentum, so changing it does not rescale earlier steps. Norms, and the
     arithmetic of 16-bit parameters, are in float32; those of float64 parameters in float64.
 
-    The gradient must be the average over all ranks, of the whole parameter, and not scaled for fp16: call
+    The gradient must be averaged over all ranks, cover the whole parameter, and be unscaled. With fp16, call
     `scaler.unscale_(optimizer)`, then clip, then `scaler.step(optimizer)`.
 
-    - `nesterov`: Nesterov momentum, as SGD has it: w = w - momentum v - lr ratio (g + weight_decay w), with the new v.
+    - `nesterov`: Nesterov momentum, as in SGD: w = w - momentum v - lr ratio (g + weight_decay w), with the new v.
     - `exclude`: returns whether a parameter is excluded from the adaptation. By default one-dimensional ones are:
       biases and batch normalisation. They get plain momentum without weight decay.
     - `exclude_lr`: their learning rate, by default a hundredth of `lr`. The full rate of a large batch costs accuracy.
 
-    Each given group is split into two, of the adapted and of the excluded parameters, and an empty one is dropped. A
-    scheduler that multiplies learning rates treats both alike. One that sets them (max_lr of OneCycleLR and CyclicLR,
+    Each given group is split into its adapted and its excluded parameters, and an empty group is dropped. A
+    scheduler that multiplies learning rates works on both. One that sets them (max_lr of OneCycleLR and CyclicLR,
     eta_min) needs a list with a value for each of `param_groups`. The excluded group has `trust_coefficient` None; a
     group that is given with None is not split, and keeps its learning rate and weight decay. A group may override any
     argument.
@@ -91,7 +91,7 @@ class LARS(Optimizer):
             group.setdefault("nesterov", False)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """As torch's, which then is cut into adapted and excluded parameters."""
+        """Add a parameter group as torch does, and split it into its adapted and its excluded parameters."""
         super().add_param_group({**param_group})
         # Not left there: both parts are added, or none.
         whole = self.param_groups.pop()
@@ -99,9 +99,9 @@ class LARS(Optimizer):
         self.param_groups += _cut(whole, whole.pop("exclude"), whole.pop("exclude_lr"))
 
     def expect_step(self, parameter: Tensor, rate: Tensor) -> None:
-        """In the next `step`, subtract the parameter's `.grad` as it is, and apply only the decay at this rate.
+        """Make the next `step` subtract the parameter's `.grad` unchanged, and apply only weight decay at `rate`.
 
-        `Compression` calls it when DGC has applied the rate and the momentum before the exchange.
+        `Compression` calls this when DGC has applied the learning rate and the momentum before the exchange.
         """
         self._expected = self._expected or {}
         self._expected[parameter] = rate
@@ -114,7 +114,7 @@ class LARS(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
-        """Move all parameters that have a gradient; a closure computes gradients and loss anew."""
+        """Update all parameters that have a gradient. `closure` re-evaluates the model, and its loss is returned."""
         loss = None
         if closure is not None:
             with torch.enable_grad():

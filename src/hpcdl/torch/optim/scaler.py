@@ -35,19 +35,19 @@ if TYPE_CHECKING:
 class GradScaler(TorchGradScaler):
     """torch's GradScaler for several ranks: if a gradient overflows on any rank, all skip the step and rescale.
 
-    It is used as torch's, on every rank of `comm` (an mpi4py communicator, COMM_WORLD by default) for the same losses
-    and optimisers. `unscale_`, and so the first `step` of an optimiser after a backward pass, is a collective call: it
-    asks, by one small all-reduce, whether any rank has found an inf or nan, also in gradients that are not reduced.
-    Clip between `unscale_` and `step`. With an `hpcdl.torch.DistributedOptimizer` it first reduces the gradients.
+    Use it like torch's, with the same losses and optimisers on every rank of `comm` (an mpi4py communicator, COMM_WORLD
+    by default). `unscale_` is a collective call, and so is a `step` that has to unscale. One small all-reduce checks
+    whether any rank has an inf or NaN, including in gradients that are not reduced. With an
+    `hpcdl.torch.DistributedOptimizer`, the gradients are reduced first. Clip between `unscale_` and `step`.
 
-    - `device`, and by name what else torch's takes (`init_scale`, `growth_interval`, ...). No device need be given: the
-      scale is kept on that of the loss.
-    - `min_scale`: the scale does not fall below it. torch's can decay to 0, and then stays there. Rank 0 logs a warning
+    - `device`, and torch's other keyword arguments (`init_scale`, `growth_interval`, ...). `device` is optional: the
+      scale is kept on the device of the loss.
+    - `min_scale`: a lower bound on the scale. torch's scale can decay to 0, and then stays there. Rank 0 logs a warning
       if a step is skipped at this scale.
 
-    `skipped` tells whether the last `step` left the optimiser alone: step a scheduler only if it did not. `culprit` is
-    the (step, rank, parameter) of the last skipped step, which rank 0 also logs. The rank is known with a
-    DistributedOptimizer, and with `DistributedDataParallel(..., scaler=scaler)`.
+    `skipped` is True if the last `step` was skipped; do not step a scheduler then. `culprit` is the (step, rank,
+    parameter) of the last skipped step, which rank 0 also logs. The rank is known only with a DistributedOptimizer or
+    with `DistributedDataParallel(..., scaler=scaler)`.
 
     Raises `MismatchError` on all ranks if their scales differ.
     """
@@ -76,13 +76,13 @@ class GradScaler(TorchGradScaler):
 
     @property
     def min_scale(self) -> float:
-        """The scale does not fall below this."""
+        """The lower bound on the scale."""
         return self._min_scale
 
     # ---- one step ------------------------------------------------------------------------------------------------
 
     def unscale_(self, optimizer: Optimizer) -> None:
-        """Divide the optimiser's gradients by the scale, and ask all ranks for an inf or nan (a collective call)."""
+        """Divide the optimiser's gradients by the scale, and check all ranks for inf or NaN (a collective call)."""
         if self.is_enabled() and is_unscaled(self, optimizer):
             super().unscale_(optimizer)  # raises
         if hasattr(optimizer, "local_gradients"):  # a ShardedOptimizer: each rank unscales its term of the mean
@@ -113,7 +113,7 @@ class GradScaler(TorchGradScaler):
         found[_HOST] = torch.full((), verdict, dtype=torch.float32, device=_HOST)  # where step() reads it with no wait
 
     def step(self, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
-        """Unscale, unless that is done, and step the optimiser on all ranks or on none."""
+        """Unscale the gradients if that has not been done, and step the optimiser on all ranks or on none."""
         has_closure = callable(kwargs.get("closure")) or any(map(callable, args))
         if has_closure and self.is_enabled():
             raise RuntimeError("a closure cannot be given to step() of a GradScaler: its losses would not be scaled")
@@ -165,7 +165,7 @@ class GradScaler(TorchGradScaler):
     # ---- one verdict ---------------------------------------------------------------------------------------------
 
     def take_part(self) -> None:
-        """Answer the other ranks' `unscale_` on a rank that has run out of data (a collective call)."""
+        """Join the other ranks' overflow check from a rank that has run out of data (a collective call)."""
         self._ask(None, None)
 
     def _ask(self, overflowed: Optimizer | None, scale: float | None) -> bool:
@@ -192,13 +192,13 @@ class GradScaler(TorchGradScaler):
         return bool(says)
 
     def look(self, reducer: Source, buckets: Iterable[Bucket]) -> None:
-        """Note which of this rank's gradients in these buckets are not finite, before they are reduced."""
+        """Record which of this rank's gradients in these buckets are not finite, before they are reduced."""
         self._witness.look(reducer, buckets, [])
 
     def look_at_rest(self, reducer: Source, buckets: Iterable[Bucket], sparse: Named, *, waits: bool = True) -> bool:
-        """`look` at a reduction's last buckets and at gradients outside them. Return whether it had any inf or nan.
+        """Check a reduction's last buckets and its sparse gradients as `look` does. Return whether it had inf or NaN.
 
-        Unless it `waits`, the answer leaves out the buckets on a GPU.
+        If `waits` is False, the result ignores buckets on a GPU.
         """
         self._witness.look(reducer, buckets, sparse)
         if waits:
@@ -219,7 +219,7 @@ class GradScaler(TorchGradScaler):
         self.saves_step |= "step" in state_dict
 
     def follow(self, comm: MPI.Intracomm, root: int) -> None:
-        """Take over the whole state of the root's scaler (a collective call)."""
+        """Replace this scaler's whole state by that of the root's scaler (a collective call)."""
         state, *rest = watched(comm).bcast(
             (self.state_dict(), self.culprit, self._steps, self._skips, self._warned), root
         )

@@ -32,19 +32,19 @@ def linear_scaled_lr(base: float, batch: int, base_batch: int = 256) -> float:
 class GradualWarmup(LRScheduler):
     """Wraps a scheduler, and raises the learning rate linearly to its value over the first `steps` updates.
 
-    Call `step()` after every update, and leave the stepping of the wrapped scheduler to it. Update number t, counted
-    from 0, uses the wrapped scheduler's learning rates times start_factor + (1 - start_factor) t / steps; from t =
-    steps on they are exactly the wrapped scheduler's. Its clock runs during the warm-up, so that epochs count from the
-    start of the run. Momentum is not touched.
+    Call `step()` after every update, and do not step the wrapped scheduler yourself. Update t, counted from 0, uses the
+    wrapped scheduler's learning rates times start_factor + (1 - start_factor) t / steps; from t = steps on they are
+    exactly the wrapped scheduler's. That scheduler also advances during the warm-up, so its epochs count from the start
+    of the run. Momentum is not changed.
 
-    - `scheduler`: any of torch's, also ReduceLROnPlateau.
+    - `scheduler`: any torch scheduler, including ReduceLROnPlateau.
     - `start_factor`: 1 / steps if None. Goyal et al. 2017 (arXiv 1706.02677, section 2.2) begin at 1 / k after scaling
       by k, that is, at the learning rate of the small batch.
-    - `every`: the wrapped scheduler is stepped every N updates: pass the updates per epoch, if it counts epochs. What
-      `step` is given, such as the metric of ReduceLROnPlateau, is for that step; in between it is ignored.
+    - `every`: step the wrapped scheduler once in this many updates. If it counts epochs, pass the updates per epoch.
+      Arguments of `step`, such as the metric of ReduceLROnPlateau, are passed on in those steps and ignored in others.
 
-    Do not step after an update that a loss scaler has skipped. `state_dict` holds the wrapped scheduler's state too,
-    and `load_state_dict` sets the learning rates, whether the optimiser is loaded before, after, or not at all.
+    Do not step after an update that a loss scaler has skipped. `state_dict` includes the wrapped scheduler's state, and
+    `load_state_dict` sets the learning rates, whether the optimiser is loaded before, after, or not at all.
     """
 
     # Without the constructor of LRScheduler, which would take the rates it finds for its own and make a first step.

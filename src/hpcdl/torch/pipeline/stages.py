@@ -70,7 +70,7 @@ def mesh_of(stages: int, split: int = 1) -> Mesh:
 
 
 def layers(model: nn.Module) -> list[nn.Module]:
-    """Return a model's layers, of which each takes the output of the one before."""
+    """Return the layers of an nn.Sequential in order. Raise ValueError for any other model."""
     if isinstance(model, nn.Sequential):
         return list(model)
     raise ValueError(f"a {type(model).__name__} is not a sequence of layers: make it an nn.Sequential")
@@ -85,7 +85,7 @@ def shared(parts: Sequence[nn.Module]) -> set[Tensor]:
 def cut(parts: Sequence[nn.Module], stages: int) -> list[nn.Sequential]:
     """Group consecutive layers into stages, so that the largest stage has as few parameters as possible.
 
-    A layer without parameters stays with the one before it; each stage has at least one with some.
+    A layer without parameters stays with the previous one, and each stage has at least one layer with parameters.
     """
     units: list[list[nn.Module]] = [[]]
     for layer in parts:
@@ -159,7 +159,7 @@ def _alone(path: str, layer: nn.Linear, parts: int) -> ParallelStyle:
 
 
 def split(module: nn.Module, mesh: DeviceMesh, tied: Collection[Tensor] = frozenset()) -> None:
-    """Split the linear layers of a module among the ranks of a mesh of one dimension, in place."""
+    """Shard a module's linear layers among the ranks of a one-dimensional mesh, in place (tensor parallelism)."""
     plan, device = split_plan(module, mesh.size(), tied), _device(module)
     if not device.is_host and mesh.device_type != device.type:  # torch would move the layers to the mesh's device
         mesh = group_mesh(mesh.get_group(), device.type)
@@ -204,17 +204,19 @@ class _Overlap(PassHooks):
 
 
 class Pipeline:
-    """One rank's stage of a model, which with those of others learns what the whole would learn on one rank.
+    """One rank's stage of a pipeline-parallel model. Together the stages train as the whole model would on one rank.
 
-    `model` is whole, and the same on all ranks; of it this rank keeps its own stage, in `stage`, which stays on its
-    device. A batch is cut into `micro_batches`, which follow each other through the stages by a schedule: "gpipe"
-    (Huang et al. 2018, arXiv 1811.06965: all forward, then all backward) or "1f1b" (Narayanan et al. 2020, arXiv
-    2006.09503, PipeDream-Flush: forward and backward in turns, so that it keeps less). `loss(output, labels)` is a sum,
-    so that the gradients are those of the whole batch; they are also summed over replicas, and over the stages that
-    share a parameter. With `device`, the stage is moved there. Raises ValueError on all ranks for an invalid argument,
-    or a model that cannot be cut or split so.
+    Pass the whole `model`, the same on all ranks. This rank keeps only its stage, in `stage`, and moves it to `device`
+    if that is given. A batch is split into `micro_batches`, which pass through the stages according to `schedule`:
 
-    The sum over replicas goes in buckets of up to `bucket_cap_mb` MiB, which with `overlap` start during the last
+    - "gpipe" runs all forward passes, then all backward passes (Huang et al. 2018, arXiv 1811.06965).
+    - "1f1b" alternates them, which keeps fewer activations (PipeDream-Flush, Narayanan et al. 2020, arXiv 2006.09503).
+
+    `loss(output, labels)` must return a sum, so that the gradients are those of the whole batch. They are also summed
+    over replicas, and over the stages that share a parameter. Raises ValueError on all ranks for an invalid argument,
+    or for a model that cannot be partitioned as requested.
+
+    The sum over replicas uses buckets of up to `bucket_cap_mb` MiB, which with `overlap` start during the last
     micro-batch's backward pass. `compress` and `wire_dtype` apply to it, with error feedback (see `UpdateCompression`),
     except for sparse gradients and those of shared parameters. They require the backend "hpcdl".
     """
@@ -255,13 +257,13 @@ class Pipeline:
         if self.compression and algorithm is None:
             raise ValueError('compress and wire_dtype require MPI: make the group by init_process_group("hpcdl")')
         self.loss_scale = 1.0
-        """What the loss is multiplied by. Residuals are kept without it, as it may change."""
+        """The factor by which the loss is scaled. Residuals are stored unscaled, since it may change."""
         self.mesh, self.micro_batches = mesh, micro_batches
         self._loss, self._schedule, self._pace, self._steps = loss, schedule, pace, 0
         self.computed_s = 0.0
-        """How long this rank has computed so far; the rest of its steps it has waited for others."""
+        """The seconds that this rank has spent computing; it spent the rest of its steps waiting for others."""
         self.between: Callable[[range], Iterator[int]] = iter
-        """Is advanced at a step's points at which all stages may wait for each other or raise: no message is open."""
+        """Creates an iterator that is advanced whenever no message is in flight, so stages may synchronise or raise."""
         cuts, tied = cut(layers(model), stages), shared([model])
         _check_whole(model, cuts)
         for each in cuts if parts > 1 else ():  # so that all ranks refuse what one of them would have to
@@ -282,7 +284,7 @@ class Pipeline:
         if parts > 1:
             split(self.stage, group_mesh(mesh.mesh.get_group("part"), HOST.type), self._tied)
         self.link = Link(mesh.mesh.get_group("stage"), torch.device(_device(self.stage).name))
-        """To the other stages of this replica."""
+        """The connection to the other stages of this replica."""
         across = [each for each, its in self._tied.items() if len(its) > 1]
         options: dict[str, Any] = {"bucket_bytes": int(bucket_cap_mb * MIB), "overlap": overlap}
         self._replicas = ReplicaSum(self.stage, data, across, self.compression, **options) if replicas > 1 else None
@@ -298,15 +300,15 @@ class Pipeline:
         return self.mesh.stage == self.mesh.shape[1] - 1
 
     def owns(self, parameter: Tensor) -> bool:
-        """Return whether this rank's values of a parameter are the ones that count, of all copies in its replica."""
+        """Return whether this rank's copy of a parameter is the canonical one, so that a replica counts it once."""
         first_holder = self._tied.get(parameter, [self.mesh.stage])[0]
         return first_holder == self.mesh.stage and (is_split(parameter) or self.mesh.part == 0)
 
     def step(self, inputs: Tensor, labels: Tensor) -> list[Tensor]:
         """Run forward and backward on this replica's batch. The last stage returns the micro-batches' losses.
 
-        The gradients, which must be None or zero before, are then those of all replicas' batches together. Each rank is
-        given both, and needs what its stage takes.
+        Gradients must be None or zero beforehand; afterwards they are summed over all replicas' batches. All ranks pass
+        both arguments, but only the first stage uses `inputs`, and only the last uses `labels`.
         """
         count = self.micro_batches
         targets = labels.tensor_split(count) if self.last else ()
@@ -319,10 +321,10 @@ class Pipeline:
         loss: Callable[[int, Any], Tensor],
         within: Callable[[int], AbstractContextManager[Any]] = lambda number: nullcontext(),
     ) -> list[Tensor]:
-        """`step` on any number of micro-batches, each of any shape and structure.
+        """Like `step`, but for any number of micro-batches, each of any shape and structure.
 
-        All stages pass as many `inputs`; the first one uses them. The last one calls `loss(number, output)`. The
-        forward pass of a micro-batch and its loss run in the context `within(number)`.
+        All stages must pass the same number of `inputs`, which only the first one uses. The last one calls
+        `loss(number, output)`. A micro-batch's forward pass and loss run in the context `within(number)`.
         """
         if self._replicas:
             self._replicas.begin(self.loss_scale)
@@ -339,7 +341,7 @@ class Pipeline:
         within: Callable[[int], AbstractContextManager[Any]],
         hooks: PassHooks,
     ) -> list[Tensor]:
-        """Run the forward and backward passes of `run`, each inside these hooks, and sum nothing."""
+        """Run the forward and backward passes of `run`, each inside these hooks, without reducing the gradients."""
         count, here = len(inputs), self.mesh.stage
         ahead = count if self._schedule == "gpipe" else min(count, self.mesh.shape[1] - here - 1)
         pending: deque[tuple[int, list[Tensor], list[Tensor]]] = deque()  # what each forward pass got and gave
@@ -387,7 +389,7 @@ class Pipeline:
 
     @torch.no_grad()
     def look(self, inputs: Tensor, labels: Tensor) -> Tensor | None:
-        """Run forward only. The last stage returns the output."""
+        """Run the forward pass without gradients. Return the output on the last stage, and None on the others."""
         count, outputs = self.micro_batches, []
         for piece in inputs.tensor_split(count) if self.first else [None] * count:
             output = self.stage(piece if self.first else self.link.receive(self.mesh.stage - 1).value)

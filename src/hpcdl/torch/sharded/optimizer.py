@@ -42,36 +42,39 @@ class ShardedOptimizer(Optimizer):
 
         optimizer = ShardedOptimizer(torch.optim.AdamW(model.parameters()), model)   # no DistributedDataParallel
 
-    `step()` averages the gradients of all ranks and gives all of them the parameters that the wrapped optimiser would.
-    Each rank does and stores only its share of that. The ranks of a CPU node use one copy of the parameters in shared
-    memory; between nodes and on GPUs a reduce-scatter and an all-gather take the place of the all-reduce. torch's
-    element-wise optimisers are cut anywhere. All others, subclasses included, get whole tensors. The wrapped
-    optimiser's own methods and attributes are this one's too. All ranks start with rank 0's parameters and state.
+    `step()` averages the gradients, and gives all ranks the parameters that the wrapped optimiser would compute. Each
+    rank updates, and stores the state of, only its shard. The ranks of a CPU node use one copy of the parameters in
+    shared memory; between nodes and on GPUs a reduce-scatter and an all-gather replace the all-reduce. For torch's
+    element-wise optimisers, shards may split a tensor. All others, including subclasses, get whole tensors. Methods and
+    attributes are forwarded to the wrapped optimiser. All ranks start with rank 0's parameters and state.
 
-    Backward passes are not collective, and add up until `zero_grad()`. The constructor, `step`, `clip_grad_norm_`,
-    `synchronize`, `add_param_group`, `state_dict` and `load_state_dict` are collective calls. So is the first use of
-    the values of any `.grad` after backward, which calls `synchronize()`: torch's clipping and GradScaler therefore
-    work, at the cost of an all-gather. So is looking up a parameter in `state`, which gives its whole state. A program
-    may change parameters and state if all ranks end up with the same values.
+    Backward passes are not collective, and gradients accumulate until `zero_grad()`. The constructor, `step`,
+    `clip_grad_norm_`, `synchronize`, `add_param_group`, `state_dict` and `load_state_dict` are collective calls. So is
+    the first use of the values of any `.grad` after backward, which calls `synchronize()`: torch's clipping and
+    GradScaler therefore work, at the cost of an all-gather. So is looking up a parameter in `state`, which gathers its
+    whole state. A program may change parameters and state if all ranks end up with the same values.
 
-    - `model`: gives names to messages, and has its other parameters and its buffers start as rank 0's.
+    - `model`: provides the parameter names for messages. Its other parameters and its buffers are also copied from rank
+      0.
     - `comm`: an mpi4py intracommunicator, COMM_WORLD by default.
     - `algorithm`: one of `hpcdl.algorithms()`, or a function of your own. On one node it sums the gradients.
     - `share_parameters`: False gives each rank a private copy, as happens with a warning if /dev/shm is too small.
     - `master_weights`: bfloat16 and float16 parameters are updated through float32 copies, with float32 state.
-    - `broadcast_buffers`: after each step the model's buffers (running statistics) are rank 0's.
-    - `reduced`: `.grad` is the same on all ranks already, by `ExactGradients` or DistributedDataParallel. It is then
-      left alone, and a step has the bits of the unsharded one. By default true if `model` is such a wrapper.
-    - `wire_dtype`: torch.bfloat16 or torch.float16, in which gradients travel between nodes. Parameters keep theirs.
-    - `independent`: whether the optimiser treats each tensor on its own. If not, every rank runs its whole step and
-      keeps all its state. By default an unknown class is tried on copies, with a warning if it does not; if that
-      shows only before a later step, all ranks raise RuntimeError.
+    - `broadcast_buffers`: copy the model's buffers (running statistics) from rank 0 after each step.
+    - `reduced`: `ExactGradients` or DistributedDataParallel has already reduced `.grad`. It is then used unchanged, and
+      a step is bitwise equal to the unsharded one. True by default if `model` is a DistributedDataParallel.
+    - `wire_dtype`: torch.bfloat16 or torch.float16, in which gradients are sent between nodes. Parameters are sent in
+      their dtype.
+    - `independent`: whether the optimiser updates each tensor independently. If not, every rank runs the whole step and
+      keeps all the state. By default an unknown class is tested on copies, with a warning if it fails the test. If a
+      dependency appears only before a later step, all ranks raise RuntimeError.
     - `overlap`: the reduce-scatter runs during backward, and the all-gather until the next forward pass needs each
-      parameter. Any use of a parameter waits for its new value. It has no effect where nothing is sent: see `overlaps`.
-    - `bucket_cap_mb`: with `overlap`, the most MiB that are exchanged together. By default it follows from the model.
+      parameter. Any use of a parameter waits for its new value. It has no effect if nothing is sent: see `overlaps`.
+    - `bucket_cap_mb`: with `overlap`, the maximum MiB per exchange. The default depends on the model.
 
-    TypeError, ValueError on all ranks: a bad argument. MismatchError on all ranks: their calls, learning rates or
-    writes differ. After Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, and Xu et al. 2020, arXiv 2004.13336.
+    Raises TypeError or ValueError on all ranks for an invalid argument, and MismatchError on all ranks if their calls,
+    learning rates or writes differ. Based on Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, and Xu et al. 2020, arXiv
+    2004.13336.
     """
 
     def __init__(
@@ -136,7 +139,7 @@ class ShardedOptimizer(Optimizer):
         )
         self._ranks = Coordinator(parameters, shards, buffers, trial if independent else None, reduced=reduced)
         self.optimizer = optimizer
-        """The wrapped optimiser. Its groups and its `state` are this one's."""
+        """The wrapped optimiser, which shares its groups and its `state` with this one."""
         vars(self).update(hooks_of(optimizer))  # a hook runs around these calls, whichever of the two it was given to
         run_hooks_around_step(self)
         wrapped.forward_calls(optimizer, self)
@@ -162,7 +165,7 @@ class ShardedOptimizer(Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The wrapped optimiser's groups, with the model's own parameters."""
+        """The wrapped optimiser's groups, which hold the model's whole parameters rather than shards."""
         return self.optimizer.param_groups
 
     @param_groups.setter
@@ -212,7 +215,7 @@ class ShardedOptimizer(Optimizer):
 
     @property
     def waited_s(self) -> float:
-        """How long this rank has waited for overlapped exchanges."""
+        """The seconds that this rank has waited for overlapped exchanges."""
         overlap = self._ranks.parameters.overlap
         return overlap.waited_s if overlap else 0.0
 
@@ -254,7 +257,7 @@ class ShardedOptimizer(Optimizer):
         self._ranks.end_step(has_new_state=has_new_state)
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:
-        """Clear this rank's gradients, as the wrapped optimiser does. By default torch's set them to None."""
+        """Clear this rank's gradients, as the wrapped optimiser does. torch's optimisers default to setting None."""
         with signals_postponed(), as_plain_tensors():  # a handler's reads of parameters would go unseen
             self.optimizer.zero_grad(*([] if set_to_none is None else [set_to_none]))
         if self._ranks.early:
@@ -309,13 +312,13 @@ class ShardedOptimizer(Optimizer):
         return float(np.linalg.norm(hpcdl.allreduce(norms, self._comm), norm_type))
 
     def synchronize(self) -> None:
-        """Make every `.grad` the mean over the ranks (a collective call), so that any rank may use it on its own."""
+        """Make every `.grad` the mean over the ranks (a collective call), so that later uses are not collective."""
         with self._ranks.call("synchronize()") as met:
             self._ranks.gather(met)
 
     @contextmanager
     def local_gradients(self) -> Iterator[None]:
-        """Inside, `.grad` is this rank's term of the mean, and using it is not collective. Scaling it is safe."""
+        """Within this context, `.grad` is this rank's unreduced gradient. Using or scaling it is not collective."""
         if self._ranks.gradients is None:
             yield
             return
@@ -328,16 +331,16 @@ class ShardedOptimizer(Optimizer):
 
     @contextmanager
     def scaling_gradients(self, factor: float) -> Iterator[None]:
-        """As `local_gradients`, to multiply all of them by a factor that is the same on all ranks (a collective call).
+        """Like `local_gradients`, for multiplying all gradients by a factor common to all ranks (a collective call).
 
-        With `overlap` this keeps the means that are on their way, where other changes have them reduced again.
+        With `overlap`, reductions already in flight stay valid, whereas any other change makes them run again.
         """
         with self._ranks.scaling(factor), self.local_gradients():
             yield
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Backward passes inside start no reduction. With `overlap`, use it if their number varies by step."""
+        """Suppress reductions during backward. With `overlap`, use this if the backward passes per step vary."""
         if (early := self._ranks.early) is None:
             yield
             return
@@ -359,7 +362,7 @@ class ShardedOptimizer(Optimizer):
             pass  # the meeting finds the new parameters
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
-        """Replace the constructor's `algorithm` (a collective call). ValueError if it cannot serve these ranks."""
+        """Replace `algorithm` (a collective call). Raise ValueError if it does not support the number of ranks."""
         with self._ranks.changing_exchange(f"set_algorithm({getattr(algorithm, '__name__', algorithm)})"):
             self._ranks.parameters.set_algorithm(algorithm)
 
@@ -374,7 +377,7 @@ class ShardedOptimizer(Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return the whole state on every rank, as the unwrapped optimiser would (a collective call).
 
-        `hpcdl.torch.save_checkpoint` writes it by shard instead, without the memory for that.
+        `hpcdl.torch.save_checkpoint` instead writes the state by shard, and so needs no memory to gather it.
         """
         for hook in hooks_at(self, "pre", "state_dict"):
             hook(self)
@@ -385,7 +388,7 @@ class ShardedOptimizer(Optimizer):
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Keep this rank's shard of a whole state, of a sharded or a plain optimiser (a collective call)."""
+        """Load this rank's shard of a whole state, saved by a sharded or a plain optimiser (a collective call)."""
         state_dict = state_dict.copy()
         for hook in hooks_at(self, "pre", "load_state_dict"):
             state_dict = hook(self, state_dict) or state_dict
@@ -406,7 +409,7 @@ class ShardedOptimizer(Optimizer):
             return self._ranks.state.by_shard()
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
-        """Say which parts of a saved state this rank needs, for `load_checkpoint` (a collective call)."""
+        """Load the parts of a saved state that this rank needs, for `load_checkpoint` (a collective call)."""
         with self._ranks.call("load_checkpoint()"):
             with raise_on_all_ranks(self._wire):
                 self._ranks.state.check(state)
@@ -416,9 +419,10 @@ class ShardedOptimizer(Optimizer):
 
     @contextmanager
     def overwriting_parameters(self) -> Iterator[None]:
-        """Inside, writes go straight to the node's copy of the parameters and need no memory (a collective call).
+        """Within this context, writes go directly to the node's shared parameters, without a private copy.
 
-        For `load_checkpoint`. All ranks must write the same values, and none that depend on the old ones.
+        This is a collective call, used by `load_checkpoint`. All ranks must write the same values, which must not
+        depend on the old ones.
         """
         with ExitStack() as writing:
             with self._ranks.call("overwriting_parameters()"):
