@@ -78,9 +78,9 @@ def prepared(task: Task, config: TrainConfig, comm: MPI.Intracomm) -> Task:
 
 
 class Run:
-    """One rank's part in a run, built and resumed as the configuration says. `fit` documents the arguments.
+    """One rank's part of a run, built and resumed according to the configuration. `fit` documents the arguments.
 
-    Callbacks read `task`, `config`, `strategy`, `learner` (with `optimizer` and `scheduler`), `model`, `device`,
+    Callbacks may read `task`, `config`, `strategy`, `learner` (with `optimizer` and `scheduler`), `model`, `device`,
     `progress`, `history` and `is_main`, and may call `evaluate`, `save`, `export`, `stop` and `fail` on all ranks.
     """
 
@@ -112,19 +112,19 @@ class Run:
         self.ends_inside_epoch = False
         """Whether the last entry of `history` is of an unfinished epoch. The next step removes it."""
         self.is_extra_evaluation = False
-        """Whether an evaluation is due only because the run ends here. A longer run that resumes must not notice it."""
+        """Whether an evaluation runs only because the run ends here. It must not affect a longer, resumed run."""
         self.meter = Meter()
         self.callbacks = built_in(config, callbacks)
         self.extra_settings: dict[str, Any] = {}
-        """What the log's "start" record is to hold besides the configuration."""
+        """Additional entries for the log's "start" record, besides the configuration."""
         self.resumed_from: Checkpoint | None = None
         self.last_checkpoint: Path | None = None
         self.frozen_parameters = 0
-        """The elements of the whole model's parameters that are not trained."""
+        """The number of elements in the whole model's frozen parameters."""
         self.stopped_by: str | None = None
         self.is_interrupted = False
         self.unfinished: Unfinished | None = None
-        """What a signal has left undone, from its checkpoint until the loop takes it up."""
+        """The work of a step that a signal interrupted. A checkpoint stores it, and the resumed loop completes it."""
         self._preemption = next((each for each in self.callbacks if isinstance(each, Preemption)), None)
         self._problem: str | None = None
         self._saving: PendingCheckpoint | None = None
@@ -201,21 +201,21 @@ class Run:
 
     @property
     def is_main(self) -> bool:
-        """Whether this rank prints and writes for all."""
+        """Whether this is the rank that prints and writes files."""
         return self.strategy.is_main
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the run is to end before its limits."""
+        """Whether the run will end early, because `stop`, `interrupt` or `fail` was called."""
         return bool(self.stopped_by or self._problem)
 
     @property
     def settings(self) -> dict[str, Any]:
-        """What must be the same to resume from this run's checkpoints."""
+        """The settings that a run must share with this one to resume from its checkpoints."""
         return self.strategy.settings(describe_run(self))
 
     def hyperparameters(self) -> dict[str, float]:
-        """Return what a schedule or loss scaling may change on the way."""
+        """Return the values that change during training: learning rate, batch size and any loss scale."""
         scale = {"loss_scale": self.learner.scaler.get_scale()} if self.learner.scaler else {}
         return {"lr": self.learner.lr, "batch": self.growth.batch(self.progress.epoch), **scale}
 
@@ -224,13 +224,13 @@ class Run:
         self.stopped_by = self.stopped_by or reason
 
     def interrupt(self, reason: str) -> None:
-        """End at once, without an evaluation, and with status 75. Save first, so that the run can resume."""
+        """End immediately with status 75, without an evaluation. Call `save` first, so that the run can resume."""
         self.stopped_by, self.is_interrupted = reason, True
 
     def suspend(self, folder: str | Path, reason: str) -> None:
-        """Write a checkpoint that also holds the work still due at this step, and `interrupt` (a collective call).
+        """Write a checkpoint that records this step's remaining work, and then `interrupt` (a collective call).
 
-        If that fails, so does the run.
+        If the checkpoint cannot be written, the run fails.
         """
         self.unfinished = self.unfinished or Unfinished(self.progress.previous_step, self.stopped_by, self._metrics)
         try:
@@ -246,9 +246,10 @@ class Run:
         self._problem = self._problem or problem
 
     def evaluate(self, *, interruptible: bool = False) -> dict[str, float]:
-        """Return the metrics on the test set (a collective call). They are computed at most once a step.
+        """Return the metrics on the test set (a collective call). They are computed at most once per step.
 
-        With `interruptible`, which is for `on_step`, a signal ends the callback here; the resumed run calls it again.
+        `interruptible` is for use in `on_step`: a signal then aborts the callback here, and the resumed run calls it
+        again.
         """
         if self._metrics is None:
             if interruptible and self._preemption and not (self._problem or self.is_interrupted):
@@ -265,7 +266,7 @@ class Run:
         return self._metrics
 
     def save(self, folder: str | Path) -> Path:
-        """Write a checkpoint and return its path (a collective call). CheckpointError, on all ranks, if that fails."""
+        """Write a checkpoint and return its path (a collective call). On failure all ranks raise CheckpointError."""
         self.finish_saving()
         self.last_checkpoint = state.save(self, Path(folder))
         return self.last_checkpoint
@@ -276,9 +277,9 @@ class Run:
         self._saving = state.start_saving(self, Path(folder))
 
     def finish_saving(self, *, waits: bool = True) -> None:
-        """Complete a checkpoint that was started; without `waits` only if it is written (a collective call).
+        """Complete a checkpoint that `start_saving` has begun (a collective call). If that fails, the run fails.
 
-        If that fails, so does the run.
+        With `waits=False`, do nothing unless all ranks have finished writing.
         """
         if (saving := self._saving) and (waits or saving.is_written()):
             self._saving = None
@@ -288,11 +289,12 @@ class Run:
                 self.fail(str(error))
 
     def resume(self, folder: str | Path) -> Checkpoint | None:
-        """Load the newest complete checkpoint of a folder, or the one that is named (a collective call).
+        """Load the newest complete checkpoint in a folder, or the checkpoint at that path (a collective call).
 
-        Return None if there is none. The same number of ranks continues to the same bits; another number sees the same
-        global batches. Raise CheckpointError, on all ranks, if the checkpoint is of a run with other `settings` or
-        another model. The device may change, and so may the optimiser's hyperparameters unless a schedule sets them.
+        Return None if there is none. With the same number of ranks, training continues bit for bit; with another
+        number, it sees the same global batches. Raise CheckpointError on all ranks if the checkpoint has different
+        `settings` or a different model. The device may change, and so may the optimiser's hyperparameters unless a
+        schedule sets them.
         """
         checkpoint = state.resume(self, Path(folder))
         if checkpoint:
@@ -300,12 +302,12 @@ class Run:
         return checkpoint
 
     def export(self, directory: str | Path) -> None:
-        """Write the model for use without hpcdl (a collective call). OutputError, on all ranks, if that fails."""
+        """Write the model for use without hpcdl (a collective call). On failure all ranks raise OutputError."""
         with self.strategy.consensus():
             self.strategy.export(Path(directory))
 
     def notify(self, event: str, *arguments: Any) -> None:
-        """Call the method of this name of every callback."""
+        """Call the method named `event` on every callback, with this run and `arguments`."""
         for callback in self.callbacks if self.strategy.runs_callbacks else ():
             getattr(callback, event)(self, *arguments)
 
@@ -314,7 +316,7 @@ class Run:
     def check(self) -> None:
         """Try the evaluation on a test batch, once, before the first step (a collective call).
 
-        Raise ConfigError, on all ranks, if it fails or lacks a metric that an option needs.
+        Raise ConfigError on all ranks if it fails, or lacks a metric that an option needs.
         """
         if not (self._is_checked or self.progress.done or self.strategy.has_joined):
             check_evaluation(self)
@@ -349,7 +351,7 @@ class Run:
                 callback.conclude(self, result)
 
     def train(self) -> Iterator[Figures]:
-        """Train until a limit of `progress` or a stop, and yield the figures of each epoch."""
+        """Train until the epoch or step limit is reached or the run is stopped. Yield each epoch's statistics."""
         self.check()
         try:
             self._finish_step()

@@ -24,16 +24,16 @@ class Figures(dict[str, Any]):
 
 @dataclass(slots=True)
 class StepResult:
-    """What a strategy reports of a step. All fields but `sums` are the same on all ranks.
+    """A strategy's report of one step. All fields except `sums` are the same on all ranks.
 
-    - `samples`: of all ranks together.
-    - `sums`: this rank's terms of the sums that `Strategy.figures` gets: `loss` (summed over the valid targets of a
-      step that was not skipped), `counted` (the number of those targets), `seen` (samples), `seconds`, of these
-      `waited_s` for other ranks, and any others.
-    - `steps`, `skipped`: how many optimiser steps it stands for, and how many of them loss scaling has skipped.
-    - `ends_epoch`, `epoch`: whether an epoch ends with it, and its number from 1 if that is not the next one.
-    - `is_sync_point`: whether the ranks can be asked to stop here without holding up any of them.
-    - `lr`: the learning rate of the step, if it is not the learner's.
+    - `samples`: the total over all ranks.
+    - `sums`: this rank's contributions to the sums that `Strategy.figures` receives: `loss` (summed over the valid
+      targets, unless the step was skipped), `counted` (the number of those targets), `seen` (samples), `seconds`,
+      `waited_s` (the part of them spent waiting for other ranks), and any others.
+    - `steps`, `skipped`: the number of optimiser steps that it represents, and how many of them the scaler skipped.
+    - `ends_epoch`, `epoch`: whether the step ends an epoch, and that epoch's number from 1 if it is not the next one.
+    - `is_sync_point`: whether the ranks can check for a stop request here without delaying any of them.
+    - `lr`: the learning rate of the step, if it differs from the learner's.
     """
 
     samples: int
@@ -71,10 +71,11 @@ class Result:
     """The outcome of a run.
 
     - `model`: the task's model, trained.
-    - `history`: the figures of each epoch. The last may be of a part of one.
-    - `status`: 0 if all is well; 1 if the run failed, and `problem` says why; 75 if it was interrupted and can resume.
+    - `history`: the statistics of each epoch. The last entry may cover a partial epoch.
+    - `status`: 0 on success; 1 if the run failed, with the reason in `problem`; 75 if it was interrupted and can
+      resume.
     - `stopped_by`: why it ended before its last step, if it did.
-    - `lines`: a summary for people.
+    - `lines`: a human-readable summary.
     """
 
     model: nn.Module
@@ -85,7 +86,7 @@ class Result:
     lines: list[str] = field(default_factory=list)
 
     def fail(self, problem: str | None) -> None:
-        """Make it a failure if there is a problem. The first problem is kept."""
+        """Mark the run as failed, unless `problem` is None or empty. Only the first problem is kept."""
         if problem and not self.problem:
             self.status, self.problem = 1, problem
 

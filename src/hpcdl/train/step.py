@@ -1,4 +1,4 @@
-"""The training step. Every mode takes this one, with a layout and sums of its choice."""
+"""The training step that all modes share. Each supplies a model layout and a way to sum gradients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ B = TypeVar("B", bound=Batch)
 
 
 class Update(Protocol):
-    """What turns gradients into new parameters: a `hpcdl.torch.learner.Learner`, or a server's worker."""
+    """Turns gradients into new parameters: a `hpcdl.torch.learner.Learner`, or a parameter server's worker."""
 
     def zero_grad(self) -> None:
         """Drop the gradients of the last step."""

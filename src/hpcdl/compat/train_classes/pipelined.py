@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 
 class Pipelined(Trainer):
-    """Synchronous SGD by replicas, each a pipeline of stages: its steps are those of one rank with the whole batch.
+    """Synchronous SGD over replicas that are each a pipeline of stages. A step equals one rank's on the whole batch.
 
-    The model is an `nn.Sequential`, and the loss calls it once. `model` is this rank's stage.
+    The model must be an `nn.Sequential`, and the loss must call it once. The attribute `model` is this rank's stage.
 
     - `stages`: the number of pipeline stages.
     - `split`: the number of ranks among which each linear layer is split.
     - `pipeline_schedule`: 1f1b or gpipe.
-    - `algorithm`: the all-reduce; by default, auto.
+    - `algorithm`: the all-reduce algorithm; by default, auto.
     - `bucket_cap_mb`, `overlap`, `shard`: as in `PipelineConfig`.
     """
 
@@ -61,12 +61,12 @@ class Pipelined(Trainer):
 
     @property
     def mesh(self) -> Mesh:
-        """This rank's place among replicas, stages and parts of layers."""
+        """This rank's coordinates among the replicas, stages and tensor-parallel ranks."""
         mesh: Mesh = self.strategy.mesh
         return mesh
 
     @property
     def pipeline(self) -> Pipeline:
-        """What runs this rank's stage."""
+        """The `Pipeline` that runs this rank's stage."""
         pipeline: Pipeline = self.strategy.pipeline
         return pipeline

@@ -38,7 +38,7 @@ class Served(Trainer):
     ) -> Iterator[Figures]:
         """Yield the figures of each epoch on all ranks, which then have the same model; only rank 0 calls `on_step`.
 
-        The ranks meet after each epoch, so none of them may fail. With `fit` they do not meet.
+        The ranks synchronise after each epoch, so none of them may fail. `fit` does not synchronise them.
         """
         self._refuse_play("train")
         progress, run = self._run.progress, self._run
@@ -59,7 +59,7 @@ class Served(Trainer):
                 return
 
     def run(self, teller: Teller) -> int:
-        """Train, report to the teller on rank 0, and return the exit status that it gives."""
+        """Train, report each step and epoch to `teller` on rank 0, and return the exit status from `teller.end()`."""
         if is_overridden(self, Served, "play"):
             return run_by_play(self, teller)
         status = 0
@@ -83,7 +83,7 @@ class Served(Trainer):
         return result
 
     def play(self, loss: Loss, **how: Any) -> Report:
-        """Serve or work with this mode's options on a loss of your own, as `hpcdl.sgd.parameter_server` does."""
+        """Train with this mode's options on a custom loss, as `hpcdl.sgd.parameter_server` does."""
         length = len(self.task.train)
         order, serving = self.strategy.roles(**{"samples": length * self.recipe.epochs, "every": length} | how)
         return play(self.model, loss, self.optimizer_of, self.comm, order, serving)
@@ -131,7 +131,7 @@ class ParameterServer(Served):
 
 
 class BackupWorkers(Served):
-    """Rank 0 holds the parameters, and makes each step of the first gradients that arrive.
+    """Synchronous SGD with backup workers: rank 0 holds the parameters, and steps with the first gradients to arrive.
 
     - `backups`: the number of workers that a step does not wait for.
     - `worker_timeout`: continue without a worker that has been silent for this many seconds; 0: never.

@@ -62,7 +62,7 @@ class OfStrategy:
 class Trainer(Learner):
     """One rank's part in a run. `fit()` trains to the end, and `train()` yields after each epoch.
 
-    - `task`, `model`: what is learnt, and by which network (by default a new one of the task).
+    - `task`, `model`: the task, and the model to train (by default the task builds a new one).
     - `comm`: an mpi4py communicator, COMM_WORLD by default.
     - `batch_size`: the global batch size; 128 by default, also for a task with a DataLoader.
     - `device`: as in `TrainConfig`, but by default the model stays where it is.
@@ -151,9 +151,9 @@ class Trainer(Learner):
     def train(
         self, epochs: int | None = None, on_step: Callable[[int], bool | None] = lambda samples: None
     ) -> Iterator[Figures]:
-        """Yield the figures of each epoch, up to the given one or the recipe's last. It trains only while iterated.
+        """Train while being iterated, and yield each epoch's statistics, up to `epochs` or the recipe's last epoch.
 
-        `on_step` gets each step's number of samples, and ends the training there by returning True on all ranks.
+        `on_step` is called with each step's number of samples. Returning True on all ranks ends the training there.
         """
         return _Epochs(self._train(epochs, on_step))
 
@@ -170,14 +170,14 @@ class Trainer(Learner):
                 run.is_interrupted, run.stopped_by, self._between.has_stopped = False, None, False
 
     def run(self, teller: Teller) -> int:
-        """Train, report to the teller, and return the exit status that it gives."""
+        """Train, report each step and epoch to `teller`, and return the exit status from `teller.end()`."""
         for epoch in self.train(None, teller.step):
             if teller.epoch(epoch):
                 break
         return teller.end()
 
     def step(self, mine: Numbers, total: int) -> None:
-        """Take one step, in which all ranks together have `total` samples, and this one those with these indices."""
+        """Take one step. `mine` holds this rank's sample indices, and `total` is the size of the global batch."""
         if self._batch and self._batch[0] is mine and not is_overridden(self, Trainer, "pieces"):
             batch = self._batch[1]
         else:
@@ -220,12 +220,12 @@ class Trainer(Learner):
         return batch.indices if self.strategy.batches.loading.on_demand else batch.own_indices
 
     def pieces(self, mine: Numbers) -> list[Numbers]:
-        """Cut this rank's indices of a step into micro-batches: one at least."""
+        """Split this rank's sample indices of a step into micro-batches. There is always at least one."""
         size = self.micro_batch or max(1, len(mine))
         return [mine[start : start + size] for start in range(0, max(1, len(mine)), size)]
 
     def wrap(self, model: nn.Module) -> Any:
-        """Return what this rank trains of the model."""
+        """Return the module that this rank trains: the model, a wrapper or a stage of it."""
         return self._default("setup", lambda place=True: model, self.strategy.run.device)
 
     def optimizer_of(self, module: nn.Module) -> Any:
@@ -233,7 +233,7 @@ class Trainer(Learner):
         return self._default("make_optimizer", module)
 
     def updates(self, epochs: float) -> Any:
-        """Return the number of steps before this time in epochs."""
+        """Return the number of steps in the first `epochs` epochs."""
         return self._default("steps_in", epochs)
 
     @property
@@ -242,7 +242,7 @@ class Trainer(Learner):
         return self._run.progress.epoch_samples
 
     def begin(self) -> None:
-        """An epoch begins or is resumed."""
+        """Prepare for an epoch that begins or is resumed."""
         self._default("begin_epoch", self._run.progress.epoch)
 
     def settle(self) -> None:
@@ -250,13 +250,13 @@ class Trainer(Learner):
         self._default("settle")
 
     def judged(self) -> AbstractContextManager[Any]:
-        """Return a context in which the model stands for all ranks, to be evaluated and saved."""
+        """Return a context in which the model is the consensus of all ranks, for evaluation and saving."""
         return self._default("consensus")  # type: ignore[no-any-return]
 
     # ---- figures -------------------------------------------------------------------------------------------------
 
     def add(self, **more: float) -> None:
-        """Add to this rank's sums of the epoch, as `StepResult.sums` names them."""
+        """Add values to this rank's sums for the epoch, under the names that `StepResult.sums` uses."""
         self._run.meter.add(more)
 
     def summed(self, mine: Mapping[str, float]) -> Any:
@@ -264,11 +264,11 @@ class Trainer(Learner):
         return self._default("summed", mine)
 
     def figures(self, sums: Mapping[str, float]) -> Any:
-        """Return the figures of such sums."""
+        """Return the statistics (mean loss, speed, fraction of time waiting) for sums over all ranks."""
         return self._default("figures", sums)
 
     def measure(self) -> Any:
-        """Return the figures of the steps since the last call (a collective call)."""
+        """Return the statistics of the steps since the last call (a collective call)."""
         return self.strategy.recent_figures(self._run.meter.take_new())
 
     def evaluate(self) -> Any:
@@ -276,7 +276,7 @@ class Trainer(Learner):
         return self._default("evaluate")
 
     def state(self) -> dict[str, float]:
-        """Return what a schedule or loss scaling may change on the way."""
+        """Return the values that change during training: learning rate, batch size and any loss scale."""
         return self._run.hyperparameters()
 
     def spread(self) -> Any:
@@ -284,15 +284,18 @@ class Trainer(Learner):
         return self._default("spread")
 
     def first_not_finite(self) -> Any:
-        """Say where a loss was first not finite, if one was (a collective call)."""
+        """Describe the step and rank of the first non-finite loss, or return None (a collective call)."""
         return self._default("first_not_finite")
 
     def besides(self) -> Any:
-        """Return what follows the number of steps in the last line."""
+        """Return the text that follows the number of steps in the run's summary."""
         return self._default("step_notes")
 
     def told(self, seconds: float) -> Any:
-        """Return the last lines about a run that took so long, and why it has failed if it has (a collective call)."""
+        """Return the summary lines of a run that took `seconds`, and its reason for failure or None.
+
+        This is a collective call.
+        """
         self._catch_up()
         if self.remark != self.strategy.remark:
             self.strategy.remark = self.remark
@@ -306,7 +309,7 @@ class Trainer(Learner):
 
     @property
     def settings(self) -> Any:
-        """What must be the same to resume."""
+        """The settings that must match when resuming."""
         return self._default("settings", describe_run(self.strategy.run) | {"mode": self.mode})
 
     @property
@@ -315,15 +318,18 @@ class Trainer(Learner):
         return self._default("stateful")
 
     def common(self) -> Any:
-        """Return what else is saved and is the same on all ranks."""
+        """Return the additional checkpoint state that is the same on all ranks."""
         return self._default("state").replicated
 
     def own(self) -> Any:
-        """Return what else is saved and is this rank's own."""
+        """Return the additional checkpoint state that differs between ranks."""
         return self._default("state").per_rank
 
     def restore(self, common: dict[str, Any], own: dict[str, Any] | None) -> None:
-        """Resume from those. `common["ranks"]` is the number of ranks that saved; `own` is None if it has changed."""
+        """Restore the results of `common()` and `own()` from a checkpoint.
+
+        `common["ranks"]` is the number of ranks that saved it. If that number has changed, `own` is None.
+        """
         self._default("load_state", common, own)
 
     def save(self, folder: str | Path) -> Path:

@@ -77,45 +77,46 @@ class RunState(RunProgress, Protocol):
 
 
 class Callback:
-    """Override the events that you need. All ranks of `run.strategy.group` get each, and may communicate.
+    """The base class of training callbacks. Override the methods for the events that you need.
 
-    Print and write only where `run.is_main`, and ask at each event: where ranks may fail, that role can move.
+    Each is called on all ranks of `run.strategy.group`, so it may communicate. Print and write files only if
+    `run.is_main`, and check that at every event: if ranks may fail, the main rank can change.
     """
 
     def on_setup(self, run: RunState) -> None:
-        """The run is built. This comes on every rank of `run.comm`: raise ValueError on all of them to refuse it."""
+        """Called on every rank of `run.comm` once the run is built. To reject it, raise ValueError on all ranks."""
 
     def on_start(self, run: RunState) -> None:
-        """The first step is next. A checkpoint has been loaded if there is one."""
+        """Called before the first step, after any checkpoint has been loaded."""
 
     def on_step(self, run: RunState, result: StepResult) -> None:
-        """A step was taken. An interval is due if `run.progress.crossed(every)`."""
+        """Called after each step. Use `run.progress.crossed(every)` to act at intervals."""
 
     def on_log(self, run: RunState, figures: Figures) -> None:
-        """Another `log_every` steps came to these figures."""
+        """Called every `log_every` steps, with the statistics of those steps."""
 
     def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
-        """The test set was evaluated: by steps, or at the end of an epoch before `on_epoch`."""
+        """Called after each evaluation on the test set. At the end of an epoch this precedes `on_epoch`."""
 
     def on_epoch(self, run: RunState, figures: Figures) -> None:
-        """An epoch has ended, or the run ends inside one. `figures` is `run.history[-1]`."""
+        """Called when an epoch ends, or the run ends within one. `figures` is `run.history[-1]`."""
 
     def on_change(self, run: RunState, change: Change) -> None:
-        """Ranks have failed or joined. This may come in the middle of a step: make no collective call."""
+        """Called when ranks have failed or joined. This may happen within a step, so make no collective call."""
 
     def on_end(self, run: RunState, result: Result) -> None:
-        """The run has finished, failed or been interrupted. Call `result.fail` to make it a failure."""
+        """Called when the run has finished, failed or been interrupted. `result.fail` marks it as failed."""
 
     def close(self, error: BaseException | None) -> None:
-        """Release what `on_start` has opened. It comes after every `on_end`, or with the run's exception."""
+        """Release what `on_start` has opened. Called after all calls of `on_end`, or with the run's exception."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a checkpoint is to keep: tensors, DTensors, numbers, strings and their containers.
+        """Return the state to save in a checkpoint: tensors, DTensors, numbers, strings and their containers.
 
-        If it differs between ranks, each gets its own back. On another number of ranks all get rank 0's, with a
-        warning, unless the main rank alone has recorded anything.
+        If it differs between ranks, each rank's is restored to that rank. When resuming on a different number of ranks,
+        all get rank 0's, with a warning unless only the main rank had any state.
         """
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a `state_dict()` that was not empty."""
+        """Restore a saved `state_dict()`. Not called if that was empty."""

@@ -48,14 +48,15 @@ class CompressionConfig:
 
     name: ClassVar[str]
     why_not_by_mpi: ClassVar[str] = "MPI's own all-reduce cannot add packed payloads"
-    """Why --algorithm native cannot carry it; nothing if it can."""
+    """Why the method cannot be used with --algorithm native; empty if it can."""
     why_not_by_shard: ClassVar[str] = (
         "its residual is as large as the whole gradient, on every rank: use --compress qsgd or bf16, or --shard "
         "optimizer"
     )
-    """Why --shard model cannot use it; nothing if it can."""
+    """Why the method cannot be used with --shard model; empty if it can."""
     cpu_s: ClassVar[float] = 0.0
-    """For the advice: the time for one parameter, within a factor of two of benchmarks/results/compression.md."""
+    """For the trainer's advice: the CPU seconds per parameter, within a factor of two of
+    benchmarks/results/compression.md."""
     gains_by_node: ClassVar[bool] = False
     """For the advice: whether --exchange by_node saves bytes."""
     is_linear: ClassVar[bool] = False
@@ -65,11 +66,11 @@ class CompressionConfig:
         check_fields(self, PREFIX)
 
     def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
-        """For the advice: a rank's payload for matrices of these shapes, if numbers travel in `width` bytes."""
+        """Estimate a rank's payload in bytes for matrices of these shapes, if a value takes `width` bytes."""
         return width * sum(map(prod, matrices))
 
     def make(self, **shared: Any) -> Method:
-        """Return a new method with these options, and with those of `shared` that it takes and that are not None."""
+        """Return a new method with these options, plus the `shared` options that it accepts and that are not None."""
         takes = signature(maker(self.name)).parameters
         taken = {name: value for name, value in shared.items() if name in takes and value is not None}
         return make(self.name, **taken, **dict(changed(self)))
@@ -87,7 +88,7 @@ class DGCConfig(CompressionConfig):
     masking: bool = option(True, SWITCH, "clear the momentum of the elements that were sent")
 
     def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
-        """An index and 16 bits for each element that is sent."""
+        """Estimate the payload: an index and a 16-bit value for each element that is sent."""
         return self.density * super().expected_bytes(matrices, 4 + 2)
 
 
@@ -100,7 +101,7 @@ class TopKConfig(CompressionConfig):
     density: float = option(0.01, POSITIVE_FRACTION, DENSITY)
 
     def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
-        """An index and a number for each element that is sent."""
+        """Estimate the payload: an index and a value for each element that is sent."""
         return self.density * super().expected_bytes(matrices, 4 + width)
 
 
@@ -116,7 +117,7 @@ class ChunkedConfig(CompressionConfig):
     decay: float = option(1.0, FRACTION, "multiply the residual by this before each use")
 
     def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
-        """A coded gap and a few bits for each element that is sent."""
+        """Estimate the payload: a coded index and `value_bits` for each element that is sent."""
         return self.density * super().expected_bytes(matrices, 1) * (2 - log2(self.density) + self.value_bits) / 8
 
 
@@ -183,7 +184,7 @@ class PowerSGDConfig(CompressionConfig):
     rank: int = option(4, BLOCK, "rank of the approximation")
 
     def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:
-        """Two factors for each matrix."""
+        """Estimate the payload: two low-rank factors for each matrix, or the matrix if that is smaller."""
         return width * sum(min(rows * columns, self.rank * (rows + columns)) for rows, columns in matrices)
 
 

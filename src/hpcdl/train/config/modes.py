@@ -90,7 +90,7 @@ class ModeConfig:
     strategy: ClassVar[str]
     """Its strategy, as module:Class."""
     refuses: ClassVar[Mapping[str, str]] = {}
-    """The options that it cannot serve, and why."""
+    """The options that the mode does not support, each with the reason."""
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -238,7 +238,7 @@ class ParameterServerConfig(ServedConfig):
         require(self, "compensation", "compensate")
 
     def check_ranks(self, ranks: int) -> None:
-        """There must be a worker, and at least `softsync` of them."""
+        """Raise ConfigError unless there is at least one worker, and at least `softsync` workers."""
         workers = self._workers(ranks, self.servers)
         if (self.softsync or 1) > workers:
             raise ConfigError(f"--softsync must be at most the number of workers ({workers}), got {self.softsync}")
@@ -253,7 +253,7 @@ class BackupWorkersConfig(ServedConfig):
     backups: int = option(1, NATURAL, "number of workers that a step does not wait for")
 
     def check_ranks(self, ranks: int) -> None:
-        """There must be more workers than backups."""
+        """Raise ConfigError unless there are more workers than backups."""
         if self.backups >= (workers := self._workers(ranks, 1)):
             raise ConfigError(f"--backups must be less than the number of workers ({workers}), got {self.backups}")
 
@@ -350,7 +350,7 @@ class SameResultFederatedConfig(FederatedConfig, SameResultConfig):
 
 @dataclass(frozen=True, kw_only=True)
 class SurviveFederatedConfig(SameResultFederatedConfig, SurviveConfig):
-    """As that, and the others train a failed rank's clients again: --mode federated --survive."""
+    """Federated averaging in which the survivors retrain a failed rank's clients: --mode federated --survive."""
 
     strategy = f"{STRATEGIES}.survive:SurviveFederatedStrategy"
 
@@ -376,14 +376,14 @@ class PipelineConfig(CompressedConfig):
             object.__setattr__(self, "overlap", "on" if self.overlap else "off")
 
     def check_ranks(self, ranks: int) -> None:
-        """The ranks must make whole replicas."""
+        """Raise ConfigError unless the number of ranks is a multiple of the ranks of one replica."""
         if ranks % (each := self.stages * self.split):
             raise ConfigError(f"the number of ranks must be a multiple of --stages times --split ({each}), got {ranks}")
 
 
 @dataclass(frozen=True, kw_only=True)
 class SameResultPipelineConfig(PipelineConfig, SameResultConfig):
-    """A pipeline with the bits of --same-result on any stages and replicas: --mode pipeline --same-result."""
+    """A pipeline that is bitwise reproducible for any stages and replicas: --mode pipeline --same-result."""
 
 
 @dataclass(frozen=True)
@@ -409,7 +409,7 @@ class CustomConfig(ModeConfig):
 
     @cached_property
     def source_class(self) -> type:
-        """The class, from its file if need be. Raises ConfigError if it is not there."""
+        """The strategy's class, loaded from its file if necessary. Raises ConfigError if it cannot be loaded."""
         return _class_in_file(self.source) if isinstance(self.source, str) else self.source
 
 

@@ -21,14 +21,14 @@ __getattr__ = old_names(__name__)  # all names of recipe_options.py
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe(RecipeOptions):
-    """The optimiser, the learning rate schedule and the length of a run. None means the task's own, or a default.
+    """The optimiser, the learning rate schedule and the length of a run. None selects the task's value, or a default.
 
     The run ends after `epochs` or `max_steps`, whichever comes first; with `max_steps` alone there is no limit on the
-    epochs. Raises ConfigError, a ValueError, for a wrong value and for options that cannot be combined.
+    epochs. Raises ConfigError, a ValueError, for an invalid value and for options that cannot be combined.
     """
 
     def optimizer_of(self, module: nn.Module, batch: int, own: Callable[[Any], Optimizer] | None = None) -> Optimizer:
-        """Return the optimiser of a module's parameters for this global batch size. `own` is the task's function."""
+        """Create a module's optimiser for this global batch size. `own` is the task's optimiser function, if any."""
         from hpcdl.train.optim.optimizers import make_optimizer
 
         return make_optimizer(self, module, batch, own)

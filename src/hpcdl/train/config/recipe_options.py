@@ -64,7 +64,7 @@ class _Default(int):
 
 @dataclass(frozen=True, kw_only=True)
 class RecipeOptions:
-    """The fields of `Recipe`, and what follows from them without torch."""
+    """The fields of `Recipe`, and the derived values that do not need torch."""
 
     epochs: int = option(_Default(5), POSITIVE_INT, "passes over the data (default: the task's EPOCHS, or 5)")
     max_steps: int | None = option(
@@ -179,9 +179,9 @@ class RecipeOptions:
         return batch / self.base_batch if self.base_batch else 1.0
 
     def described(self, lr: float, momentum: float, batch: int) -> dict[str, Any]:
-        """Return all that a schedule's rates depend on, with defaults filled in, by the names of the fields.
+        """Return every setting that determines the learning rates, by field name and with defaults filled in.
 
-        `lr` and `momentum` are those of the optimiser that was made for this global batch.
+        `lr` and `momentum` are those of the optimiser that was created for this global batch size.
         """
         fixed: dict[str, Any] = {
             "schedule": self.schedule,
@@ -207,7 +207,7 @@ class RecipeOptions:
         return fixed | {name: value for name, value in optional.items() if self.schedule in OF[name]}
 
     def words(self, optimizer: Optimizer) -> str:
-        """Return the optimiser and the options that were set, in one line."""
+        """Return a one-line description of the optimiser and the options that were set."""
         given = [each for each in changed(self) if each[0] not in ("epochs", "optimizer", "lr", "momentum")]
         more = "".join(f", {name.replace('_', ' ')} {value}" for name, value in given)
         name = " + ".join(type(each).__name__ for each in getattr(optimizer, "members", [optimizer]))

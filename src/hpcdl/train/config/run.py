@@ -60,7 +60,7 @@ DAY_S = 86_400
 
 @dataclass(frozen=True, kw_only=True)
 class PaceConfig:
-    """Simulated stragglers: ranks sleep, so they take no other rank's core."""
+    """Options that simulate stragglers. Slow ranks sleep, so they take no CPU time from the others."""
 
     step_time: float | None = option(None, SECONDS.up_to(DAY_S), "each step lasts at least this long, such as 20ms")
     slow_rank: int | None = option(None, NATURAL._replace(metavar="RANK"), "the rank whose steps last longer")
@@ -75,11 +75,11 @@ class PaceConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainConfig:
-    """All options of a run. Each is also a flag of `hpcdl train`; constructing it validates them.
+    """All options of a run, validated on construction. Each is also a flag of `hpcdl train`.
 
-    `recipe` holds the optimiser, the learning rate schedule and the length of the run. `mode` holds what the ranks do
-    together, such as `SyncConfig()` or `LocalConfig(every=4)`. Raises ConfigError, a ValueError, for a wrong value and
-    for options that cannot be combined.
+    `recipe` holds the optimiser, the learning rate schedule and the length of the run. `mode` selects how the ranks
+    cooperate, such as `SyncConfig()` or `LocalConfig(every=4)`. Raises ConfigError, a ValueError, for an invalid value
+    and for options that cannot be combined.
     """
 
     recipe: Recipe = field(default_factory=Recipe)
@@ -202,7 +202,7 @@ class TrainConfig:
 
     @property
     def mode_options(self) -> ModeConfig:
-        """The options of the mode; for a strategy of the user's, those of synchronous training if it has any."""
+        """The options of the mode. For a custom strategy with `sync` options, those options."""
         return (self.mode.sync if isinstance(self.mode, CustomConfig) else None) or self.mode
 
     def options(self) -> dict[str, Any]:
@@ -235,7 +235,7 @@ class TrainConfig:
             raise ConfigError(f"--slow-rank must be less than the number of ranks ({ranks}), got {slow}")
 
     def make_pace(self) -> Pace:
-        """Return how long steps last at least."""
+        """Return the `Pace` that sets the minimum duration of the steps."""
         from hpcdl.sgd import Pace
 
         if not isinstance(pace := self.pace, PaceConfig):
@@ -246,10 +246,10 @@ class TrainConfig:
         return Pace(pace.step_time, pace.slow_rank, factor, pace.jitter, self.seed)
 
     def make_compression(self, *, clips: bool = True, momentum: float | None = None) -> Method | None:
-        """Return the mode's compression method with the run's options; None if there is none.
+        """Return the mode's compression method with the run's options applied, or None if there is none.
 
-        With `clips`, a method that can clip gets `clip_norm`. `momentum` is a mode's own choice for a method that is
-        given by its options. Raise ConfigError if a method's object contradicts the run.
+        With `clips`, a method that can clip gets `clip_norm`. `momentum` overrides the recipe's for a method that is
+        given as a `CompressionConfig`. Raise ConfigError if a `Method` object contradicts the run's options.
         """
         method: Any = getattr(self.mode_options, "compress", None)
         shared = {"momentum": self.recipe.momentum, "clip_norm": self.clip_norm if clips else None}

@@ -64,7 +64,11 @@ class Replacement:
         self._aside = earlier_of(self.directory)
 
     def apply(self) -> None:
-        """Publish the candidate's files. It stays whole until they are in place, and the earlier model until `keep`."""
+        """Replace the folder's model by the candidate's files.
+
+        The candidate stays complete until all its files are in place. The previous model is preserved, for `undo`,
+        until `keep` is called.
+        """
         candidate = self.directory / CANDIDATE
         self.keep()  # of a job that was killed
         self._earlier = [*_unchanged(self.directory), *[RECORD] * (self.directory / RECORD).is_file()]
@@ -77,7 +81,7 @@ class Replacement:
         shutil.rmtree(candidate, ignore_errors=True)
 
     def keep(self) -> None:
-        """Let go of the earlier model."""
+        """Make the replacement final by deleting the preserved previous model."""
         shutil.rmtree(self._aside, ignore_errors=True)
 
     def undo(self, name: str) -> None:

@@ -48,10 +48,10 @@ PASSES_BETWEEN_POLLS = 4
 
 
 class State(NamedTuple):
-    """What a checkpoint keeps of a strategy besides its `stateful()` objects: tensors, numbers and their containers.
+    """A strategy's checkpoint data besides its `stateful()` objects: tensors, numbers and their containers.
 
-    `replicated` is the same on all ranks, and any number of them can resume from it. `per_rank` is given back only to
-    the same number of ranks.
+    `replicated` is the same on all ranks, and any number of ranks can resume from it. `per_rank` is restored only if
+    the number of ranks is unchanged.
     """
 
     replicated: dict[str, Any]
@@ -91,59 +91,60 @@ class RunProgress(Protocol):
 
 
 class Strategy:
-    """One rank's part in a way to train. A new one overrides `step`, and whatever else differs.
+    """One rank's implementation of a training mode. A subclass overrides `step`, and whatever else differs.
 
     `Run` builds it in this order: `__init__`, `setup`, `make_batches`, `make_loss`, `make_optimizer`, `make_learner`,
-    `make_scheduler`, `start`, and on a resume `load_state`. Each result is then an attribute, as declared below.
-    Raise ValueError on all ranks to refuse a task or a configuration.
+    `make_scheduler`, `start`, and when resuming `load_state`. Each result is stored in an attribute declared below. To
+    reject a task or a configuration, raise ValueError on all ranks.
     """
 
     name = "custom"
     """The id of the mode in checkpoints."""
     summary = ""
-    """What the ranks do together, in words."""
+    """A short description of how the ranks cooperate, for the run's output."""
     remark = ""
     """A line to print at the end."""
     is_reproducible = False
-    """Whether it promises the same bits on any ranks, and so needs deterministic GPU kernels."""
+    """Whether results are bitwise equal on any number of ranks, which requires deterministic GPU kernels."""
     is_lockstep = False
-    """Whether all ranks wait for each other in every step, so that one more collective there delays none."""
+    """Whether the ranks synchronise in every step, so that an additional collective there delays none of them."""
     needs_same_ranks = False
     """Whether only the same number of ranks can resume from its checkpoints."""
     fails_alone = False
-    """Whether a rank that raises ends without the others."""
+    """Whether an exception ends only the rank that raises it, rather than the job."""
     runs_callbacks = True
     """False on a rank outside `group`, such as a server's worker: it only runs `steps` and `finish`."""
     takes_sync_options = False
-    """Whether a subclass of the user's can be given the options of --mode sync and --same-result."""
+    """Whether a user's subclass accepts the options of --mode sync and --same-result."""
 
     divides_model = False
-    """Whether the model is never run as a whole without exchanges between its blocks."""
+    """Whether the model is partitioned, so that running it requires communication between its blocks."""
 
     among: Among | None = None
-    """Who takes part in exact sums, if that may change."""
+    """The ranks that take part in exact sums, if they can change during the run."""
     scaler: GradScaler | None = None
-    """The loss scaling that `make_learner` passes on."""
+    """The loss scaler that `make_learner` passes to the learner."""
     has_joined = False
-    """Whether this rank has joined a run that was under way, instead of starting or resuming one."""
+    """Whether this rank has joined a run in progress, instead of starting or resuming one."""
     local_rank: int | None = None
-    """The number by which this rank takes a GPU, if it is not the one on its node in `comm`."""
+    """The index by which this rank selects a GPU, if it differs from its node-local rank in `comm`."""
 
     stops_between_sync_points = False
     """Whether all ranks take the same steps between sync points, and can save after any of them."""
 
     restores_parameters = False
-    """Whether an abandoned step puts back the parameters that it has changed."""
+    """Whether an abandoned step restores the parameters that it has changed."""
 
     poll: Callable[[], None] | None = None
-    """While a signal may end the evaluation or step: a collective call that raises `Interrupted` if one has come."""
+    """A collective call that raises `Interrupted` if a signal has arrived. Set while a step or evaluation may be
+    aborted."""
 
     frozen: Iterable[nn.Module] = ()
     """The modules that stay in evaluation mode."""
 
     run: RunProgress
     model: nn.Module
-    """The task's own model, as the task's functions get it. `setup` sets it."""
+    """The task's unwrapped model, as passed to the task's functions. `setup` sets it."""
     module: nn.Module
     """What `setup` returned: the model, a wrapper or a stage of it."""
     batches: Batches
@@ -166,13 +167,13 @@ class Strategy:
         self.task, self.config, self.comm = task, config, comm
         self.recipe = config.recipe
         self.host_task = task
-        """The task as it was given. The functions of `task` move their batches to the device."""
+        """The original task, whose batches stay on the host. The functions of `task` move them to the device."""
         self.start_comm = comm
-        """The ranks that agree on a refusal while the run is built."""
+        """The ranks that agree on errors while the run is built."""
         self.group: Group = CommGroup(comm)
-        """The ranks that run callbacks, evaluate and add up figures."""
+        """The ranks that run callbacks, evaluate, and sum statistics."""
         self.data_rank, self.data_size = comm.rank, comm.size
-        """This rank's place among those that divide a global batch."""
+        """This rank's index among the ranks that split a global batch, and their number."""
         self.batch_size = task.batch_size(config.batch_size)
         """The samples of one optimiser step, by which the recipe scales the learning rate."""
         self.micro_batch = config.micro_batch
@@ -198,7 +199,7 @@ class Strategy:
         return self.recipe.optimizer_of(module, self.batch_size, self.task.optimizer)
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
-        """Return what clips the gradients and steps the optimiser."""
+        """Return the `Learner`, which clips the gradients and steps the optimiser."""
         options: dict[str, Any] = {"precision": self.config.precision, "clip_norm": self.config.clip_norm}
         options["clip_value"] = self.config.clip_value
         return Learner(self.module, optimizer, self.task.mean_loss, scaler=self.scaler, **options)
@@ -213,7 +214,7 @@ class Strategy:
         return self.batches.steps_before(epochs, self.run.growth.milestones)
 
     def start(self) -> None:
-        """Finish building: all attributes are set, and no checkpoint is loaded yet."""
+        """A hook called when all attributes are set, before any checkpoint is loaded."""
 
     @property
     def start_group(self) -> Group:
@@ -222,12 +223,12 @@ class Strategy:
 
     @property
     def optimized(self) -> nn.Module:
-        """The module for `make_optimizer`."""
+        """The module that is passed to `make_optimizer`."""
         return self.module
 
     @property
     def is_main(self) -> bool:
-        """Whether this rank prints and writes for all."""
+        """Whether this is the rank that prints and writes files."""
         return self.runs_callbacks and self.group.rank == 0
 
     @property
@@ -237,7 +238,7 @@ class Strategy:
 
     @property
     def can_abandon_step(self) -> bool:
-        """Whether a signal may end a step in `polled`: up to there it changes no state, or it undoes that."""
+        """Whether a signal may abort a step in `polled`. The step must change no state before that, or undo it."""
         return False
 
     def _has_built_in_steps(self) -> bool:
@@ -247,17 +248,17 @@ class Strategy:
         return vars(self).keys().isdisjoint(names) and all(each.startswith("hpcdl.") for each in modules)
 
     def passes_in(self, samples: int) -> int:
-        """Return about how many micro-batches each rank runs for a global batch of this size; the same on all ranks."""
+        """Estimate the micro-batches per rank for a global batch of this size. All ranks get the same number."""
         return max(1, samples // (self.micro_batch or max(1, samples)) // self.data_size)
 
     @property
     def passes_ahead(self) -> int:
-        """About how many micro-batches a rank runs in the next step; the same on all ranks."""
+        """The estimated micro-batches per rank in the next step; the same on all ranks."""
         return self.passes_in(self.run.growth.batch(self.run.progress.epoch))
 
     @property
     def random_stream(self) -> int:
-        """Ranks with different numbers here draw different random numbers, such as dropout masks."""
+        """The id of this rank's random stream. Ranks with different ids draw different numbers, as for dropout."""
         return self.data_rank
 
     @property
@@ -268,7 +269,7 @@ class Strategy:
     # ---- training ------------------------------------------------------------------------------------------------
 
     def steps(self) -> Iterator[StepResult]:
-        """Take steps until the loop stops asking. It may call this again later, to continue."""
+        """Take steps and yield their results for as long as the loop iterates. It may call this again to continue."""
         epoch = None
         for batch in self.batches:
             if batch.epoch != epoch:
@@ -276,7 +277,7 @@ class Strategy:
             yield self.step(batch)
 
     def begin_epoch(self, epoch: int) -> None:
-        """An epoch, counted from 0, begins or is resumed."""
+        """Prepare for an epoch, counted from 0, that begins or is resumed. By default, set training mode."""
         self.training_mode()
 
     def training_mode(self) -> None:
@@ -292,10 +293,11 @@ class Strategy:
     def polled(
         self, passes: Sequence[T], *, every: int = PASSES_BETWEEN_POLLS, slowest: Callable[..., int] = max
     ) -> Iterator[T]:
-        """Yield this rank's passes, between which a signal raises `Interrupted` on all ranks (a collective call).
+        """Yield this rank's passes, and between them raise `Interrupted` on all ranks if a signal has arrived.
 
-        Ranks may have any numbers of passes: all poll equally often, spread over their own and before the last.
-        That is once for `every` passes of the rank that takes longest, whose number `slowest` picks from all.
+        This is a collective call, but ranks may have different numbers of passes. All poll equally often, spread evenly
+        over their passes and before the last one: once per `every` passes of the slowest rank. `slowest` selects that
+        rank's count from the counts of all ranks.
         """
         if not (poll := self.poll):
             yield from passes
@@ -310,28 +312,29 @@ class Strategy:
             poll()
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
-        """Add the gradient of a micro-batch of a batch of `samples`. Return its weighted loss and its valid targets.
+        """Accumulate one micro-batch's gradient. Return its weighted loss and its number of valid targets.
 
-        `Loss.correction` turns the sum of such losses and gradients into the batch's mean. `before` gets the same two
-        between the forward and the backward pass, and returns the loss to go backward from.
+        `samples` is the size of the global batch. `Loss.correction` turns the sum of such losses and gradients into the
+        batch's mean. `before` is called with the same two values between the forward and the backward pass, and returns
+        the loss to backpropagate.
         """
         with self.learner.autocast():
             value, count = self.loss.weighted(self.model, micro, samples)
         return self.learner.backpropagate(before(value, count) if before else value), count
 
     def consensus(self) -> AbstractContextManager[object]:
-        """Return a context in which the model stands for all ranks, to be evaluated and saved."""
+        """Return a context in which the model is the consensus of all ranks, for evaluation and saving."""
         return nullcontext()
 
     def settle(self) -> None:
-        """The run ends: give all ranks the same parameters."""
+        """Give all ranks the same parameters at the end of the run."""
 
     def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
-        """Return a context that catches signals. Its flag is asked at sync points; None if there is no such stop."""
+        """Return a context that catches signals. It gives a flag that is polled at sync points, or None."""
         return preemption(self.comm)
 
     def guarded(self) -> AbstractContextManager[object]:
-        """Return the context around the loop. It may suppress an exception after `run.fail`, for status 1."""
+        """Return the context around the training loop. It may call `run.fail` and suppress an exception."""
         return nullcontext()
 
     def finish(self, result: Result) -> Result:
@@ -358,7 +361,7 @@ class Strategy:
         return eval_batch_size(self.task, self.config, self.batches)
 
     def evaluate_among(self, group: Group, **options: Any) -> dict[str, float]:
-        """Evaluate the model on these ranks. The options replace those of the function `evaluate`."""
+        """Evaluate the model on the ranks of `group`. `options` override the arguments of the function `evaluate`."""
         usual: dict[str, Any] = {"batch_size": self.eval_batch_size, "loss": self.loss}
         usual |= {"within": self.learner.autocast, "workers": self.config.workers}
         if not self.run.device.is_host:
@@ -366,7 +369,7 @@ class Strategy:
         return evaluate(options.pop("model", self.model), self.host_task, group, **usual | options)
 
     def summed(self, mine: Mapping[str, float]) -> dict[str, float]:
-        """Return the sums over the group by name (a collective call). A rank may lack some names."""
+        """Sum each named value over the group (a collective call). A name that a rank lacks counts as 0 there."""
         sums: dict[str, float] = {}
         for each in self.group.gather(dict(mine)):
             for name, value in each.items():
@@ -384,7 +387,7 @@ class Strategy:
         )
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Return the figures of an epoch from this rank's sums (a collective call)."""
+        """Return an epoch's statistics, given this rank's sums (a collective call)."""
         sums, began = dict(mine), perf_counter()
         self.group.gather(None)  # a rank that is done early waits here
         waited_s = perf_counter() - began
@@ -393,7 +396,7 @@ class Strategy:
         return self.figures(self.summed(sums))
 
     def recent_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Return the figures of the steps since the last log record. Override it if ranks must not wait here."""
+        """Return the statistics of the steps since the last log record. Override it if ranks must not wait here."""
         return self.figures(self.summed(mine))
 
     def spread(self) -> float:
@@ -401,7 +404,7 @@ class Strategy:
         return spread(self.module, self.comm)
 
     def first_not_finite(self) -> str | None:
-        """Say where a loss was first not finite, if one was (a collective call)."""
+        """Describe the step and rank of the first non-finite loss, or return None (a collective call)."""
         every = self.group.gather(self.learner.not_finite)
         found = [(each[0], rank, each[1]) for rank, each in enumerate(every) if each is not None]
         if not found:
@@ -410,14 +413,17 @@ class Strategy:
         return f"step {step} on rank {rank}{f' with the gradient of {parameter}' if parameter else ''}"
 
     def step_notes(self) -> str:
-        """Return what follows the number of steps in the last line."""
+        """Return the text that follows the number of steps in the run's summary, such as the skipped steps."""
         if not self.learner.scaler:
             return ""
         skipped = sum(epoch.skipped for epoch in self.run.history)
         return f", {skipped} of them skipped; loss scale {self.learner.scaler.get_scale():g}"
 
     def report(self, seconds: float) -> tuple[list[str], str | None]:
-        """Return the last lines about a run that took so long, and why it has failed if it has (a collective call)."""
+        """Return the summary lines of a run that took `seconds`, and its reason for failure or None.
+
+        This is a collective call.
+        """
         apart, history = self.spread(), self.run.history
         spent = f"{seconds:.1f} s, {self.run.progress.step} steps{self.step_notes()}"
         last = f"{spent}; largest difference of a parameter between ranks: {apart:g}"
@@ -429,33 +435,34 @@ class Strategy:
         return [*filter(None, [self.remark]), last], problem
 
     def outcome(self) -> dict[str, float]:
-        """Return the numbers of the log's "end" record; with none there is no such record."""
+        """Return the values for the log's "end" record. If there are none, no such record is written."""
         return {}
 
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
-        """Return what must be the same to resume: the settings of every run, with this mode's own."""
+        """Return the settings that must match when resuming: `common`, plus those of this mode."""
         return common
 
     def stateful(self) -> dict[str, Any]:
-        """Return the objects that are saved by their state dicts, inside `consensus`.
+        """Return the objects whose state dicts are saved, inside `consensus`.
 
-        They are replicated, or sharded as `hpcdl.torch.checkpoint` describes. Put None for an optimiser that is each
-        rank's own, and its state into `State.per_rank`; the run keeps its groups' hyperparameters.
+        They must be replicated, or sharded as `hpcdl.torch.checkpoint` describes. If the optimiser's state differs
+        between ranks, return None for it and put its state into `State.per_rank`; the run still saves its groups'
+        hyperparameters.
         """
         own = self.learner
         return {"model": self.module, "optimizer": own.optimizer, "scheduler": own.scheduler, "scaler": own.scaler}
 
     def state(self) -> State:
-        """Return what else a checkpoint keeps. It is called outside `consensus`."""
+        """Return the additional state to save in a checkpoint. It is called outside `consensus`."""
         return State({}, {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Resume. `replicated["ranks"]` is the number of ranks that saved; `per_rank` is None if it has changed."""
+        """Restore a `State`. `replicated["ranks"]` is the saved number of ranks; if it differs, `per_rank` is None."""
 
     def locate(self) -> None:
-        """Derive the rest of the position from `progress.step` and `progress.epoch`, all that the releases saved."""
+        """Reconstruct the position in the data from `progress.step` and `progress.epoch`, for old checkpoints."""
         progress, batches = self.run.progress, self.batches
         epoch, length = progress.epoch, len(self.task.train)
         taken = max(0, progress.step - (self.steps_in(epoch) or 0))
@@ -466,7 +473,7 @@ class Strategy:
         batches.seek(*((epoch + 1, 0) if is_complete else (epoch, taken)))
 
     def write(self, action: Callable[[MPI.Intracomm], T], what: str) -> T | None:
-        """Run a collective action that writes `what`, on the ranks that are to write it."""
+        """Run `action`, a collective call that writes files, on the writing ranks. `what` names them in messages."""
         return action(self.comm)
 
     def export(self, directory: Path) -> None:

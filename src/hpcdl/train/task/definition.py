@@ -47,7 +47,7 @@ TEST_SPLITS = ("validation", "val", "test")
 
 @dataclass(frozen=True)
 class Task:
-    """A model with its data and loss. `train` and `test` may be given in any form that `Samples` takes."""
+    """A model with its data and loss. `train` and `test` may be given in any form that `Samples` accepts."""
 
     name: str
     make: Callable[[], nn.Module]
@@ -55,31 +55,32 @@ class Task:
     train: Samples
     test: Samples | None = None
     loss: Callable[[Any, Any], Any] = cross_entropy
-    """Of a model and a batch: the mean loss, or (sum, count of valid targets)."""
+    """Takes a model and a batch, and returns the mean loss, or (sum, count of valid targets)."""
     measure: Measuring = accuracy
-    """Of a model and a test batch: metrics by name, each a mean or (sum, count); "loss" may be one of them."""
+    """Takes a model and a test batch, and returns metrics by name, each a mean or (sum, count). "loss" may be one."""
     optimizer: Optimizing | None = None
-    """Builds the optimiser from the parameters, or a list of several for different ones."""
+    """Builds the optimiser from the parameters, or a list of optimisers for different parameters."""
     epochs: int = 5
     """The default number of epochs."""
     checksum: int = 0
-    """Of the task file. A checkpoint holds it only if the task has no `path`."""
+    """The checksum of the task file. A checkpoint stores it only if the task has no `path`."""
     path: Path | None = None
-    """The file that it was read from."""
+    """The file that the task was read from."""
     options: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """The arguments of that file's data, model and loss, given or default, as far as they are numbers or strings."""
+    """The numeric and string arguments of that file's `data`, `model` and `loss`, including defaults."""
     scheduler: Scheduling | None = None
-    """Of the optimiser, the total steps and the steps per epoch (None if unknown): a scheduler that counts steps."""
+    """Builds a per-step scheduler from the optimiser, the total steps and the steps per epoch (None if unknown)."""
     predict: Callable[[Any, Any], Any] = predictions
-    """Of a model and a test batch: what `metrics` gets, such as (predictions, targets)."""
+    """Takes a model and a test batch, and returns the input of `metrics`, such as (predictions, targets)."""
     metrics: Callable[..., Any] | None = None
-    """Of all test predictions: metrics by name. Or without arguments: objects with `update` and `compute`, by name."""
+    """Takes all test predictions, and returns metrics by name. Alternatively it takes no arguments, and returns named
+    objects with `update` and `compute`."""
     save: Callable[[Path], object] | None = None
-    """Writes what belongs beside the trained model, such as a tokenizer, into a directory."""
+    """Writes the files that accompany the trained model, such as a tokenizer, into a directory."""
     is_released: bool = False
     """Whether it is read as release b8bc976 did, to continue one of its runs. See `hpcdl.train.migrations.released`."""
     functions: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
-    """The task functions of its file by name, as the file has them."""
+    """The functions of the task's file by name, without options bound."""
 
     def __post_init__(self) -> None:
         for name in ("train", "test"):
@@ -94,7 +95,8 @@ class Task:
     def mean_loss(self, model: Any, numbers: Numbers) -> Tensor:
         """Return the mean loss of the training samples with these indices.
 
-        Without any it is that of two samples, which must get no weight: other ranks may wait for this backward pass.
+        With no indices, return the loss of two placeholder samples, which the caller must weight by 0. The backward
+        pass must still run, because other ranks may wait for it.
         """
         # Two, as batch norm refuses a single one.
         batch = self.train(numbers if len(numbers) else np.resize(self.train.indices, 2))
@@ -115,7 +117,7 @@ class Task:
 
     @property
     def summary(self) -> str:
-        """The sizes of the data, and a checksum of all samples if they lie in memory."""
+        """The sizes of the data, and a checksum of all samples if they are in memory."""
         checksums = [each.fingerprint for each in (self.train, self.test) if each]
         return f"{self._sizes}, checksum {fingerprint(checksums)}" if all(checksums) else self._sizes
 
