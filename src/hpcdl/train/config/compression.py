@@ -113,7 +113,7 @@ class ChunkedConfig(CompressionConfig):
     cpu_s = 20e-9  # an estimate
     density: float = option(1 / 16, POSITIVE_FRACTION, DENSITY)
     value_bits: int = option(2, one_of(1, 2, 4), "bits for each value that is sent")
-    chunk: int = option(4096, CHUNK, "the most elements in a chunk")
+    chunk: int = option(4096, CHUNK, "maximum number of elements in a chunk")
     decay: float = option(1.0, FRACTION, "multiply the residual by this before each use")
 
     def expected_bytes(self, matrices: Sequence[tuple[int, int]], width: int) -> float:

@@ -25,7 +25,7 @@ MODE = Rule(
 )
 METHOD = one_of(*COMPRESSIONS)._replace(metavar="METHOD")
 SELECTORS = (
-    Option("mode", (str,), "sync", MODE, f"what the ranks do together: {MODE.words}", ""),
+    Option("mode", (str,), "sync", MODE, f"the training mode: {MODE.words}", ""),
     *(Option(name, (bool,), False, SWITCH, _as_help(kind), "") for name, kind in VARIANTS.items()),
     Option("compress", (str, type(None)), None, METHOD, f"compress the gradients: {METHOD.words}", ""),
 )

@@ -48,7 +48,7 @@ MICRO_BATCHES = 8
 
 
 def _algorithm() -> Any:
-    return option(None, NAME, "the all-reduce algorithm (default: auto; a resumed run keeps its own)")
+    return option(None, NAME, "the all-reduce algorithm (default: auto; a resumed run keeps the saved one)")
 
 
 def _shard() -> Any:
@@ -64,8 +64,8 @@ def _independent() -> Any:
     return option(
         "auto",
         OVERLAP,
-        "whether the task's optimiser treats each tensor on its own, for --shard optimizer; off: every rank runs its "
-        "whole step; auto: try it on small tensors",
+        "whether the task's optimiser updates each tensor independently, for --shard optimizer; off: every rank runs "
+        "the whole step; auto: test it on small tensors",
     )
 
 
@@ -77,7 +77,8 @@ def _overlap() -> Any:
     return option(
         "auto",
         OVERLAP,
-        "overlap the reduction with backward; auto: on a GPU or with a spare core, and with sync also between nodes",
+        "overlap the reduction with the backward pass; auto: on a GPU or with a spare core, and with --mode sync also "
+        "between nodes",
     )
 
 
@@ -141,7 +142,7 @@ class SyncConfig(CompressedConfig):
         None,
         POSITIVE.up_to(2**40),
         "gradients are reduced in buckets of up to this many MiB "
-        "(default: 25; with sync between nodes, by the model's size)",
+        "(default: 25; with --mode sync between nodes, chosen from the model's size)",
     )
     overlap: str | bool = _overlap()
     exchange: str = option("flat", one_of("flat", "by_node"), "compress among all ranks, or only between nodes")
@@ -309,7 +310,7 @@ class DiLoCoConfig(CompressedConfig):
         None,
         BELOW_ONE,
         "a rank continues from X times its own parameters plus 1 - X times the outer ones (default: from the outer "
-        "ones plus all that it has not sent)",
+        "ones plus its unsent changes)",
     )
     algorithm: str | Callable[..., Any] | None = _algorithm()
 
@@ -328,12 +329,12 @@ class FederatedConfig(CompressedConfig):
     refuses = refusals.CLIENTS
     clients: int = option(20, POSITIVE_INT, "number of clients; a rank simulates several")
     fraction: float = option(0.5, POSITIVE_FRACTION, "fraction of the clients that is sampled in a round")
-    local_epochs: int = option(1, POSITIVE_INT.up_to(10**4), "a client's passes over its samples in a round")
+    local_epochs: int = option(1, POSITIVE_INT.up_to(10**4), "number of passes over a client's samples in a round")
     skew: str = option(
         "none",
         SKEW,
-        "how the data is partitioned. none: evenly; sizes[:A]: uneven sizes; labels[:A]: uneven labels, the more so "
-        "the smaller A is; sorted[:N]: N shards of the data sorted by label for each client",
+        "how the data is partitioned. none: evenly; sizes[:A]: uneven sizes; labels[:A]: uneven labels (a smaller "
+        "A gives more skew); sorted[:N]: each client gets N shards of the data sorted by label",
     )
     drop_out: float = option(
         0.0, BELOW_ONE.up_to(0.999), "client dropout: the probability that a sampled client does not report"

@@ -70,7 +70,7 @@ class RecipeOptions:
     max_steps: int | None = option(
         None, POSITIVE_INT, "stop after N optimiser steps; without --epochs, the data is repeated until then"
     )
-    optimizer: str | None = option(None, one_of(*OPTIMIZERS), "use this instead of the task's; adam is AdamW")
+    optimizer: str | None = option(None, one_of(*OPTIMIZERS), "replace the task's optimiser; adam is AdamW")
     lr: float | None = option(None, RATE, "learning rate, at any number of ranks (default: the optimiser's)")
     base_batch: int | None = option(
         None, POSITIVE_INT, "the learning rate is meant for a global batch of N: scale it linearly"
@@ -86,14 +86,14 @@ class RecipeOptions:
         "constant",
         one_of(*SCHEDULES),
         "step: multiply by --gamma at --milestones; linear, cosine, polynomial: decay to 0 at the end; cyclic: up and "
-        "down between --min-lr and --lr; onecycle: one such cycle, then far lower",
+        "down between --min-lr and --lr; onecycle: one such cycle, then a decay far below --min-lr",
     )
     warmup_epochs: float = option(
         0.0, NON_NEGATIVE.up_to(LARGEST_INT), "raise the learning rate linearly over this many epochs"
     )
     warmup_steps: int = option(0, NATURAL, "raise the learning rate linearly over N steps")
     milestones: tuple[int, ...] | None = option(
-        None, ASCENDING, "with step: the epochs after which it decays (default: 1/3, 2/3 and 8/9 of the run)"
+        None, ASCENDING, "with step: the epochs after which the rate decays (default: 1/3, 2/3 and 8/9 of the run)"
     )
     gamma: float | None = option(None, FACTOR, f"with step: the decay factor (default: {LOWEST})")
     grow_batch: int | None = option(

@@ -64,7 +64,7 @@ class PaceConfig:
 
     step_time: float | None = option(None, SECONDS.up_to(DAY_S), "each step lasts at least this long, such as 20ms")
     slow_rank: int | None = option(None, NATURAL._replace(metavar="RANK"), "the rank whose steps last longer")
-    slow_factor: float = option(5.0, POSITIVE.up_to(10**5), "how many times as long the steps of --slow-rank last")
+    slow_factor: float = option(5.0, POSITIVE.up_to(10**5), "factor by which the steps of --slow-rank are longer")
     jitter: float = option(0.0, FRACTION, "each step is longer or shorter by up to this fraction, at random")
 
     def __post_init__(self) -> None:
@@ -175,10 +175,10 @@ class TrainConfig:
         "write a checkpoint to DIR after every epoch; --resume also takes one checkpoint's path",
         group=OUTPUT,
     )
-    checkpoint_every: int | None = option(None, POSITIVE_INT, "also write one every N steps", group=OUTPUT)
+    checkpoint_every: int | None = option(None, POSITIVE_INT, "also write a checkpoint every N steps", group=OUTPUT)
     keep_checkpoints: int = option(2, POSITIVE_INT, "keep the newest N intact checkpoints", group=OUTPUT)
     background_save: bool = option(
-        False, SWITCH, "train on while a thread writes a checkpoint, from a copy in host memory", group=OUTPUT
+        False, SWITCH, "write checkpoints in a background thread, from a copy in host memory", group=OUTPUT
     )
     resume: bool = option(False, SWITCH, "resume from the newest complete checkpoint, if there is one", group=OUTPUT)
     log_dir: str | Path | None = option(
@@ -186,7 +186,10 @@ class TrainConfig:
     )
     log_every: int = option(20, POSITIVE_INT, "log the training loss every N steps", group=OUTPUT)
     report_to: str | None = option(
-        None, TRACKERS, "also log to mlflow, wandb or mlflow,wandb, as their own variables configure them", group=OUTPUT
+        None,
+        TRACKERS,
+        "also log to mlflow, wandb or mlflow,wandb, configured by their environment variables",
+        group=OUTPUT,
     )
 
     def __post_init__(self) -> None:
