@@ -42,7 +42,7 @@ class Rank(NamedTuple):
     host: str
     node: str
     cores: list[int]
-    alike: dict[str, str]
+    must_match: dict[str, str]
     """What all must have the same."""
     contradiction: str | None
     """What RANK and WORLD_SIZE, which torch goes by, say other than MPI."""
@@ -66,103 +66,112 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Examine in a child process; if MPI ends that, or keeps it, this one says so."""
-    own = in_child()
-    if isinstance(own, End):
-        return start.report(own, arguments.json)
-    return examine(arguments, own)
+    child = in_child()
+    if isinstance(child, End):
+        return start.report(child, arguments.json)
+    return examine(arguments, child)
 
 
-def examine(arguments: argparse.Namespace, own: Child) -> int:
+def examine(arguments: argparse.Namespace, child: Child) -> int:
     """Gather what all ranks find, print it on rank 0; the exit status is the same on all of them."""
     began = time.monotonic()
     findings = list(settings.refused(os.environ))
-    own.tell("starting MPI")
+    child.tell("starting MPI")
     try:
-        start.start_mpi(own)
+        start.start_mpi(child)
     except Exception as error:
-        own.tell("starting MPI", unusable=f"{type(error).__name__}: {error}")
+        child.tell("starting MPI", unusable=f"{type(error).__name__}: {error}")
         return 1
     from mpi4py import MPI
 
     comm, (vendor, number) = MPI.COMM_WORLD, MPI.get_vendor()
-    own.tell("agreeing on the arguments", **{STARTED: True})
+    child.tell("agreeing on the arguments", **{STARTED: True})
     refuse_if(comm, None)  # a rank that was given a wrong argument says so in hpcdl.cli.main
-    quick, as_object, file = watched(comm).bcast((arguments.quick, arguments.json, arguments.report))
+    quick, as_json_object, file = watched(comm).bcast((arguments.quick, arguments.json, arguments.report))
     if file is not None:
         refuse_if(comm, None if comm.rank else unwritable(file) if file else "--report needs the name of a file")
-    by, size, mpi = classify(), comm.size, f"{vendor} {'.'.join(map(str, number))}"
-    isolated = launch.alone(by, size, vendor)
+    launcher, size, mpi = classify(), comm.size, f"{vendor} {'.'.join(map(str, number))}"
+    isolated = launch.alone(launcher, size, vendor)
 
-    def look(find: Callable[..., Iterable[Finding]], *known: Any) -> None:
+    def run_check(check: Callable[..., Iterable[Finding]], *inputs: Any) -> None:
         """Keep what is found, or that it could not be: the doctor goes on, and no other rank waits for this one."""
-        own.tell(f"{find.__name__.replace('_', ' ')}")
+        child.tell(f"{check.__name__.replace('_', ' ')}")
         try:
-            findings.extend(find(*known))
+            findings.extend(check(*inputs))
         except Exception as error:
             findings.append(Finding(ERROR, "doctor", f"this check failed: {in_a_line(error)}"))
 
-    own.tell("gathering what each rank sees")
+    child.tell("gathering what each rank sees")
     ranks: list[Rank] = watched(comm).allgather(about_rank(comm, mpi))
     hosts, nodes = list(dict.fromkeys(rank.host for rank in ranks)), group_by([rank.node for rank in ranks])
-    mine = next(each for each in nodes if comm.rank in each)
-    own.tell("computing")
+    node_ranks = next(each for each in nodes if comm.rank in each)
+    child.tell("computing")
     rest(comm)
     speeds: list[float] = watched(comm).allgather(probe.compute())
-    own.tell("sharing memory")
+    child.tell("sharing memory")
     memory = shares_memory(comm, nodes, findings)
-    own.tell("sending messages between nodes")
+    child.tell("sending messages between nodes")
     links = {} if quick else probe.links(comm, nodes)
     speed = watched(comm).bcast(median(links.values()) if links else None)
-    seen: dict[str, Any] = {}
-    look(node.about_kernel)
-    if comm.rank == mine[0]:
-        look(launch.about_mpi, mpi)
-        look(launch.about_cores, by, vendor, [ranks[rank].cores for rank in mine], os.cpu_count() or 1, os.environ)
-        look(node.about_shm)
-        look(fabric.about_fabric, len(nodes), speed)
+    device_facts: dict[str, Any] = {}
+    run_check(node.about_kernel)
+    if comm.rank == node_ranks[0]:
+        run_check(launch.about_mpi, mpi)
+        run_check(
+            launch.about_cores,
+            launcher,
+            vendor,
+            [ranks[rank].cores for rank in node_ranks],
+            os.cpu_count() or 1,
+            os.environ,
+        )
+        run_check(node.about_shm)
+        run_check(fabric.about_fabric, len(nodes), speed)
         if not quick:
-            own.tell("waiting for torch and CuPy")
-            seen = devices.ask()
-            look(node.about_devices, seen, len(list(Path("/dev").glob("nvidia[0-9]*"))), len(mine))
-            look(routes.about_wheels)
+            child.tell("waiting for torch and CuPy")
+            device_facts = devices.ask()
+            run_check(node.about_devices, device_facts, len(list(Path("/dev").glob("nvidia[0-9]*"))), len(node_ranks))
+            run_check(routes.about_wheels)
             if size == 1:
-                look(routes.about_nccl, seen.get("nccl", {}))
+                run_check(routes.about_nccl, device_facts.get("nccl", {}))
     findings = [finding._replace(host=platform.node()) for finding in findings]
-    own.tell("agreeing on a library for the GPUs")
+    child.tell("agreeing on a library for the GPUs")
     rest(comm)
-    usable = {"torch", "cupy"}.intersection(*map(routes.usable_libraries, filter(None, watched(comm).allgather(seen))))
+    usable = {"torch", "cupy"}.intersection(
+        *map(routes.usable_libraries, filter(None, watched(comm).allgather(device_facts)))
+    )
     if size > 1 and memory and not quick and usable:
-        look(routes.about_routes, comm, max(usable), own)
-    own.tell("comparing what torch computes")
+        run_check(routes.about_routes, comm, max(usable), child)
+    child.tell("comparing what torch computes")
     rest(comm)
-    bits = watched(comm).gather(seen.get("torch", {}).get("bits")) or []
+    bits = watched(comm).gather(device_facts.get("torch", {}).get("bits")) or []
     if comm.rank == 0:
-        look(launch.about_launcher, by, size, vendor, launch.mpiexec_on_path() if size == 1 else ("", ""))
-        look(launch.about_slurm, by, len(hosts), os.environ)
-        look(launch.about_threads, MPI.Query_thread() == MPI.THREAD_MULTIPLE)
-        look(settings.alike, [rank.alike for rank in ranks])
-        look(settings.about_torch, [rank.contradiction for rank in ranks if by.by != TORCHRUN])
-        look(settings.about_tuning)
-        look(probe.about_speed, speeds, [rank.host for rank in ranks])
-        look(probe.about_bits, bits, [rank.host for rank in ranks])
-        look(probe.about_links, links, [rank.host for rank in ranks])
+        run_check(launch.about_launcher, launcher, size, vendor, launch.mpiexec_on_path() if size == 1 else ("", ""))
+        run_check(launch.about_slurm, launcher, len(hosts), os.environ)
+        run_check(launch.about_threads, MPI.Query_thread() == MPI.THREAD_MULTIPLE)
+        run_check(settings.alike, [rank.must_match for rank in ranks])
+        run_check(settings.about_torch, [rank.contradiction for rank in ranks if launcher.by != TORCHRUN])
+        run_check(settings.about_tuning)
+        run_check(probe.about_speed, speeds, [rank.host for rank in ranks])
+        run_check(probe.about_bits, bits, [rank.host for rank in ranks])
+        run_check(probe.about_links, links, [rank.host for rank in ranks])
         if memory and size > 1:
-            look(node.about_memory, *memory)
-    own.tell("gathering what was found")
+            run_check(node.about_memory, *memory)
+    child.tell("gathering what was found")
     rest(comm)
-    every = merged(chain.from_iterable(watched(comm).gather(findings) or []), len(hosts))
-    if file and not (isolated and by.rank):
+    all_findings = merged(chain.from_iterable(watched(comm).gather(findings) or []), len(hosts))
+    if file and not (isolated and launcher.rank):
         has_gpus = bool(size > 1 and memory and usable)
-        every += bug_report.write(comm, Path(file), every, seen, own, began, has_gpus=has_gpus)
-    outcome, seconds = status(every), time.monotonic() - began
-    if isolated and by.rank:
+        all_findings += bug_report.write(comm, Path(file), all_findings, device_facts, child, began, has_gpus=has_gpus)
+    outcome, seconds = status(all_findings), time.monotonic() - began
+    if isolated and launcher.rank:
         outcome = 0  # all find the same: the one that the launcher calls rank 0 says it, and fails for all
-    elif comm.rank == 0 and as_object:
-        print(as_json(every, {"ranks": size, "hosts": hosts, "seconds": seconds}), flush=True)
+    elif comm.rank == 0 and as_json_object:
+        print(as_json(all_findings, {"ranks": size, "hosts": hosts, "seconds": seconds}), flush=True)
     elif comm.rank == 0:
         where = f"{several(size, 'rank')} on {several(len(hosts), 'host')}"
-        print(as_text(every, f"hpcdl doctor: {where}, {seconds:.1f} s"), flush=True)
-    own.tell("ending")
+        print(as_text(all_findings, f"hpcdl doctor: {where}, {seconds:.1f} s"), flush=True)
+    child.tell("ending")
     return int(watched(comm).bcast(outcome))
 
 
@@ -171,10 +180,10 @@ def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
     from hpcdl.comm.memory import label
 
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)]
-    alike = {"MPI": mpi, **versions()} | {
+    must_match = {"MPI": mpi, **versions()} | {
         name: value for name, value in os.environ.items() if name.startswith("HPCDL_") and "SECRET" not in name
     }
-    return Rank(platform.node(), label(), cores, alike, contradiction(comm.rank, comm.size))
+    return Rank(platform.node(), label(), cores, must_match, contradiction(comm.rank, comm.size))
 
 
 def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) -> tuple[str, str] | None:
@@ -182,23 +191,23 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     from hpcdl.comm.channel import channel
     from hpcdl.settings import NODES
 
-    wrong = False
+    is_invalid = False
     try:
         if NODES:
             parse_nodes(NODES, comm.size)
     except ValueError as error:
         findings.append(Finding(ERROR, "settings", " ".join(str(error).split()), command="unset HPCDL_NODES"))
-        wrong = True
-    if any(watched(comm).allgather(wrong)):
+        is_invalid = True
+    if any(watched(comm).allgather(is_invalid)):
         return None
     # A host's ranks that are not on one node, as far as its memory goes, are in containers of their own.
-    mine = next(node for node in nodes if comm.rank in node)
-    hosts = [host for host, _ in set(watched(comm).allgather((platform.node(), mine)))]
-    apart = sorted({host for host in hosts if hosts.count(host) > 1})
-    own = watched(comm).Split(mine[0], comm.rank)
+    node_ranks = next(node for node in nodes if comm.rank in node)
+    hosts = [host for host, _ in set(watched(comm).allgather((platform.node(), node_ranks)))]
+    split_hosts = sorted({host for host in hosts if hosts.count(host) > 1})
+    node_comm = watched(comm).Split(node_ranks[0], comm.rank)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        reason = channel(own).no_memory
-    own.Free()
-    detached = f"ranks on {', '.join(apart)} do not see each other's memory" if apart else ""
+        reason = channel(node_comm).no_memory
+    node_comm.Free()
+    detached = f"ranks on {', '.join(split_hosts)} do not see each other's memory" if split_hosts else ""
     return next(filter(None, watched(comm).allgather(reason)), ""), detached

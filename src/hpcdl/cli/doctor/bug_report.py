@@ -69,8 +69,8 @@ def write(
     for rows, notes in _measure(comm, child, began) if has_gpus else ():
         save(*(anonymous(note, names) for note in notes), *routes.table(rows))
     wrong = ", ".join(dict.fromkeys(row["route"] for row in rows if row["wrong"]))
-    found = [Finding(ERROR, "GPU route", f"sums are wrong by: {wrong}", "See the report")] if wrong else []
-    return [*found, Finding(NOTE, "report", f"written to {file}")]
+    errors = [Finding(ERROR, "GPU route", f"sums are wrong by: {wrong}", "See the report")] if wrong else []
+    return [*errors, Finding(NOTE, "report", f"written to {file}")]
 
 
 def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[list[Row], list[str]]]:
@@ -81,23 +81,23 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
     from hpcdl.tuning.units import show_bytes
 
     child.tell("starting the libraries on the GPUs")
-    asked = BenchOptions(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
-    gpus, _ = routes.gpus_of(comm, asked)
-    notes, rows, seconds_a_byte = [describe(comm, gpu) for gpu in gpus], list["Row"](), 0.0
+    options = BenchOptions(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
+    gpus, _ = routes.gpus_of(comm, options)
+    notes, rows, seconds_per_byte = [describe(comm, gpu) for gpu in gpus], list["Row"](), 0.0
     order = [(ranks, gpu.library) for ranks in routes.groups_of(comm) for gpu in gpus]
     for nbytes in SIZES:
         start = time.monotonic()
-        is_late = bool(rows) and seconds_a_byte * nbytes > min(began + LIMIT_S - start, PHASE_S / 2)
+        is_late = bool(rows) and seconds_per_byte * nbytes > min(began + LIMIT_S - start, PHASE_S / 2)
         if any(watched(comm).allgather(is_late or any(ARRAYS * nbytes > gpu.free_bytes for gpu in gpus))):
             yield rows, [*notes, f"{show_bytes(nbytes)} and more: not timed, for lack of time or GPU memory"]
             return
         child.tell(f"timing the routes at {show_bytes(nbytes)}", do="hpcdl bench --routes times them alone")
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the findings have them
-            more, missing = routes.measure_routes(comm, asked, gpus, [nbytes])
+            new_rows, missing = routes.measure_routes(comm, options, gpus, [nbytes])
         notes += [] if rows else [f"{route}: not timed: {reason}" for route, reason in missing.items()]
-        seconds_a_byte = (time.monotonic() - start) / nbytes if rows else 0.0
-        rows = sorted(rows + more, key=lambda row: order.index((row["ranks"], row["buffers"])))
+        seconds_per_byte = (time.monotonic() - start) / nbytes if rows else 0.0
+        rows = sorted(rows + new_rows, key=lambda row: order.index((row["ranks"], row["buffers"])))
         yield rows, notes
 
 
@@ -106,10 +106,10 @@ def _header(comm: MPI.Intracomm, seen: Mapping[str, Any], *, has_gpus: bool) -> 
     from hpcdl.comm.channel import channel
     from hpcdl.tuning.table import mpi
 
-    found = {name: seen.get(name, {}).get("version") for name in ("torch", "cupy", "nccl")}
-    found |= {name: nccl.installed(name) for name in ("nccl4py", *nccl.WHEELS)}
-    found["driver"] = _nvidia_smi(comm, "--query-gpu=driver_version", "--format=csv,noheader").partition("\n")[0]
-    yield ", ".join([*(f"{name} {version}" for name, version in (versions() | found).items() if version), mpi()])
+    libraries = {name: seen.get(name, {}).get("version") for name in ("torch", "cupy", "nccl")}
+    libraries |= {name: nccl.installed(name) for name in ("nccl4py", *nccl.WHEELS)}
+    libraries["driver"] = _nvidia_smi(comm, "--query-gpu=driver_version", "--format=csv,noheader").partition("\n")[0]
+    yield ", ".join([*(f"{name} {version}" for name, version in (versions() | libraries).items() if version), mpi()])
     launcher = f"{classify().by}{' under SLURM' * ('SLURM_JOB_ID' in os.environ)}"
     ranks = channel(comm).shape if has_gpus else several(comm.size, "rank")  # a channel needs a valid HPCDL_NODES
     yield f"{ranks}, {platform.system()} {platform.machine()}, launcher: {launcher}"

@@ -31,11 +31,11 @@ def ask() -> dict[str, Any]:
     command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.look()"]
     try:
         done = subprocess.run(command, env=environ, capture_output=True, timeout=LIMIT_S)
-        said, ended = done.stdout, f"ended with status {done.returncode}" if done.returncode else ""
+        output, ended = done.stdout, f"ended with status {done.returncode}" if done.returncode else ""
     except subprocess.TimeoutExpired as error:
-        said, ended = error.stdout or b"", "hung"
+        output, ended = error.stdout or b"", "hung"
     found: dict[str, Any] = {"ended": ended, "at": "its start"}
-    for line in said.splitlines():
+    for line in output.splitlines():
         if line.startswith(b'{"at"'):  # others print too
             found |= json.loads(line)
     return found
@@ -43,32 +43,32 @@ def ask() -> dict[str, Any]:
 
 def look() -> None:
     """Ask one after the other, the riskiest last."""
-    tell("mpi4py.MPI")
-    mpi = attempt(about_mpi)
-    tell("torch", mpi=mpi)
-    torch = attempt(with_torch) if find_spec("torch") else {"missing": True}
-    tell("cupy", torch=torch)
-    cupy = attempt(with_cupy) if find_spec("cupy") else {"missing": True}
+    print_progress("mpi4py.MPI")
+    mpi = or_error(about_mpi)
+    print_progress("torch", mpi=mpi)
+    torch = or_error(with_torch) if find_spec("torch") else {"missing": True}
+    print_progress("cupy", torch=torch)
+    cupy = or_error(with_cupy) if find_spec("cupy") else {"missing": True}
     has_gpus = torch.get("devices") or cupy.get("devices")
-    tell("NCCL", cupy=cupy)
-    tell("its end", nccl=attempt(with_nccl) if has_gpus else {})
+    print_progress("NCCL", cupy=cupy)
+    print_progress("its end", nccl=or_error(with_nccl) if has_gpus else {})
     if mpi.get("aware") and has_gpus:
         library = "cupy" if cupy.get("devices") else "torch"
-        tell("sending device memory through MPI", mpi=mpi | {"tried": "it crashes"})
-        tell("its end", mpi=mpi | {"tried": "right"} | attempt(lambda: tried(library), "tried"))
+        print_progress("sending device memory through MPI", mpi=mpi | {"tried": "it crashes"})
+        print_progress("its end", mpi=mpi | {"tried": "right"} | or_error(lambda: try_device_send(library), "tried"))
 
 
-def tell(at: str, **found: Any) -> None:
+def print_progress(at: str, **found: Any) -> None:
     """What it is at, and what it has found so far."""
     print(json.dumps({"at": at, **found}), flush=True)
 
 
-def attempt(find: Callable[[], dict[str, Any]], wrong: str = "error") -> dict[str, Any]:
+def or_error(probe: Callable[[], dict[str, Any]], error_key: str = "error") -> dict[str, Any]:
     """What it finds, or why not."""
     try:
-        return find()
+        return probe()
     except Exception as error:
-        return {wrong: in_a_line(error)}
+        return {error_key: in_a_line(error)}
 
 
 def with_torch() -> dict[str, Any]:
@@ -78,7 +78,7 @@ def with_torch() -> dict[str, Any]:
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     names = [torch.cuda.get_device_name(index) for index in range(count)]
     found = {"version": torch.__version__, "devices": names, "bits": bits()}
-    return found | adding(count, lambda: torch.ones((), device="cuda"))
+    return found | check_addition(count, lambda: torch.ones((), device="cuda"))
 
 
 def bits() -> str:
@@ -92,8 +92,8 @@ def bits() -> str:
     model = nn.Sequential(*convolution, nn.Linear(16 * 30 * 30, 64), nn.Tanh(), nn.Linear(64, 10))
     loss: Any = nn.functional.cross_entropy(model(torch.randn(16, 3, 32, 32)), torch.arange(16) % 10)
     loss.backward()
-    every = b"".join(each.grad.numpy().tobytes() for each in model.parameters() if each.grad is not None)
-    return f"{blake2b(every, digest_size=8).hexdigest()} by {torch.backends.cpu.get_cpu_capability()}"
+    gradients = b"".join(each.grad.numpy().tobytes() for each in model.parameters() if each.grad is not None)
+    return f"{blake2b(gradients, digest_size=8).hexdigest()} by {torch.backends.cpu.get_cpu_capability()}"
 
 
 def with_cupy() -> dict[str, Any]:
@@ -105,7 +105,7 @@ def with_cupy() -> dict[str, Any]:
     except cupy.cuda.runtime.CUDARuntimeError:  # so it says that there is none, or no driver
         count = 0
     names = [cupy.cuda.runtime.getDeviceProperties(index)["name"].decode() for index in range(count)]
-    return {"version": cupy.__version__, "devices": names} | adding(count, lambda: cupy.ones(()))
+    return {"version": cupy.__version__, "devices": names} | check_addition(count, lambda: cupy.ones(()))
 
 
 def with_nccl() -> dict[str, Any]:
@@ -119,9 +119,9 @@ def with_nccl() -> dict[str, Any]:
         return {"error": remedy(str(error))}
 
 
-def adding(devices: int, one: Callable[[], Any]) -> dict[str, Any]:
+def check_addition(devices: int, one: Callable[[], Any]) -> dict[str, Any]:
     """What keeps a library from adding on its device. It may see one, copy to it, and have no kernel for it."""
-    return attempt(lambda: {} if not devices or float(one() + one()) == 2 else {"broken": "1 + 1 is not 2"}, "broken")
+    return or_error(lambda: {} if not devices or float(one() + one()) == 2 else {"broken": "1 + 1 is not 2"}, "broken")
 
 
 def about_mpi() -> dict[str, Any]:
@@ -135,7 +135,7 @@ def about_mpi() -> dict[str, Any]:
     return (awareness(rocm) if MPI.Is_initialized() else Awareness(False, "MPI has not started"))._asdict()
 
 
-def tried(library: str) -> dict[str, Any]:
+def try_device_send(library: str) -> dict[str, Any]:
     """Send a little device memory from this process to itself, and say what came of it if it was not right."""
     import numpy as np
     from mpi4py import MPI
@@ -152,9 +152,9 @@ def tried(library: str) -> dict[str, Any]:
 
         from hpcdl.arrays.cupy import Pointer
 
-        whole, empty = torch.arange(1024.0, device="cuda"), torch.zeros(1024, device="cuda")
+        source, target = torch.arange(1024.0, device="cuda"), torch.zeros(1024, device="cuda")
         torch.cuda.synchronize()
-        ends = [Pointer(each.data_ptr(), 4096, each) for each in (whole, empty)]
-        MPI.COMM_SELF.Sendrecv(ends[0], 0, 0, ends[1], 0, 0)
-        right = bool((empty == whole).all())
+        pointers = [Pointer(each.data_ptr(), 4096, each) for each in (source, target)]
+        MPI.COMM_SELF.Sendrecv(pointers[0], 0, 0, pointers[1], 0, 0)
+        right = bool((target == source).all())
     return {} if right else {"tried": "it arrived wrong"}

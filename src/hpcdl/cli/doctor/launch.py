@@ -57,10 +57,12 @@ def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, s
         yield Finding(WARNING, "launcher", f"{started}, but that says {launch.size}: MPI's ranks count", do)
     else:
         yield Finding(OK, "launcher", started)
-    path, whose = mpiexec
-    if launch.by not in LAUNCHERS and whose and (whose == "Open MPI") != (vendor == "Open MPI"):
+    path, mpiexec_vendor = mpiexec
+    if launch.by not in LAUNCHERS and mpiexec_vendor and (mpiexec_vendor == "Open MPI") != (vendor == "Open MPI"):
         # MPICH and what is made of it understand each other.
-        yield Finding(WARNING, "launcher", f"{path} is {whose}'s, but mpi4py loads {vendor}", launcher_for(vendor))
+        yield Finding(
+            WARNING, "launcher", f"{path} is {mpiexec_vendor}'s, but mpi4py loads {vendor}", launcher_for(vendor)
+        )
     elif launch.by == NOBODY and not path:
         yield Finding(NOTE, "launcher", "there is no mpiexec on the PATH", launcher_for(vendor))
 
@@ -80,9 +82,9 @@ def alone(launch: Launch, size: int, vendor: str) -> Finding | None:
 
 def launcher_for(vendor: str) -> str:
     """What starts the ranks of an MPI library, and whether a wheel has put it beside python."""
-    beside = Path(sys.prefix) / "bin" / "mpiexec"
-    own = f"This environment has its own: {beside}" if beside.exists() else "Load the module of that MPI"
-    return f"{right_launcher(vendor)}. {own}"
+    bundled = Path(sys.prefix) / "bin" / "mpiexec"
+    hint = f"This environment has its own: {bundled}" if bundled.exists() else "Load the module of that MPI"
+    return f"{right_launcher(vendor)}. {hint}"
 
 
 def mpiexec_on_path() -> tuple[str, str]:
@@ -126,23 +128,25 @@ def about_cores(
     launch: Launch, vendor: str, ranks: Sequence[Sequence[int]], cpus: int, environ: Mapping[str, str]
 ) -> Iterator[Finding]:
     """Ranks against cores, and threads against the cores that a rank may use; ranks are those of one node."""
-    number, cores, each_has = len(ranks), len(set().union(*ranks)), min(map(len, ranks))
-    if hint := crowded(number, cores, vendor, environ):
-        do = f"The node has {cpus} cores: {widen(launch, 1)}" if cpus >= number else "Start fewer ranks a node"
+    rank_count, cores, cores_per_rank = len(ranks), len(set().union(*ranks)), min(map(len, ranks))
+    if hint := crowded(rank_count, cores, vendor, environ):
+        do = f"The node has {cpus} cores: {widen(launch, 1)}" if cpus >= rank_count else "Start fewer ranks a node"
         yield Finding(WARNING, "cores", hint, do)
     else:
-        bound = f"each bound to {each_has}" if each_has < cores else "not bound"
-        yield Finding(OK, "cores", f"{several(number, 'rank')} on {cores} of {cpus} cores, {bound}")
-    told = environ.get("OMP_NUM_THREADS", "").partition(",")[0]  # "4,2" are those of nested regions
-    wanted = int(told) if told.isdecimal() else 0
-    if wanted > each_has:
-        seen = f"OMP_NUM_THREADS asks for {wanted} threads, and a rank may use {several(each_has, 'core')}"
-        do = widen(launch, wanted) if wanted * number <= cpus else "Ask for fewer threads"
-        yield Finding(WARNING, "threads", seen, do, f"export OMP_NUM_THREADS={each_has}")
-    elif not wanted and each_has * number > cores:
-        seen = f"OMP_NUM_THREADS is not set: NumPy and torch of each rank start {each_has} threads on the same cores"
+        bound = f"each bound to {cores_per_rank}" if cores_per_rank < cores else "not bound"
+        yield Finding(OK, "cores", f"{several(rank_count, 'rank')} on {cores} of {cpus} cores, {bound}")
+    variable = environ.get("OMP_NUM_THREADS", "").partition(",")[0]  # "4,2" are those of nested regions
+    threads = int(variable) if variable.isdecimal() else 0
+    if threads > cores_per_rank:
+        seen = f"OMP_NUM_THREADS asks for {threads} threads, and a rank may use {several(cores_per_rank, 'core')}"
+        do = widen(launch, threads) if threads * rank_count <= cpus else "Ask for fewer threads"
+        yield Finding(WARNING, "threads", seen, do, f"export OMP_NUM_THREADS={cores_per_rank}")
+    elif not threads and cores_per_rank * rank_count > cores:
+        seen = (
+            f"OMP_NUM_THREADS is not set: NumPy and torch of each rank start {cores_per_rank} threads on the same cores"
+        )
         do = "hpcdl train divides the cores among the ranks itself; for a script of your own, set it"
-        yield Finding(NOTE, "threads", seen, do, f"export OMP_NUM_THREADS={max(1, cores // number)}")
+        yield Finding(NOTE, "threads", seen, do, f"export OMP_NUM_THREADS={max(1, cores // rank_count)}")
 
 
 def widen(launch: Launch, cores: int) -> str:

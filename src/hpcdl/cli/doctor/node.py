@@ -59,9 +59,9 @@ def stale(folder: Path) -> dict[str, int]:
     for pattern in LEFT_BY_MPI:
         for file in folder.glob(pattern):
             with suppress(OSError):
-                found = file.lstat()
-                if found.st_uid == user and time.time() - max(found.st_mtime, found.st_ctime) > SETTLED_S:
-                    files[file.name] = found.st_blocks * 512
+                stat = file.lstat()
+                if stat.st_uid == user and time.time() - max(stat.st_mtime, stat.st_ctime) > SETTLED_S:
+                    files[file.name] = stat.st_blocks * 512
     for process in Path("/proc").glob("[0-9]*") if files else ():
         with suppress(OSError):  # it has just ended
             try:
@@ -103,11 +103,11 @@ def about_memory(reason: str, detached: str) -> Iterator[Finding]:
 
 def about_devices(found: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[Finding]:
     """Whether MPI, torch and CuPy see the GPUs that the driver has, by what the process that looked has found."""
-    most = gpus
+    gpu_count = gpus
     for name in ("torch", "cupy"):
         about = found.get(name, {})
         devices = about.get("devices", [])
-        most = max(most, len(devices))
+        gpu_count = max(gpu_count, len(devices))
         sees = f"{about.get('version')}, sees {', '.join(devices) or 'no GPU'}"
         if "missing" in about:
             yield Finding(OK, name, "it is not installed")
@@ -121,9 +121,9 @@ def about_devices(found: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[F
         elif about:
             yield Finding(OK, name, sees)
     if "mpi" in found:
-        yield about_aware_mpi(found["mpi"], most)
-    if 0 < most < ranks:
-        seen = f"{ranks} ranks for {several(most, 'GPU')}: some share one"
+        yield about_aware_mpi(found["mpi"], gpu_count)
+    if 0 < gpu_count < ranks:
+        seen = f"{ranks} ranks for {several(gpu_count, 'GPU')}: some share one"
         yield Finding(NOTE, "GPUs", seen, "Use one rank per GPU: ask for as many ranks per node as it has GPUs")
     if found["ended"]:
         seen = f"the process that looked at MPI, torch and CuPy {found['ended']} while it was at {found['at']}"

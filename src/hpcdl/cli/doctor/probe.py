@@ -58,12 +58,12 @@ def about_speed(seconds: Sequence[float], hosts: Sequence[str]) -> Iterator[Find
         )
 
 
-def about_bits(found: Sequence[str | None], hosts: Sequence[str]) -> Iterator[Finding]:
+def about_bits(hashes: Sequence[str | None], hosts: Sequence[str]) -> Iterator[Finding]:
     """Do torch's kernels come to the same bits on all nodes?"""
-    ranks = [rank for rank, bits in enumerate(found) if bits]
-    other = next((rank for rank in ranks if found[rank] != found[ranks[0]]), None)
+    ranks = [rank for rank, bits in enumerate(hashes) if bits]
+    other = next((rank for rank in ranks if hashes[rank] != hashes[ranks[0]]), None)
     if other is not None:
-        seen = f"{hosts[other]} computes other last bits ({found[other]}) than {hosts[ranks[0]]} ({found[ranks[0]]})"
+        seen = f"{hosts[other]} computes other last bits ({hashes[other]}) than {hosts[ranks[0]]} ({hashes[ranks[0]]})"
         do = "For bitwise reproducible models, limit all nodes to the instructions that all have"
         yield Finding(NOTE, "same bits", seen, do, "export ATEN_CPU_CAPABILITY=avx2 ONEDNN_MAX_CPU_ISA=AVX2")
     elif len(ranks) > 1:
@@ -72,7 +72,7 @@ def about_bits(found: Sequence[str | None], hosts: Sequence[str]) -> Iterator[Fi
 
 def links(comm: MPI.Intracomm, nodes: Nodes) -> dict[int, float]:
     """The bytes a second between rank 0 and the first rank of each other node, one after the other, on rank 0."""
-    found, buffer = {}, np.zeros(LARGE, np.uint8)
+    bandwidths, buffer = {}, np.zeros(LARGE, np.uint8)
     for other in [ranks[0] for ranks in nodes if 0 not in ranks]:
         if comm.rank in (0, other):
             seconds = []
@@ -82,18 +82,18 @@ def links(comm: MPI.Intracomm, nodes: Nodes) -> dict[int, float]:
                     begin = time.perf_counter()
                     comm.Sendrecv_replace(buffer, peer)
                     seconds.append(time.perf_counter() - begin)
-            found[other] = LARGE / min(seconds)
+            bandwidths[other] = LARGE / min(seconds)
         rest(comm)
-    return found
+    return bandwidths
 
 
-def about_links(found: Mapping[int, float], hosts: Sequence[str]) -> Iterator[Finding]:
+def about_links(bandwidths: Mapping[int, float], hosts: Sequence[str]) -> Iterator[Finding]:
     """Which nodes are reached more slowly than the others; of two nobody can tell which it is."""
-    usual = median(found.values()) if found else 0.0
-    weak = [rank for rank, speed in found.items() if speed * WEAK < usual and len(found) > 2]
+    typical = median(bandwidths.values()) if bandwidths else 0.0
+    weak = [rank for rank, speed in bandwidths.items() if speed * WEAK < typical and len(bandwidths) > 2]
     for rank in weak[:MOST_NAMED]:
-        speeds = f"{found[rank] / 1e9:.3g} GB/s, where {usual / 1e9:.3g} are usual"
+        speeds = f"{bandwidths[rank] / 1e9:.3g} GB/s, where {typical / 1e9:.3g} are usual"
         do = "Look at the network between them: cable, switch port, which interface MPI uses"
         yield Finding(WARNING, "messages", f"rank 0 reaches rank {rank} on {hosts[rank]} at {speeds}", do)
-    if found and not weak:
-        yield Finding(OK, "messages", f"between nodes {usual / 1e9:.3g} GB/s each way")
+    if bandwidths and not weak:
+        yield Finding(OK, "messages", f"between nodes {typical / 1e9:.3g} GB/s each way")

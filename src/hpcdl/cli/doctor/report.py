@@ -69,10 +69,10 @@ def as_text(findings: Sequence[Finding], head: str) -> str:
     return "\n".join([*lines, f"{counts or 'Nothing is wrong'}."])
 
 
-def _wrapped(text: str, ahead: str) -> list[str]:
-    later = " " * len(ahead)
+def _wrapped(text: str, prefix: str) -> list[str]:
+    indent = " " * len(prefix)
     return textwrap.wrap(
-        text, WIDTH, initial_indent=ahead, subsequent_indent=later, break_long_words=False, break_on_hyphens=False
+        text, WIDTH, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
 
 

@@ -52,7 +52,7 @@ def about_wheels() -> Iterator[Finding]:
         yield Finding(OK, "NCCL", seen)
 
 
-def about_routes(comm: MPI.Intracomm, library: str, own: Child) -> Iterator[Finding]:
+def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Finding]:
     """Try NCCL, and device pointers where MPI would get them (a collective call). Only rank 0 has findings."""
     from hpcdl import settings
     from hpcdl.cli.bench.gpu import find_gpu
@@ -62,11 +62,11 @@ def about_routes(comm: MPI.Intracomm, library: str, own: Child) -> Iterator[Find
     from hpcdl.comm.cuda import mpi_reads_devices
     from hpcdl.runtime.device import routes
 
-    own.tell(f"starting {library} on a GPU")
+    child.tell(f"starting {library} on a GPU")
     gpu, findings = find_gpu(comm, (library,), "float32"), []
     x, values = gpu.empty(LENGTH, "float32"), np.arange(LENGTH, dtype="float32") % 251
     for route, algorithm, do in ((routes.NCCL, "auto", "Set HPCDL_NCCL=0"), (routes.POINTERS, "ring", NO_POINTERS)):
-        own.tell(f"sending GPU memory between the ranks by {route}", do=do)
+        child.tell(f"sending GPU memory between the ranks by {route}", do=do)
         put(x, values)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -87,6 +87,6 @@ def about_routes(comm: MPI.Intracomm, library: str, own: Child) -> Iterator[Find
         findings.append(
             Finding(NOTE, "NCCL", seen, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
         )
-    own.tell("describing the GPUs' route", do="")
+    child.tell("describing the GPUs' route", do="")
     findings.append(Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}"))
     yield from findings if comm.rank == 0 else ()

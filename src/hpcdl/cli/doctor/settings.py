@@ -50,8 +50,8 @@ def alike(ranks: Sequence[Mapping[str, str]]) -> Iterator[Finding]:
             seen = f"{name} is {values[0]} on rank 0, but {values[other]} on rank {other}"
             level = WARNING if name in ("Python", "NumPy", "mpi4py", "HPCDL_KERNEL") else ERROR
             yield Finding(level, "ranks differ", seen, "Use one environment on all nodes; mpiexec can pass it on")
-        elif does := VARIABLES.get(name):
-            yield Finding(NOTE, "settings", f"{name}={values[0]} is set. {does[0].upper()}{does[1:]}")
+        elif description := VARIABLES.get(name):
+            yield Finding(NOTE, "settings", f"{name}={values[0]} is set. {description[0].upper()}{description[1:]}")
 
 
 def about_torch(contradictions: Sequence[str | None]) -> Iterator[Finding]:

@@ -23,7 +23,7 @@ TOO_OLD = "hpcdl needs mpi4py 4.1 or newer"
 FROM_SOURCE = "pip install --force-reinstall --no-deps --no-cache-dir --no-binary mpi4py mpi4py"
 
 
-def start_mpi(own: Child) -> None:
+def start_mpi(child: Child) -> None:
     """Start MPI as mpi4py would, but tell the watcher first which library it is."""
     import mpi4py
 
@@ -34,7 +34,7 @@ def start_mpi(own: Child) -> None:
         warnings.simplefilter("ignore")  # mpi4py's guess at a wrong launcher: about_launcher knows more
         from mpi4py import MPI
 
-        own.tell("starting MPI", vendor=MPI.get_vendor()[0])
+        child.tell("starting MPI", vendor=MPI.get_vendor()[0])
         MPI.Init_thread(MPI.THREAD_MULTIPLE)
 
 

@@ -54,29 +54,29 @@ class Child:
 
 def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
     """Fork: a Child in the child; in the watcher how it ended, killed if MPI or a later phase took too long."""
-    ours, theirs = Pipe(duplex=False)
+    receiver, sender = Pipe(duplex=False)
     sys.stdout.flush()
     sys.stderr.flush()
     watcher, pid = os.getpid(), os.fork()
     if pid == 0:
-        ours.close()
+        receiver.close()
         die_with_parent(watcher)
-        return Child(theirs)
-    theirs.close()
+        return Child(sender)
+    sender.close()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the child gets it too, and ends
-    phase, told, stuck = "its start", dict[str, Any](), True
+    phase, all_facts, stuck = "its start", dict[str, Any](), True
     limit = time.monotonic() + start_s
     try:
-        while ours.poll(max(0.0, limit - time.monotonic())):
-            phase, facts = ours.recv()
-            told |= facts
-            if STARTED in told:
+        while receiver.poll(max(0.0, limit - time.monotonic())):
+            phase, facts = receiver.recv()
+            all_facts |= facts
+            if STARTED in all_facts:
                 limit = time.monotonic() + phase_s
         os.kill(pid, signal.SIGKILL)
     except (EOFError, OSError):  # it has ended, perhaps in the middle of a word
         stuck = False
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    return End(None if stuck else status, phase, told)
+    return End(None if stuck else status, phase, all_facts)
 
 
 def die_with_parent(parent: int) -> None:

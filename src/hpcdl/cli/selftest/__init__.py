@@ -103,26 +103,30 @@ def run(arguments: argparse.Namespace) -> int:
     require_same_arguments(comm, arguments)
     if long := [word for word in words if word.isdecimal() and len(word) > MOST_DIGITS]:
         raise Refused(f"--only: a length must have at most {MOST_DIGITS} digits, got {long[0]}")
-    here = what_is_here(comm, words)
-    left = deque(cases.cases(here, words))
-    if not left:
-        there = "; ".join(f"{kind} {', '.join(known)}" for kind, known in cases.known_words(here).items())
-        raise Refused(f"--only {','.join(words)}: there is no case with all of these here; there are {there}; lengths")
-    longest = max(left, key=nbytes)
+    here = survey_ranks(comm, words)
+    pending = deque(cases.cases(here, words))
+    if not pending:
+        available = "; ".join(f"{kind} {', '.join(summary)}" for kind, summary in cases.known_words(here).items())
+        raise Refused(
+            f"--only {','.join(words)}: there is no case with all of these here; there are {available}; lengths"
+        )
+    longest = max(pending, key=nbytes)
     check_memory(f"a case of {longest.length} {longest.dtype}", COPIES * nbytes(longest), "use a shorter length", comm)
     head = surroundings(comm) | {"nodes": here.nodes, "layouts": here.layouts}
     if comm.rank == 0 and not arguments.json:
         where = f"{comm.size} rank{'s' * (comm.size > 1)} on {here.nodes} node{'s' * (here.nodes > 1)}"
         print(f"hpcdl selftest: {where}, {head['mpi']}; arrays: {', '.join(here.layouts)}\n", flush=True)
-    connect_nccl(comm, left)
-    counts, failures, seconds = check_all(comm, left, arguments.seconds, arguments.limit)
+    connect_nccl(comm, pending)
+    counts, failures, seconds = check_all(comm, pending, arguments.seconds, arguments.limit)
     if comm.rank == 0 and arguments.json:
-        results = [{"of": name, "type": dtype, "came": came, "cases": n} for (name, dtype, came), n in counts.items()]
-        known = {"left_out": len(left), "seconds": round(seconds, 3), "results": results}
-        known |= totals(counts) | {"layouts": here.layouts}
-        print(json.dumps({"header": head, **known, "failures": [each._asdict() for each in failures]}), flush=True)
+        results = [
+            {"of": name, "type": dtype, "came": outcome, "cases": n} for (name, dtype, outcome), n in counts.items()
+        ]
+        summary = {"left_out": len(pending), "seconds": round(seconds, 3), "results": results}
+        summary |= totals(counts) | {"layouts": here.layouts}
+        print(json.dumps({"header": head, **summary, "failures": [each._asdict() for each in failures]}), flush=True)
     elif comm.rank == 0:
-        print(table(here, counts), *told(failures), total(counts, len(left), seconds), sep="\n", flush=True)
+        print(table(here, counts), *failure_lines(failures), total(counts, len(pending), seconds), sep="\n", flush=True)
     return 1 if failures else 0
 
 
@@ -131,17 +135,17 @@ def nbytes(case: Case) -> int:
     return case.length and case.length * (2 if case.dtype == "bfloat16" else np.dtype(case.dtype).itemsize)
 
 
-def what_is_here(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
+def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
     """The layouts that all ranks can try, and their nodes."""
     from hpcdl.comm.channel import channel
 
-    every = watched(comm).allgather(cases.able(words))
-    layouts = [each for each in every[0] if all(each in other for other in every)]
-    if missing := sorted({layout for mine in every for layout in mine} - set(layouts)):
+    layouts_by_rank = watched(comm).allgather(cases.able(words))
+    layouts = [each for each in layouts_by_rank[0] if all(each in other for other in layouts_by_rank)]
+    if missing := sorted({layout for rank_layouts in layouts_by_rank for layout in rank_layouts} - set(layouts)):
         logger.info(f"not all ranks can make arrays of {', '.join(missing)}, so these are left out")
-    own = channel(comm)
-    cases.use_device(layouts, own.node.index(own.rank))
-    return Here(comm.size, len(own.nodes), layouts)
+    world_channel = channel(comm)
+    cases.use_device(layouts, world_channel.node.index(world_channel.rank))
+    return Here(comm.size, len(world_channel.nodes), layouts)
 
 
 def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
@@ -175,43 +179,43 @@ PASSED, REFUSED, FAILED = "passed", "refused", "failed"
 
 
 def check_all(
-    comm: MPI.Intracomm, left: deque[Case], most_s: float, limit_s: float
+    comm: MPI.Intracomm, pending: deque[Case], most_s: float, limit_s: float
 ) -> tuple[Counter[tuple[str, str, str]], list[Failure], float]:
     """Run what is left until the time is up by rank 0's clock, but one case at least.
 
     How many of each row of the table and type have come to what; the failures; and the seconds that it took.
     """
     began, clock_s = time.monotonic(), 0.0
-    counts, failures, limit = Counter[tuple[str, str, str]](), list[Failure](), Limit(comm, limit_s)
-    limit.begin(Case("barrier"))
-    limit.start()
+    counts, failures, timer = Counter[tuple[str, str, str]](), list[Failure](), CaseTimer(comm, limit_s)
+    timer.begin(Case("barrier"))
+    timer.start()
     shelf = new_shelf(comm)
-    with progress(len(left), on=comm.rank == 0) as advance:
-        while left and len(failures) < MOST_FAILURES and (clock_s < most_s or not counts):
-            case = left.popleft()
+    with progress(len(pending), on=comm.rank == 0) as advance:
+        while pending and len(failures) < MOST_FAILURES and (clock_s < most_s or not counts):
+            case = pending.popleft()
             advance(str(case))
-            limit.begin(case)
+            timer.begin(case)
             finding = cases.check(case, shelf)
-            limit.problem = finding.problem
-            alike, clock_s = exchange(comm, finding, time.monotonic() - began)
-            came = FAILED if not alike else REFUSED if finding.refused else PASSED
-            counts[row(case), case.dtype, came] += 1
-            if not alike:
-                every = watched(comm).allgather((finding, platform.node()))
-                failures.append(failure(case, every))
-                if any(each.broken for each, _ in every):
+            timer.problem = finding.problem
+            is_ok, clock_s = exchange(comm, finding, time.monotonic() - began)
+            outcome = FAILED if not is_ok else REFUSED if finding.refused else PASSED
+            counts[row(case), case.dtype, outcome] += 1
+            if not is_ok:
+                gathered = watched(comm).allgather((finding, platform.node()))
+                failures.append(failure(case, gathered))
+                if any(each.broken for each, _ in gathered):
                     # The old one may hold messages that nobody has taken.
                     shelf = new_shelf(comm)
-    limit.over.set()
+    timer.finished.set()
     return counts, failures, clock_s
 
 
 def new_shelf(comm: MPI.Intracomm) -> Shelf:
     """Arrays for a communicator of its own, on which the ranks have met: then who is missing can be told."""
     with waiting(comm, "Dup"):
-        own = comm.Dup()
-    hpcdl.barrier(own)
-    return Shelf(own, own.size)
+        duplicate = comm.Dup()
+    hpcdl.barrier(duplicate)
+    return Shelf(duplicate, duplicate.size)
 
 
 def row(case: Case) -> str:
@@ -221,17 +225,17 @@ def row(case: Case) -> str:
 
 def exchange(comm: MPI.Intracomm, finding: Finding, clock_s: float) -> tuple[bool, float]:
     """Have all ranks found the same, and no problem? And what is the time on rank 0?"""
-    found = -2 if finding.problem else -1 if finding.refused else finding.bits
-    mine, every = np.array([found, int(clock_s * 1e6)], np.int64), np.empty((comm.size, 2), np.int64)
-    request = keep_alive(comm.Iallgather(mine, every))
+    code = -2 if finding.problem else -1 if finding.refused else finding.bits
+    local, every = np.array([code, int(clock_s * 1e6)], np.int64), np.empty((comm.size, 2), np.int64)
+    request = keep_alive(comm.Iallgather(local, every))
     while not request.Test():  # within the case's time limit
         time.sleep(0)  # the rank waited for may need this core
     return bool((every[:, 0] == every[0, 0]).all()) and every[0, 0] != -2, int(every[0, 1]) / 1e6
 
 
-def failure(case: Case, every: Sequence[tuple[Finding, str]]) -> Failure:
+def failure(case: Case, gathered: Sequence[tuple[Finding, str]]) -> Failure:
     """What is wrong, from what all ranks have found and their hosts."""
-    findings = [finding for finding, _ in every]
+    findings = [finding for finding, _ in gathered]
     wrong = [rank for rank, finding in enumerate(findings) if finding.problem]
     problem = findings[wrong[0]].problem if wrong else "was refused here, and not on all ranks"
     if not wrong:
@@ -239,19 +243,19 @@ def failure(case: Case, every: Sequence[tuple[Finding, str]]) -> Failure:
     if not wrong:
         wrong = [rank for rank, finding in enumerate(findings) if finding.bits != findings[0].bits]
         problem = "has a result that is not bitwise equal to rank 0's"
-    host = every[wrong[0]][1]
+    host = gathered[wrong[0]][1]
     return Failure(str(case), wrong[0], host, len(wrong), problem, f"hpcdl selftest --only {case.words()}")
 
 
-class Limit(threading.Thread):
+class CaseTimer(threading.Thread):
     """Ends the job if a case takes too long, and says which one."""
 
     def __init__(self, comm: MPI.Intracomm, limit_s: float) -> None:
         super().__init__(name="hpcdl selftest", daemon=True)
-        self.who, self.limit_s = f"rank {comm.rank} of {comm.size} on {platform.node()}", limit_s
+        self.rank_name, self.limit_s = f"rank {comm.rank} of {comm.size} on {platform.node()}", limit_s
         # Rank 0 speaks for all if it can.
         self.patience_s = limit_s + (min(limit_s, 3.0) if comm.rank else 0)
-        self.over = threading.Event()
+        self.finished = threading.Event()
 
     def begin(self, case: Case) -> None:
         """The time of a case begins."""
@@ -259,12 +263,14 @@ class Limit(threading.Thread):
 
     def run(self) -> None:
         """Look at the clock."""
-        while not self.over.wait(min(0.5, self.limit_s / 8)):
+        while not self.finished.wait(min(0.5, self.limit_s / 8)):
             # Whoever has found something waits for the others, which may be stuck for that: it must speak first.
             problem, case = self.problem, self.case
             if time.monotonic() - self.began > (self.limit_s * 0.8 if problem else self.patience_s):
                 what = problem or f"took longer than {self.limit_s:g} s"
-                line = f"hpcdl: {self.who}: {case}: {what}; the job is ended. To repeat it: hpcdl selftest --only "
+                line = (
+                    f"hpcdl: {self.rank_name}: {case}: {what}; the job is ended. To repeat it: hpcdl selftest --only "
+                )
                 sys.stderr.write(f"{line}{case.words()}\n")
                 sys.stderr.flush()
                 from hpcdl.diagnostics.watch import end_job
@@ -286,17 +292,17 @@ def short(dtype: str) -> str:
 
 def table(here: Here, counts: Mapping[tuple[str, str, str], int]) -> str:
     """How many have passed, by algorithm (of the all-reduces) or collective, and type; ! has failures."""
-    dtypes = [dtype for dtype in TYPES if any(dtype == each for _, each, came in counts if came != REFUSED)]
+    dtypes = [dtype for dtype in TYPES if any(dtype == each for _, each, outcome in counts if outcome != REFUSED)]
     lines = [["passes", *map(short, dtypes), REFUSED]]
     for name in (*here.algorithms, *cases.OTHERS):
-        came = {key[1:]: n for key, n in counts.items() if key[0] == name}
-        if came:
-            cells = [f"{came.get((dtype, PASSED), '-')}{'!' * ((dtype, FAILED) in came)}" for dtype in dtypes]
-            lines.append([name, *cells, str(sum(n for (_, how), n in came.items() if how == REFUSED) or "-")])
+        outcome = {key[1:]: n for key, n in counts.items() if key[0] == name}
+        if outcome:
+            cells = [f"{outcome.get((dtype, PASSED), '-')}{'!' * ((dtype, FAILED) in outcome)}" for dtype in dtypes]
+            lines.append([name, *cells, str(sum(n for (_, how), n in outcome.items() if how == REFUSED) or "-")])
     return "\n".join([*columns(lines), ""])
 
 
-def told(failures: Sequence[Failure]) -> list[str]:
+def failure_lines(failures: Sequence[Failure]) -> list[str]:
     """The first of them."""
     lines = []
     for each in failures[:MOST_SHOWN]:
@@ -310,7 +316,7 @@ def told(failures: Sequence[Failure]) -> list[str]:
 
 def totals(counts: Counter[tuple[str, str, str]]) -> dict[str, int]:
     """Return how many cases passed, were refused and failed."""
-    return {how: sum(n for (_, _, came), n in counts.items() if came == how) for how in (PASSED, REFUSED, FAILED)}
+    return {how: sum(n for (_, _, outcome), n in counts.items() if outcome == how) for how in (PASSED, REFUSED, FAILED)}
 
 
 def total(counts: Counter[tuple[str, str, str]], left_out: int, seconds: float) -> str:

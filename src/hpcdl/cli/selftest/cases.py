@@ -107,21 +107,21 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
     """All that hold these words; a number is a length. Every beginning has a bit of everything."""
     length = next((int(word) for word in words if word.isdecimal()), None)
     forms = [word for word in words if word in FORMS] or FORMS
-    asked = {word for word in words if not word.isdecimal() and word not in FORMS}
-    found = []
+    required = {word for word in words if not word.isdecimal() and word not in FORMS}
+    selected = []
     for row in product(("allreduce", *OTHERS), here.algorithms, TYPES, (*OPS, ""), here.layouts):
         collective, _, dtype, op, layout = row
-        if ("reduce" in collective) != (op != "") or not asked <= {*row} or not makes_sense(here, dtype, op, layout):
+        if ("reduce" in collective) != (op != "") or not required <= {*row} or not makes_sense(here, dtype, op, layout):
             continue
         seed = crc32(" ".join(row).encode())  # so a case is the same one whatever else is asked for
         if collective != "allreduce" and seed % 8 and not words:
             continue  # they are its halves, and some will do
         *short, long = lengths(here.ranks, dtype)
-        several = [*short, *short, long]  # a long one takes long
-        one = several[seed % len(several)] if length is None else length
-        found.append(Case(*row, one, forms[seed // len(several) % len(forms)]))
-    Random(0).shuffle(found)  # the same on all ranks
-    return [*(Case("barrier", form=form) for form in forms if asked <= {"barrier"} and length is None), *found]
+        choices = [*short, *short, long]  # a long one takes long
+        chosen = choices[seed % len(choices)] if length is None else length
+        selected.append(Case(*row, chosen, forms[seed // len(choices) % len(forms)]))
+    Random(0).shuffle(selected)  # the same on all ranks
+    return [*(Case("barrier", form=form) for form in forms if required <= {"barrier"} and length is None), *selected]
 
 
 def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
@@ -138,7 +138,7 @@ def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
 # ---- what the arrays hold --------------------------------------------------------------------------------------------
 
 
-def held(case: Case, rank: int, size: int) -> NumPyArray:
+def input_period(case: Case, rank: int, size: int) -> NumPyArray:
     """One period of what a rank holds."""
     if case.layout != "random":
         return drawn(case.dtype, case.op or "sum", rank, size)
@@ -168,11 +168,11 @@ def expectation(case: Case, rank: int, size: int) -> Expectation:
     """Of this rank."""
     n = case.length
     shares = collectives.cut(Span(0, n), size)
-    given = tile(held(case, rank, size), 0, n)
+    given = tile(input_period(case, rank, size), 0, n)
     if case.collective == "broadcast":
-        return Expectation(given, tile(held(case, root(case, size), size), 0, n))
+        return Expectation(given, tile(input_period(case, root(case, size), size), 0, n))
     if case.collective == "allgather":
-        parts = [tile(held(case, other, size), *share) for other, share in enumerate(shares)]
+        parts = [tile(input_period(case, other, size), *share) for other, share in enumerate(shares)]
         return Expectation(parts[rank] if case.layout == "out" else given, np.concatenate(parts))
     if case.collective == "reduce" and rank != root(case, size):
         return Expectation(given, None)
@@ -295,9 +295,9 @@ def check(case: Case, shelf: Shelf) -> Finding:
 
 def _check(case: Case, shelf: Shelf) -> Finding:
     comm = shelf.comm
-    wanted = expectation(case, comm.rank, comm.size)
-    x = shelf.arrange(case.layout, case.dtype, wanted.given.size)
-    length = case.length if wanted.result is None else wanted.result.size
+    expected = expectation(case, comm.rank, comm.size)
+    x = shelf.arrange(case.layout, case.dtype, expected.given.size)
+    length = case.length if expected.result is None else expected.result.size
     out = shelf.arrange("out", case.dtype, length) if case.layout == "out" else None
     options: dict[str, Any] = {"algorithm": case.algorithm, "out": out and out.x}
     if case.op:
@@ -306,7 +306,7 @@ def _check(case: Case, shelf: Shelf) -> Finding:
         options["root"] = root(case, comm.size)
 
     def write() -> None:
-        x.write(wanted.given)
+        x.write(expected.given)
         if out:
             out.write(None)
 
@@ -314,11 +314,11 @@ def _check(case: Case, shelf: Shelf) -> Finding:
     finding = Finding()
     try:
         for result in _results(case, x.x, comm, write, options):
-            finding = judged(case, wanted, x, out, result)
+            finding = judge_result(case, expected, x, out, result)
             if finding.problem:
                 break
     except (ValueError, UnsupportedArrayError) as error:
-        if not ((read(x.x) == wanted.given).all() and x.untouched()):
+        if not ((read(x.x) == expected.given).all() and x.untouched()):
             return Finding(problem=f"was refused, but the array has changed ({in_a_line(error)})")
         return Finding(refused=in_a_line(error))
     return finding
@@ -339,28 +339,28 @@ def _results(
         yield getattr(hpcdl, case.collective)(x, comm, **options)
 
 
-def judged(case: Case, wanted: Expectation, x: Arranged, out: Arranged | None, result: Any) -> Finding:
+def judge_result(case: Case, expected: Expectation, x: Arranged, out: Arranged | None, result: Any) -> Finding:
     """Is it what it must be?"""
     if not x.untouched() or (out and not out.untouched()):
         return Finding(problem="something was written outside of the array")
-    if (out or wanted.result is None) and (read(x.x) != wanted.given).any():
+    if (out or expected.result is None) and (read(x.x) != expected.given).any():
         return Finding(problem="x has changed, and should not: the result is another array's, or another rank's")
-    if wanted.result is None:
+    if expected.result is None:
         return Finding(problem="" if result is None else "should return None on this rank")
     returned = x if out is None else out
     if case.collective != "reduce_scatter" and result is not returned.x:
         return Finding(problem="should return the array that holds the result")
-    found = read(result)
-    if found.size != wanted.result.size:
-        return Finding(problem=f"has {found.size} elements, not {wanted.result.size}")
-    wrong = found != wanted.result
+    values = read(result)
+    if values.size != expected.result.size:
+        return Finding(problem=f"has {values.size} elements, not {expected.result.size}")
+    wrong = values != expected.result
     if case.layout != "random" and wrong.any():  # of random numbers all ranks have the same bits
         index = int(np.flatnonzero(wrong)[0])
         many = f"{np.count_nonzero(wrong)} of {wrong.size} are wrong"
-        return Finding(problem=f"element {index} is {found[index]}, not {wanted.result[index]} ({many})")
+        return Finding(problem=f"element {index} is {values[index]}, not {expected.result[index]} ({many})")
     # MPI does not promise its own all-reduce to give all ranks the same bits.
-    alike = case.collective not in ("reduce", "reduce_scatter") and case.algorithm != "native"
-    return Finding(bits=crc32(found.tobytes()) if alike else 0)
+    must_match = case.collective not in ("reduce", "reduce_scatter") and case.algorithm != "native"
+    return Finding(bits=crc32(values.tobytes()) if must_match else 0)
 
 
 def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
@@ -368,7 +368,7 @@ def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
     late = comm.size - 1
     watched(comm).Barrier()
     time.sleep(LATE_S if comm.rank == late else 0)
-    every = comm.Ibarrier()
+    mpi_barrier = comm.Ibarrier()
     if form == "plan":
         with hpcdl.plan_barrier(comm) as plan:
             plan()
@@ -376,28 +376,28 @@ def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
         hpcdl.ibarrier(comm).wait()
     else:
         hpcdl.barrier(comm)
-    left, early = time.monotonic(), False
-    while not every.Test():
-        early = early or time.monotonic() - left > LATE_S / 2
+    left_at, early = time.monotonic(), False
+    while not mpi_barrier.Test():
+        early = early or time.monotonic() - left_at > LATE_S / 2
         time.sleep(0)
     return Finding(problem=f"returned before rank {late} had entered it" if early else "")
 
 
 def able(words: Sequence[str]) -> list[str]:
     """The layouts that can be tried in this process."""
-    found = [*NUMPY]
+    layouts = [*NUMPY]
     try:
         import cupy
 
-        found += ["cupy"] if cupy.cuda.runtime.getDeviceCount() else []
+        layouts += ["cupy"] if cupy.cuda.runtime.getDeviceCount() else []
     except Exception:  # without a driver it is one of CUDA's own
         pass
-    if not {*found, "barrier"} & {*words}:  # then nobody asks for torch, which takes seconds to import
+    if not {*layouts, "barrier"} & {*words}:  # then nobody asks for torch, which takes seconds to import
         with suppress(ImportError):
             import torch
 
-            found += [*TORCH, *(["cuda"] if torch.cuda.is_available() else [])]
-    return found
+            layouts += [*TORCH, *(["cuda"] if torch.cuda.is_available() else [])]
+    return layouts
 
 
 def use_device(layouts: Sequence[str], local_rank: int) -> None:
