@@ -84,13 +84,16 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         return 1
     from mpi4py import MPI
 
-    comm, (vendor, number) = MPI.COMM_WORLD, MPI.get_vendor()
+    comm = MPI.COMM_WORLD
+    vendor, number = MPI.get_vendor()
     child.tell("agreeing on the arguments", **{STARTED: True})
     refuse_if(comm, None)  # a rank that was given a wrong argument says so in hpcdl.cli.main
     quick, as_json_object, file = watched(comm).bcast((arguments.quick, arguments.json, arguments.report))
     if file is not None:
         refuse_if(comm, None if comm.rank else unwritable(file) if file else "--report needs the name of a file")
-    launcher, size, mpi = classify(), comm.size, f"{vendor} {'.'.join(map(str, number))}"
+    launcher = classify()
+    size = comm.size
+    mpi = f"{vendor} {'.'.join(map(str, number))}"
     isolated = launch.alone(launcher, size, vendor)
 
     def run_check(check: Callable[..., Iterable[Finding]], *inputs: Any) -> None:
@@ -103,7 +106,8 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
 
     child.tell("gathering what each rank sees")
     ranks: list[Rank] = watched(comm).allgather(about_rank(comm, mpi))
-    hosts, nodes = list(dict.fromkeys(rank.host for rank in ranks)), group_by([rank.node for rank in ranks])
+    hosts = list(dict.fromkeys(rank.host for rank in ranks))
+    nodes = group_by([rank.node for rank in ranks])
     node_ranks = next(each for each in nodes if comm.rank in each)
     child.tell("computing")
     rest(comm)
@@ -163,7 +167,8 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     if file and not (isolated and launcher.rank):
         has_gpus = bool(size > 1 and memory and usable)
         all_findings += bug_report.write(comm, Path(file), all_findings, device_facts, child, began, has_gpus=has_gpus)
-    outcome, seconds = status(all_findings), time.monotonic() - began
+    outcome = status(all_findings)
+    seconds = time.monotonic() - began
     if isolated and launcher.rank:
         outcome = 0  # all find the same: the one that the launcher calls rank 0 says it, and fails for all
     elif comm.rank == 0 and as_json_object:

@@ -66,8 +66,9 @@ def write(
 
     rows: list[Row] = []
     save("the timing has not finished" if has_gpus else "no route was timed: that needs 2 ranks or more, with GPUs")
-    for rows, notes in _measure(comm, child, began) if has_gpus else ():
-        save(*(anonymous(note, names) for note in notes), *routes.table(rows))
+    if has_gpus:
+        for rows, notes in _measure(comm, child, began):
+            save(*(anonymous(note, names) for note in notes), *routes.table(rows))
     wrong = ", ".join(dict.fromkeys(row["route"] for row in rows if row["wrong"]))
     errors = [Finding(ERROR, "GPU route", f"sums are wrong by: {wrong}", "See the report")] if wrong else []
     return [*errors, Finding(NOTE, "report", f"written to {file}")]
@@ -83,7 +84,9 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
     child.tell("starting the libraries on the GPUs")
     options = BenchOptions(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
     gpus, _ = routes.gpus_of(comm, options)
-    notes, rows, seconds_per_byte = [describe(comm, gpu) for gpu in gpus], list["Row"](), 0.0
+    notes = [describe(comm, gpu) for gpu in gpus]
+    rows = list["Row"]()
+    seconds_per_byte = 0.0
     order = [(ranks, gpu.library) for ranks in routes.groups_of(comm) for gpu in gpus]
     for nbytes in SIZES:
         start = time.monotonic()
@@ -95,7 +98,8 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the findings have them
             new_rows, missing = routes.measure_routes(comm, options, gpus, [nbytes])
-        notes += [] if rows else [f"{route}: not timed: {reason}" for route, reason in missing.items()]
+        if not rows:
+            notes += [f"{route}: not timed: {reason}" for route, reason in missing.items()]
         seconds_per_byte = (time.monotonic() - start) / nbytes if rows else 0.0
         rows = sorted(rows + new_rows, key=lambda row: order.index((row["ranks"], row["buffers"])))
         yield rows, notes

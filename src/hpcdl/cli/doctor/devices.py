@@ -31,9 +31,11 @@ def ask() -> dict[str, Any]:
     command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.look()"]
     try:
         done = subprocess.run(command, env=environ, capture_output=True, timeout=LIMIT_S)
-        output, ended = done.stdout, f"ended with status {done.returncode}" if done.returncode else ""
+        output = done.stdout
+        ended = f"ended with status {done.returncode}" if done.returncode else ""
     except subprocess.TimeoutExpired as error:
-        output, ended = error.stdout or b"", "hung"
+        output = error.stdout or b""
+        ended = "hung"
     found: dict[str, Any] = {"ended": ended, "at": "its start"}
     for line in output.splitlines():
         if line.startswith(b'{"at"'):  # others print too
@@ -143,7 +145,8 @@ def try_device_send(library: str) -> dict[str, Any]:
     if library == "cupy":
         import cupy
 
-        sent, received = cupy.arange(1024.0), cupy.zeros(1024)
+        sent = cupy.arange(1024.0)
+        received = cupy.zeros(1024)
         cupy.cuda.get_current_stream().synchronize()
         MPI.COMM_SELF.Sendrecv(sent, 0, 0, received, 0, 0)
         right = np.array_equal(cupy.asnumpy(received), np.arange(1024.0))
@@ -152,7 +155,8 @@ def try_device_send(library: str) -> dict[str, Any]:
 
         from hpcdl.arrays.cupy import Pointer
 
-        source, target = torch.arange(1024.0, device="cuda"), torch.zeros(1024, device="cuda")
+        source = torch.arange(1024.0, device="cuda")
+        target = torch.zeros(1024, device="cuda")
         torch.cuda.synchronize()
         pointers = [Pointer(each.data_ptr(), 4096, each) for each in (source, target)]
         MPI.COMM_SELF.Sendrecv(pointers[0], 0, 0, pointers[1], 0, 0)

@@ -49,7 +49,8 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
     from hpcdl.comm.rdma import PROCESS, transport
     from hpcdl.tuning.table import known
 
-    used, adapter = transport(), fastest_adapter()
+    used = transport()
+    adapter = fastest_adapter()
     yield about_transport(used, adapter if nodes > 1 else None, speed)
     if used.is_rdma or adapter:
         yield about_locked_memory()

@@ -128,7 +128,9 @@ def about_cores(
     launch: Launch, vendor: str, ranks: Sequence[Sequence[int]], cpus: int, environ: Mapping[str, str]
 ) -> Iterator[Finding]:
     """Ranks against cores, and threads against the cores that a rank may use; ranks are those of one node."""
-    rank_count, cores, cores_per_rank = len(ranks), len(set().union(*ranks)), min(map(len, ranks))
+    rank_count = len(ranks)
+    cores = len(set().union(*ranks))
+    cores_per_rank = min(map(len, ranks))
     if hint := crowded(rank_count, cores, vendor, environ):
         do = f"The node has {cpus} cores: {widen(launch, 1)}" if cpus >= rank_count else "Start fewer ranks a node"
         yield Finding(WARNING, "cores", hint, do)

@@ -44,7 +44,8 @@ def about_room(total: int, free: int) -> Finding:
 
 def about_stale(files: Mapping[str, int]) -> Finding:
     """Files that nobody needs, and their bytes."""
-    many, nbytes = several(len(files), "file"), sum(files.values())
+    many = several(len(files), "file")
+    nbytes = sum(files.values())
     seen = f"killed jobs have left {many} of MPI's in {SHM}, {nbytes / MIB:,.0f} MiB in all"
     command = f"cd {SHM} && rm -f -- {shlex.join(files)}"
     return Finding(WARNING, "left over", seen, "No process of this host maps them", command)
@@ -55,14 +56,17 @@ def stale(folder: Path) -> dict[str, int]:
 
     Only our own files: those of other users we could neither judge nor remove.
     """
-    user, files = os.geteuid(), {}
+    user = os.geteuid()
+    files = {}
     for pattern in LEFT_BY_MPI:
         for file in folder.glob(pattern):
             with suppress(OSError):
                 stat = file.lstat()
                 if stat.st_uid == user and time.time() - max(stat.st_mtime, stat.st_ctime) > SETTLED_S:
                     files[file.name] = stat.st_blocks * 512
-    for process in Path("/proc").glob("[0-9]*") if files else ():
+    if not files:
+        return {}
+    for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has just ended
             try:
                 mapped = (process / "maps").read_text(errors="replace")

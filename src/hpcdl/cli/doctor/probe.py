@@ -31,7 +31,8 @@ WEAK = 2.0
 
 def compute() -> float:
     """The seconds of a fixed computation, in the median."""
-    x, seconds = np.linspace(0, 1, BLOCK), []
+    x = np.linspace(0, 1, BLOCK)
+    seconds = []
     for _ in range(REPEATS):
         begin = time.perf_counter()
         for _ in range(STEPS):
@@ -72,7 +73,8 @@ def about_bits(hashes: Sequence[str | None], hosts: Sequence[str]) -> Iterator[F
 
 def links(comm: MPI.Intracomm, nodes: Nodes) -> dict[int, float]:
     """The bytes a second between rank 0 and the first rank of each other node, one after the other, on rank 0."""
-    bandwidths, buffer = {}, np.zeros(LARGE, np.uint8)
+    bandwidths = {}
+    buffer = np.zeros(LARGE, np.uint8)
     for other in [ranks[0] for ranks in nodes if 0 not in ranks]:
         if comm.rank in (0, other):
             seconds = []

@@ -38,7 +38,8 @@ def about_nccl(found: Mapping[str, str]) -> Iterator[Finding]:
 def about_wheels() -> Iterator[Finding]:
     """Report the versions of nccl4py and of NCCL's wheels, and whether one has overwritten torch's."""
     wheels = [f"{name}=={version}" for name in nccl.WHEELS if (version := nccl.installed(name))]
-    pinned, binding = nccl.required_by_torch(), nccl.installed("nccl4py")
+    pinned = nccl.required_by_torch()
+    binding = nccl.installed("nccl4py")
     seen = f"{' and '.join(wheels) or 'no wheel of NCCL'}, nccl4py {binding or 'is not installed'}"
     if pinned:
         seen += f"; torch {nccl.installed('torch')} requires {pinned}"
@@ -63,8 +64,10 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
     from hpcdl.runtime.device import routes
 
     child.tell(f"starting {library} on a GPU")
-    gpu, findings = find_gpu(comm, (library,), "float32"), []
-    x, values = gpu.empty(LENGTH, "float32"), np.arange(LENGTH, dtype="float32") % 251
+    gpu = find_gpu(comm, (library,), "float32")
+    findings = []
+    x = gpu.empty(LENGTH, "float32")
+    values = np.arange(LENGTH, dtype="float32") % 251
     for route, algorithm, do in ((routes.NCCL, "auto", "Set HPCDL_NCCL=0"), (routes.POINTERS, "ring", NO_POINTERS)):
         child.tell(f"sending GPU memory between the ranks by {route}", do=do)
         put(x, values)
@@ -73,7 +76,8 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
             plan = plan_on(comm, gpu, route, x, algorithm=algorithm)
         if isinstance(plan, str):
             level = ERROR if settings.NCCL_REQUIRED else WARNING
-            findings += [Finding(level, "NCCL", plan, SLOW)] if route == routes.NCCL else []
+            if route == routes.NCCL:
+                findings.append(Finding(level, "NCCL", plan, SLOW))
             continue
         with plan:
             right = all(watched(comm).allgather(np.array_equal(read(plan()), values * comm.size)))
@@ -89,4 +93,5 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
         )
     child.tell("describing the GPUs' route", do="")
     findings.append(Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}"))
-    yield from findings if comm.rank == 0 else ()
+    if comm.rank == 0:
+        yield from findings

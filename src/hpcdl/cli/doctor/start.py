@@ -40,7 +40,8 @@ def start_mpi(child: Child) -> None:
 
 def report(end: End, as_object: bool) -> int:
     """The exit status of a child that came to its end; else say what has become of it."""
-    started, rank = STARTED in end.told, classify().rank
+    started = STARTED in end.told
+    rank = classify().rank
     if started and end.status is not None and end.status >= 0:
         return end.status
     findings = [finding := explain(end, classify())]

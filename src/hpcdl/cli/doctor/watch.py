@@ -57,14 +57,17 @@ def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
     receiver, sender = Pipe(duplex=False)
     sys.stdout.flush()
     sys.stderr.flush()
-    watcher, pid = os.getpid(), os.fork()
+    watcher = os.getpid()
+    pid = os.fork()
     if pid == 0:
         receiver.close()
         die_with_parent(watcher)
         return Child(sender)
     sender.close()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the child gets it too, and ends
-    phase, all_facts, stuck = "its start", dict[str, Any](), True
+    phase = "its start"
+    all_facts = dict[str, Any]()
+    stuck = True
     limit = time.monotonic() + start_s
     try:
         while receiver.poll(max(0.0, limit - time.monotonic())):

@@ -95,7 +95,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Check on all ranks, print on rank 0; the exit status is the same on all of them."""
     from mpi4py import MPI
 
-    comm, words = MPI.COMM_WORLD, arguments.only
+    comm = MPI.COMM_WORLD
+    words = arguments.only
     # Who is missing is said before a case that hangs ends the job.
     if settings.STALL_S > 0:
         settings.STALL_S = min(settings.STALL_S, arguments.limit / 2)
@@ -185,8 +186,11 @@ def check_all(
 
     How many of each row of the table and type have come to what; the failures; and the seconds that it took.
     """
-    began, clock_s = time.monotonic(), 0.0
-    counts, failures, timer = Counter[tuple[str, str, str]](), list[Failure](), CaseTimer(comm, limit_s)
+    began = time.monotonic()
+    clock_s = 0.0
+    counts = Counter[tuple[str, str, str]]()
+    failures = list[Failure]()
+    timer = CaseTimer(comm, limit_s)
     timer.begin(Case("barrier"))
     timer.start()
     shelf = new_shelf(comm)
@@ -226,7 +230,8 @@ def row(case: Case) -> str:
 def exchange(comm: MPI.Intracomm, finding: Finding, clock_s: float) -> tuple[bool, float]:
     """Have all ranks found the same, and no problem? And what is the time on rank 0?"""
     code = -2 if finding.problem else -1 if finding.refused else finding.bits
-    local, every = np.array([code, int(clock_s * 1e6)], np.int64), np.empty((comm.size, 2), np.int64)
+    local = np.array([code, int(clock_s * 1e6)], np.int64)
+    every = np.empty((comm.size, 2), np.int64)
     request = keep_alive(comm.Iallgather(local, every))
     while not request.Test():  # within the case's time limit
         time.sleep(0)  # the rank waited for may need this core
@@ -252,20 +257,24 @@ class CaseTimer(threading.Thread):
 
     def __init__(self, comm: MPI.Intracomm, limit_s: float) -> None:
         super().__init__(name="hpcdl selftest", daemon=True)
-        self.rank_name, self.limit_s = f"rank {comm.rank} of {comm.size} on {platform.node()}", limit_s
+        self.rank_name = f"rank {comm.rank} of {comm.size} on {platform.node()}"
+        self.limit_s = limit_s
         # Rank 0 speaks for all if it can.
         self.patience_s = limit_s + (min(limit_s, 3.0) if comm.rank else 0)
         self.finished = threading.Event()
 
     def begin(self, case: Case) -> None:
         """The time of a case begins."""
-        self.problem, self.began, self.case = "", time.monotonic(), case
+        self.problem = ""
+        self.began = time.monotonic()
+        self.case = case
 
     def run(self) -> None:
         """Look at the clock."""
         while not self.finished.wait(min(0.5, self.limit_s / 8)):
             # Whoever has found something waits for the others, which may be stuck for that: it must speak first.
-            problem, case = self.problem, self.case
+            problem = self.problem
+            case = self.case
             if time.monotonic() - self.began > (self.limit_s * 0.8 if problem else self.patience_s):
                 what = problem or f"took longer than {self.limit_s:g} s"
                 line = (

@@ -192,7 +192,9 @@ class Arranged:
     """An array in some layout, in the middle of memory that nobody may touch."""
 
     def __init__(self, base: Any, x: Any, around: NumPyArray) -> None:
-        self.base, self.x, self._around = base, x, around
+        self.base = base
+        self.x = x
+        self._around = around
 
     def write(self, values: NumPyArray | None) -> None:
         """Rewrite the elements, in C order, and what is around them; with None that is all."""
@@ -210,7 +212,9 @@ class Shelf:
     """Arrays for the cases; those that all ranks of a node map are made once, as that is a collective call."""
 
     def __init__(self, comm: MPI.Intracomm, ranks: int) -> None:
-        self.comm, self.ranks, self._shared = comm, ranks, dict[tuple[str, str], Any]()
+        self.comm = comm
+        self.ranks = ranks
+        self._shared = dict[tuple[str, str], Any]()
 
     def arrange(self, layout: str, dtype: str, n: int) -> Arranged:
         """An array of so many elements."""
@@ -376,7 +380,8 @@ def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
         hpcdl.ibarrier(comm).wait()
     else:
         hpcdl.barrier(comm)
-    left_at, early = time.monotonic(), False
+    left_at = time.monotonic()
+    early = False
     while not mpi_barrier.Test():
         early = early or time.monotonic() - left_at > LATE_S / 2
         time.sleep(0)
