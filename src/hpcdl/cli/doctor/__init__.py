@@ -1,4 +1,4 @@
-"""hpcdl doctor: what is wrong with the launch, the nodes and the settings, and how to mend it."""
+"""hpcdl doctor: diagnose problems with the launch, the nodes and the settings, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ which; "seconds" how long it took; "findings" a list of objects with "level" (ok
 
 
 class Rank(NamedTuple):
-    """What is gathered of each."""
+    """The facts that are gathered from each rank."""
 
     host: str
     node: str
     cores: list[int]
     must_match: dict[str, str]
-    """What all must have the same."""
+    """The versions and HPCDL_ variables, which should be equal on all ranks."""
     contradiction: str | None
-    """What RANK and WORLD_SIZE, which torch goes by, say other than MPI."""
+    """How RANK and WORLD_SIZE, which torch.distributed reads, disagree with MPI; None if they do not."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl doctor can be told."""
+    """Add the options of hpcdl doctor to the parser."""
     parser.description = "Diagnose problems and suggest fixes. Run it alone, or as: mpiexec -n 4 hpcdl doctor"
     parser.epilog = EPILOG
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
@@ -65,7 +65,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Examine in a child process; if MPI ends that, or keeps it, this one says so."""
+    """Run the checks in a forked child, so that the parent can report it if MPI crashes or hangs.
+
+    Both processes return from the fork here: the child runs the checks, and the parent gets the child's `End`. Each
+    returns its exit status.
+    """
     child = in_child()
     if isinstance(child, End):
         return start.report(child, arguments.json)
@@ -73,7 +77,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def examine(arguments: argparse.Namespace, child: Child) -> int:
-    """Gather what all ranks find, print it on rank 0; the exit status is the same on all of them."""
+    """Start MPI, run all checks, and print the findings on rank 0. Return the exit status, equal on all ranks.
+
+    Each phase is announced through `child`, so that the parent process can say where a crash or hang occurred.
+    """
     began = time.monotonic()
     findings = list(settings.refused(os.environ))
     child.tell("starting MPI")
@@ -87,7 +94,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     comm = MPI.COMM_WORLD
     vendor, number = MPI.get_vendor()
     child.tell("agreeing on the arguments", **{STARTED: True})
-    refuse_if(comm, None)  # a rank that was given a wrong argument says so in hpcdl.cli.main
+    refuse_if(comm, None)  # matches the call in hpcdl.cli.main of a rank with an invalid argument
     quick, as_json_object, file = watched(comm).bcast((arguments.quick, arguments.json, arguments.report))
     if file is not None:
         refuse_if(comm, None if comm.rank else unwritable(file) if file else "--report needs the name of a file")
@@ -97,7 +104,10 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     isolated = launch.alone(launcher, size, vendor)
 
     def run_check(check: Callable[..., Iterable[Finding]], *inputs: Any) -> None:
-        """Keep what is found, or that it could not be: the doctor goes on, and no other rank waits for this one."""
+        """Call `check(*inputs)` and collect its findings.
+
+        If it raises, record an error instead, so that this rank continues and the others do not wait for it.
+        """
         child.tell(f"{check.__name__.replace('_', ' ')}")
         try:
             findings.extend(check(*inputs))
@@ -119,6 +129,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     speed = watched(comm).bcast(median(links.values()) if links else None)
     device_facts: dict[str, Any] = {}
     run_check(node.about_kernel)
+    # The first rank of each node checks that node.
     if comm.rank == node_ranks[0]:
         run_check(launch.about_mpi, mpi)
         run_check(
@@ -149,6 +160,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     child.tell("comparing what torch computes")
     rest(comm)
     bits = watched(comm).gather(device_facts.get("torch", {}).get("bits")) or []
+    # Rank 0 checks the job as a whole.
     if comm.rank == 0:
         run_check(launch.about_launcher, launcher, size, vendor, launch.mpiexec_on_path() if size == 1 else ("", ""))
         run_check(launch.about_slurm, launcher, len(hosts), os.environ)
@@ -170,7 +182,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     outcome = status(all_findings)
     seconds = time.monotonic() - began
     if isolated and launcher.rank:
-        outcome = 0  # all find the same: the one that the launcher calls rank 0 says it, and fails for all
+        outcome = 0  # the processes are not connected, so only the launcher's rank 0 reports and fails
     elif comm.rank == 0 and as_json_object:
         print(as_json(all_findings, {"ranks": size, "hosts": hosts, "seconds": seconds}), flush=True)
     elif comm.rank == 0:
@@ -181,7 +193,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
 
 
 def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
-    """What is gathered of this one."""
+    """Return this rank's host, cores, versions and HPCDL_ variables (without secrets). `mpi` names the library."""
     from hpcdl.comm.memory import label
 
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)]
@@ -192,7 +204,11 @@ def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
 
 
 def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) -> tuple[str, str] | None:
-    """Why a node's ranks share no memory, and which ranks of a host cannot; None if it cannot be tried."""
+    """Test whether the ranks of each node can share memory (a collective call).
+
+    Return two messages, each "" if there is no problem: why shared memory failed, and which hosts have ranks that
+    cannot see each other's memory. If HPCDL_NODES is invalid, add an error to `findings` and return None.
+    """
     from hpcdl.comm.channel import channel
     from hpcdl.settings import NODES
 
@@ -205,7 +221,7 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
         is_invalid = True
     if any(watched(comm).allgather(is_invalid)):
         return None
-    # A host's ranks that are not on one node, as far as its memory goes, are in containers of their own.
+    # If one host has several shared-memory groups, its ranks run in separate containers.
     node_ranks = next(node for node in nodes if comm.rank in node)
     hosts = [host for host, _ in set(watched(comm).allgather((platform.node(), node_ranks)))]
     split_hosts = sorted({host for host in hosts if hosts.count(host) > 1})

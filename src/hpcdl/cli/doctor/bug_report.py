@@ -1,4 +1,4 @@
-"""hpcdl doctor --report: versions, topology, findings and the routes' speeds, to be pasted into a bug report."""
+"""hpcdl doctor --report: write versions, topology, findings and GPU bandwidths in a form fit for a bug report."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from hpcdl.cli.bench.compete import Row
 
 SIZES = 4 << 10, 1 << 20, (8 << 20) - 4, 8 << 20, 64 << 20
-"""In bytes of float32. The first one's time includes connecting, and the third is an odd length."""
+"""The timed sizes, in bytes of float32. The first one's time includes connecting; the third is an odd length."""
 LIMIT_S = 90.0
-"""Counted from the doctor's start. A size that would not end by then is left out."""
+"""The time limit, counted from the doctor's start. A size that would exceed it is skipped."""
 SECONDS, ROUNDS = 0.2, 3
 ARRAYS = 8
 """How many arrays of a size must fit into the GPU's free memory: the data, and the scratch of each route's plan."""
 
 VARIABLES = re.compile(r"NCCL_|FI_|MPICH_GPU|UCX_TLS|HPCDL_(NCCL|CUDA|NODES)|SLURM_(GPU_BIND|TRES_BIND|GPUS_PER)")
 PRIVATE = re.compile(r"SECRET|TOKEN|KEY|PASS|_ID$|HOST(?!_REG)|ADDR")
-"""Of those variables, the ones whose value is left out."""
+"""The variables whose values are redacted."""
 
 
 def write(
@@ -51,9 +51,10 @@ def write(
     *,
     has_gpus: bool,
 ) -> list[Finding]:
-    """Time the routes on all ranks, and write the report on rank 0. Return the findings that this adds.
+    """Time the GPU routes on all ranks, and write the anonymised report on rank 0. Return the findings that this adds.
 
-    `seen` is what the process of `devices` has found. The file is rewritten after each size, in case a route crashes.
+    `seen` is the result of `devices.ask`, and `began` is the doctor's start time. The file is rewritten after each
+    size, so that it is useful even if a route crashes.
     """
     from hpcdl.cli.bench import routes
 
@@ -61,6 +62,7 @@ def write(
     lines = [*_header(comm, seen, has_gpus=has_gpus), *(anonymous(line, names) for line in _details(findings))]
 
     def save(*more: str) -> None:
+        """On rank 0, write the report's fixed lines and `more` to the file, as a Markdown code block."""
         if comm.rank == 0:
             file.write_text("\n".join(["```text", *lines, "", *more, "```\n"]), encoding="utf-8")
 
@@ -75,7 +77,10 @@ def write(
 
 
 def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[list[Row], list[str]]]:
-    """After each size, yield all rows so far and the notes on what is missing."""
+    """Time the GPU routes at each size, and after each yield all rows so far and the notes on what is missing.
+
+    This is a collective call. It stops when the next size would exceed the time limit or a GPU's free memory.
+    """
     from hpcdl.cli.bench import routes
     from hpcdl.cli.bench.compete import BenchOptions
     from hpcdl.cli.bench.gpu import describe
@@ -96,7 +101,7 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
             return
         child.tell(f"timing the routes at {show_bytes(nbytes)}", do="hpcdl bench --routes times them alone")
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the findings have them
+            warnings.simplefilter("ignore")  # the findings already report these
             new_rows, missing = routes.measure_routes(comm, options, gpus, [nbytes])
         if not rows:
             notes += [f"{route}: not timed: {reason}" for route, reason in missing.items()]
@@ -106,7 +111,7 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
 
 
 def _header(comm: MPI.Intracomm, seen: Mapping[str, Any], *, has_gpus: bool) -> Iterator[str]:
-    """Yield the lines with the versions and the topology, as rank 0's node has them."""
+    """Yield the report's first lines: the software versions, the launch, and the topology of rank 0's node."""
     from hpcdl.comm.channel import channel
     from hpcdl.tuning.table import mpi
 
@@ -132,7 +137,7 @@ def _nvidia_smi(comm: MPI.Intracomm, *arguments: str) -> str:
 
 
 def _details(findings: Sequence[Finding]) -> Iterator[str]:
-    """Yield the variables that affect the routes, all problems, and the findings about the routes."""
+    """Yield the environment variables that affect GPU routes, all warnings and errors, and the findings on routes."""
     for name, value in sorted(os.environ.items()):
         if VARIABLES.match(name):
             yield f"{name}={'...' if PRIVATE.search(name) else value}"
@@ -141,7 +146,7 @@ def _details(findings: Sequence[Finding]) -> Iterator[str]:
 
 
 def _names(comm: MPI.Intracomm) -> dict[str, str]:
-    """Return the host and user names of all ranks, each with what replaces it in the report."""
+    """Map the local user's names and all ranks' host names to their placeholders in the report (a collective call)."""
     users = [os.environ.get(name, "") for name in ("USER", "LOGNAME", "SLURM_JOB_USER", "SLURM_JOB_ACCOUNT")]
     with suppress(KeyError, OSError):  # a container's user may have no name
         users.append(getpass.getuser())
@@ -150,7 +155,10 @@ def _names(comm: MPI.Intracomm) -> dict[str, str]:
 
 
 def anonymous(text: str, names: Mapping[str, str]) -> str:
-    """Return the text on one line, with the names replaced, and without absolute paths, addresses and domains."""
+    """Return the text on one line, with placeholders for absolute paths, IP addresses, and the keys of `names`.
+
+    A domain that follows a name is removed with it.
+    """
     text = re.sub(r"(?<![\w/])(?!/dev/shm\b)~?/[^\s:,;'\")]+", "<path>", " ".join(text.split()))
     text = re.sub(r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<!\w)[0-9a-f]{0,4}(:[0-9a-f]{0,4}){2,7}(?!\w)", "<address>", text)
     known = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))

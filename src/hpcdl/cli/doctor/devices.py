@@ -1,4 +1,4 @@
-"""A process of its own that asks MPI, torch and CuPy for GPUs: if one crashes, that is a finding, not an end."""
+"""Probe MPI, torch and CuPy for GPUs in a subprocess, so that a crash becomes a finding and does not end the doctor."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ GPU_SWITCHES = ("MV2_USE_CUDA", "MV2_USE_ROCM", "MV2_USE_GPUDIRECT", "MV2_USE_GD
 
 
 def ask() -> dict[str, Any]:
-    """What such a process, alone as far as MPI can see, finds before it ends or its time is up."""
+    """Run `look` in a subprocess outside the MPI job, and return what it found before it exited or timed out.
+
+    In the result, "at" is the last stage that it reached, and "ended" says how it failed, or is "".
+    """
     kept = [name for name in os.environ if name.startswith(GPU_SWITCHES) or not name.startswith(LAUNCHERS)]
     environ = {name: os.environ[name] for name in kept}
     command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.look()"]
@@ -38,13 +41,16 @@ def ask() -> dict[str, Any]:
         ended = "hung"
     found: dict[str, Any] = {"ended": ended, "at": "its start"}
     for line in output.splitlines():
-        if line.startswith(b'{"at"'):  # others print too
+        if line.startswith(b'{"at"'):  # skip the libraries' output
             found |= json.loads(line)
     return found
 
 
 def look() -> None:
-    """Ask one after the other, the riskiest last."""
+    """Probe MPI, torch, CuPy and NCCL in turn, and print the results as JSON lines. This is the subprocess of `ask`.
+
+    The step that is most likely to crash, sending GPU memory through MPI, comes last.
+    """
     print_progress("mpi4py.MPI")
     mpi = or_error(about_mpi)
     print_progress("torch", mpi=mpi)
@@ -56,17 +62,18 @@ def look() -> None:
     print_progress("its end", nccl=or_error(with_nccl) if has_gpus else {})
     if mpi.get("aware") and has_gpus:
         library = "cupy" if cupy.get("devices") else "torch"
+        # Report a crash in advance. The next line overwrites that if the process survives.
         print_progress("sending device memory through MPI", mpi=mpi | {"tried": "it crashes"})
         print_progress("its end", mpi=mpi | {"tried": "right"} | or_error(lambda: try_device_send(library), "tried"))
 
 
 def print_progress(at: str, **found: Any) -> None:
-    """What it is at, and what it has found so far."""
+    """Print a JSON line for the parent process, with the stage that starts now (`at`) and new results."""
     print(json.dumps({"at": at, **found}), flush=True)
 
 
 def or_error(probe: Callable[[], dict[str, Any]], error_key: str = "error") -> dict[str, Any]:
-    """What it finds, or why not."""
+    """Return the result of `probe`, or {error_key: message} if it raises."""
     try:
         return probe()
     except Exception as error:
@@ -74,7 +81,7 @@ def or_error(probe: Callable[[], dict[str, Any]], error_key: str = "error") -> d
 
 
 def with_torch() -> dict[str, Any]:
-    """The version of torch, and the GPUs that it sees."""
+    """Return torch's version, its GPUs, a hash of a CPU computation, and "broken" if it cannot add on the GPU."""
     import torch
 
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
@@ -84,7 +91,10 @@ def with_torch() -> dict[str, Any]:
 
 
 def bits() -> str:
-    """A hash of the gradients of a small network, and which of its processor's instructions torch takes."""
+    """Return a hash of a small network's gradients on the CPU, and the instruction set that torch uses.
+
+    Nodes with different hashes will not train bitwise identical models.
+    """
     import torch
     from torch import nn
 
@@ -99,19 +109,19 @@ def bits() -> str:
 
 
 def with_cupy() -> dict[str, Any]:
-    """By CuPy."""
+    """Return CuPy's version, the names of its GPUs, and "broken" if it cannot add on the GPU."""
     import cupy
 
     try:
         count = cupy.cuda.runtime.getDeviceCount()
-    except cupy.cuda.runtime.CUDARuntimeError:  # so it says that there is none, or no driver
+    except cupy.cuda.runtime.CUDARuntimeError:  # raised if there is no GPU or no driver
         count = 0
     names = [cupy.cuda.runtime.getDeviceProperties(index)["name"].decode() for index in range(count)]
     return {"version": cupy.__version__, "devices": names} | check_addition(count, lambda: cupy.ones(()))
 
 
 def with_nccl() -> dict[str, Any]:
-    """The version of NCCL, or why it does not load and the remedy."""
+    """Return NCCL's "version", or an "error" that says why it does not load and how to fix that."""
     from hpcdl.arrays import nccl
     from hpcdl.runtime.device.routes import remedy
 
@@ -122,13 +132,16 @@ def with_nccl() -> dict[str, Any]:
 
 
 def check_addition(devices: int, one: Callable[[], Any]) -> dict[str, Any]:
-    """What keeps a library from adding on its device. It may see one, copy to it, and have no kernel for it."""
+    """Add two GPU scalars made by `one`, and return {"broken": reason} if that fails, or else {}.
+
+    A library may see a GPU and copy to it, yet have no kernels for it. Nothing is tried if `devices` is 0.
+    """
     return or_error(lambda: {} if not devices or float(one() + one()) == 2 else {"broken": "1 + 1 is not 2"}, "broken")
 
 
 def about_mpi() -> dict[str, Any]:
-    """Return whether MPI would get device pointers, and why."""
-    # With MPI started: Open MPI looks for its accelerators then.
+    """Return whether hpcdl would pass device pointers to this MPI ("aware"), and the "reason"."""
+    # Start MPI first: Open MPI only detects its GPU support during initialisation.
     from mpi4py import MPI
 
     from hpcdl.comm.cuda import Awareness, awareness
@@ -138,7 +151,10 @@ def about_mpi() -> dict[str, Any]:
 
 
 def try_device_send(library: str) -> dict[str, Any]:
-    """Send a little device memory from this process to itself, and say what came of it if it was not right."""
+    """Send a small GPU array of `library` through MPI to this same process, to test CUDA-aware MPI.
+
+    Return {} if it arrives intact, and otherwise the problem under the key "tried".
+    """
     import numpy as np
     from mpi4py import MPI
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 ADAPTERS = Path("/sys/class/infiniband")
 GBIT = 1e9 / 8
 TCP_SHARE, RDMA_SHARE = 1 / 2, 1 / 20
-"""Below these shares of the adapter's rate a link is slow. One core's message does not fill the fastest adapters."""
+"""A link is slow below these fractions of the adapter's rate. One core cannot saturate the fastest adapters."""
 FAST_GBIT = 5
 """From this speed on, the built-in costs of 1 Gbit/s are far off."""
 LOCKED_BYTES = 1 << 30
@@ -31,11 +31,12 @@ class Adapter(NamedTuple):
     """An RDMA adapter with an active port."""
 
     gbit: float
+    """The port's rate in Gbit/s."""
     name: str
 
 
 def fastest_adapter() -> Adapter | None:
-    """Return this node's fastest RDMA adapter that is connected."""
+    """Return this node's fastest RDMA adapter that has an active port, or None."""
     found = []
     for port in ADAPTERS.glob("*/ports/*"):
         with suppress(OSError, ValueError):
@@ -45,7 +46,10 @@ def fastest_adapter() -> Adapter | None:
 
 
 def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
-    """Yield all findings for this node. `speed` is the bytes a second between nodes, if they were measured."""
+    """Yield this node's findings on the network: the transport, locked memory, forks, and the need for tuning.
+
+    `nodes` is the number of nodes, and `speed` is the measured bytes per second between them, or None.
+    """
     from hpcdl.comm.rdma import PROCESS, transport
     from hpcdl.tuning.table import known
 
@@ -62,7 +66,10 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
 
 
 def about_transport(used: Transport, adapter: Adapter | None, speed: float | None) -> Finding:
-    """Say what MPI uses between nodes. Warn if that falls far short of the adapter."""
+    """Report whether MPI uses RDMA or TCP between nodes, with a warning if it underuses the RDMA adapter.
+
+    That is judged by `speed` in bytes per second if it was measured, and otherwise by whether RDMA is used.
+    """
     seen = f"{'RDMA' if used.is_rdma else 'TCP'} between nodes ({used.reason})"
     share = RDMA_SHARE if used.is_rdma else TCP_SHARE
     if adapter is None or (used.is_rdma if speed is None else speed >= share * adapter.gbit * GBIT):
@@ -79,7 +86,7 @@ def about_transport(used: Transport, adapter: Adapter | None, speed: float | Non
 
 
 def about_locked_memory() -> Finding:
-    """Say whether `ulimit -l` leaves room for the memory that MPI registers with the adapter."""
+    """Report whether `ulimit -l` is high enough for the memory that MPI registers with an RDMA adapter."""
     soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     seen = f"ulimit -l is {'unlimited' if soft < 0 else f'{soft >> 10:,} KiB'}"
     if not 0 <= soft < LOCKED_BYTES:
@@ -94,7 +101,11 @@ def about_locked_memory() -> Finding:
 
 
 def about_forks(smaps: str, linux: str) -> Iterator[Finding]:
-    """Warn if libibverbs withholds registered memory from children: private pages with the flag "do not copy"."""
+    """Warn if a forked child would lack memory pages that libibverbs has registered.
+
+    `smaps` is the text of /proc/self/smaps, where such pages have the flag "dc" (do not copy) and are neither shared
+    nor I/O. `linux` is the kernel's release, on which the remedy depends.
+    """
     flags = [set(line.split()) for line in smaps.splitlines() if line.startswith("VmFlags:")]
     if not any("dc" in each and not each & {"sh", "io"} for each in flags):
         return

@@ -1,4 +1,4 @@
-"""What the doctor makes of the launch: MPI, launcher, SLURM, cores and threads."""
+"""The doctor's checks of the launch: the MPI library, the launcher, SLURM, cores and threads."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from hpcdl.comm.launch import (
 
 
 def about_mpi(mpi: str, maps: Path = Path("/proc/self/maps")) -> Iterator[Finding]:
-    """Which MPI library this process has loaded, and what else it runs on."""
+    """Report the loaded MPI library's path and the software versions, and an error if two libraries are loaded."""
     libraries = loaded(maps.read_text(errors="replace")) if maps.exists() else []
     known = ", ".join(f"{name} {version}" for name, version in versions().items())
     yield Finding(OK, "MPI", f"{mpi} from {', '.join(libraries) or 'somewhere'}, {known}, in {sys.prefix}")
@@ -39,13 +39,16 @@ def about_mpi(mpi: str, maps: Path = Path("/proc/self/maps")) -> Iterator[Findin
 
 
 def loaded(maps: str) -> list[str]:
-    """The MPI libraries that a process maps: libmpi.so.12, libmpi_abi.so.0, libmpi_cray.so.12, libmpich.so."""
+    """Return the paths of the MPI libraries, such as libmpi.so.12 or libmpich.so, in the text of /proc/PID/maps."""
     paths = {match[0] for match in re.finditer(r"/\S.*/libmpi(?:ch|_abi|_cray|_mt)?\.so[.\d]*$", maps, re.MULTILINE)}
     return sorted(paths)
 
 
 def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, str] = ("", "")) -> Iterator[Finding]:
-    """Who has started the ranks, and whether MPI knows of all of them; mpiexec is the path's, and whose it is."""
+    """Report which launcher started the ranks, and whether it matches the MPI library `vendor`.
+
+    `size` is that of COMM_WORLD. `mpiexec` is the path and the vendor of the mpiexec on the PATH.
+    """
     if launch.by == UNKNOWN:
         yield Finding(NOTE, "launcher", "HPCDL_DETECT=0: the variables of launchers and SLURM are ignored")
         return
@@ -59,7 +62,7 @@ def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, s
         yield Finding(OK, "launcher", started)
     path, mpiexec_vendor = mpiexec
     if launch.by not in LAUNCHERS and mpiexec_vendor and (mpiexec_vendor == "Open MPI") != (vendor == "Open MPI"):
-        # MPICH and what is made of it understand each other.
+        # MPICH and its derivatives can launch each other's programs, so only Open MPI is a mismatch.
         yield Finding(
             WARNING, "launcher", f"{path} is {mpiexec_vendor}'s, but mpi4py loads {vendor}", launcher_for(vendor)
         )
@@ -68,10 +71,13 @@ def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, s
 
 
 def alone(launch: Launch, size: int, vendor: str) -> Finding | None:
-    """Does MPI know of one process where there are several?"""
+    """Return a finding if the launcher's variables describe several processes but COMM_WORLD has only one.
+
+    `size` is that of COMM_WORLD. Return None if there is no such mismatch.
+    """
     if size > 1 or (launch.size or 1) == 1:
         return None
-    if launch.by not in (*LAUNCHERS, TORCHRUN):  # nothing went wrong yet: nothing has been started
+    if launch.by not in (*LAUNCHERS, TORCHRUN):  # only an allocation: no ranks have been launched yet
         seen = f"this is one process of {launch.by} that asks for {launch.size}"
         return Finding(WARNING, "launcher", seen, launcher_for(vendor))
     how = f" with {launch.pmi}" if launch.pmi else " without any PMI" if launch.by == SRUN else ""
@@ -81,14 +87,14 @@ def alone(launch: Launch, size: int, vendor: str) -> Finding | None:
 
 
 def launcher_for(vendor: str) -> str:
-    """What starts the ranks of an MPI library, and whether a wheel has put it beside python."""
+    """Return advice on how to launch this MPI library's programs, and on where to find its mpiexec."""
     bundled = Path(sys.prefix) / "bin" / "mpiexec"
     hint = f"This environment has its own: {bundled}" if bundled.exists() else "Load the module of that MPI"
     return f"{right_launcher(vendor)}. {hint}"
 
 
 def mpiexec_on_path() -> tuple[str, str]:
-    """The mpiexec that a shell would take, and whose it is, as MPI.get_vendor() names it; empty if unknown."""
+    """Return the path of the mpiexec on the PATH, and its vendor as in MPI.get_vendor(). Each is "" if unknown."""
     path = shutil.which("mpiexec") or ""
     with suppress(OSError, subprocess.SubprocessError):
         if path:
@@ -98,13 +104,13 @@ def mpiexec_on_path() -> tuple[str, str]:
 
 
 def whose_mpiexec(version: str) -> str:
-    """Whose mpiexec prints that of its version."""
+    """Return the MPI vendor that the output of `mpiexec --version` indicates, or "" if it is unknown."""
     marks = {"Intel(R) MPI": "Intel MPI", "HYDRA": "MPICH", "Open MPI": "Open MPI", "OpenRTE": "Open MPI"}
     return next((vendor for mark, vendor in marks.items() if mark in version), "")
 
 
 def about_threads(multiple: bool) -> Iterator[Finding]:
-    """May several threads call MPI?"""
+    """Report whether MPI provides MPI_THREAD_MULTIPLE, which communication in the background needs."""
     if multiple:
         yield Finding(OK, "thread level", "multiple, so gradients can be reduced during the backward pass")
     else:
@@ -127,7 +133,10 @@ def about_slurm(launch: Launch, hosts: int, environ: Mapping[str, str]) -> Itera
 def about_cores(
     launch: Launch, vendor: str, ranks: Sequence[Sequence[int]], cpus: int, environ: Mapping[str, str]
 ) -> Iterator[Finding]:
-    """Ranks against cores, and threads against the cores that a rank may use; ranks are those of one node."""
+    """Check one node for more ranks than cores, and for more OpenMP threads than a rank has cores.
+
+    `ranks` lists the cores that each of the node's ranks may run on, and `cpus` is the node's number of cores.
+    """
     rank_count = len(ranks)
     cores = len(set().union(*ranks))
     cores_per_rank = min(map(len, ranks))
@@ -137,7 +146,7 @@ def about_cores(
     else:
         bound = f"each bound to {cores_per_rank}" if cores_per_rank < cores else "not bound"
         yield Finding(OK, "cores", f"{several(rank_count, 'rank')} on {cores} of {cpus} cores, {bound}")
-    variable = environ.get("OMP_NUM_THREADS", "").partition(",")[0]  # "4,2" are those of nested regions
+    variable = environ.get("OMP_NUM_THREADS", "").partition(",")[0]  # in "4,2", the 2 is for nested regions
     threads = int(variable) if variable.isdecimal() else 0
     if threads > cores_per_rank:
         seen = f"OMP_NUM_THREADS asks for {threads} threads, and a rank may use {several(cores_per_rank, 'core')}"
@@ -152,7 +161,10 @@ def about_cores(
 
 
 def widen(launch: Launch, cores: int) -> str:
-    """How the launcher is told to give each rank so many cores. The flags are the launcher's, whatever the library."""
+    """Return advice on how to give each rank `cores` cores.
+
+    The flags depend on the launcher, not on the MPI library.
+    """
     ways = {
         SRUN: f"srun --cpus-per-task={cores}, which does not inherit it from sbatch, or srun --cpu-bind=none",
         HYDRA: f"mpiexec -bind-to core:{cores}, or -bind-to none",

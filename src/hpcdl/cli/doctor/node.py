@@ -1,4 +1,4 @@
-"""What the doctor makes of a node: /dev/shm, torch, CuPy and GPUs."""
+"""The doctor's checks of a node: /dev/shm, the C kernel, torch, CuPy and GPUs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
 MIB = 1 << 20
 SHM = Path("/dev/shm")
 ROOM_BYTES = 256 * MIB
-"""Docker's usual 64 MiB is gone with the first buckets of a network, and with a DataLoader's first batches."""
+"""Warn below this much free space. Docker's default of 64 MiB is used up by a few gradient buckets or batches."""
 MORE_SHM = f"In a container: docker run --shm-size=8g, or --ipc=host; elsewhere: mount -o remount,size=50% {SHM}"
 LEFT_BY_MPI = ("mpich_shm_*", "sm_segment.*", "vader_segment.*", "Intel_MPI_*")
 SETTLED_S = 60
@@ -24,7 +24,7 @@ SETTLED_S = 60
 
 
 def about_shm() -> Iterator[Finding]:
-    """Is there room for shared memory, and what have killed jobs left in it?"""
+    """Report the free space in /dev/shm, and any files that killed MPI jobs have left there."""
     if not SHM.is_dir():
         yield Finding(WARNING, "shared memory", f"there is no {SHM}: ranks exchange messages instead")
         return
@@ -34,7 +34,7 @@ def about_shm() -> Iterator[Finding]:
 
 
 def about_room(total: int, free: int) -> Finding:
-    """Of so many bytes so many are free."""
+    """Report the `free` and `total` bytes of /dev/shm, as a warning if too little is free."""
     room = f"{SHM} has {free / MIB:,.0f} MiB free of {total / MIB:,.0f}"
     if free >= ROOM_BYTES:
         return Finding(OK, "shared memory", room)
@@ -43,7 +43,7 @@ def about_room(total: int, free: int) -> Finding:
 
 
 def about_stale(files: Mapping[str, int]) -> Finding:
-    """Files that nobody needs, and their bytes."""
+    """Return a warning about leftover MPI files in /dev/shm, given their sizes by name, and how to remove them."""
     many = several(len(files), "file")
     nbytes = sum(files.values())
     seen = f"killed jobs have left {many} of MPI's in {SHM}, {nbytes / MIB:,.0f} MiB in all"
@@ -52,9 +52,10 @@ def about_stale(files: Mapping[str, int]) -> Finding:
 
 
 def stale(folder: Path) -> dict[str, int]:
-    """MPI's files that no process maps, and their bytes; none if one of our processes does not let us look.
+    """Return the sizes by name of this user's old MPI shared-memory files in `folder` that no process has mapped.
 
-    Only our own files: those of other users we could neither judge nor remove.
+    Return {} if the mappings of one of the user's processes cannot be read, since it might be using them. Other users'
+    files are ignored: they can be neither checked nor removed.
     """
     user = os.geteuid()
     files = {}
@@ -67,19 +68,19 @@ def stale(folder: Path) -> dict[str, int]:
     if not files:
         return {}
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has just exited
             try:
                 mapped = (process / "maps").read_text(errors="replace")
                 files = {name: nbytes for name, nbytes in files.items() if f"{folder}/{name}\n" not in mapped}
             except PermissionError:
-                # Number 1, init or what stands for it in a container, may be closed even to root.
+                # PID 1 may be unreadable even for root, especially in a container, so it is ignored.
                 if process.name != "1" and process.stat().st_uid == user:
                     return {}
     return files
 
 
 def about_kernel() -> Iterator[Finding]:
-    """Which path copies and adds on this rank."""
+    """Report whether the C kernel or NumPy does the sums and copies, with advice if the kernel is unavailable."""
     from hpcdl import kernel, settings
 
     seen = f"sums and copies run on {kernel.describe()}"
@@ -93,7 +94,11 @@ def about_kernel() -> Iterator[Finding]:
 
 
 def about_memory(reason: str, detached: str) -> Iterator[Finding]:
-    """Do the ranks of a node share memory? The reason is why not; detached says which ranks cannot see each other."""
+    """Report whether the ranks of each node share memory.
+
+    `reason` says why shared memory failed, and `detached` which hosts' ranks cannot see each other's. Both are "" if it
+    works.
+    """
     if detached:
         do = "They run in containers of their own: give them one /dev/shm and one pid namespace (--ipc=host --pid=host)"
         yield Finding(WARNING, "shared memory", detached, do)
@@ -106,7 +111,11 @@ def about_memory(reason: str, detached: str) -> Iterator[Finding]:
 
 
 def about_devices(found: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[Finding]:
-    """Whether MPI, torch and CuPy see the GPUs that the driver has, by what the process that looked has found."""
+    """Report whether torch, CuPy and MPI can use this node's GPUs, and whether each rank can have one.
+
+    `found` is the result of `devices.ask`. `gpus` is the driver's number of GPUs, and `ranks` the node's number of
+    ranks.
+    """
     gpu_count = gpus
     for name in ("torch", "cupy"):
         about = found.get(name, {})
@@ -135,7 +144,10 @@ def about_devices(found: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[F
 
 
 def about_aware_mpi(mpi: Mapping[str, Any], gpus: int) -> Finding:
-    """Does MPI read device memory, as it says and as it was tried?"""
+    """Report whether MPI is CUDA-aware, and an error if it claims to be but a test message failed.
+
+    `mpi` is the "mpi" entry of `devices.ask`, and `gpus` is the node's number of GPUs.
+    """
     if "error" in mpi:
         return Finding(ERROR, "CUDA-aware", f"MPI could not be asked: {mpi['error']}")
     if not gpus:

@@ -1,4 +1,4 @@
-"""What the doctor measures: how fast the ranks compute, and how fast the first rank of each node is reached."""
+"""The doctor's measurements: each rank's computing speed, and the bandwidth from rank 0 to each other node."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ if TYPE_CHECKING:
     from hpcdl.collectives import Nodes
 
 BLOCK, STEPS, REPEATS = 4096, 150, 30
-"""A computation in the fastest cache that takes about a millisecond, so that most repeats meet no interruption."""
+"""A computation that fits the L1 cache and takes about a millisecond, so that most repeats are not interrupted."""
 SLOW = 1.5
-"""So many times the median of all ranks is slow: more than what a turbo clock makes between cores."""
+"""A rank is slow if it takes this many times the median of all ranks. Turbo clocks cause smaller differences."""
 MOST_NAMED = 32
 
 LARGE, TRIES = 1 << 20, 5
 WEAK = 2.0
+"""A link is slow if the median link has more than this many times its bandwidth."""
 
 
 def compute() -> float:
-    """The seconds of a fixed computation, in the median."""
+    """Time a small fixed computation several times on this rank, and return the median in seconds."""
     x = np.linspace(0, 1, BLOCK)
     seconds = []
     for _ in range(REPEATS):
@@ -43,7 +44,7 @@ def compute() -> float:
 
 
 def about_speed(seconds: Sequence[float], hosts: Sequence[str]) -> Iterator[Finding]:
-    """Which ranks are slower than the others."""
+    """Warn about ranks that compute much more slowly than the median, given each rank's time and host."""
     usual = median(seconds)
     slow = [rank for rank, middle in enumerate(seconds) if middle > SLOW * usual]
     for rank in slow[:MOST_NAMED]:
@@ -60,7 +61,10 @@ def about_speed(seconds: Sequence[float], hosts: Sequence[str]) -> Iterator[Find
 
 
 def about_bits(hashes: Sequence[str | None], hosts: Sequence[str]) -> Iterator[Finding]:
-    """Do torch's kernels come to the same bits on all nodes?"""
+    """Report whether torch computes bitwise identical results on all nodes.
+
+    `hashes` has each rank's result of `devices.bits`, or None where it was not computed.
+    """
     ranks = [rank for rank, bits in enumerate(hashes) if bits]
     other = next((rank for rank in ranks if hashes[rank] != hashes[ranks[0]]), None)
     if other is not None:
@@ -72,7 +76,10 @@ def about_bits(hashes: Sequence[str | None], hosts: Sequence[str]) -> Iterator[F
 
 
 def links(comm: MPI.Intracomm, nodes: Nodes) -> dict[int, float]:
-    """The bytes a second between rank 0 and the first rank of each other node, one after the other, on rank 0."""
+    """Measure the bandwidth between rank 0 and the first rank of each other node, one at a time (a collective call).
+
+    Return bytes per second by that other rank. The result is only complete on rank 0.
+    """
     bandwidths = {}
     buffer = np.zeros(LARGE, np.uint8)
     for other in [ranks[0] for ranks in nodes if 0 not in ranks]:
@@ -90,7 +97,10 @@ def links(comm: MPI.Intracomm, nodes: Nodes) -> dict[int, float]:
 
 
 def about_links(bandwidths: Mapping[int, float], hosts: Sequence[str]) -> Iterator[Finding]:
-    """Which nodes are reached more slowly than the others; of two nobody can tell which it is."""
+    """Warn about nodes whose bandwidth to rank 0 is far below the median, given bytes per second by rank.
+
+    That takes at least three links, since with fewer the median does not show what is normal.
+    """
     typical = median(bandwidths.values()) if bandwidths else 0.0
     weak = [rank for rank, speed in bandwidths.items() if speed * WEAK < typical and len(bandwidths) > 2]
     for rank in weak[:MOST_NAMED]:

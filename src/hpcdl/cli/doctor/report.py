@@ -1,4 +1,4 @@
-"""What the doctor has found: findings, and how they are shown."""
+"""The doctor's findings, and their formatting as text and JSON."""
 
 from __future__ import annotations
 
@@ -17,38 +17,41 @@ MOST_NAMED = 4
 
 
 class Finding(NamedTuple):
-    """One thing that was seen."""
+    """The result of one check. `seen` describes what was observed."""
 
     level: str
     """ok, note, warning or error."""
     topic: str
     seen: str
     do: str = ""
-    """How to mend it, or what it means."""
+    """How to fix it, or what it means."""
     command: str = ""
-    """What a shell can be given for it."""
+    """A shell command that fixes it."""
     host: str = ""
-    """Where it was seen, if it concerns one host."""
+    """The host on which it was observed, if it concerns a host."""
 
 
 def several(number: int, what: str) -> str:
-    """1 rank, 2 ranks."""
+    """Format a count with its noun in the singular or plural: "1 rank", "2 ranks"."""
     return f"{number} {what}{'s' if number != 1 else ''}"
 
 
 def some(names: Sequence[str]) -> str:
-    """The first of them."""
+    """Join the first few names with commas, and append how many more there are."""
     more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
     return ", ".join(names[:MOST_NAMED]) + more
 
 
 def status(findings: Iterable[Finding]) -> int:
-    """The exit status: 1 if anything is an error."""
+    """Return the doctor's exit status: 1 if any finding is an error, and otherwise 0."""
     return int(any(finding.level == ERROR for finding in findings))
 
 
 def merged(findings: Iterable[Finding], hosts: int) -> list[Finding]:
-    """What was seen alike on several hosts becomes one finding; a single host goes without saying."""
+    """Merge findings that differ only in their host into one, which lists those hosts or says "all hosts".
+
+    `hosts` is the job's number of hosts. If that is 1, no host is named.
+    """
     places: dict[Finding, dict[str, None]] = {}
     for finding in findings:
         places.setdefault(finding._replace(host=""), {})[finding.host] = None
@@ -57,7 +60,7 @@ def merged(findings: Iterable[Finding], hosts: int) -> list[Finding]:
 
 
 def as_text(findings: Sequence[Finding], head: str) -> str:
-    """A report that a person reads from the top: what is wrong stands last, next to the prompt."""
+    """Format the findings under the title `head`, with the most severe last, where they are closest to the prompt."""
     lines = [head]
     for finding in sorted(findings, key=lambda each: LEVELS.index(each.level)):
         where = f" on {finding.host}" if finding.host else ""
@@ -70,6 +73,7 @@ def as_text(findings: Sequence[Finding], head: str) -> str:
 
 
 def _wrapped(text: str, prefix: str) -> list[str]:
+    """Wrap text into lines, with `prefix` before the first and an equally wide indent before the others."""
     indent = " " * len(prefix)
     return textwrap.wrap(
         text, WIDTH, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
@@ -77,6 +81,6 @@ def _wrapped(text: str, prefix: str) -> list[str]:
 
 
 def as_json(findings: Sequence[Finding], about: Mapping[str, Any]) -> str:
-    """One object; the epilog of hpcdl doctor --help describes it."""
+    """Format the findings, and the facts in `about`, as the JSON object that hpcdl doctor --help describes."""
     found = [finding._asdict() for finding in findings]
     return json.dumps({"format": FORMAT, "status": status(findings), **about, "findings": found})

@@ -1,4 +1,4 @@
-"""Which routes carry GPU arrays between the ranks: each is tried with a sum, inside the nodes and between them."""
+"""The doctor's checks of NCCL and of the routes that carry GPU arrays between ranks."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 LENGTH = 1 << 18
-"""Of float32: MPI sends shorter messages by another protocol."""
+"""The number of float32 elements in a test. MPI sends shorter messages by a different protocol."""
 SLOW = "Without NCCL, long GPU arrays take an estimated 25 to 50 times as long inside a node if they are staged"
 NO_POINTERS = "Set HPCDL_CUDA_AWARE=0 to stage through host memory, or set up the CUDA support of this MPI and its UCX"
 
 
 def usable_libraries(seen: Mapping[str, Any]) -> set[str]:
-    """Return the libraries that the process of `devices` could add with."""
+    """Return which of torch and CuPy can compute on a GPU, according to the result of `devices.ask`."""
     return {name for name in ("torch", "cupy") if seen.get(name, {}).get("devices") and "broken" not in seen[name]}
 
 
 def about_nccl(found: Mapping[str, str]) -> Iterator[Finding]:
-    """Whether NCCL loads, which is all that one rank alone can tell."""
+    """Report whether NCCL loads, from the "nccl" entry of `devices.ask`. A single rank cannot test more than that."""
     if "error" in found:
         yield Finding(WARNING, "NCCL", found["error"], SLOW)
     elif found:
@@ -54,7 +54,11 @@ def about_wheels() -> Iterator[Finding]:
 
 
 def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Finding]:
-    """Try NCCL, and device pointers where MPI would get them (a collective call). Only rank 0 has findings."""
+    """Run a test all-reduce of GPU arrays by NCCL and, if MPI is CUDA-aware, by device pointers (a collective call).
+
+    Only rank 0 yields findings. Each step is announced through `child`, with the advice to print if it crashes or
+    hangs.
+    """
     from hpcdl import settings
     from hpcdl.cli.bench.gpu import find_gpu
     from hpcdl.cli.bench.routes import plan_on

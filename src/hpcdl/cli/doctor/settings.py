@@ -1,4 +1,4 @@
-"""What the doctor makes of the settings: HPCDL_ variables, and the tuning table."""
+"""The doctor's checks of the HPCDL_ variables and the tuning table."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from hpcdl.switches import truth
 
 
 def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
-    """HPCDL_ variables that are no use; a value that hpcdl refuses is taken away, so that the doctor can go on."""
+    """Yield a finding for each HPCDL_ variable that is invalid or unknown.
+
+    An invalid value is also removed from this process's environment or settings, so that the other checks can run.
+    """
+    # Importing the settings raises on the first invalid variable, so retry until all of those are removed.
     while True:
         try:
             from hpcdl import settings
@@ -30,7 +34,7 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding(ERROR, "settings", str(error), "hpcdl refuses to start with it", "unset HPCDL_INTERFACE")
         settings.INTERFACE = ""
     for name in sorted(name for name in environ if name.startswith("HPCDL_") and name not in settings.VARIABLES):
-        known = [each.removeprefix("HPCDL_") for each in settings.VARIABLES]  # the prefix would make all look alike
+        known = [each.removeprefix("HPCDL_") for each in settings.VARIABLES]  # the prefix would make all names similar
         near = difflib.get_close_matches(name.removeprefix("HPCDL_"), known, 1)
         do = f"Is HPCDL_{near[0]} meant?" if near else f"The known variables are {', '.join(settings.VARIABLES)}"
         yield Finding(WARNING, "settings", f"unknown variable {name}", do)
@@ -40,7 +44,10 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
 
 
 def alike(ranks: Sequence[Mapping[str, str]]) -> Iterator[Finding]:
-    """Have all ranks the same versions and settings? Which settings are there?"""
+    """Report versions and variables that differ between ranks, and describe the variables that are set on all of them.
+
+    `ranks` has each rank's values by name.
+    """
     from hpcdl.settings import VARIABLES
 
     for name in {name: None for known in ranks for name in known}:
@@ -55,14 +62,14 @@ def alike(ranks: Sequence[Mapping[str, str]]) -> Iterator[Finding]:
 
 
 def about_torch(contradictions: Sequence[str | None]) -> Iterator[Finding]:
-    """RANK and WORLD_SIZE, where they say other than MPI."""
+    """Warn if RANK or WORLD_SIZE disagrees with MPI on some rank, given each rank's message or None."""
     if wrong := next(filter(None, contradictions), None):
         do = "Harmless for hpcdl; torch.distributed would wait for ranks that never come"
         yield Finding(WARNING, "RANK", wrong, do, "unset RANK WORLD_SIZE")
 
 
 def about_tuning() -> Iterator[Finding]:
-    """Which table `auto` goes by."""
+    """Report which tuning table algorithm="auto" uses, or that there is none."""
     from hpcdl.tuning import table as tuning
 
     none = "no table: auto uses built-in costs; mpiexec -n 4 hpcdl tune measures"

@@ -1,4 +1,4 @@
-"""How MPI starts, and what to say where it does not."""
+"""Start MPI for the doctor, and diagnose a start that fails, crashes or hangs."""
 
 from __future__ import annotations
 
@@ -24,14 +24,17 @@ FROM_SOURCE = "pip install --force-reinstall --no-deps --no-cache-dir --no-binar
 
 
 def start_mpi(child: Child) -> None:
-    """Start MPI as mpi4py would, but tell the watcher first which library it is."""
+    """Initialise MPI, after sending the library's name to the parent process, which needs it if MPI_Init crashes.
+
+    Raise ImportError if mpi4py is too old.
+    """
     import mpi4py
 
     if [*map(int, re.findall(r"\d+", mpi4py.__version__)[:2])] < [4, 1]:
         raise ImportError(f"{TOO_OLD}, and this Python imports {mpi4py.__version__} from {mpi4py.__file__}")
     mpi4py.rc.initialize, mpi4py.rc.finalize = False, True
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # mpi4py's guess at a wrong launcher: about_launcher knows more
+        warnings.simplefilter("ignore")  # mpi4py may warn of a wrong launcher, which about_launcher reports in detail
         from mpi4py import MPI
 
         child.tell("starting MPI", vendor=MPI.get_vendor()[0])
@@ -39,7 +42,10 @@ def start_mpi(child: Child) -> None:
 
 
 def report(end: End, as_object: bool) -> int:
-    """The exit status of a child that came to its end; else say what has become of it."""
+    """In the parent process, return the child's exit status if it started MPI and exited by itself.
+
+    Otherwise print why it failed, crashed or hung, as JSON if `as_object`, and return 1.
+    """
     started = STARTED in end.told
     rank = classify().rank
     if started and end.status is not None and end.status >= 0:
@@ -51,7 +57,8 @@ def report(end: End, as_object: bool) -> int:
         head = "hpcdl doctor: it did not finish" if started else "hpcdl doctor: MPI has not started"
         print(as_json(findings, {}) if as_object else as_text(findings, head), flush=True)
     else:
-        # All ranks may say the same. When rank 0 has, and has ended, the launcher ends the others.
+        # All ranks may have the same problem. Wait, since the launcher ends the others once rank 0 has reported and
+        # exited.
         time.sleep(1)
         sys.stderr.write(f"[rank {rank} on {platform.node()}] {finding.topic}: {finding.seen}\n")
         sys.stderr.flush()
@@ -59,7 +66,7 @@ def report(end: End, as_object: bool) -> int:
 
 
 def explain(end: End, launch: Launch) -> Finding:
-    """Why MPI did not start, or what stopped the doctor later."""
+    """Return an error finding with the likely cause and remedy for a child that failed, in or after MPI's start."""
     if STARTED in end.told:
         seen = f"this rank {end.how} while it was at: {end.phase}"
         do = "If it concerns messages: is a firewall between the hosts, which interface does MPI use?"
@@ -71,7 +78,7 @@ def explain(end: End, launch: Launch) -> Finding:
     if launch.by in LAUNCHERS and vendor and (launch.pmi == "pmix") != (vendor == "Open MPI"):
         seen = f"{launch.by} ({launch.pmi or 'no PMI'}) has started processes of {vendor}. {seen}"
         return Finding(ERROR, "launcher", seen, launcher_for(vendor))
-    full = end.status == -signal.SIGBUS  # memory that was promised in /dev/shm, and cannot be had
+    full = end.status == -signal.SIGBUS  # SIGBUS means that a page mapped in /dev/shm could not be allocated
     with suppress(OSError):
         full |= shutil.disk_usage(SHM).free < MIB
     if full:
@@ -82,7 +89,7 @@ def explain(end: End, launch: Launch) -> Finding:
 
 
 def unusable(error: str) -> Finding:
-    """mpi4py, or the MPI library that it loads, cannot be imported."""
+    """Return an error finding with a remedy, given the error from importing mpi4py or loading its MPI library."""
     seen = " ".join(error.split())
     if "No module named 'mpi4py'" in error:
         return Finding(ERROR, "MPI", "mpi4py is not installed", command="pip install 'mpi4py>=4.1'")

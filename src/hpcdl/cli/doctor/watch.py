@@ -1,7 +1,6 @@
-"""A process that is watched: if MPI ends it, or never lets go of it, somebody can still say so.
+"""Run the doctor's checks in a forked child, so that a crash or hang in MPI can still be reported.
 
-The one that is examined is the child of the process that the launcher has started, which itself never touches MPI. The
-child tells it how far it is.
+The process that the launcher started never touches MPI. It watches the child, which sends its progress through a pipe.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple
 
 STARTED = "MPI has started"
 
-# A start of a thousand processes from a slow disk takes a minute.
+# The time limits of MPI's start and of each later phase. Starting a thousand processes from a slow disk takes a minute.
 START_S, PHASE_S = 120.0, 60.0
 
 
@@ -26,34 +25,37 @@ class End(NamedTuple):
     """How the child ended."""
 
     status: int | None
-    """Its exit status, negative for a signal; None if it was stuck, and has been killed."""
+    """Its exit status, negative for a signal; None if it hung and was killed."""
     phase: str
-    """What it did last."""
+    """The last phase that it announced."""
     told: dict[str, Any]
-    """What else it has told."""
+    """The other facts that it sent."""
 
     @property
     def how(self) -> str:
-        """In words."""
+        """A phrase that describes how the child ended, such as "hung" or "was ended by signal 11"."""
         if self.status is None:
             return "hung"
         return f"was ended by signal {-self.status}" if self.status < 0 else f"ended with status {self.status}"
 
 
 class Child:
-    """The side of the process that is examined."""
+    """The child's end of the pipe to its watching parent."""
 
     def __init__(self, watcher: Connection) -> None:
         self._watcher = watcher
 
     def tell(self, phase: str, **facts: Any) -> None:
-        """Tell the watcher what this process is at now, and what it knows."""
+        """Send the parent the phase that starts now, and any facts that would help to explain a failure."""
         with suppress(OSError):
             self._watcher.send((phase, facts))
 
 
 def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
-    """Fork: a Child in the child; in the watcher how it ended, killed if MPI or a later phase took too long."""
+    """Fork. In the child, return a `Child` at once. In the parent, wait for the child to end, and return its `End`.
+
+    The parent kills the child if MPI has not started within `start_s` seconds, or if a later phase exceeds `phase_s`.
+    """
     receiver, sender = Pipe(duplex=False)
     sys.stdout.flush()
     sys.stderr.flush()
@@ -64,7 +66,7 @@ def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
         die_with_parent(watcher)
         return Child(sender)
     sender.close()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the child gets it too, and ends
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the child gets Ctrl-C too, and exits
     phase = "its start"
     all_facts = dict[str, Any]()
     stuck = True
@@ -76,14 +78,17 @@ def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
             if STARTED in all_facts:
                 limit = time.monotonic() + phase_s
         os.kill(pid, signal.SIGKILL)
-    except (EOFError, OSError):  # it has ended, perhaps in the middle of a word
+    except (EOFError, OSError):  # the child has exited, perhaps in the middle of a message
         stuck = False
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     return End(None if stuck else status, phase, all_facts)
 
 
 def die_with_parent(parent: int) -> None:
-    """End when the parent does, however it does: the launcher kills the watcher, which is all it knows of."""
+    """Make this process die when its parent does, since the launcher knows and kills only the parent.
+
+    Exit at once if the parent, whose PID is `parent`, is already gone.
+    """
     with suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG, on Linux
     if os.getppid() != parent:

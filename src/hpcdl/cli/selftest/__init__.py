@@ -1,4 +1,4 @@
-"""hpcdl selftest: is every collective right on these ranks, whatever the algorithm, the type and the layout?"""
+"""hpcdl selftest: check the collectives on these ranks, across algorithms, types, operations and memory layouts."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 
-# A test that fails so often has told what it can.
+# The self-test stops after this many failures, and prints only the first few.
 MOST_FAILURES, MOST_SHOWN = 100, 10
 
 MOST_DIGITS = 12
 COPIES = 4
-"""A case holds at least so many arrays of its length: the input, its memory, the expected and the real result."""
+"""The least number of arrays that a case holds: the input, its buffer, and the expected and actual results."""
 
 EPILOG = """\
 A case is one call of a collective: a form (blocking, non-blocking or persistent), an algorithm, a type, an operation
@@ -51,21 +51,21 @@ case failed or took too long; 2 if it could not begin.
 
 
 class Failure(NamedTuple):
-    """A case that failed; the same on all ranks."""
+    """A failed case. All ranks have the same record of it."""
 
     case: str
     rank: int
-    """The first on which it did."""
+    """The lowest rank on which it failed."""
     host: str
     ranks: int
-    """On how many."""
+    """The number of ranks on which it failed."""
     problem: str
     repeat: str
     """The command that runs this case alone."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl selftest can be told."""
+    """Add the options of hpcdl selftest to the parser."""
     parser.description = (
         "Check that every collective is right here: run it as your program will be run, mpiexec -n 4 hpcdl selftest"
     )
@@ -92,12 +92,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Check on all ranks, print on rank 0; the exit status is the same on all of them."""
+    """Run the selected cases on all ranks, and print the results on rank 0.
+
+    Return the exit status, which is the same on all ranks: 1 if a case failed, and otherwise 0.
+    """
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
     words = arguments.only
-    # Who is missing is said before a case that hangs ends the job.
+    # Let the watchdog name the missing ranks before a hanging case reaches --limit and aborts the job.
     if settings.STALL_S > 0:
         settings.STALL_S = min(settings.STALL_S, arguments.limit / 2)
     init_command(comm)
@@ -132,12 +135,15 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def nbytes(case: Case) -> int:
-    """Return the size of a case's array."""
+    """Return the size of a case's array in bytes."""
     return case.length and case.length * (2 if case.dtype == "bfloat16" else np.dtype(case.dtype).itemsize)
 
 
 def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
-    """The layouts that all ranks can try, and their nodes."""
+    """Return the numbers of ranks and nodes, and the array layouts that all ranks support (a collective call).
+
+    This also selects this rank's GPU, if there is one. `words` are the values of --only.
+    """
     from hpcdl.comm.channel import channel
 
     layouts_by_rank = watched(comm).allgather(cases.able(words))
@@ -150,9 +156,10 @@ def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
 
 
 def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
-    """Set up NCCL if a case will use it. That has a longer time limit than a case, after which the ranks use MPI.
+    """Set up NCCL before the timed cases, if one of them will use it (a collective call).
 
-    Rank 0 then warns with NCCL's problem. Raise Refused if NCCL fails although it is required.
+    NCCL's first check may take longer than a case's limit. If it fails, rank 0 warns and the ranks fall back to MPI, or
+    Refused is raised if NCCL is required.
     """
     on_gpus = [case for case in planned if case.layout in cases.DEVICES]
     if not on_gpus:
@@ -164,6 +171,7 @@ def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
         return
     x = Shelf(comm, comm.size).arrange(on_gpus[0].layout, "float32", 1)
     x.write(None)
+    # The watchdog must not report NCCL's start as a stall. 0 means that it is off.
     stall_s = settings.STALL_S
     settings.STALL_S = stall_s and stall_s + settings.NCCL_S
     try:
@@ -182,9 +190,10 @@ PASSED, REFUSED, FAILED = "passed", "refused", "failed"
 def check_all(
     comm: MPI.Intracomm, pending: deque[Case], most_s: float, limit_s: float
 ) -> tuple[Counter[tuple[str, str, str]], list[Failure], float]:
-    """Run what is left until the time is up by rank 0's clock, but one case at least.
+    """Run cases from `pending` until none are left, `most_s` seconds have passed on rank 0, or too many have failed.
 
-    How many of each row of the table and type have come to what; the failures; and the seconds that it took.
+    At least one case runs, and one that exceeds `limit_s` aborts the job. Return the number of cases by (table row,
+    type, outcome), the failures, and the elapsed seconds. Cases that did not run stay in `pending`.
     """
     began = time.monotonic()
     clock_s = 0.0
@@ -208,14 +217,17 @@ def check_all(
                 gathered = watched(comm).allgather((finding, platform.node()))
                 failures.append(failure(case, gathered))
                 if any(each.broken for each, _ in gathered):
-                    # The old one may hold messages that nobody has taken.
+                    # The old communicator may have unreceived messages from the failed call.
                     shelf = new_shelf(comm)
     timer.finished.set()
     return counts, failures, clock_s
 
 
 def new_shelf(comm: MPI.Intracomm) -> Shelf:
-    """Arrays for a communicator of its own, on which the ranks have met: then who is missing can be told."""
+    """Duplicate `comm`, and return a Shelf that allocates test arrays for the duplicate (a collective call).
+
+    A first barrier connects the ranks' watchdogs, so that they can name a missing rank if a case hangs.
+    """
     with waiting(comm, "Dup"):
         duplicate = comm.Dup()
     hpcdl.barrier(duplicate)
@@ -223,23 +235,31 @@ def new_shelf(comm: MPI.Intracomm) -> Shelf:
 
 
 def row(case: Case) -> str:
-    """Where a case stands in the table."""
+    """Return a case's row in the results table: its algorithm for an all-reduce, and otherwise its collective."""
     return case.algorithm if case.collective == "allreduce" else case.collective
 
 
 def exchange(comm: MPI.Intracomm, finding: Finding, clock_s: float) -> tuple[bool, float]:
-    """Have all ranks found the same, and no problem? And what is the time on rank 0?"""
+    """Compare the ranks' findings on one case (a collective call).
+
+    Return whether all ranks have the same outcome and none has a problem, and rank 0's value of `clock_s`.
+    """
+    # Encode the outcome as one integer: -2 for a problem, -1 for a refusal, or else the result's checksum.
     code = -2 if finding.problem else -1 if finding.refused else finding.bits
     local = np.array([code, int(clock_s * 1e6)], np.int64)
     every = np.empty((comm.size, 2), np.int64)
     request = keep_alive(comm.Iallgather(local, every))
-    while not request.Test():  # within the case's time limit
+    while not request.Test():  # the case's time limit still applies
         time.sleep(0)  # the rank waited for may need this core
     return bool((every[:, 0] == every[0, 0]).all()) and every[0, 0] != -2, int(every[0, 1]) / 1e6
 
 
 def failure(case: Case, gathered: Sequence[tuple[Finding, str]]) -> Failure:
-    """What is wrong, from what all ranks have found and their hosts."""
+    """Describe a failed case, given each rank's finding and host.
+
+    The cause is the first rank's problem, or else a refusal on only some ranks, or else results that differ from rank
+    0's.
+    """
     findings = [finding for finding, _ in gathered]
     wrong = [rank for rank, finding in enumerate(findings) if finding.problem]
     problem = findings[wrong[0]].problem if wrong else "was refused here, and not on all ranks"
@@ -253,26 +273,27 @@ def failure(case: Case, gathered: Sequence[tuple[Finding, str]]) -> Failure:
 
 
 class CaseTimer(threading.Thread):
-    """Ends the job if a case takes too long, and says which one."""
+    """A thread that aborts the job if a case exceeds its time limit, and prints which case it was."""
 
     def __init__(self, comm: MPI.Intracomm, limit_s: float) -> None:
+        """Prepare the thread, with a limit of `limit_s` seconds per case. Call `begin` before starting it."""
         super().__init__(name="hpcdl selftest", daemon=True)
         self.rank_name = f"rank {comm.rank} of {comm.size} on {platform.node()}"
         self.limit_s = limit_s
-        # Rank 0 speaks for all if it can.
+        # The other ranks wait a little longer, so that normally only rank 0 reports.
         self.patience_s = limit_s + (min(limit_s, 3.0) if comm.rank else 0)
         self.finished = threading.Event()
 
     def begin(self, case: Case) -> None:
-        """The time of a case begins."""
+        """Restart the timer for a new case."""
         self.problem = ""
         self.began = time.monotonic()
         self.case = case
 
     def run(self) -> None:
-        """Look at the clock."""
+        """Poll the clock until `finished` is set. If the current case is overdue, report it and abort the job."""
         while not self.finished.wait(min(0.5, self.limit_s / 8)):
-            # Whoever has found something waits for the others, which may be stuck for that: it must speak first.
+            # A rank that found a problem reports earlier, since that problem is probably why the others hang.
             problem = self.problem
             case = self.case
             if time.monotonic() - self.began > (self.limit_s * 0.8 if problem else self.patience_s):
@@ -292,7 +313,7 @@ class CaseTimer(threading.Thread):
 
 
 def short(dtype: str) -> str:
-    """A type's name for a narrow column: f32, bf16, i64, c128."""
+    """Abbreviate a type's name for a narrow column: f32, bf16, i64, c128."""
     for long, letter in (("bfloat", "bf"), ("float", "f"), ("uint", "u"), ("int", "i"), ("complex", "c")):
         if dtype.startswith(long):
             return letter + dtype.removeprefix(long)
@@ -300,7 +321,10 @@ def short(dtype: str) -> str:
 
 
 def table(here: Here, counts: Mapping[tuple[str, str, str], int]) -> str:
-    """How many have passed, by algorithm (of the all-reduces) or collective, and type; ! has failures."""
+    """Format the numbers of passed cases as a table, with a column per type and one for the refused cases.
+
+    There is a row for each all-reduce algorithm and for each other collective. A "!" marks a cell with failures.
+    """
     dtypes = [dtype for dtype in TYPES if any(dtype == each for _, each, outcome in counts if outcome != REFUSED)]
     lines = [["passes", *map(short, dtypes), REFUSED]]
     for name in (*here.algorithms, *cases.OTHERS):
@@ -312,7 +336,7 @@ def table(here: Here, counts: Mapping[tuple[str, str, str], int]) -> str:
 
 
 def failure_lines(failures: Sequence[Failure]) -> list[str]:
-    """The first of them."""
+    """Format the first few failures, each with the command that repeats it, and count the remaining ones."""
     lines = []
     for each in failures[:MOST_SHOWN]:
         more = f" and {each.ranks - 1} more" if each.ranks > 1 else ""
@@ -329,7 +353,7 @@ def totals(counts: Counter[tuple[str, str, str]]) -> dict[str, int]:
 
 
 def total(counts: Counter[tuple[str, str, str]], left_out: int, seconds: float) -> str:
-    """In a sentence."""
+    """Return the closing line: the numbers of passed, refused and failed cases, and why `left_out` were skipped."""
     passed, refused, failed = totals(counts).values()
     text = f"{passed} cases passed, {refused} were refused by design, {failed} failed; {seconds:.1f} s"
     if not left_out:

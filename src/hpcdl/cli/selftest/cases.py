@@ -1,4 +1,4 @@
-"""The cases of hpcdl selftest: what is called, on which arrays, and what must come out."""
+"""The cases of hpcdl selftest: which calls are made, on which arrays, and what their results must be."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ OPS = ("sum", "mean", "min", "max", "prod")
 FORMS = ("plain", "i", "plan")
 OTHERS = ("reduce_scatter", "allgather", "broadcast", "reduce")
 
-# Where the elements lie, or what they are: of hpcdl.empty, the result in an array of its own, numbers of all sizes.
+# The kinds of test array. Besides memory layouts, "empty" is shared memory from hpcdl.empty, "out" has a separate
+# output array, and "random" has random values of varying magnitude.
 NUMPY = ("contiguous", "strided", "fortran", "reversed", "empty", "out", "random")
 TORCH = ("torch", "torch_fortran", "torch_empty")
 DEVICES = ("cuda", "cupy")
@@ -39,14 +40,14 @@ SHARED = ("empty", "torch_empty")
 
 LONG_BYTES = 1 << 20
 GUARD, EDGE = 77, 3
-"""What stands around an array in its memory, so many elements of it on each side."""
+"""The value that surrounds a test array, to detect stray writes, and the number of such elements on each side."""
 
 LATE_S = 0.05
-"""How late one rank comes to a barrier."""
+"""How long one rank delays its entry in the barrier test."""
 
 
 class Case(NamedTuple):
-    """One call."""
+    """One call of a collective to be tested. `form` is "plain" (blocking), "i" (non-blocking) or "plan"."""
 
     collective: str
     algorithm: str = ""
@@ -57,10 +58,11 @@ class Case(NamedTuple):
     form: str = "plain"
 
     def words(self) -> str:
-        """What names it on the command line."""
+        """Return the value of --only that selects this case."""
         return ",".join(str(word) for word in self if word != "") if self.algorithm else f"barrier,{self.form}"
 
     def __str__(self) -> str:
+        """Describe the case for messages, such as "iallreduce sum of 5 float32, strided, by ring"."""
         form = {"plain": "", "i": "i", "plan": "plan_"}[self.form]
         if not self.algorithm:
             return f"{form}{self.collective}"
@@ -69,7 +71,7 @@ class Case(NamedTuple):
 
 
 class Here(NamedTuple):
-    """What the cases depend on, the same on all ranks."""
+    """The properties of the job that determine the cases. They are the same on all ranks."""
 
     ranks: int
     nodes: int
@@ -77,34 +79,38 @@ class Here(NamedTuple):
 
     @property
     def algorithms(self) -> tuple[str, ...]:
-        """All there are; on several nodes also what else may run between them."""
+        """All algorithm names. On several nodes this includes by_node with each other algorithm between the nodes."""
         flat = [name for name in FLAT if name != "ring"] if self.nodes > 1 else []
         return (*hpcdl.algorithms(), *(f"by_node:{name}" for name in flat))
 
 
 def lengths(ranks: int, dtype: str) -> list[int]:
-    """None, one, fewer than ranks, odd ones, and one above 1 MiB."""
+    """Return the array lengths to test, ascending: 0, 1, around the number of ranks, uneven, and over 1 MiB."""
     long = LONG_BYTES // (2 if dtype == "bfloat16" else np.dtype(dtype).itemsize) + 7
     return sorted({0, 1, ranks - 1, ranks, ranks + 1, 17 * ranks + 3, long})
 
 
 class Finding(NamedTuple):
-    """What a rank has found in a case."""
+    """The outcome of one case on one rank."""
 
     refused: str = ""
-    """Why the library does not serve the case."""
+    """The error message, if the library rejected the call."""
     bits: int = 0
-    """A check sum of what all ranks must have alike."""
+    """A checksum of the result if that must be bitwise equal on all ranks, and otherwise 0."""
     problem: str = ""
     broken: bool = False
-    """Was the collective left half-way, so that the communicator is of no more use?"""
+    """Whether the collective was abandoned midway, so that the communicator can no longer be used."""
 
 
-# ---- which cases there are -------------------------------------------------------------------------------------------
+# ---- selecting cases -------------------------------------------------------------------------------------------------
 
 
 def cases(here: Here, words: Sequence[str]) -> list[Case]:
-    """All that hold these words; a number is a length. Every beginning has a bit of everything."""
+    """Return the cases that match all `words` of --only, where a number sets the array length.
+
+    Each combination of collective, algorithm, type, operation and layout gets one pseudo-random length and form. The
+    list is shuffled identically on all ranks, so that a run that is cut short still covers a bit of everything.
+    """
     length = next((int(word) for word in words if word.isdecimal()), None)
     forms = [word for word in words if word in FORMS] or FORMS
     required = {word for word in words if not word.isdecimal() and word not in FORMS}
@@ -113,11 +119,11 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
         collective, _, dtype, op, layout = row
         if ("reduce" in collective) != (op != "") or not required <= {*row} or not makes_sense(here, dtype, op, layout):
             continue
-        seed = crc32(" ".join(row).encode())  # so a case is the same one whatever else is asked for
+        seed = crc32(" ".join(row).encode())  # independent of --only, so that a case can be repeated
         if collective != "allreduce" and seed % 8 and not words:
-            continue  # they are its halves, and some will do
+            continue  # the other collectives reuse the all-reduce's phases, so an eighth of them is enough
         *short, long = lengths(here.ranks, dtype)
-        choices = [*short, *short, long]  # a long one takes long
+        choices = [*short, *short, long]  # the long array is slow, so choose it less often
         chosen = choices[seed % len(choices)] if length is None else length
         selected.append(Case(*row, chosen, forms[seed // len(choices) % len(forms)]))
     Random(0).shuffle(selected)  # the same on all ranks
@@ -125,21 +131,24 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
 
 
 def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
-    """Is there such a case at all? What is refused makes sense, too."""
+    """Return whether a combination of type, operation and layout can be built and checked.
+
+    Combinations that the library rejects are included, since the rejection is tested too.
+    """
     if layout == "random":
         return op in ("sum", "mean") and dtype.startswith(("float", "complex"))
     if dtype == "bfloat16" and layout not in (*TORCH, "cuda"):
         return False
-    # A device divides complex numbers by another formula than NumPy, so the last bit may differ.
+    # A GPU divides complex numbers differently from NumPy, so a mean is only exact if the ranks are a power of two.
     exact = not here.ranks & (here.ranks - 1) or layout not in DEVICES
     return exact or op != "mean" or not dtype.startswith("complex")
 
 
-# ---- what the arrays hold --------------------------------------------------------------------------------------------
+# ---- inputs and expected results -------------------------------------------------------------------------------------
 
 
 def input_period(case: Case, rank: int, size: int) -> NumPyArray:
-    """One period of what a rank holds."""
+    """Return one period of a rank's repeating input: exactly reducible values, or random ones for that layout."""
     if case.layout != "random":
         return drawn(case.dtype, case.op or "sum", rank, size)
     numbers = np.random.default_rng(rank).standard_normal(PERIOD) * np.exp2(np.arange(PERIOD) % 9)
@@ -148,24 +157,24 @@ def input_period(case: Case, rank: int, size: int) -> NumPyArray:
 
 @lru_cache(maxsize=256)
 def reduced(dtype: str, op: str, size: int) -> NumPyArray:
-    """One period of the result."""
+    """Return one period of the exact result of reducing the test data of `size` ranks."""
     return combined([drawn(dtype, op, rank, size) for rank in range(size)], dtype, op)
 
 
 def tile(period: NumPyArray, lo: int, hi: int) -> NumPyArray:
-    """The elements from lo to hi of the period over and over."""
+    """Return the elements `lo` to `hi` of `period` repeated endlessly."""
     return np.resize(np.roll(period, -lo), hi - lo)
 
 
 class Expectation(NamedTuple):
-    """What a rank passes and what it must get: None if nothing."""
+    """A rank's input, and the result that it must get. That is None on the non-root ranks of a reduce."""
 
     given: NumPyArray
     result: NumPyArray | None
 
 
 def expectation(case: Case, rank: int, size: int) -> Expectation:
-    """Of this rank."""
+    """Compute the input and the expected result of a case for `rank`, out of `size` ranks."""
     n = case.length
     shares = collectives.cut(Span(0, n), size)
     given = tile(input_period(case, rank, size), 0, n)
@@ -173,6 +182,7 @@ def expectation(case: Case, rank: int, size: int) -> Expectation:
         return Expectation(given, tile(input_period(case, root(case, size), size), 0, n))
     if case.collective == "allgather":
         parts = [tile(input_period(case, other, size), *share) for other, share in enumerate(shares)]
+        # Out of place, a rank passes only its block. In place, it passes the whole array.
         return Expectation(parts[rank] if case.layout == "out" else given, np.concatenate(parts))
     if case.collective == "reduce" and rank != root(case, size):
         return Expectation(given, None)
@@ -181,35 +191,39 @@ def expectation(case: Case, rank: int, size: int) -> Expectation:
 
 
 def root(case: Case, size: int) -> int:
-    """Who has or gets it, in a reduce or a broadcast."""
+    """Return the root rank of a reduce or broadcast. It depends on the length, so that different roots are tested."""
     return (case.length + 1) % size
 
 
-# ---- where they lie --------------------------------------------------------------------------------------------------
+# ---- memory layouts --------------------------------------------------------------------------------------------------
 
 
 class Arranged:
-    """An array in some layout, in the middle of memory that nobody may touch."""
+    """A test array inside a larger buffer, whose other elements are guards that the collective must not change."""
 
     def __init__(self, base: Any, x: Any, around: NumPyArray) -> None:
+        """Store the view `x` of the buffer `base`. `around` is a boolean mask of the guard elements in `base`."""
         self.base = base
         self.x = x
         self._around = around
 
     def write(self, values: NumPyArray | None) -> None:
-        """Rewrite the elements, in C order, and what is around them; with None that is all."""
+        """Fill the whole buffer with the guard value, and then write `values`, if given, into the array in C order."""
         self.base[...] = GUARD
         if values is not None:
             put(self.x, values.reshape(tuple(self.x.shape)))
 
     def untouched(self) -> bool:
-        """Is what is around it as it was?"""
+        """Return whether all guard elements around the array still have their value."""
         kept = read(self.base)[self._around]
         return bool((kept == np.asarray(GUARD).astype(kept.dtype)).all())
 
 
 class Shelf:
-    """Arrays for the cases; those that all ranks of a node map are made once, as that is a collective call."""
+    """Allocates the test arrays for a communicator.
+
+    Shared memory is cached, since allocating it is a collective call.
+    """
 
     def __init__(self, comm: MPI.Intracomm, ranks: int) -> None:
         self.comm = comm
@@ -217,7 +231,7 @@ class Shelf:
         self._shared = dict[tuple[str, str], Any]()
 
     def arrange(self, layout: str, dtype: str, n: int) -> Arranged:
-        """An array of so many elements."""
+        """Return an uninitialised array of `n` elements in the given layout, with guard elements around it."""
         kind, _, order = layout.partition("_")
         base = self._base(layout, dtype, 2 * n if layout == "strided" else n)
         size = int(base.shape[0])
@@ -228,12 +242,14 @@ class Shelf:
         around[at] = False
         x = base[at]
         if "fortran" in (kind, order) and n:
+            # A transposed two-dimensional view is in Fortran order.
             width = next(width for width in (3, 2, 7, 1) if n % width == 0)
             x = x.reshape((width, n // width))
             x = x.t() if kind == "torch" else x.T
         return Arranged(base, x, around)
 
     def _base(self, layout: str, dtype: str, n: int) -> Any:
+        """Return a flat buffer for `n` elements plus the guards, from the library and memory that `layout` selects."""
         size = n + 2 * EDGE
         if layout in SHARED:
             key = (layout, dtype)
@@ -253,7 +269,7 @@ class Shelf:
 
 
 def empty(layout: str, dtype: str, size: int, comm: MPI.Intracomm) -> Any:
-    """Memory that the ranks of a node share: NumPy's, or torch's."""
+    """Allocate `size` elements in the node's shared memory: a NumPy array for the layout "empty", or else a tensor."""
     if layout == "empty":
         return hpcdl.empty(size, dtype, comm)
     import torch
@@ -264,7 +280,7 @@ def empty(layout: str, dtype: str, size: int, comm: MPI.Intracomm) -> Any:
 
 
 def put(x: Any, values: NumPyArray) -> None:
-    """Write NumPy's elements into anybody's array."""
+    """Copy a NumPy array's values into a NumPy, torch or CuPy array."""
     if isinstance(x, np.ndarray):
         x[...] = values
     elif hasattr(x, "copy_"):
@@ -278,7 +294,10 @@ def put(x: Any, values: NumPyArray) -> None:
 
 
 def read(x: Any) -> NumPyArray:
-    """The elements as NumPy's, flat and in C order; of bfloat16 as float32."""
+    """Return the elements of a NumPy, torch or CuPy array as a flat NumPy array in C order.
+
+    bfloat16 becomes float32.
+    """
     if hasattr(x, "cpu"):
         x = (x.float() if "bfloat16" in str(x.dtype) else x).cpu().numpy()
     elif hasattr(x, "get"):
@@ -286,11 +305,11 @@ def read(x: Any) -> NumPyArray:
     return np.asarray(x).reshape(-1)
 
 
-# ---- running one -----------------------------------------------------------------------------------------------------
+# ---- running a case --------------------------------------------------------------------------------------------------
 
 
 def check(case: Case, shelf: Shelf) -> Finding:
-    """Run a case on this rank; nothing is raised but what nobody foresees: a KeyboardInterrupt, say."""
+    """Run a case on this rank, and return its outcome (a collective call). An exception is returned as a problem."""
     try:
         return _check(case, shelf) if case.algorithm else _check_barrier(case.form, shelf.comm)
     except Exception as error:
@@ -298,6 +317,10 @@ def check(case: Case, shelf: Shelf) -> Finding:
 
 
 def _check(case: Case, shelf: Shelf) -> Finding:
+    """Set up a case's arrays, call its collective, and compare each result with the expected one.
+
+    If the library rejects the call, that counts as a refusal, provided that the input is unchanged.
+    """
     comm = shelf.comm
     expected = expectation(case, comm.rank, comm.size)
     x = shelf.arrange(case.layout, case.dtype, expected.given.size)
@@ -310,6 +333,7 @@ def _check(case: Case, shelf: Shelf) -> Finding:
         options["root"] = root(case, comm.size)
 
     def write() -> None:
+        """Reset the input, the output array if there is one, and their guard elements."""
         x.write(expected.given)
         if out:
             out.write(None)
@@ -331,7 +355,10 @@ def _check(case: Case, shelf: Shelf) -> Finding:
 def _results(
     case: Case, x: Any, comm: MPI.Intracomm, write: Callable[[], object], options: dict[str, Any]
 ) -> Iterator[Any]:
-    """What the call returns; of a plan, what it returns twice, called and started."""
+    """Call the case's collective on `x` in the case's form, and yield the result.
+
+    A plan yields two results, from a blocking call and from `start()`. `write` restores the input between them.
+    """
     if case.form == "plan":
         with getattr(hpcdl, f"plan_{case.collective}")(x, comm, **options) as plan:
             yield plan()
@@ -344,7 +371,11 @@ def _results(
 
 
 def judge_result(case: Case, expected: Expectation, x: Arranged, out: Arranged | None, result: Any) -> Finding:
-    """Is it what it must be?"""
+    """Check the `result` of a collective on `x` (into `out`, if given), and return the first problem found.
+
+    The guards and a read-only input must be unchanged, the right array must be returned, and its values must be exact.
+    Without a problem, the Finding has a checksum for comparing the ranks' results.
+    """
     if not x.untouched() or (out and not out.untouched()):
         return Finding(problem="something was written outside of the array")
     if (out or expected.result is None) and (read(x.x) != expected.given).any():
@@ -358,17 +389,20 @@ def judge_result(case: Case, expected: Expectation, x: Arranged, out: Arranged |
     if values.size != expected.result.size:
         return Finding(problem=f"has {values.size} elements, not {expected.result.size}")
     wrong = values != expected.result
-    if case.layout != "random" and wrong.any():  # of random numbers all ranks have the same bits
+    if case.layout != "random" and wrong.any():  # random data is only compared between the ranks
         index = int(np.flatnonzero(wrong)[0])
         many = f"{np.count_nonzero(wrong)} of {wrong.size} are wrong"
         return Finding(problem=f"element {index} is {values[index]}, not {expected.result[index]} ({many})")
-    # MPI does not promise its own all-reduce to give all ranks the same bits.
+    # In a reduce or reduce-scatter the ranks' results differ, and MPI_Allreduce does not guarantee equal bits.
     must_match = case.collective not in ("reduce", "reduce_scatter") and case.algorithm != "native"
     return Finding(bits=crc32(values.tobytes()) if must_match else 0)
 
 
 def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
-    """Nobody may leave before the last comes: then MPI's own barrier, which all begin first, is soon over too."""
+    """Check that hpcdl's barrier, in the given form, does not return before a delayed rank has entered it.
+
+    Each rank starts an MPI_Ibarrier just before. If hpcdl's barrier is correct, that completes very soon after it.
+    """
     late = comm.size - 1
     watched(comm).Barrier()
     time.sleep(LATE_S if comm.rank == late else 0)
@@ -389,15 +423,18 @@ def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
 
 
 def able(words: Sequence[str]) -> list[str]:
-    """The layouts that can be tried in this process."""
+    """Return the array layouts that this process can create: NumPy's, and those of CuPy and torch if they work.
+
+    torch is not imported if `words`, the values of --only, already select another layout or the barrier.
+    """
     layouts = [*NUMPY]
     try:
         import cupy
 
         layouts += ["cupy"] if cupy.cuda.runtime.getDeviceCount() else []
-    except Exception:  # without a driver it is one of CUDA's own
+    except Exception:  # CuPy is missing, or raises a CUDA error without a driver
         pass
-    if not {*layouts, "barrier"} & {*words}:  # then nobody asks for torch, which takes seconds to import
+    if not {*layouts, "barrier"} & {*words}:  # importing torch takes seconds
         with suppress(ImportError):
             import torch
 
@@ -406,7 +443,7 @@ def able(words: Sequence[str]) -> list[str]:
 
 
 def use_device(layouts: Sequence[str], local_rank: int) -> None:
-    """Make this rank's device the current one."""
+    """Select this rank's GPU by local rank, in torch and in CuPy, if `layouts` includes their GPU arrays."""
     if "cuda" in layouts:
         import torch
 
@@ -418,7 +455,7 @@ def use_device(layouts: Sequence[str], local_rank: int) -> None:
 
 
 def known_words(here: Here) -> dict[str, Sequence[str]]:
-    """What --only takes, beside lengths."""
+    """Return the words that --only accepts besides lengths, by category."""
     return {
         "collectives": ("allreduce", *OTHERS, "barrier"),
         "algorithms": here.algorithms,
