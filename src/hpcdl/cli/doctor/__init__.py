@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from hpcdl.collectives import Nodes
 
 EPILOG = """\
-Alone it does what one process can; under the launcher (mpiexec -n 4 hpcdl doctor) it looks at all ranks and nodes.
-Exit status: 0 if nothing is an error; 1 if something is, or a check could not run; 2 if it could not begin.
---json prints one object: "format" is "hpcdl doctor 2"; "status" the exit status; "ranks" and "hosts" how many and
-which; "seconds" how long it took; "findings" a list of objects with "level" (ok, note, warning, error), "topic",
-"seen", "do", "command" and "host", each a text, empty where there is none.
+Run alone, it checks this machine. Under a launcher (mpiexec -n 4 hpcdl doctor), it checks all ranks and nodes.
+Exit status: 0 if no error was found; 1 if one was, or if a check could not run; 2 if the command could not start.
+--json prints one object: "format" is "hpcdl doctor 2", "status" the exit status, "ranks" the number of ranks, "hosts"
+the host names, and "seconds" the duration. "findings" is a list of objects with "level" (ok, note, warning, error),
+"topic", "seen" (the observation), "do" (the advice), "command" and "host". Each is a string, which may be empty.
 """
 
 
@@ -54,13 +54,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = EPILOG
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     option = parser.add_argument
-    option("--json", action="store_true", help="one JSON object instead of the report")
+    option("--json", action="store_true", help="print one JSON object instead of the report")
     extent = parser.add_mutually_exclusive_group().add_argument
-    extent("--quick", action="store_true", help="without torch, CuPy and GPUs, and without messages between nodes")
+    extent("--quick", action="store_true", help="skip torch, CuPy, the GPUs, and the timing of links between nodes")
     extent(
         "--report",
         metavar="FILE",
-        help="also time every route of GPU arrays beside NCCL, and write a short report without host or user names",
+        help="also time each route for GPU arrays against NCCL, and write a bug report without host or user names",
     )
 
 

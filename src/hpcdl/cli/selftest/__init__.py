@@ -43,10 +43,10 @@ COPIES = 4
 
 EPILOG = """\
 A case is one call of a collective: a form (blocking, non-blocking or persistent), an algorithm, a type, an operation
-and a memory layout. All ranks' results are compared with the exact one, element by element, and what the library
-refuses must be refused on all of them. Four arrays of a length in --only must fit into the
-memory that the machine, the cgroup and ulimit allow. Exit status: 0 if all is well; 1 if a
-case failed or took too long; 2 if it could not begin.
+and a memory layout. Every rank's result is compared with the exact one, element by element, and an unsupported call
+must be rejected on all ranks. If --only gives a length, four such arrays must fit into the memory that the machine, the
+cgroup and ulimit allow. Exit status: 0 on success; 1 if a case failed or took too long; 2 if the command could not
+start.
 """
 
 
@@ -67,25 +67,32 @@ class Failure(NamedTuple):
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of hpcdl selftest to the parser."""
     parser.description = (
-        "Check that every collective is right here: run it as your program will be run, mpiexec -n 4 hpcdl selftest"
+        "Check that every collective works here. Launch it the same way as your program: mpiexec -n 4 hpcdl selftest"
     )
     parser.epilog = EPILOG
     option = parser.add_argument
-    option("--time", dest="seconds", type=duration, default="50s", metavar="TIME", help="for all cases (%(default)s)")
+    option(
+        "--time",
+        dest="seconds",
+        type=duration,
+        default="50s",
+        metavar="TIME",
+        help="the total time, after which the remaining cases are skipped (default: %(default)s)",
+    )
     option(
         "--only",
         type=names,
         default=[],
         metavar="WORDS",
-        help="the cases with all of these: algorithms, types, operations, layouts, forms or a length, such as "
-        "ring,float16,strided",
+        help="run only the cases that match all of these algorithms, types, operations, layouts, forms or a length, "
+        "such as ring,float16,strided",
     )
     option(
         "--limit",
         type=duration,
         default=20.0,
         metavar="TIME",
-        help="a case that takes longer ends the job, with its name (%(default)gs)",
+        help="abort the job, and name the case, if one takes longer than this (default: %(default)gs)",
     )
     option("--json", action="store_true", help="print the result as JSON")
     add_old_selftest_flags(parser)
