@@ -25,13 +25,13 @@ GPU_SWITCHES = ("MV2_USE_CUDA", "MV2_USE_ROCM", "MV2_USE_GPUDIRECT", "MV2_USE_GD
 
 
 def ask() -> dict[str, Any]:
-    """Run `look` in a subprocess outside the MPI job, and return what it found before it exited or timed out.
+    """Run `probe_all` in a subprocess outside the MPI job, and return what it found before it exited or timed out.
 
     In the result, "at" is the last stage that it reached, and "ended" says how it failed, or is "".
     """
     kept = [name for name in os.environ if name.startswith(GPU_SWITCHES) or not name.startswith(LAUNCHERS)]
     environ = {name: os.environ[name] for name in kept}
-    command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.look()"]
+    command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.probe_all()"]
     try:
         done = subprocess.run(command, env=environ, capture_output=True, timeout=LIMIT_S)
         output = done.stdout
@@ -46,7 +46,7 @@ def ask() -> dict[str, Any]:
     return found
 
 
-def look() -> None:
+def probe_all() -> None:
     """Probe MPI, torch, CuPy and NCCL in turn, and print the results as JSON lines. This is the subprocess of `ask`.
 
     The step that is most likely to crash, sending GPU memory through MPI, comes last.

@@ -173,8 +173,8 @@ def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
         return
     from hpcdl.runtime.device.routes import why_not_nccl
 
-    is_wanted = any(not why_not_nccl(None, case.algorithm) for case in on_gpus)
-    if not any(watched(comm).allgather(is_wanted)):  # the ranks' variables may differ
+    uses_nccl = any(not why_not_nccl(None, case.algorithm) for case in on_gpus)
+    if not any(watched(comm).allgather(uses_nccl)):  # the ranks' variables may differ
         return
     x = Shelf(comm, comm.size).arrange(on_gpus[0].layout, "float32", 1)
     x.write(None)
