@@ -179,6 +179,3 @@ class Control:
         except MPI.Exception:
             self._failed_sends.append(send)  # keep the buffer alive: MPI may still read it
             return True
-
-
-Letter, Arrival = PendingSend, PendingReceive

@@ -195,6 +195,3 @@ def _wait_all(requests: Iterable[Testable], wait: Callable[[Testable], bool]) ->
         except MPI.Exception:
             complete = False
     return complete
-
-
-Ground = ExchangeContext

@@ -608,6 +608,3 @@ def _all_finished(statuses: Mapping[int, _Status]) -> bool:
     """Return whether all members have completed the exchange, in the same generation of the communicator."""
     finished_generation = {status.finished_generation for status in statuses.values()}
     return len(finished_generation) == 1 and finished_generation != {-1}
-
-
-_checked = _check_arguments
