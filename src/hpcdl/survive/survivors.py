@@ -241,9 +241,8 @@ class Survivors:
             source, target, name = _check_arguments(x, op, out)
         except (TypeError, ValueError) as error:
             # Convert to a known exception type, since it is pickled and sent to the other ranks.
-            operation.argument_error = (UnsupportedArrayError if isinstance(error, TypeError) else ValueError)(
-                str(error)
-            )
+            error_type = UnsupportedArrayError if isinstance(error, TypeError) else ValueError
+            operation.argument_error = error_type(str(error))
         else:
             shape = "x".join(map(str, source.layout.shape)) or "()"
             operation.signature = description or f"{name} of {source.dtype} {shape} by {self.algorithm}"
@@ -296,10 +295,10 @@ class Survivors:
         members = self._members
         if self._messages:
             self._messages.comm = members.data_comm
-        context = ExchangeContext(
-            self._messages or members.data_comm, members.data_comm.rank, members.ranks, input_count
-        )
-        algorithm = collectives.find(self.algorithm, self.size, nodes=(nodes := group_by(members.hosts)))
+        comm = self._messages or members.data_comm  # the first is a proxy that injects faults
+        context = ExchangeContext(comm, members.data_comm.rank, members.ranks, input_count)
+        nodes = group_by(members.hosts)
+        algorithm = collectives.find(self.algorithm, self.size, nodes=nodes)
         moves = placement(holders, members.backups, self._copies, stand_ins)
         return Exchange(context, algorithm, op, work, inputs, moves, nodes)
 
@@ -308,12 +307,9 @@ class Survivors:
 
         Return the result, or raise the error on which all members have agreed.
         """
-        all_entered = self._vote(operation.first_exchange is not None, operation.signature)
-        done = (
-            all_entered
-            and operation.first_exchange is not None
-            and self._try_exchange(operation, operation.first_exchange)
-        )
+        exchange = operation.first_exchange  # None if this rank's arguments are invalid
+        all_entered = self._vote(exchange is not None, operation.signature)
+        done = all_entered and exchange is not None and self._try_exchange(operation, exchange)
         error: Exception | None = None
         repeats = 0
         while not self._vote(done):
@@ -336,7 +332,8 @@ class Survivors:
             exchange.start()
             finish(exchange.plan.steps(), self._members.wait)
         except MPI.Exception:
-            operation.inputs |= exchange.collect_copies(lambda request: request.Test())[0]
+            arrived, _ = exchange.collect_copies(lambda request: request.Test())  # without waiting for the rest
+            operation.inputs |= arrived
             self._members.revoke()
             self._members.retain(exchange)
             return False
@@ -373,9 +370,8 @@ class Survivors:
                 rank: {holder for holder, status in statuses.items() if rank in status.holds}
                 for rank in operation.contributors
             }
-            if error := _argument_error(statuses) or self._recovery_error(
-                operation, failed, holders, statuses, repeats
-            ):
+            error = _argument_error(statuses) or self._recovery_error(operation, failed, holders, statuses, repeats)
+            if error:
                 return True, error
             if _all_finished(statuses):
                 return True, None
