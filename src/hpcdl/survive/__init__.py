@@ -18,6 +18,7 @@ __all__ = ["Fault", "Lost", "Membership", "Node", "State", "Survivors", "leave",
 
 
 def __getattr__(name: str) -> object:
+    """Import the names that start MPI only on first use, and resolve the names of earlier releases."""
     if name == "leave":
         from hpcdl.survive import ending
 

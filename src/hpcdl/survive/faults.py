@@ -35,6 +35,7 @@ class Fault:
     seconds: float = 0.0
 
     def __post_init__(self) -> None:
+        """Raise ValueError if a field is out of range, or if `seconds` does not fit the kind of fault."""
         if self.rank < 0 or self.message < 0:
             raise ValueError(f"rank and message must be non-negative, got rank {self.rank}, message {self.message}")
         for name, value, known in (("when", self.when, get_args(When)), ("kind", self.kind, get_args(Kind))):

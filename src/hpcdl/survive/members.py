@@ -106,6 +106,7 @@ class Members:
         """
 
         def order(other: int) -> tuple[bool, int]:
+            """Return a sort key: whether `other` shares a host with `rank`, then its cyclic distance from `rank`."""
             return self._hosts[other] == self._hosts[rank], (other - rank) % len(self._hosts)
 
         return sorted((each for each in self.ranks if each != rank), key=order)

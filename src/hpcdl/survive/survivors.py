@@ -105,6 +105,7 @@ class _Operation:
     """For each failed rank, the backup that contributes its input."""
 
     def __str__(self) -> str:
+        """Describe the all-reduce for error messages, by its sequence number and its signature."""
         return f"all-reduce {self.number}, {self.signature}"
 
 
