@@ -2,6 +2,7 @@
 
 import ast
 import multiprocessing
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,14 +15,22 @@ from limits import HANG_S
 from pages import ROOT
 
 SOURCE = ROOT / "src" / "hpcdl"
-LEVELS = [
-    *("errors", "durations", "switches", "settings", "logs", "textfiles", "data"),
-    *("collectives", "kernel", "arrays", "diagnostics", "tuning", "simulate", "comm", "runtime"),
-    *("api", "preemption", "startup", "__init__", "testing", "survive", "launch", "run"),
-    *("torch", "torch.optim", "torch.backend", "torch.checkpoint", "torch.exact", "torch.ddp", "torch.learner"),
-    *("torch.sharded", "torch.__init__", "horovod", "compress", "torch.pipeline", "sgd"),
-    *("tasks", "train", "cli", "__main__"),
+HEART = [
+    *(f"hpcdl.collectives.algorithms.{name}" for name in ("ring", "halving", "binary_blocks")),
+    *("hpcdl.collectives.schedule", "hpcdl.collectives.timing.cost", "hpcdl.runtime.reference"),
 ]
+"""The first tier. Its files are in the engine's packages."""
+ENGINE = [
+    *("errors", "durations", "switches", "settings", "logs", "textfiles", "data"),
+    *("collectives", "kernel", "arrays", "diagnostics", "tuning", "comm", "runtime"),
+    *("api", "preemption", "startup", "__init__", "testing"),
+]
+PYTORCH = [
+    *("launch", "run", "torch", "torch.optim", "torch.backend", "torch.checkpoint", "torch.exact", "torch.ddp"),
+    *("torch.learner", "torch.sharded", "torch.__init__", "horovod"),
+]
+OPTIONAL = ["simulate", "survive", "compress", "torch.pipeline", "sgd", "tasks", "train", "cli", "__main__"]
+LEVELS = [*ENGINE, *PYTORCH, *OPTIONAL]
 """From the lowest up. A module has the level of the longest name that fits, so "torch" is that folder's loose modules.
 
 A file of compat/ has no level: its imports count as those of whoever imports it.
@@ -110,6 +119,21 @@ def test_imports_go_down_only() -> None:
         if other.partition(".")[0] == "hpcdl" and level_of(other) > level_of(module)
     ]
     assert upwards == []
+
+
+def test_the_heart_imports_no_later_tier() -> None:
+    used = {other for module in HEART for other, where in imports(module) if where != "types"}
+    assert {other for other in used if other.startswith("hpcdl")} - set(HEART) == {"hpcdl.compat.imports"}
+
+
+def test_the_architecture_page_lists_the_packages_by_tier_and_in_order() -> None:
+    table = (ROOT / "docs" / "explanation" / "architecture.md").read_text().partition("\n## ")[0]
+    rows = re.findall(r"^\| (engine|PyTorch|optional) \| `([\w/]+?)(?:/|\.py)`", table, re.MULTILINE)
+    listed = [(tier, path.replace("/", ".")) for tier, path in rows]
+    tiers = {"engine": ENGINE, "PyTorch": PYTORCH, "optional": OPTIONAL}
+    assert listed == [(tier, level) for tier in tiers for level in tiers[tier] if level in dict(map(reversed, listed))]
+    folders = {folder.name for folder in SOURCE.iterdir() if (folder / "__init__.py").exists()}
+    assert folders - {level for _, level in listed} == {"compat", "run"}
 
 
 def test_no_file_imports_itself_by_way_of_others() -> None:

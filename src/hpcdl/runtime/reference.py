@@ -1,11 +1,19 @@
-"""The reference executor: a schedule straight to Isend and Irecv. The compiler's fast path is tested against it."""
+"""The reference executor: a schedule straight to Isend and Irecv. It is for reading, and is the compiler's test oracle.
 
-from typing import Any
+No public call uses it: they take runtime/call.py.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcdl.collectives import Copy, Schedule, Send
+from hpcdl.collectives.schedule import Copy, Send
+
+if TYPE_CHECKING:
+    from hpcdl.collectives import Schedule
 
 
 def execute(schedule: Schedule, x: Any, comm: MPI.Comm) -> None:
