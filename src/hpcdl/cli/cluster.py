@@ -1,4 +1,4 @@
-"""A cluster as people describe it on a command line: --nodes 64x4 --latency 5us --bandwidth 10GB/s."""
+"""Command-line options that describe a hypothetical cluster: --nodes 64x4 --latency 5us --bandwidth 10GB/s."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from hpcdl.tuning.table import Table
 from hpcdl.tuning.units import show_seconds
 
 NEARER = 4
-"""Inside a node a message costs so many times less than between nodes, if it is not told, or what it costs here."""
+"""By default, links inside a node are at least this many times faster than the given links between nodes."""
 
 LINKS = ("latency", "bandwidth", "node_latency", "node_bandwidth", "sum_rate")
 """The options that describe links."""
@@ -36,32 +36,36 @@ LINKS = ("latency", "bandwidth", "node_latency", "node_bandwidth", "sum_rate")
 GPU_LINK = Link(alpha=5e-6, beta=1e-10, gamma=5e-11)
 
 MOST_RANKS = 2**24
-"""Of all clusters of one command together: the model takes about a second for each million."""
+"""The limit for all clusters of one command together. The model takes about a second per million ranks."""
 LIMITS = f"up to {MOST_RANKS:,} ranks on {MOST_NODES:,} nodes"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What tells of a cluster that one need not have."""
-    group = parser.add_argument_group("the cluster", f"{LIMITS}; a time is {SECONDS}, and a bandwidth {RATES}")
+    """Add the options that describe a cluster's nodes, links and topology to the parser."""
+    group = parser.add_argument_group("the cluster", f"{LIMITS}; give times {SECONDS}, and bandwidths {RATES}")
     option, either = group.add_argument, group.add_mutually_exclusive_group().add_argument
     either("--nodes", type=list_of(parse_nodes), metavar="NxN,N+N",
-           help="64x4: 64 nodes of 4 ranks; 3+1: one of 3 and one of 1; more of them with commas")  # fmt: skip
+           help="the node layout: 64x4 is 64 nodes of 4 ranks, 3+1 is a node of 3 and a node of 1; separate several "
+           "clusters with commas")  # fmt: skip
     either("--ranks", dest="nodes", type=list_of(lambda n: (count(n),)), metavar="N", help="N ranks on one node")
-    option("--latency", type=parse_seconds, metavar="TIME", help="what a message between nodes costs")
-    option("--bandwidth", type=parse_rate, metavar="RATE", help="at which data leave a node")
-    option("--node-latency", type=parse_seconds, metavar="TIME", help=f"inside a node (at most --latency / {NEARER})")
-    option("--node-bandwidth", type=parse_rate, metavar="RATE", help=f"inside a node (at least {NEARER} x --bandwidth)")
-    option("--sum-rate", type=parse_rate, metavar="RATE", help="at which a rank adds what it has received")
-    add_topology(option, "how the nodes are cabled; --latency and --bandwidth are then those between two neighbours")
-    option("--buffers", dest="kind", choices=KINDS, default="private", help="ordinary arrays, hpcdl.empty, or on GPUs")
+    option("--latency", type=parse_seconds, metavar="TIME", help="the latency of a message between nodes")
+    option("--bandwidth", type=parse_rate, metavar="RATE", help="the bandwidth of a node's network link")
+    option("--node-latency", type=parse_seconds, metavar="TIME",
+           help=f"the latency inside a node (default: at most --latency / {NEARER})")  # fmt: skip
+    option("--node-bandwidth", type=parse_rate, metavar="RATE",
+           help=f"the bandwidth inside a node (default: at least {NEARER} x --bandwidth)")  # fmt: skip
+    option("--sum-rate", type=parse_rate, metavar="RATE", help="the rate at which a rank adds received data")
+    add_topology(option, "the network topology; --latency and --bandwidth then apply between two neighbours")
+    option("--buffers", dest="kind", choices=KINDS, default="private", help="ordinary, hpcdl.empty or GPU arrays")
 
 
 def add_topology(option: Callable[..., object], purpose: str) -> None:
-    """Add --topology with this `add_argument`."""
+    """Add --topology by calling `option`, an `add_argument`. `purpose` starts its help text."""
     option("--topology", type=_parse_topology, metavar="KIND[:...]", help=f"{purpose}: {SYNTAX}")
 
 
 def _parse_topology(text: str) -> Topology:
+    """Parse a topology such as fat-tree:nodes=24,uplinks=6 for argparse."""
     try:
         return topology(text)
     except ValueError as error:
@@ -69,7 +73,7 @@ def _parse_topology(text: str) -> Topology:
 
 
 def check_topology(cabled: Topology | None, clusters: Iterable[tuple[int, ...]]) -> None:
-    """Raise Refused if a topology has no room for one of the clusters."""
+    """Raise Refused if one of the clusters has more nodes than the topology can connect."""
     try:
         for sizes in clusters if cabled else ():
             cabled.check(len(sizes))  # type: ignore[union-attr]
@@ -78,13 +82,16 @@ def check_topology(cabled: Topology | None, clusters: Iterable[tuple[int, ...]])
 
 
 def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]:
-    """The clusters; and the links that were told, else the tuning table; with the topology. Starts no MPI."""
+    """Return the shapes of the described clusters, and a table with their links and topology. Does not start MPI.
+
+    If no link option is given, the table is based on the user's tuning table, and may be None.
+    """
     clusters = shapes(arguments.nodes)
     check_topology(arguments.topology, arguments.nodes)
-    told = [getattr(arguments, name) for name in LINKS]
-    if all(value is None for value in told):
+    given = [getattr(arguments, name) for name in LINKS]
+    if all(value is None for value in given):
         return clusters, tuning.with_topology(_tuned(), arguments.topology)
-    alpha, beta, near_alpha, near_beta, gamma = told
+    alpha, beta, near_alpha, near_beta, gamma = given
     between = Link(*map(_first, (alpha, beta, gamma), BUILT_IN.between))
     links = {"between": between}
     for name, link in (("inside", BUILT_IN.inside), ("memory", BUILT_IN.memory)):
@@ -95,7 +102,10 @@ def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]
 
 
 def gpu_links(arguments: argparse.Namespace) -> tuple[Link, Link]:
-    """Return the links inside and between nodes, where those that were not given are GPU_LINK and alike."""
+    """Return the links inside and between nodes for --model.
+
+    Values that are not given default to GPU_LINK between nodes, and inside a node to those between nodes.
+    """
     between = Link(*map(_first, (arguments.latency, arguments.bandwidth, arguments.sum_rate), GPU_LINK))
     return Link(*map(_first, (arguments.node_latency, arguments.node_bandwidth, None), between)), between
 
@@ -113,6 +123,7 @@ def filled(counts: Sequence[int], node: int) -> list[tuple[int, ...]]:
 
 
 def _check_size(ranks: int, nodes: int, clusters: int) -> None:
+    """Raise Refused if a model of this many ranks and nodes exceeds the limits or the available memory."""
     if ranks > MOST_RANKS or nodes > MOST_NODES:
         raise Refused(f"the model takes {LIMITS}, got {ranks:,} on {nodes:,}")
     # Measured: 40 bytes a rank on one node, and 440 on nodes of 8.
@@ -125,23 +136,25 @@ def show_links(inside: Link, between: Link) -> str:
     return f"Between nodes {far}, inside a node {near}"
 
 
-def _first(told: float | None, usual: float) -> float:
-    return usual if told is None else told
+def _first(given: float | None, default: float) -> float:
+    """Return the given value, or the default if it is None."""
+    return default if given is None else given
 
 
 def _tuned() -> Table | None:
+    """Return the user's tuning table without starting MPI, or None if there is no table or no MPI."""
     try:
         import mpi4py
 
-        mpi4py.rc.initialize = False  # it is only asked which MPI this is, as each has a table of its own
+        mpi4py.rc.initialize = False  # only the library's name is needed, as each MPI has a separate table
         return tuning.known()
     except (ImportError, RuntimeError):  # there is no MPI here
         return None
 
 
-def show_rate(a_byte: float) -> str:
-    """Of seconds a byte: 10 GB/s, 125 MB/s."""
-    rate = math.inf if not a_byte else 1 / a_byte
+def show_rate(seconds_per_byte: float) -> str:
+    """Format a bandwidth, given in seconds per byte, such as "10 GB/s" or "125 MB/s"."""
+    rate = math.inf if not seconds_per_byte else 1 / seconds_per_byte
     for unit in ("TB", "GB", "MB", "kB"):
         if math.inf > rate >= 0.9995 * POWERS[unit[0]]:
             return f"{rate / POWERS[unit[0]]:.4g} {unit}/s"

@@ -1,6 +1,7 @@
-"""hpcdl COMMAND: parse the arguments, run the command, and end on all ranks alike.
+"""hpcdl COMMAND: parse the arguments, run the command, and exit with the same status on all ranks.
 
-Exit status: 0 all is well; 1 it ran and failed; 2 it could not begin (a wrong argument, no data, no torch).
+Exit status: 0 on success; 1 if the command ran and failed; 2 if it could not start (a wrong argument, no data, no
+torch).
 """
 
 from __future__ import annotations
@@ -26,41 +27,42 @@ from hpcdl.logs import speaker
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-# Each is a module of this package with add_arguments(parser) and run(arguments) -> exit status, and
-# before_mpi(arguments) if it has a say in how MPI starts.
+# Each command is a module of this package with add_arguments(parser) and run(arguments) -> exit status. It may also
+# have before_mpi(arguments), to configure how MPI starts.
 COMMANDS = {
-    "run": "run a PyTorch or Horovod program as it is, over hpcdl",
-    "job": "print a SLURM job for any program, fitted to this cluster",
+    "run": "run an unmodified PyTorch or Horovod program over hpcdl",
+    "job": "print a SLURM job script for any program, adapted to this cluster",
     "train": "train the model of a task file, or a built-in one, on all ranks",
     "evaluate": "print a task's metrics, and write its predictions, for a checkpoint or a trained model",
     "curves": "plot the losses and accuracies of training runs",
-    "bench": "time the all-reduce algorithms against MPI's own, with every result checked",
+    "bench": "time the all-reduce algorithms against MPI_Allreduce, and check every result",
     "tune": "measure which all-reduce is the fastest here, and save it in the tuning table",
     "explain": "show which algorithm auto chooses for a size, and why",
     "draw": "show an algorithm round by round: as text, a picture, or a page to step through",
-    "verify": "prove that an algorithm is right for a number of ranks",
+    "verify": "prove that an algorithm is correct for a number of ranks",
     "simulate": "predict all-reduce times and training steps on a simulated cluster",
     "doctor": "diagnose this machine, the launch and the settings, and suggest fixes",
     "selftest": "check every algorithm, type, operation and layout on these ranks, and print what passed",
     "trace": "summarise a trace recorded with HPCDL_TRACE, and name the slowest rank",
 }
 ALONE = ("curves", "draw", "job", "simulate", "trace", "verify")
-"""What one process can answer: of several it is rank 0."""
+"""The commands that need only one process. Under a launcher, only rank 0 runs them."""
 
 
 class UsageError(Exception):
-    """A wrong argument, in one line."""
+    """An invalid command line, described in one line."""
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser that leaves it to main to say what is wrong, once for all ranks."""
+    """An argument parser that raises UsageError instead of exiting, so that `main` reports it once for all ranks."""
 
     def error(self, message: str) -> NoReturn:
+        """Raise UsageError with argparse's message and a pointer to --help."""
         raise UsageError(f"{message} (see {self.prog} --help)")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command that argv names; give the exit status."""
+    """Run the command named in `argv` (by default sys.argv), and return the exit status."""
     words = [*(sys.argv[1:] if argv is None else argv)]
     if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):
         import_module("hpcdl.launch").main(words[1:])
@@ -69,14 +71,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = parse(words)
     except VariableError as error:  # importing a command reads the settings
         if several():
-            from mpi4py import MPI  # the other ranks wait in its start
+            from mpi4py import MPI  # the other ranks are waiting in MPI_Init
         return die(error)
     except UsageError as error:
         line = str(error)
         if several():
             from mpi4py import MPI
 
-            # The ranks whose arguments are right ask for it in `run`.
+            # Ranks with valid arguments make the matching collective call in `run`.
             line = verdict.any_problem(MPI.COMM_WORLD, line) or line
         complain(world(), line)
         return 2
@@ -93,33 +95,36 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Parse with the arguments of the named command only: the other commands' modules are not imported."""
+    """Parse the command line. Only the named command's module is imported, to keep the start fast."""
     parser = Parser("hpcdl", description="Distributed deep-learning training over MPI.", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"hpcdl {hpcdl.__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    named, speaker = next((word for word in argv if not word.startswith("-")), None), parser
+    named, active_parser = next((word for word in argv if not word.startswith("-")), None), parser
     for name, purpose in COMMANDS.items():
         command = commands.add_parser(name, help=purpose, allow_abbrev=False)
         if name == named:
             module = import_module(f"hpcdl.cli.{name}")
             module.add_arguments(command)
             command.set_defaults(run=partial(run, name))
-            speaker = command
+            active_parser = command
     arguments, unknown = parser.parse_known_args(argv)
     if hasattr(arguments, "more"):  # a program has options of its own
         arguments.more = unknown
     elif unknown:
-        speaker.error(f"unrecognised argument {' '.join(unknown)}")
+        active_parser.error(f"unrecognised argument {' '.join(unknown)}")
     return arguments
 
 
 def run(name: str, arguments: argparse.Namespace) -> int:
-    """Run a command, unless a rank was given a wrong argument; what is refused is said once for all ranks."""
+    """Run a command and return its exit status, unless another rank was given an invalid argument.
+
+    Refused and MemoryError become a one-line message and status 2.
+    """
     command = import_module(f"hpcdl.cli.{name}")
     if hasattr(command, "before_mpi"):
         command.before_mpi(arguments)
     try:
-        if name != "doctor" and several():  # the doctor sees first whether MPI starts, and asks then
+        if name != "doctor" and several():  # the doctor first checks that MPI starts, and makes this call later
             from mpi4py import MPI
 
             refuse_if(MPI.COMM_WORLD, None)
@@ -131,10 +136,10 @@ def run(name: str, arguments: argparse.Namespace) -> int:
         complain(world(), str(refusal))
         return 2
     except MemoryError as error:
-        if name in ("train", "evaluate"):  # where the user's own code asked for it, the traceback is the answer
+        if name in ("train", "evaluate"):  # the user's code ran out of memory, so its traceback is useful
             raise
         detail = f" ({error})" if str(error) else ""
-    # Only here, outside the handler, is the memory of the failed command free again.
+    # The failed command's memory is only freed here, after the handler has dropped the traceback.
     line = f"{name} ran out of memory{detail}: ask for smaller sizes, or raise the limit"
     comm = world()
     if comm is None or comm.size == 1 or name in ALONE:
@@ -147,20 +152,23 @@ def run(name: str, arguments: argparse.Namespace) -> int:
 
 
 def several() -> bool:
-    """Has a launcher started other processes beside this one? The shell that srun gives is alone."""
+    """Return whether a launcher has started other processes with this one. An interactive srun shell is alone."""
     return under_launcher() and classify().size != 1
 
 
 def world() -> MPI.Intracomm | None:
-    """All ranks; what never started MPI has no others."""
+    """Return COMM_WORLD, or None if MPI is not running. This never starts MPI."""
     MPI = sys.modules.get("mpi4py.MPI")
     return MPI.COMM_WORLD if MPI and MPI.Is_initialized() and not MPI.Is_finalized() else None
 
 
 def die(error: BaseException) -> int:
-    """Take the whole job down: the other ranks would wait for this one for ever."""
+    """Report an unexpected error and abort all ranks, which would otherwise wait for this one forever.
+
+    With a single process, return the exit status instead.
+    """
     comm = world()
-    who = speaker(comm) if comm else ""
+    prefix = speaker(comm) if comm else ""
     if watch := sys.modules.get("hpcdl.diagnostics.watch"):
         watch.flush()
     if isinstance(error, KeyboardInterrupt):
@@ -170,10 +178,10 @@ def die(error: BaseException) -> int:
     else:
         text, status = "".join(traceback.format_exception(error)), 1
     # In one write, each line with its rank and host in front: other ranks may be printing theirs.
-    report("".join(f"{who}{line}\n" for line in text.splitlines()))
+    report("".join(f"{prefix}{line}\n" for line in text.splitlines()))
     if comm and comm.size > 1:
         if terminal():
-            # Rank 0, if it is another, cannot show the cursor again that its progress bar has hidden.
+            # Show the cursor again: rank 0's progress bar may have hidden it, and rank 0 is about to be killed.
             sys.stderr.write("\033[?25h")
             sys.stderr.flush()
         wait_until_read()
