@@ -1,24 +1,28 @@
 #!/bin/bash
 # Time all-reduce algorithms over all nodes: sbatch allreduce.sbatch [arguments of hpcdl bench]
 #SBATCH --job-name=hpcdl-allreduce
-##SBATCH --account=NAME           # edit: who pays, where SLURM asks for it; it counts with one # only
-##SBATCH --partition=NAME         # edit: where to run, if not in the usual partition
+##SBATCH --account=NAME           # who pays; remove one # to use such a line
+##SBATCH --partition=NAME         # where to run
 #SBATCH --nodes=4                 # nodes to ask for
-#SBATCH --ntasks-per-node=2       # ranks on each
+#SBATCH --ntasks-per-node=2       # ranks on each node
 #SBATCH --cpus-per-task=1         # cores for each rank; 2 to have one for the overlap
-##SBATCH --gpus-per-node=2        # edit: as many as ranks on each node, for --buffers device
-#SBATCH --exclusive               # nobody else on the nodes, else the times are theirs too
-#SBATCH --time=00:30:00           # the limit after which SLURM ends the job
-#SBATCH --output=%x-%j.log        # its log, in the folder it was submitted from
+##SBATCH --gpus-per-node=2        # one for each rank, for --buffers device
+#SBATCH --exclusive               # other jobs on the nodes would disturb the times
+#SBATCH --time=00:30:00           # SLURM ends the job after this
+#SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
+set -eo pipefail
 
-RESULTS=${RESULTS:-results}       # the folder of what was measured
-FORMAT=${FORMAT:-json}           # json, csv or table
+# Your environment. Edit it here, or set it when you submit, as in PYTHON=~/env/bin/python sbatch ...
+PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
+MODULES=${MODULES-}               # what to module load. Loading one twice would undo your exports
+for name in $MODULES; do
+    command -v module >/dev/null || . "$MODULESHOME/init/bash"
+    [[ :${LOADEDMODULES-}: = *":$name"[:/]* ]] || module load "$name"
+done
+FORMAT=${FORMAT:-json}            # json, csv or table
+RESULTS=${RESULTS:-results}       # the folder for the times
+mkdir -p "$RESULTS"
 
-# SLURM runs a copy of this file. env.sh lies beside the original, or in the folder HPCDL_JOBS.
-this=$(scontrol show job "$SLURM_JOB_ID" | sed -n '/^ *Command=/{s/^ *Command=//;s/\.sbatch.*//;p;q}')
-source "${HPCDL_JOBS:-$(dirname "$this")}/env.sh" || exit 1
-
-mkdir -p "$RESULTS" || exit 1
-output=$RESULTS/$SLURM_JOB_NAME-$SLURM_JOB_ID.$FORMAT
-run_ranks -m hpcdl bench --format "$FORMAT" --output "$output" "$@" || exit
-echo "The results are in $output."
+# Remove exec to add an EXIT trap, a pipe or lines below.
+exec "$PYTHON" -m hpcdl start \
+    -m hpcdl bench --format "$FORMAT" --output "$RESULTS/$SLURM_JOB_NAME-$SLURM_JOB_ID.$FORMAT" "$@"

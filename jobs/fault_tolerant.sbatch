@@ -1,41 +1,36 @@
 #!/bin/bash
 # Training that continues when ranks or nodes fail: sbatch fault_tolerant.sbatch --epochs 50. Needs Open MPI 5.
 #SBATCH --job-name=hpcdl-fault-tolerant
-##SBATCH --account=NAME           # who pays; remove one # to use this line or the next
-##SBATCH --partition=NAME         # edit: where to run, if not in the usual partition
+##SBATCH --account=NAME           # who pays; remove one # to use such a line
+##SBATCH --partition=NAME         # where to run
 #SBATCH --nodes=4                 # nodes to ask for
-#SBATCH --ntasks-per-node=2       # ranks on each
+#SBATCH --ntasks-per-node=2       # ranks on each node
 #SBATCH --cpus-per-task=1         # cores for each rank
-#SBATCH --no-kill                 # the job continues when a node fails, unless it is the first, where this script runs
-#SBATCH --time=00:10:00           # the limit after which SLURM ends the job
-#SBATCH --output=%x-%j.log        # its log, in the folder it was submitted from
+#SBATCH --no-kill                 # continue when a node fails, unless it is the first, where this script runs
+#SBATCH --time=00:10:00           # frozen ranks are ended 50 s before this, or after $LIMIT seconds if exported
+#SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
+set -eo pipefail
 
-# The environment: edit it here, or set it when you submit, as in LAUNCH="srun --mpi=pmix" sbatch ...
-MODULES=${MODULES-}               # what to module load
+# Your environment. Edit it here, or set it when you submit, as in PYTHON=~/env/bin/python sbatch ...
 PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
-LAUNCH=${LAUNCH:-}                # what starts the ranks; if empty, it is chosen to suit the MPI
-SILENT=${SILENT:-2.5}             # seconds of silence until a rank is given up; more where ranks outnumber cores
-LIMIT=${LIMIT:-}                  # seconds until frozen ranks are ended; if empty, 50 less than the job has left
-INTERFACE=${INTERFACE:-}          # the network between the nodes, as in eth0, where there are several
-needs_mpiexec=yes                 # srun cannot start ranks with ULFM
-
-# No need to edit: hpcdl's shell functions load the modules, choose the launcher, and handle signals.
-[ -z "$MODULES" ] || command -v module >/dev/null || . "$MODULESHOME/init/bash"
-job=$(${MODULES:+module load $MODULES} >&2; "$PYTHON" -m hpcdl.cli.sbatch) ||
-    { echo "job $SLURM_JOB_ID: $PYTHON cannot use hpcdl on this node (see above): check PYTHON and MODULES" >&2; exit 1; }
-eval "$job"
-
-# ---- the program
+MODULES=${MODULES-}               # what to module load. Loading one twice would undo your exports
+for name in $MODULES; do
+    command -v module >/dev/null || . "$MODULESHOME/init/bash"
+    [[ :${LOADEDMODULES-}: = *":$name"[:/]* ]] || module load "$name"
+done
 ulfm=(
-    --with-ft ulfm
-    --mca pml ob1                             # the only one that reports lost ranks
+    --with-ft ulfm --mca pml ob1              # ob1 alone reports lost ranks
     --mca mpi_ft_propagator_with_rbcast 1     # else most survivors on other nodes never hear of it
-    --mca mpi_ft_detector true                # finds what is frozen or cut off, which no daemon sees die
-    --mca mpi_ft_detector_period 0.2
-    --mca mpi_ft_detector_timeout "$SILENT"   # at 1 a rank that a busy node starts late was taken for dead
-    --prtemca oob_tcp_keepalive_time 0        # mpiexec ends the job when it misses the daemon of a node
+    --mca mpi_ft_detector true --mca mpi_ft_detector_period 0.2   # finds ranks that are frozen or cut off
+    --mca mpi_ft_detector_timeout "${SILENT:-2.5}"   # seconds of silence; more where ranks outnumber cores
+    --prtemca oob_tcp_keepalive_time 0        # else mpiexec ends the job when it misses the daemon of a node
     --prtemca state_base_recoverable 1        # else the ranks of --replace end with the first of them that is lost
     --rank-by node                            # the detector finds neighbours that are lost together one by one
+    ${INTERFACE:+--mca btl_tcp_if_include "$INTERFACE"}   # the network, as in eth0, where there are several
 )
-if [ "$INTERFACE" ]; then ulfm+=(--mca btl_tcp_if_include "$INTERFACE"); fi
-run_survivors "$@"
+export STATUS=$PWD/.$SLURM_JOB_NAME-$SLURM_JOB_ID.status   # mpiexec's status says nothing, so the program writes its own
+program=(-m hpcdl train --survive --status "$STATUS")
+if [ "${PROGRAM-}" ]; then program=("$PROGRAM"); fi
+
+# Remove exec to add an EXIT trap, a pipe or lines below.
+exec "$PYTHON" -m hpcdl start --survive --launcher-args "${ulfm[*]}" "${program[@]}" "$@"

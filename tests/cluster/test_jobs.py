@@ -1,4 +1,4 @@
-"""What takes a SLURM to see of jobs/, on four nodes: `make cluster-test`; the rest is in tests/jobs/test_jobs.py."""
+"""What takes a SLURM to see of jobs/, on four nodes: `make cluster-test`; the rest is in tests/jobs."""
 
 import json
 import os
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from job_scripts import template
 from limits import HANG_S
 from pages import ROOT, SPEED_UPS
 from ulfm import PYTHON, needs_ulfm
@@ -33,7 +34,7 @@ needs_mpich = pytest.mark.skipif(OPEN_MPI, reason="shown with MPICH alone")
 EPOCHS = 12
 NODES = 3  # the fewest whose sum depends on its order
 TRAINING = ("--epochs", str(EPOCHS), "--data", "mnist5k", "--batch-size", "256")
-OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi"}  # for MPICH under srun: see jobs/README.md
+OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi"}  # for MPICH under srun: see cli/start/choice.py
 ONE_A_NODE = "--ntasks-per-node=1"
 RUN = JOBS / "run.sbatch"
 TRAIN = (RUN, "-m", "hpcdl", "train", "--checkpoint=saved", "--checkpoint-every=5", "--resume", *TRAINING)
@@ -70,7 +71,7 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
     env = variables()
     job = slurm.submit(f"--nodes={NODES}", ONE_A_NODE, *TRAIN, cwd=tmp_path, env=env)
     job.wait_for(f" +1/{EPOCHS} ")
-    slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))  # what --signal does ahead of the limit
+    slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
     job.wait("PENDING")
     (stop,) = re.findall(r"stopped at step (\d+) by SIGUSR1", job.log())
 
@@ -95,17 +96,19 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
 
 
 @needs_mpich
-def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path: Path) -> None:
+@pytest.mark.exhaustive(only="8")
+@pytest.mark.parametrize("machines", [((3, 1), (2, 1), (2, 2)), ((4, 1), (3, 1), (4, 2))], ids=["4", "8"])
+def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path: Path, machines) -> None:
     def losses_in(text: str) -> dict[int, float]:
         return {int(epoch): float(loss) for epoch, loss in re.findall(r"^ +(\d+)/\d+ +\S+ +\S+ +(\S+)", text, re.M)}
 
     env, losses = variables(), dict[int, float]()
-    for ranks, nodes, each, epochs in ((4, 4, 1, 2), (3, 3, 1, 4), (8, 4, 2, 6)):
+    for (nodes, each), epochs in zip(machines, (2, 4, 6), strict=True):
         machine = f"--nodes={nodes}", f"--ntasks-per-node={each}"
         words = *TRAIN, "--epochs", str(epochs)
         job = slurm.submit(*machine, *words, cwd=tmp_path, env=env)
         job.wait("COMPLETED")
-        assert f"hpcdl train: ranks {ranks}, " in job.log()
+        assert f"hpcdl train: ranks {nodes * each}, " in job.log()
         assert [*losses_in(job.log())] == [epochs - 1, epochs]
         losses |= losses_in(job.log())
     alone = run_ranks(1, "-m", "hpcdl", "train", *TRAINING, "--epochs", "6", timeout_s=HANG_S)
@@ -209,15 +212,9 @@ def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(sl
     env, words = variables(HPCDL_TRACE=str(tmp_path / "trace.json")), ("--epochs=1", "--model=cnn")
     job = slurm.submit("--nodes=2", "--ntasks-per-node=2", JOBS / "train.sbatch", *words, cwd=tmp_path, env=env)
     job.wait("COMPLETED")
-    assert re.search(r"hpcdl train: ranks 4, ", job.log()), job.log()
-    assert '"radix"' in (tmp_path / "trace.json").read_text()
-
-
-def test_train_sbatch_finds_env_sh_beside_it_and_trains(slurm: Slurm, tmp_path: Path) -> None:
-    job = slurm.submit("--nodes=2", ONE_A_NODE, JOBS / "train.sbatch", "--epochs=1", cwd=tmp_path, env=variables())
-    job.wait("COMPLETED")
-    assert re.search(r"hpcdl train: ranks 2, (.*\n)+batch 64, ", job.log()), job.log()
+    assert re.search(r"hpcdl train: ranks 4, (.*\n)+batch 128, ", job.log()), job.log()
     assert [*tmp_path.glob(f"checkpoints-{job.number}/checkpoint-*")]
+    assert '"radix"' in (tmp_path / "trace.json").read_text()
 
 
 @needs_mpich
@@ -282,8 +279,8 @@ def test_a_lost_rank_that_slurm_was_told_to_ignore_is_noticed_by_the_others(slur
 
 @pytest.mark.parametrize("launch", ["", "srun --mpi=pmi2"][: 1 if OPEN_MPI else 2])
 def test_the_ranks_get_the_jobs_environment_whatever_sbatch_exports(slurm: Slurm, tmp_path: Path, launch: str) -> None:
-    edit = f"export FROM_A_MODULE=1 MPIR_CVAR_CH4_NETMOD=ofi; PYTHON={sys.executable} LAUNCH='{launch}'\n"
-    (tmp_path / "run.sbatch").write_text(RUN.read_text().replace("# No need to edit", edit + "# No need to edit", 1))
+    edit = f"export FROM_A_MODULE=1 MPIR_CVAR_CH4_NETMOD=ofi LAUNCH='{launch}'; PYTHON={sys.executable}"
+    (tmp_path / "run.sbatch").write_text(template("run", edit))
     program = "import os; print('has', {'FROM_A_MODULE', 'HPCDL_STOPPED'} <= {*os.environ})"
     job = slurm.submit("--export=NONE", ONE_A_NODE, "run.sbatch", "-c", program, cwd=tmp_path, env=variables())
     job.wait("COMPLETED")
@@ -338,9 +335,9 @@ def test_the_last_task_of_an_array_requeues_no_other(slurm: Slurm, tmp_path: Pat
     assert sorted(job.states()) == ["COMPLETED", "PENDING"]
 
 
-def test_a_crash_before_a_clean_up_line_fails_the_job_and_holds_its_successor(slurm: Slurm, tmp_path: Path) -> None:
+def test_a_crash_fails_the_job_after_its_clean_up_and_holds_its_successor(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "my.py").write_text("1 / 0")
-    (tmp_path / "mine.sbatch").write_text(f"{RUN.read_text()}echo cleaned\n")
+    (tmp_path / "mine.sbatch").write_text(template("run", "trap 'echo cleaned' EXIT", "\necho goes on"))
     job = slurm.submit("--nodes=1", ONE_A_NODE, "mine.sbatch", "my.py", cwd=tmp_path, env=variables())
     after = slurm.on(1, "sbatch", "--parsable", f"--dependency=afterok:{job.number}", "--wrap=true", cwd=tmp_path)
     job.wait("FAILED")

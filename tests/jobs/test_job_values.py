@@ -27,7 +27,7 @@ PIECES = [
     "{}",
     "%j",
 ]
-PIECES += ["#SBATCH --nodes=2                 ", 'run_program "$@"', "\\1"]
+PIECES += ["#SBATCH --nodes=2                 ", 'start "$@"', "\\1"]
 NOT_TEXT = ["a\nb", "a\r", "a\tb", "\x1b[0m", "a\u2028b", os.fsdecode(b"caf\xe9")]
 
 

@@ -16,7 +16,8 @@ from pathlib import Path
 
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
-from hpcdl.cli.slurm import Partition, partitions, refusal_of, usable_cores
+from hpcdl.cli.slurm import Partition, partitions, refusal_of, seconds_of, usable_cores
+from hpcdl.cli.start import MARGIN_S
 
 MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**at for at, unit in enumerate("MGT") for end in ("", "B", "IB")}
 """The units of sbatch's --mem, which are all powers of 1024."""
@@ -35,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "this Python and the modules that are loaded now, and fits the partition that sinfo shows."
     )
     option = parser.add_argument
-    option("program", nargs="?", type=Path, help="the default program; GPUs are requested if it mentions cuda")
+    option("program", nargs="?", type=Path, help="the default program; GPUs are requested if it mentions cuda or cupy")
     option("--nodes", type=parse_nodes, metavar="NxR", help="N nodes of R ranks (2x2; with GPUs a rank for each)")
     option("--time", type=time_limit, help="the job's limit, such as 30min, 12h or 1-12:00:00 (1h)")
     option("--mem", type=memory, help="the memory of each node, such as 64G, or 0 for all of it (the site's default)")
@@ -48,11 +49,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(more=[])
 
 
+def uses_gpus(source: str) -> bool:
+    """Return whether a program's text mentions CUDA or CuPy."""
+    return bool(re.search(r"cuda|(?<![a-z])cupy", source))  # not "occupy"
+
+
 def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
     """Return the options of sbatch. Raise Refused if they ask for more than the partition has."""
     every = partitions()
     named = [each for each in every if given.partition in (None, each.name) and each.has(given.constraint)]
-    gpu = given.device == "gpu" or (not given.device and "cuda" in source and any(each.gpus for each in named))
+    gpu = given.device == "gpu" or (not given.device and uses_gpus(source) and any(each.gpus for each in named))
     there = next((each for each in named if each.gpus or not gpu), None)
     if every and not there:
         known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in every)
@@ -73,6 +79,7 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
             raise Refused(f"{has}: --nodes can have at most {most} ranks a node{', a GPU each' * gpu}, got {sizes[0]}")
     note(has if there else "sinfo shows no partition here, so the sizes are not checked")
     note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
+    cores, has_threads = usable_cores(usual) if gpu else (0, False)
     options: dict[str, object] = {
         "account": given.account,
         "partition": given.partition if routed or usual.is_default else usual.name,
@@ -80,11 +87,11 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
         "constraint": given.constraint,
         "nodes": len(sizes),
         "ntasks-per-node": sizes[0],
-        "cpus-per-task": gpu and max(1, usable_cores(usual) // max(usual.gpus, sizes[0])),
+        "cpus-per-task": gpu and max(1, cores // max(usual.gpus, sizes[0])),
+        "threads-per-core": has_threads and 1,  # else --cpus-per-task counts hardware threads
         "mem": given.mem,
         "gpus-per-node": gpu and sizes[0],
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
-        "signal": f"B:USR1@{min(120, seconds // 4)}",
     }
     return accepted(options, there.name) if there else options
 
@@ -145,10 +152,11 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
         if value or value == "":
             line = f"#SBATCH --{name}={sbatch_quote(checked(f'--{name}', str(value)))}"
             changes[re.findall(rf"#+SBATCH --{name}=\S+ +", template)[0]] = f"{line:33} "
+    if (margin_s := int(seconds_of(str(options["time"])) or 0) // 4) < MARGIN_S:
+        changes['start "$@"'] = f'start --stop-before {max(1, margin_s)}s "$@"'
     if program:
         path = checked("the program's path", str(program.resolve()))
-        line = re.findall("^run_program .*", template, re.MULTILINE)[0]
-        changes[line] = f"[ $# -gt 0 ] || set -- {shlex.quote(path)}\n{line}"
+        changes["\ndone\n"] = f"\ndone\n[ $# -gt 0 ] || set -- {shlex.quote(path)}\n"
     # In one pass, so that a value is never taken for a place to fill in.
     return re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], template)
 

@@ -28,10 +28,11 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 # Each command is a module of this package with add_arguments(parser) and run(arguments) -> exit status. It may also
-# have before_mpi(arguments), to configure how MPI starts.
+# have before_mpi(arguments), to configure how MPI starts, and split_words(words) if a program follows its options.
 COMMANDS = {
     "run": "run an unmodified PyTorch or Horovod program over hpcdl",
     "job": "print a SLURM job script for any program, adapted to this cluster",
+    "start": "in a SLURM job, run a program on all ranks, and requeue it at the time limit",
     "train": "train the model of a task file, or a built-in one, on all ranks",
     "evaluate": "print a task's metrics, and write its predictions, for a checkpoint or a trained model",
     "curves": "plot the losses and accuracies of training runs",
@@ -67,6 +68,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):
         import_module("hpcdl.launch").main(words[1:])
         return 0
+    if words[:1] == ["start"]:
+        return _start(words)
     try:
         arguments = parse(words)
     except VariableError as error:  # importing a command reads the settings
@@ -94,6 +97,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         return die(error)
 
 
+def _start(words: Sequence[str]) -> int:
+    """Run hpcdl start. It is never a rank, even in a job that has inherited the variables of one."""
+    try:
+        status: int = import_module("hpcdl.cli.start").run(parse(words))
+    except (UsageError, Refused, VariableError) as error:
+        complain(None, str(error))
+        return 2
+    return status
+
+
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the command line. Only the named command's module is imported, to keep the start fast."""
     parser = Parser("hpcdl", description="Distributed deep-learning training over MPI.", allow_abbrev=False)
@@ -107,6 +120,10 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             module.add_arguments(command)
             command.set_defaults(run=partial(run, name))
             active_parser = command
+            if hasattr(module, "split_words") and argv[0] == name:
+                options, program = module.split_words([*argv[1:]])
+                command.set_defaults(program=program)
+                argv = [name, *options]
     arguments, unknown = parser.parse_known_args(argv)
     if hasattr(arguments, "more"):  # a program has options of its own
         arguments.more = unknown

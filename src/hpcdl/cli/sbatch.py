@@ -1,9 +1,8 @@
-"""Print sbatch.sh, for a job to evaluate: python -m hpcdl.cli.sbatch. Users' job files have this module's name.
+"""The entry point of released job files, which evaluate what python -m hpcdl.cli.sbatch prints."""
 
-It prints the text and not the path, as the job's Python may be a wrapper that enters a container.
-"""
+import sys
 
-from importlib.resources import files
+from hpcdl.compat.job_files import main
 
 if __name__ == "__main__":
-    print(files("hpcdl.cli").joinpath("sbatch.sh").read_text(), end="")
+    sys.exit(main(sys.argv[1:]))

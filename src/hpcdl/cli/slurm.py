@@ -35,11 +35,10 @@ def partitions() -> list[Partition]:
     found: dict[str, Partition] = {}
     lines = re.findall(
         r"^(\S+) (\d+) (\d+)(\+?) (\S+) (\S+)(?: (\S+) (\S+))?",
-        _output("sinfo", "-h", "-o", "%P %D %c %l %G %f %N"),
+        output_of("sinfo", "-h", "-o", "%P %D %c %l %G %f %N"),
         re.MULTILINE,
     )
     for name, nodes, cpus, more, limit, resources, features, names in lines:  # one for each kind of node
-        numbers = zip(reversed(re.findall(r"\d+", limit)), (1, 60, 3600, 86400), strict=False)
         gpus = sum(map(int, re.findall(r"gpu(?::[^:,(]+)?:(\d+)", resources)))
         old = found.get(name, Partition(name, 0, int(cpus), gpus, 0, most_cpus=0))
         first_node = re.sub(r"\[(\w+)[^]]*]", r"\1", names).partition(",")[0]  # of a list such as gpu[01-16,20],big1
@@ -48,7 +47,7 @@ def partitions() -> list[Partition]:
             nodes=old.nodes + int(nodes),
             cpus=min(old.cpus, int(cpus)),
             gpus=min(old.gpus, gpus) or max(old.gpus, gpus),
-            limit_s=sum(int(n) * s for n, s in numbers) or math.inf,
+            limit_s=seconds_of(limit) or math.inf,
             is_default=name.endswith("*"),
             most_cpus=math.inf if more else max(old.most_cpus, int(cpus)),
             most_gpus=max(old.most_gpus, gpus),
@@ -58,17 +57,17 @@ def partitions() -> list[Partition]:
     return sorted(found.values(), key=lambda partition: not partition.is_default)
 
 
-def usable_cores(partition: Partition) -> int:
-    """Return how many cores of a node a job can have: without hardware threads, and without those of the system."""
-    fields = dict(
-        re.findall(r"(\w+)=(\d+)\b", _output("scontrol", "show", "node", partition.node) if partition.node else "")
-    )
+def usable_cores(partition: Partition) -> tuple[int, bool]:
+    """Return how many cores of a node a job can have, without the system's, and whether they have hardware threads."""
+    record = output_of("scontrol", "show", "node", partition.node) if partition.node else ""
+    fields = dict(re.findall(r"(\w+)=(\d+)\b", record))
     if not {"CPUTot", "Sockets", "CoresPerSocket"} <= fields.keys():
         # Large nodes mostly count two threads a core, and some keep one core in eight, as LUMI-G and Frontier do.
-        return partition.cpus if partition.cpus <= 64 else partition.cpus * 7 // 16
-    total, cores = int(fields["CPUTot"]), int(fields["Sockets"]) * int(fields["CoresPerSocket"])
+        return (partition.cpus, False) if partition.cpus <= 64 else (partition.cpus * 7 // 16, True)
+    total = int(fields["CPUTot"])
+    cores = int(fields["Sockets"]) * int(fields["CoresPerSocket"])
     effective = cores * int(fields.get("CPUEfctv", total)) // total
-    return min(partition.cpus, effective, cores - int(fields.get("CoreSpecCount", 0)))
+    return min(partition.cpus, effective, cores - int(fields.get("CoreSpecCount", 0))), total > cores
 
 
 def refusal_of(options: list[str]) -> str | None:
@@ -77,7 +76,18 @@ def refusal_of(options: list[str]) -> str | None:
     return None if done is None or done.returncode == 0 else " ".join(done.stderr.split())
 
 
-def _output(*command: str) -> str:
+def seconds_of(text: str) -> float | None:
+    """Parse a time as sinfo and squeue print it, [[D-]H:]M:S or UNLIMITED. Return None for any other text."""
+    if text == "UNLIMITED":
+        return math.inf
+    if not re.fullmatch(r"(\d+-)?(\d+:){1,2}\d+", text):
+        return None
+    fields = reversed(re.findall(r"\d+", text))
+    return sum(int(field) * unit for field, unit in zip(fields, (1, 60, 3600, 86400), strict=False))
+
+
+def output_of(*command: str) -> str:
+    """Return what a command of SLURM prints, or an empty string if it is missing or does not answer."""
     done = _run(*command)
     return done.stdout if done else ""
 

@@ -1,0 +1,29 @@
+#!/bin/bash
+# Runs a Python program in a container, by Pyxis: IMAGE=my.sqsh sbatch container.sbatch my.py ARGUMENTS
+# For CSCS's Container Engine, replace the three --container options by --environment=NAME.
+# The host needs no hpcdl, so this job lacks what hpcdl start does there. It does not choose the MPI plugin, replace {}
+# by $VALUES, or requeue: after a stop before the limit it ends with status 75, and you submit it again.
+#SBATCH --job-name=hpcdl-container
+##SBATCH --account=NAME           # who pays; remove one # to use such a line
+##SBATCH --partition=NAME         # where to run
+#SBATCH --nodes=2                 # nodes to ask for
+#SBATCH --ntasks-per-node=2       # ranks on each node
+#SBATCH --cpus-per-task=1         # cores, and so torch's threads, for each rank
+##SBATCH --gpus-per-node=2        # one for each rank, which takes $LOCAL_RANK modulo the number of GPUs it sees
+#SBATCH --time=01:00:00           # SLURM ends the job after this
+#SBATCH --signal=USR1@120         # ask the ranks to stop this many seconds earlier, as scancel --signal=USR1 does
+#SBATCH --open-mode=append        # continue the log if the job is queued again
+#SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
+set -eo pipefail
+
+# Your environment. Edit it here, or set it when you submit.
+IMAGE=${IMAGE:?name an image that has hpcdl and an MPI, as in IMAGE=my.sqsh sbatch container.sbatch my.py}
+PYTHON=${PYTHON:-python3}                       # the image's Python
+export SLURM_MPI_TYPE=${SLURM_MPI_TYPE:-pmix}   # the plugin for the image's MPI: pmix for Open MPI, pmi2 for MPICH
+export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
+export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$SRUN_CPUS_PER_TASK}
+export HPCDL_STOPPED=/dev/null                  # with this set, SIGUSR1 does not kill a program that has no handler
+
+srun --export=ALL --kill-on-bad-exit=1 \
+    --container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD" \
+    "$PYTHON" -m hpcdl.run "$@"

@@ -1,0 +1,160 @@
+"""hpcdl start: the one command of a job script, which runs a Python program on all ranks of the job.
+
+`choice.py` chooses the launcher, `supervisor.py` runs it, and `job.py` watches the time limit and requeues.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import resource
+import shlex
+import signal
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+
+from hpcdl.cli.agreed import Refused
+from hpcdl.cli.arguments import count, parse_seconds
+from hpcdl.cli.start import job
+from hpcdl.cli.start.choice import OPEN_MPI, Launch, choose, is_srun, shell_line
+from hpcdl.cli.start.site import JobError, Site
+from hpcdl.cli.start.supervisor import Supervisor, remove, scratch_file
+from hpcdl.cli.start.survivors import run_survivors
+
+STOPPED = 75
+"""The status of a program that has saved its state, and is to be continued."""
+MARGIN_S = 120
+EARLY_S = 60
+"""Ranks that die of SIGUSR1 this soon after their start had no handler yet, and have lost no work."""
+SWITCHES = ("-h", "--help", "--dry-run", "--survive")
+VALUED = ("--stop-before", "--launcher-args", "--batch-per-rank")
+TRAIN = ["-m", "hpcdl", "train"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of hpcdl start."""
+    parser.usage = "hpcdl start [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]"
+    parser.description = (
+        "In a SLURM job: run a program on all ranks, as hpcdl run does, by the launcher that suits the MPI or by "
+        "$LAUNCH. The ranks get SIGUSR1 before the time limit, when this command gets it, or when the file "
+        "hpcdl-JOBID.stop appears in the folder of submission. If they then exit with status 75, the job is queued "
+        "again. In an array, {} in the arguments is this task's word of $VALUES. The exit status is that of the ranks."
+    )
+    option = parser.add_argument
+    option("--dry-run", action="store_true", help="print the launch line, and do not run it")
+    option("--stop-before", type=parse_seconds, metavar="TIME", help="a program's time to save (2min); 0s: none")
+    option("--launcher-args", type=shlex.split, default=[], metavar="WORDS", help="more arguments for srun or mpiexec")
+    option("--batch-per-rank", type=count, metavar="N", help="give synchronous hpcdl train a batch of N x ranks")
+    option("--survive", action="store_true", help="ranks may fail (Open MPI); the program writes its status to $STATUS")
+
+
+def split_words(words: list[str]) -> tuple[list[str], list[str]]:
+    """Split a command line into our options and the program, whose words argparse must not interpret."""
+    end = 0
+    while end < len(words) and words[end].partition("=")[0] in (*SWITCHES, *VALUED):
+        end += 2 if words[end] in VALUED else 1
+    return words[:end], words[end:]
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Start the ranks, and return their exit status."""
+    if "SLURM_JOB_ID" not in os.environ:
+        raise Refused("start runs inside a SLURM job: write one by hpcdl job > run.sbatch, or use hpcdl run")
+    if arguments.batch_per_rank and arguments.program[:3] != TRAIN:
+        raise Refused("--batch-per-rank applies only to -m hpcdl train")
+    if arguments.stop_before and arguments.survive:
+        raise Refused("--stop-before excludes --survive, whose ranks do not save on a signal")
+    try:
+        return _start(arguments)
+    except JobError as error:
+        job.report(f"job {os.environ['SLURM_JOB_ID']}: {error}")
+        return 1
+
+
+def _start(arguments: argparse.Namespace) -> int:
+    supervisor = Supervisor()  # first, so that no signal is lost while the launcher is chosen
+    program = with_array_value(arguments.program, os.environ)
+    if not program:
+        raise JobError("no program is named: sbatch run.sbatch my.py ARGUMENTS")
+    variables = {**os.environ, "PYTHON": os.environ.get("PYTHON") or sys.executable}
+    launch = choose(variables, Site, mpiexec_only=arguments.survive)
+    for warning in launch.warnings:
+        job.warn(warning)
+    if arguments.batch_per_rank:
+        program = with_batch_size(program, arguments.batch_per_rank * launch.ranks)
+    can_save = not (arguments.survive or _is_tool(program))
+    launch.launcher += arguments.launcher_args
+    command = [*launch.launcher, variables["PYTHON"], *(["-m", "hpcdl.run"] if can_save else []), *program]
+    if arguments.dry_run:
+        print(shell_line(command, launch.variables, variables))
+        return 0
+
+    job.report(launch.summary())
+    with suppress(OSError, ValueError):  # RDMA locks memory, and a job inherits the login node's soft limit
+        hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
+    if arguments.survive:
+        return run_survivors(supervisor, command, launch.variables, launch.mpi.vendor)
+    if can_save:
+        margin_s = MARGIN_S if arguments.stop_before is None else arguments.stop_before
+        return _run_and_requeue(supervisor, command, launch, margin_s)
+    return _run(supervisor, command, launch)
+
+
+def _run(supervisor: Supervisor, command: list[str], launch: Launch) -> int:
+    if launch.mpi.vendor == OPEN_MPI and not is_srun(launch.launcher):
+        return supervisor.run_open_mpi(command, launch.variables)
+    return supervisor.run(command, launch.variables)
+
+
+def _run_and_requeue(supervisor: Supervisor, command: list[str], launch: Launch, margin_s: float) -> int:
+    """Run a program that may stop on request. Return 75 also after a requeue, so that `set -e` ends the script."""
+    # A launcher may report the status of a rank that it has killed, so hpcdl.run reports status 75 by this file.
+    stopped_file = scratch_file("stopped")
+    launch.variables["HPCDL_STOPPED"] = str(stopped_file)
+    for name in {os.environ["SLURM_JOB_ID"], job.job_id()}:
+        supervisor.stop_requests.append(
+            partial(remove, Path(os.environ.get("SLURM_SUBMIT_DIR", ""), f"hpcdl-{name}.stop"))
+        )
+    if margin_s:
+        supervisor.stop_requests.append(job.alarm_before_limit(margin_s))
+    status = _run(supervisor, command, launch)
+    requested_after_s = supervisor.stop_requested_after_s
+    died_early = status == 128 + signal.SIGUSR1 and requested_after_s is not None and requested_after_s < EARLY_S
+    if not (remove(stopped_file) or status == STOPPED or died_early):
+        return status
+    name = f"job {os.environ['SLURM_JOB_ID']}"
+    if requested_after_s is not None and not supervisor.is_cancelled and job.requeue():
+        job.report(f"Stopped (status 75): {name} is queued again.")
+    else:
+        job.report(f"Stopped (status 75): this script has not queued {name} again. Submit it again to continue.")
+    return STOPPED
+
+
+def _is_tool(program: list[str]) -> bool:
+    """Return whether it is a command of hpcdl that trains nothing, such as bench. Those do not run over hpcdl.run."""
+    return program[:2] == TRAIN[:2] and program[:3] != TRAIN
+
+
+def with_array_value(program: list[str], variables: Mapping[str, str]) -> list[str]:
+    """Replace {} by this array task's word of $VALUES. Raise JobError if there are too few."""
+    values = variables.get("VALUES", "").split()
+    task = variables.get("SLURM_ARRAY_TASK_ID")
+    if not values or not task:
+        return program
+    if int(task) >= len(values):
+        raise JobError(f'there is no value number {task} in "{variables["VALUES"]}": --array=0-{len(values) - 1}')
+    return [word.replace("{}", values[int(task)]) for word in program]
+
+
+def with_batch_size(program: list[str], batch_size: int) -> list[str]:
+    """Give hpcdl train a default --batch-size, unless it has a --mode with a default of its own."""
+    words = [part for word in program for part in word.split("=", 1)]
+    modes = [value for name, value in pairwise(words) if name == "--mode"]
+    if modes and modes[-1] != "sync":
+        return program
+    return [*TRAIN, "--batch-size", str(batch_size), *program[len(TRAIN) :]]

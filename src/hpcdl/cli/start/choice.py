@@ -1,0 +1,261 @@
+"""Choose the launcher and its environment, from the job's variables, the site's answers and the MPI.
+
+Nothing here touches the system: every question goes to a `Site`. tests/jobs/test_choice.py has the table of sites.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+
+from hpcdl.cli.start.site import JobError, Mpi, Site
+
+OPEN_MPI = "Open MPI"
+SITE_PLUGINS = ("pspmi", "cray_shasta")
+"""MPI plugins that a site installs for its own MPICH. pmix says less: it is often meant for Open MPI alone."""
+
+OF_A_STEP = (
+    "SLURM_STEP* SLURM_SRUN_* SLURM_PTY_* SLURM_CPU_BIND* SLURM_PMI* SLURM_LAUNCH_NODE_IPADDR "
+    "PMI_* PMIX_SERVER_* PMIX_RANK PMIX_NAMESPACE"
+)
+"""What a job inherits if it is submitted from inside srun or salloc."""
+OPTIONS_IN_RECORD = {
+    "SLURM_GPUS_PER_TASK SLURM_TRES_PER_TASK": r"TresPerTask=",
+    "SLURM_GPUS_PER_NODE": r"TresPerNode=",
+    "SLURM_GPUS": r"TresPerJob=",
+    "SLURM_CPUS_PER_GPU": r"CpusPerTres=",
+    "SLURM_NTASKS_PER_NODE": r"\A(?!.*NtasksPerN:B:S:C=0:)",
+}
+"""sbatch's options as variables, each with what `scontrol show job` prints if the option is this job's own."""
+PLACEMENT = "SLURM_DISTRIBUTION SLURM_GPU_BIND SLURM_GPUS_PER_TASK SLURM_TRES_BIND SLURM_MEM_BIND SLURM_CPU_BIND"
+"""The options that only srun can apply."""
+PER_TASK = f"SRUN_CPUS_PER_TASK SLURM_*S_PER_TASK SLURM_NTASKS* SLURM_THREADS_PER_CORE {PLACEMENT}"
+"""Withheld from mpiexec: it starts one task on each node, which needs the resources of all ranks there."""
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES GPU_DEVICE_ORDINAL"
+
+
+@dataclass
+class Launch:
+    """How the ranks are started."""
+
+    launcher: list[str]
+    """The words before the ranks' command."""
+    variables: dict[str, str]
+    """The launcher's whole environment."""
+    ranks: int
+    mpi: Mpi
+    warnings: list[str]
+
+    def summary(self) -> str:
+        """Return the first line of the job's log."""
+        name, job, nodes = (self.variables.get(f"SLURM_JOB_{key}", "") for key in ("NAME", "ID", "NODELIST"))
+        return f"{name}, job {job}: {self.ranks} ranks on {nodes}, {self.mpi.vendor}, {' '.join(self.launcher)}"
+
+
+def choose(
+    job: Mapping[str, str], make_site: Callable[[dict[str, str]], Site], *, mpiexec_only: bool = False
+) -> Launch:
+    """Return the launch for a job with these variables. Raise JobError if there is none."""
+    variables = dict(job)
+    site = make_site(variables)  # its commands see the changes below
+    record = site.job_record()
+    _drop_inherited(variables, site, record)
+    warnings = _set_defaults(variables)
+    ranks = _count_ranks(variables, site, record)
+    placement = [
+        f"{name}={variables[name]}" for name in PLACEMENT.split() if variables.get(name, "") not in ("", "block")
+    ]
+
+    launcher = variables.get("LAUNCH", "").split()
+    is_chosen = not launcher
+    if launcher and not site.which(launcher[0]):
+        raise JobError(f'LAUNCH="{variables["LAUNCH"]}": there is no {launcher[0]}')
+    try:
+        mpi = site.mpi()
+    except JobError:
+        if is_chosen:
+            raise
+        mpi = Mpi("an unknown MPI")  # the user's launcher may start the ranks elsewhere, as in a container
+    if is_chosen and mpi.vendor == OPEN_MPI:
+        launcher = _open_mpi_launcher(variables, site, mpi, ranks, bool(placement), mpiexec_only)
+    elif is_chosen:
+        launcher = _mpich_launcher(variables, site, mpi, ranks, bool(placement))
+    if is_chosen and is_srun(launcher) and not site.which("srun"):
+        raise JobError("there is no srun: if PYTHON enters a container, use jobs/container.sbatch")
+
+    if is_srun(launcher):
+        warnings += _hidden_gpu_warnings(variables)
+    else:
+        if placement:
+            remedy = 'give it its own options, or use srun, by LAUNCH="..."'
+            warnings.append(f"{launcher[0]} cannot apply {' '.join(placement)}: {remedy}")
+        _drop(variables, PER_TASK)
+    if variables.get("SLURM_JOB_GPUS"):
+        warnings += _gpu_warnings(variables, site, mpi)
+        # Hydra's mpiexec gives this node's list of GPUs to all ranks.
+        if is_chosen and not is_srun(launcher) and mpi.vendor != OPEN_MPI and _gpus_differ(variables, site):
+            launcher = ["env", *(word for name in VISIBLE_GPUS.split() for word in ("-u", name)), *launcher]
+    return Launch(launcher, variables, ranks, mpi, warnings)
+
+
+def is_srun(launcher: list[str]) -> bool:
+    """Return whether the launcher is srun."""
+    return launcher[0].endswith("srun")
+
+
+def shell_line(command: list[str], variables: Mapping[str, str], current: Mapping[str, str]) -> str:
+    """Return a line that runs the command with `variables`, in a shell whose environment is `current`."""
+    removed = [word for name in sorted(current.keys() - variables.keys()) for word in ("-u", name)]
+    changed = [f"{name}={value}" for name, value in variables.items() if current.get(name) != value]
+    return shlex.join(["env", *removed, *changed, *command])
+
+
+def _drop(variables: dict[str, str], patterns: str) -> None:
+    for name in list(variables):
+        if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+            del variables[name]
+
+
+def _drop_inherited(variables: dict[str, str], site: Site, record: str) -> None:
+    """Remove what the job has inherited from the job that submitted it. The site's settings and the user's stay."""
+    if variables.get("SLURM_STEP_ID") or variables.get("SLURM_STEPID"):
+        _drop(variables, OF_A_STEP)
+        if variables.get("SLURM_MEM_BIND_TYPE"):
+            _drop(variables, "SLURM_MEM_BIND*")
+        if not variables.get("SLURM_MPI_TYPE", "").startswith(SITE_PLUGINS) and not site.module_sets("SLURM_MPI_TYPE"):
+            _drop(variables, "SLURM_MPI_TYPE")
+    _drop(variables, "SLURM_MEM_PER_* SLURM_NPROCS SLURM_PROCID SLURM_LOCALID")  # srun takes the job's memory
+    if record:
+        for names, pattern in OPTIONS_IN_RECORD.items():
+            if not re.search(pattern, record, re.DOTALL):
+                _drop(variables, names)
+        if not re.search(r"[=,]gres[/:]gpu", record) and not variables.get("SLURM_JOB_GPUS"):
+            _drop(variables, "SLURM_GPU_BIND SLURM_TRES_BIND")
+
+
+def _set_defaults(variables: dict[str, str]) -> list[str]:
+    """Add what every launcher needs, and return warnings."""
+    variables["SLURM_EXPORT_ENV"] = "ALL"  # else srun repeats sbatch's --export, and the ranks lack what the job sets
+    if os.geteuid() == 0:
+        variables |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+    cores = variables.get("SLURM_CPUS_PER_TASK")
+    threads = variables["OMP_NUM_THREADS"] = variables.get("OMP_NUM_THREADS") or cores or "1"
+    if not cores:
+        return []
+    variables["SRUN_CPUS_PER_TASK"] = cores  # srun 22.05 does not take it from sbatch
+    return [] if threads == cores else [f"OMP_NUM_THREADS={threads} holds, though each rank has {cores} cores"]
+
+
+def _count_ranks(variables: dict[str, str], site: Site, record: str) -> int:
+    """Return as many ranks as plain srun would start, and make the variables that launchers read agree with that."""
+    requested = variables.pop("SLURM_NTASKS", "")
+    layout = variables.get("SLURM_TASKS_PER_NODE") or requested or "1"
+    slots = sum(int(tasks) * int(nodes or 1) for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", layout))
+    # Given both --ntasks and --ntasks-per-node, SLURM fills the slots from the second, and srun follows the first.
+    # Without the second, the slots are right, and SLURM_NTASKS may be inherited.
+    if requested.isdecimal() and 0 < int(requested) < slots and "NtasksPerN:B:S:C=0:" not in record:
+        variables["SLURM_NTASKS"] = requested
+        variables["SLURM_TASKS_PER_NODE"] = site.task_layout(int(requested)) or layout
+        return int(requested)
+    if requested == str(slots) and "SLURM_NTASKS_PER_NODE" not in variables:
+        variables["SLURM_NTASKS"] = requested  # else an srun in $LAUNCH would start one task a node
+    return slots
+
+
+def _open_mpi_launcher(
+    variables: dict[str, str], site: Site, mpi: Mpi, ranks: int, has_placement: bool, mpiexec_only: bool
+) -> list[str]:
+    """Use srun only with PMIx: under --mpi=pmi2 each process of Open MPI would be rank 0 of 1."""
+    plugin = variables.get("SLURM_MPI_TYPE", "")
+    if not mpiexec_only and "pmix" in plugin:
+        return _srun(variables, ranks, plugin)
+    if not mpiexec_only and has_placement and site.plugin_works("pmix", ranks):
+        return _srun(variables, ranks, "pmix")
+    return [_find_mpiexec(site, mpi), "-n", str(ranks), "--bind-to", "none"]
+
+
+def _mpich_launcher(variables: dict[str, str], site: Site, mpi: Mpi, ranks: int, has_placement: bool) -> list[str]:
+    """Choose for MPICH and the libraries that derive from it."""
+    if not re.search("MPICH|MVAPICH|Intel|ParaStation", mpi.vendor):
+        raise JobError(
+            f'how {mpi.vendor} is started here is not known: say it, as in LAUNCH="srun --mpi=pmix" sbatch ...'
+        )
+    if "CRAY MPICH" in f"{mpi.vendor} {mpi.version}".upper():  # it needs the site's default plugin
+        return _srun(variables, ranks)
+
+    is_packaged = mpi.vendor in ("MPICH", "MVAPICH") and "MVAPICH2" not in mpi.version
+    if is_packaged and site.which(f"{mpi.prefix}/bin/mpiexec.hydra"):  # from pip or conda
+        if not (has_placement and site.has_plugin("pmi2")):
+            return [f"{mpi.prefix}/bin/mpiexec", "-n", str(ranks)]
+        # Over UCX, MPICH 5.0.2 sends lines close to the 1,024 bytes that SLURM reads at once, and some starts hang.
+        variables["MPIR_CVAR_CH4_NETMOD"] = variables.get("MPIR_CVAR_CH4_NETMOD") or "ofi"
+        return _srun(variables, ranks, "pmi2")
+
+    plugin = variables.get("SLURM_MPI_TYPE", "")
+    is_intel = mpi.vendor.startswith("Intel")
+    pmi_library = variables.get("I_MPI_PMI_LIBRARY", "")  # Intel MPI needs it under srun
+    if plugin not in ("", "none") and (pmi_library or not is_intel):
+        return _srun(variables, ranks, plugin)
+    if not is_intel and site.default_plugin().startswith(SITE_PLUGINS):
+        return _srun(variables, ranks)
+    if (not is_intel or site.exists(pmi_library)) and site.has_plugin("pmi2"):
+        return _srun(variables, ranks, "pmi2")
+    _drop(variables, "I_MPI_PMI_LIBRARY")
+    return [_find_mpiexec(site, mpi), "-n", str(ranks)]
+
+
+def _srun(variables: dict[str, str], ranks: int, plugin: str | None = None) -> list[str]:
+    kill = f"--kill-on-bad-exit={variables.get('SLURM_KILL_BAD_EXIT') or 1}"
+    return ["srun", "-n", str(ranks), *([f"--mpi={plugin}"] if plugin else []), kill]
+
+
+def _find_mpiexec(site: Site, mpi: Mpi) -> str:
+    mpiexec = site.which(f"{mpi.prefix}/bin/mpiexec") or site.which("mpiexec")
+    if not mpiexec:
+        raise JobError(f"mpi4py loads {mpi.vendor}, but there is no mpiexec: check MODULES")
+    if site.is_open_mpi(mpiexec) != (mpi.vendor == OPEN_MPI):
+        raise JobError(f"mpi4py loads {mpi.vendor}, but {mpiexec} belongs to another MPI: check MODULES")
+    return mpiexec
+
+
+def _hidden_gpu_warnings(variables: dict[str, str]) -> list[str]:
+    names = ("SLURM_GPU_BIND", "SLURM_TRES_BIND", "SLURM_GPUS_PER_TASK")
+    binding = next(filter(None, map(variables.get, names)), "none")
+    if binding.endswith("none"):
+        return []
+    return [
+        "each rank sees only the GPUs bound to it, so NCCL may fail: add --gpu-bind=none, or use --gpus-per-node. "
+        "A program must take GPU $LOCAL_RANK modulo their number"
+    ]
+
+
+def _gpu_warnings(variables: dict[str, str], site: Site, mpi: Mpi) -> list[str]:
+    warnings = []
+    if mpi.prefix and site.torch_lacks_gpus():
+        finding = f"the torch of {site.python} finds none and will compute on the CPU"
+        warnings.append(f"this job has GPUs, but {finding}: see hpcdl doctor")
+    # The switch is left to the user: Cray MPICH aborts with it if its GPU library is not linked.
+    if "CRAY MPICH" in mpi.version:
+        switch = "MPICH_GPU_SUPPORT_ENABLED"
+    elif mpi.vendor.startswith("MVAPICH"):
+        switch = "MV2_USE_CUDA" if "MVAPICH2" in mpi.version else "MVP_ENABLE_GPU"
+    else:
+        return warnings
+    if site.uses_nccl():
+        if variables.get(switch) == "1":
+            warnings.append(f"{switch} is 1, and GPU-aware MPI can deadlock beside NCCL: set it to 0")
+    elif not variables.get(switch) and not variables.get("MV2_USE_ROCM"):
+        remedy = "if this MPI is built for GPUs, set it to 1"
+        warnings.append(f"{switch} is not set, so GPU data may pass through host memory: {remedy}")
+    return warnings
+
+
+def _gpus_differ(variables: dict[str, str], site: Site) -> bool:
+    """Return whether SLURM has given the job other GPUs on some node than on this one."""
+    if variables.get("SLURM_JOB_NUM_NODES", "1") == "1":
+        return False
+    return any(gpus != variables.get("CUDA_VISIBLE_DEVICES") for gpus in site.gpus_of_nodes())

@@ -1,0 +1,127 @@
+"""The questions that a running job asks of SLURM and of its node. `choice.py` decides from the answers."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping
+from typing import NamedTuple
+
+DESCRIBE_MPI = """
+import json, sys, mpi4py
+mpi4py.rc.initialize = False
+import hpcdl
+from mpi4py import MPI
+print("MPI:", json.dumps([MPI.get_vendor()[0], MPI.Get_library_version()[:40], sys.prefix]))"""
+CHECK_TORCH = """
+import importlib.util, sys
+sys.exit(bool(importlib.util.find_spec("torch")) and not __import__("torch").cuda.is_available())"""
+CHECK_NCCL = """
+from hpcdl import settings
+from hpcdl.arrays import nccl
+assert settings.NCCL is not False and nccl.load()"""
+
+
+class JobError(Exception):
+    """The ranks cannot be started. The message names the remedy."""
+
+
+class Mpi(NamedTuple):
+    """The MPI library that the ranks' mpi4py loads."""
+
+    vendor: str
+    version: str = ""
+    """The beginning of MPI_Get_library_version."""
+    prefix: str = ""
+    """The sys.prefix of that Python, where an MPI from pip or conda has its mpiexec."""
+
+
+class Site:
+    """The node of the batch script. Every question runs a command, with the environment `variables`."""
+
+    def __init__(self, variables: Mapping[str, str]) -> None:
+        self.variables = variables
+        self.python = variables["PYTHON"]
+
+    def run(self, *command: str) -> tuple[bool, str]:
+        """Return whether the command succeeded, and what it printed on both streams."""
+        try:
+            done = subprocess.run(
+                command,
+                env=self.variables,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                errors="replace",
+            )
+        except OSError as error:
+            return False, str(error)
+        return done.returncode == 0, done.stdout
+
+    def which(self, program: str) -> str | None:
+        """Return the path of an executable, as `command -v` does."""
+        return shutil.which(program, path=self.variables.get("PATH"))
+
+    def exists(self, path: str) -> bool:
+        """Return whether the node has this file."""
+        return os.path.exists(path)
+
+    def mpi(self) -> Mpi:
+        """Return the ranks' MPI. Raise JobError if their Python cannot load it."""
+        succeeded, output = self.run(self.python, "-c", DESCRIBE_MPI)
+        found = re.search(r"^MPI: (.*)", output, re.MULTILINE)
+        if not (succeeded and found):
+            reason = output.strip().rpartition("\nTraceback")[2]
+            raise JobError(f"{self.python} cannot use hpcdl or mpi4py's MPI: check PYTHON and MODULES\n{reason}")
+        mpi = Mpi(*json.loads(found[1]))
+        # From version 4 on, mpi4py takes MVAPICH for MPICH.
+        return mpi._replace(vendor="MVAPICH") if "MVAPICH" in mpi.version else mpi
+
+    def job_record(self) -> str:
+        """Return what `scontrol show job` prints, or an empty string if that fails."""
+        succeeded, output = self.run("scontrol", "show", "job", self.variables["SLURM_JOB_ID"])
+        return output if succeeded and "JobId=" in output else ""
+
+    def default_plugin(self) -> str:
+        """Return the MPI plugin that srun uses without --mpi."""
+        found = re.search(r"^MpiDefault *= *(\S+)", self.run("scontrol", "show", "config")[1], re.MULTILINE)
+        return found[1] if found else ""
+
+    def has_plugin(self, name: str) -> bool:
+        """Return whether srun lists this MPI plugin. It does so even if the plugin's library is missing."""
+        return name in re.findall(r"\w+", self.run("srun", "--mpi=list")[1])
+
+    def plugin_works(self, name: str, ranks: int) -> bool:
+        """Return whether srun can start tasks with this MPI plugin."""
+        return self.has_plugin(name) and self.run("srun", "-n", str(ranks), f"--mpi={name}", "true")[0]
+
+    def module_sets(self, variable: str) -> bool:
+        """Return whether the file of a loaded module mentions the variable."""
+        files = [*filter(None, self.variables.get("_LMFILES_", "").split(":"))]
+        return bool(files) and self.run("grep", "-qsw", variable, *files)[0]
+
+    def is_open_mpi(self, mpiexec: str) -> bool:
+        """Return whether this mpiexec is Open MPI's."""
+        return bool(re.search("Open MPI|OpenRTE", self.run(mpiexec, "--version")[1]))
+
+    def task_layout(self, ranks: int) -> str | None:
+        """Return how srun spreads this many tasks over the nodes, such as "2(x3),1"."""
+        output = self.run("srun", "-n", str(ranks), "printenv", "SLURM_STEP_TASKS_PER_NODE")[1]
+        found = re.search(r"^\d[\d(x),]*$", output, re.MULTILINE)
+        return found[0] if found else None
+
+    def gpus_of_nodes(self) -> list[str]:
+        """Return each node's CUDA_VISIBLE_DEVICES."""
+        output = self.run("srun", "--ntasks-per-node=1", "printenv", "CUDA_VISIBLE_DEVICES")[1]
+        return re.findall(r"^\S+$", output, re.MULTILINE)
+
+    def torch_lacks_gpus(self) -> bool:
+        """Return whether torch is installed and finds no GPU."""
+        return not self.run(self.python, "-c", CHECK_TORCH)[0]
+
+    def uses_nccl(self) -> bool:
+        """Return whether hpcdl will use NCCL."""
+        return self.run(self.python, "-c", CHECK_NCCL)[0]

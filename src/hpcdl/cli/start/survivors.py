@@ -1,0 +1,66 @@
+"""Run ranks that continue when others fail, under Open MPI's ULFM."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from math import inf
+from pathlib import Path
+
+from hpcdl.cli.start import job
+from hpcdl.cli.start.choice import OPEN_MPI
+from hpcdl.cli.start.site import JobError
+from hpcdl.cli.start.supervisor import Supervisor, lasted, remove
+from hpcdl.durations import in_seconds
+
+TRIES = 4
+LINGER_S = 10.0
+"""How long mpiexec may run after the ranks have finished. It hears nothing of a lost node, and would wait for it."""
+USAGE_ERROR = 2
+
+
+def time_allowed() -> float:
+    """Return the seconds until frozen ranks are ended: $LIMIT, or a little less than the job has left."""
+    if text := os.environ.get("LIMIT"):
+        seconds = in_seconds(text) or in_seconds(f"{text}s")
+        if seconds is None:
+            raise JobError(f"LIMIT must be a number of seconds, got {text!r}")
+        return seconds or inf
+    left = job.seconds_left() or inf
+    return left - 50 if left > 100 else left // 2 + 1
+
+
+def run_survivors(supervisor: Supervisor, command: list[str], variables: Mapping[str, str], vendor: str) -> int:
+    """Run the command, and return the status that its ranks write to the file $STATUS. Raise JobError if none does.
+
+    mpiexec exits with 0 even if all ranks were killed. It is started again if the ranks never connect, since
+    Open MPI's failure detector may declare a late starter dead.
+    """
+    if vendor != OPEN_MPI:
+        raise JobError(f"only Open MPI's ULFM lets ranks continue without a failed one; mpi4py loads {vendor} here")
+    if not variables.get("STATUS"):
+        raise JobError("--survive needs the variable STATUS: the file to which the program writes its exit status")
+    status_file = Path(variables["STATUS"]).absolute()
+    connected_file = Path(f"{status_file}.begun")
+    # Without SLURM_NO_KILL, the first lost node would end the step that holds mpiexec's daemons on the other nodes.
+    variables = {**variables, "SLURM_NO_KILL": "set", "HPCDL_BEGUN": str(connected_file)}
+    remove(status_file)
+    for attempt in range(1, TRIES + 1):
+        status = _run_once(supervisor, command, variables, status_file)
+        if remove(connected_file) or status_file.exists() or status == USAGE_ERROR or supervisor.is_cancelled:
+            break
+        job.report(f"the ranks have not begun, and mpiexec ended with status {status}: try {attempt} of {TRIES}")
+    if not status_file.exists():
+        raise JobError(f"no rank has come to the end; mpiexec ended with status {status}")
+    text = status_file.read_text(errors="replace").strip()
+    remove(status_file)
+    if not text.isdecimal():
+        raise JobError(f"the program must write its exit status to the file $STATUS, but has written {text!r}")
+    return int(text)
+
+
+def _run_once(supervisor: Supervisor, command: list[str], variables: Mapping[str, str], status_file: Path) -> int:
+    deadline = time.monotonic() + time_allowed()
+    has_finished = lasted(status_file.exists, LINGER_S)
+    return supervisor.run(command, variables, is_hung=lambda: has_finished() or time.monotonic() > deadline)

@@ -1,0 +1,170 @@
+# The shell functions of the job files of 0.4.0 and 0.5.0, and of jobs/env.sh, which evaluate this text. It loads
+# $MODULES, sets $mpi, $ranks and the array $launch, and defines fail, warn, run_ranks, run_program, run_survivors and
+# seconds_left. The decisions are those of `hpcdl start`, by way of job_files.py. Any shell option and IFS may be set.
+
+hpcdl_arguments=("$@") hpcdl_files=$PWD/.hpcdl-$SLURM_JOB_ID-$$ hpcdl_failure=0
+hpcdl_exit_job() {                            # so that an EXIT trap sees the job's arguments, and not a function's
+    local status=$1
+    set -- ${hpcdl_arguments[@]+"${hpcdl_arguments[@]}"}
+    builtin exit "$status"
+}
+fail() { echo "job $SLURM_JOB_ID: $*" >&2; hpcdl_exit_job 1; }
+warn() { echo "job $SLURM_JOB_ID: warning: $*" >&2; }
+
+hpcdl_set_up() {
+    local IFS=$' \t\n' name plan answers=() hpcdl_question=
+    for name in ${MODULES-}; do               # loading a module twice would undo the user's exports
+        [[ :${LOADEDMODULES-}: = *":$name"[:/]* ]] || module load "$name" || fail "module load $name has failed"
+    done
+    ulimit -S -l hard || :
+    : "${PYTHON:=python3}" "${LAUNCH=}"
+    while :; do
+        plan=$(export PYTHON LAUNCH OMP_NUM_THREADS I_MPI_PMI_LIBRARY needs_mpiexec hpcdl_keep_variables ${!SLURM_*}
+            "$PYTHON" -m hpcdl.cli.sbatch plan ${answers[@]+"${answers[@]}"}) || hpcdl_exit_job 1
+        hpcdl_question=
+        eval "$plan"
+        [ "$hpcdl_question" ] || break        # a Python in a container has this shell run its commands
+        answers+=("$(eval "$hpcdl_question" </dev/null 2>&1 && echo + || :) ")
+    done
+}
+hpcdl_set_up
+
+# The last task of an array has the array's own number, by which SLURM would requeue all tasks.
+scontrol() {
+    [[ $# = 2 && $1 = requeue && $2 = "$SLURM_JOB_ID" ]] || { command scontrol "$@"; return; }
+    command scontrol requeue "$hpcdl_job_id" && hpcdl_record 0
+}
+
+# ---- A crash fails the job at its end, unless the script tests the launch, launches again with success, or calls exit.
+hpcdl_note_status() {
+    local is_tested=$(builtin trap - ERR; set -e; false; echo yes)   # as by if or ||, where set -e has no effect
+    if [[ $1 = 0 || ($1 != 75 && ! $is_tested) ]]; then hpcdl_record "$1"; fi
+}
+hpcdl_record() {                              # 0, the status of a crash, or "requeued"
+    [ "$1" != "$hpcdl_failure" ] || return 0
+    hpcdl_failure=$1
+    if [ "$BASHPID" != $$ ]; then             # in a pipe or in the background: tell the job's shell
+        { echo "$1" >"$hpcdl_files.status" && kill -URG $$; } 2>/dev/null || :
+    elif [ "$1" = requeued ]; then
+        hpcdl_failure=0
+        hpcdl_exit_job 0
+    elif [ "$1" != 0 ]; then
+        hpcdl_trap_exit
+        hpcdl_replace trap
+    fi
+}
+hpcdl_on_report() {
+    local status=
+    hpcdl_interrupted=yes
+    if [ -s "$hpcdl_files.status" ]; then status=$(<"$hpcdl_files.status"); rm -f "$hpcdl_files.status"; fi
+    hpcdl_record "${status:-$hpcdl_failure}"
+}
+hpcdl_replace() {                             # a builtin by hpcdl_NAME. In POSIX mode only an alias can do that
+    if [[ -o posix ]]; then alias "$1=hpcdl_$1"; else eval "$1() { hpcdl_$1 \"\$@\"; }"; fi
+}
+hpcdl_trap() { builtin trap "$@" && hpcdl_trap_exit; }
+hpcdl_trap_exit() {                           # put the script's own EXIT trap between two lines of ours
+    eval "set -- $(builtin trap -p EXIT)"
+    [[ $BASHPID = $$ && ${3-} != hpcdl_at_exit* ]] || return 0
+    [ "${3--}" != - ] || set -- trap -- :
+    builtin trap 'hpcdl_at_exit $? "$BASH_COMMAND" && :'$'\n'"$3"$'\n''[ -z "$hpcdl_overrides" ] || hpcdl_exit' EXIT
+}
+hpcdl_at_exit() {                             # STATUS LAST_COMMAND; returns the job's status, for $? in the script's trap
+    hpcdl_overrides=
+    [[ $1 = 0 && $hpcdl_failure != 0 && ! $2 =~ ^((builtin|command)\ )?exit(\ |$) ]] || return "$1"
+    echo "job $SLURM_JOB_ID: the program has failed with status $hpcdl_failure, and so does the job" >&2
+    hpcdl_overrides=yes
+    hpcdl_replace exit
+    return "$hpcdl_failure"
+}
+hpcdl_exit() { builtin exit "${1-$hpcdl_failure}"; }
+
+# ---- A launch in a pipe or in the background cannot trap the job's signals, so the job's shell does.
+hpcdl_on_stop() {
+    asked=yes hpcdl_interrupted=yes
+    if [[ ${hpcdl_launcher-} && ! $hpcdl_supervised ]] || { [ "$(jobs -rp)" ] && ! echo >>"$hpcdl_files.stop"; }; then
+        kill -USR1 "${hpcdl_launcher-}" 2>/dev/null || :
+    fi
+}
+hpcdl_wait() {                                # as wait, but our traps do not end it
+    local status
+    while :; do
+        hpcdl_interrupted= status=0
+        builtin wait "$@" || status=$?
+        [[ $hpcdl_interrupted && $status -gt 128 ]] || return "$status"
+    done
+}
+wait() {
+    local status=0 is_tested=$(builtin trap - ERR; set -e; false; echo yes)
+    hpcdl_wait "$@" || status=$?
+    if [[ $is_tested && $status = "$hpcdl_failure" ]]; then hpcdl_record 0; fi
+    return "$status"
+}
+trap hpcdl_on_report URG
+[[ $(trap -p USR1) = *\'* ]] || trap hpcdl_on_stop USR1
+
+# Run Python with these arguments on all ranks, and return their status. SIGUSR1 sets $asked, and SIGTERM sets $ended.
+run_ranks() {
+    local status=0 hpcdl_launcher= hpcdl_supervised= line=("${launch[@]}" "$PYTHON" "$@") script= shell=
+    if [ "$BASHPID" != $$ ]; then
+        script=$0
+        [[ $(builtin trap -p USR2 ALRM) = *\'* ]] || shell=$$   # from outside, all trapped signals look the same
+    fi
+    if [[ ! $hpcdl_in_container && $(type -t "${launch[0]}") = file ]]; then
+        hpcdl_supervised=yes line=("$PYTHON" -m hpcdl.cli.sbatch supervise "$mpi" "$hpcdl_files.stop" "$shell" "$script" "${line[@]}")
+    fi
+    asked= ended=
+    rm -f "$hpcdl_files.stop"
+    builtin trap hpcdl_on_stop USR1
+    builtin trap 'ended=yes hpcdl_interrupted=yes' TERM   # scancel or the limit: SLURM signals the ranks itself
+    "${line[@]}" &
+    hpcdl_launcher=$!
+    hpcdl_wait "$hpcdl_launcher" || status=$?
+    if rm "$hpcdl_files.stop" 2>/dev/null; then asked=yes; fi
+    hpcdl_note_status "$status"
+    return "$status"
+}
+
+# Run a script, or -m MODULE, over hpcdl.run, and return its status. If it has stopped with status 75, end the job: queued
+# again if it was asked to stop.
+run_program() {
+    local values value status=0
+    if [[ ${VALUES-} && ${SLURM_ARRAY_TASK_ID-} ]]; then
+        IFS=$' \t\n' read -ra values <<<"$VALUES"
+        value=${values[SLURM_ARRAY_TASK_ID]-}
+        [ "$value" ] || fail "there is no value number $SLURM_ARRAY_TASK_ID in \"$VALUES\": --array=0-$((${#values[@]} - 1))"
+        set -- "${@//\{\}/"$value"}"
+    fi
+    [ $# -gt 0 ] || fail "no program is named: sbatch run.sbatch my.py ARGUMENTS"
+    if [[ "$1 ${2-}" != "-m hpcdl" || ${3-} = train ]]; then set -- -m hpcdl.run "$@"; fi
+    export HPCDL_STOPPED=$PWD/.hpcdl-$SLURM_JOB_ID-$BASHPID.stopped
+    run_ranks "$@" || status=$?
+    if rm "$HPCDL_STOPPED" 2>/dev/null || [ "$status" = 75 ]; then
+        if [[ $asked && ! $ended ]] && (builtin trap '' TERM; command scontrol requeue "$hpcdl_job_id"); then
+            echo "Stopped (status 75): job $SLURM_JOB_ID is queued again."
+            hpcdl_record requeued
+            hpcdl_exit_job 0
+        fi
+        echo "Stopped (status 75): this script has not queued job $SLURM_JOB_ID again. Submit it again to continue."
+        hpcdl_exit_job 75
+    fi
+    hpcdl_note_status "$status"
+    return "$status"
+}
+
+seconds_left() { "$PYTHON" -m hpcdl.cli.sbatch seconds-left; }
+
+# Run hpcdl train --survive, or $PROGRAM, with mpiexec's options in the array $ulfm.
+run_survivors() {
+    local status=0 program
+    export STATUS=$PWD/.$SLURM_JOB_NAME-$SLURM_JOB_ID.status
+    program=(-m hpcdl train --survive --status "$STATUS")
+    if [ "${PROGRAM-}" ]; then program=("$PROGRAM"); fi
+    LIMIT=${LIMIT-} "$PYTHON" -m hpcdl.cli.sbatch survive "$mpi" "${launch[@]}" "${ulfm[@]}" "$PYTHON" "${program[@]}" "$@" ||
+        hpcdl_exit_job 1
+    status=$(<"$STATUS")
+    rm -f "$STATUS"
+    hpcdl_note_status "$status"
+    return "$status"
+}
+# The env.sh of 0.4.0 and 0.5.0 evaluates this text again from run_ranks to the last brace that a line follows.

@@ -1,0 +1,140 @@
+"""Every template, and a job file of every release, on a real SLURM under both MPIs: `make cluster-test`.
+
+Each is a task of an array, with a pipe to tee and a line that cleans up. It is requeued once, and it crashes once.
+"""
+
+import re
+import sys
+from collections import Counter
+
+import pytest
+from idx import write_images
+from job_scripts import JOBS, RELEASES, files_of, template
+from ulfm import IS_OURS, PYTHON, needs_ulfm
+
+from cluster.slurm import Slurm, missing
+from cluster.test_jobs import OFI, ONE_A_NODE, WANTED, variables
+
+pytestmark = [
+    pytest.mark.skipif(not WANTED, reason="make cluster-test runs these"),
+    pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
+    pytest.mark.thorough,
+]
+both_mpis = pytest.mark.parametrize(
+    "python",
+    [
+        pytest.param(sys.executable, id="mpich", marks=pytest.mark.skipif(IS_OURS, reason="this is Open MPI")),
+        pytest.param(str(PYTHON), id="openmpi", marks=needs_ulfm),
+    ],
+)
+
+PROGRAM = """
+import os, sys, time, hpcdl
+if "--crash" in sys.argv:
+    hpcdl.barrier()
+    1 / 0
+if not os.environ.get("SLURM_RESTART_COUNT"):
+    with hpcdl.preemption() as stop:
+        print("running on", hpcdl.size(), flush=True)
+        while not stop():
+            time.sleep(0.05)
+    sys.exit(75)
+hpcdl.barrier()
+if "STATUS" in os.environ and hpcdl.rank() == 0:
+    print(0, file=open(os.environ["STATUS"], "w"))
+"""
+CLEAN_UP = "trap 'echo cleaned' EXIT"
+TRAINS = 'set -- "$@" --data . --epochs $((SLURM_RESTART_COUNT ? 1 : 100000))'
+BENCHES = 'set -- "$@" --max 4 --algorithms ring --time $((SLURM_RESTART_COUNT ? 1 : 9999999))ms; echo running on 2'
+PYXIS = 'srun() { for word; do shift; [[ $word = --container-* ]] || set -- "$@" "$word"; done; command srun "$@"; }'
+
+
+@pytest.fixture(scope="module")
+def slurm(tmp_path_factory):
+    with Slurm(2, tmp_path_factory.mktemp("slurm")) as slurm:
+        yield slurm
+
+
+def requeue_then_crash(slurm, folder, text, words, env, stop):
+    """Submit the script twice. The first job is stopped by the command `stop`, and the second gets a wrong argument."""
+    (folder / "my.py").write_text(PROGRAM)
+    (folder / "mine.sbatch").write_text(text)
+    write_images(folder)
+    options = "--nodes=2", ONE_A_NODE, "--array=1", "--output=job-%A_%a.log", "--open-mode=append", "mine.sbatch"
+    job = slurm.submit(*options, *words, cwd=folder, env=env)
+    job.wait_for(r"running on 2| +1/100000 ")
+    slurm.on(1, "sh", "-c", stop.format(f"{job.number}_1"), cwd=folder)
+    job.wait("PENDING")
+    slurm.on(1, "scontrol", "update", f"JobId={job.number}", "TimeLimit=30")
+    job.begin_now()
+    job.wait("COMPLETED")
+    assert job.log().count(": 2 ranks on ") == 2 * ("--container" not in text), job.log()
+    assert job.log().endswith("cleaned\n") and (folder / "tee.log").exists(), job.log()
+
+    job = slurm.submit(*options, *words, "--crash", cwd=folder, env=env)
+    job.wait("FAILED")
+    assert re.search("ZeroDivisionError|--crash", job.log()) and "cleaned\n" in job.log(), job.log()
+
+
+BY_FILE, BY_SIGNAL, BY_SLURM = "touch hpcdl-{}.stop", "scancel --batch --signal=USR1 {}", "scontrol requeue {}"
+BY_LIMIT = "scontrol update JobId={} TimeLimit=2"  # the command finds out within half a minute
+TEMPLATES = {
+    "run": ("", ["my.py"], BY_FILE),
+    "train": (TRAINS, [], BY_LIMIT),
+    "array": (TRAINS, ["--checkpoint=saved", "--resume"], BY_FILE),
+    "allreduce": (BENCHES, [], BY_SLURM),
+    "gpu": ("", [], BY_FILE),
+    "fault_tolerant": ("", [], BY_SLURM),
+    "container": (PYXIS, ["my.py"], BY_SLURM),
+}
+
+
+@pytest.mark.exhaustive(but="run-mpich")
+@both_mpis
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_a_template_is_requeued_and_fails_at_a_crash(slurm, tmp_path, name, python):
+    assert {path.stem for path in JOBS.glob("*.sbatch")} == TEMPLATES.keys()
+    before, words, stop = TEMPLATES[name]
+    env = variables(PYTHON=python, PROGRAM="my.py", SILENT="10", INTERFACE="eth0", IMAGE="none")
+    if name == "fault_tolerant" and python != str(PYTHON):
+        pytest.skip("only Open MPI can continue without a rank")
+    if name == "container" and python != str(PYTHON):
+        env |= OFI | {"SLURM_MPI_TYPE": "pmi2"}
+    elif name == "container" and "works" not in slurm.on(1, "sh", "-c", "srun --mpi=pmix echo works || :"):
+        pytest.skip("this srun has no PMIx, which Open MPI needs")
+    text = template(name, f"{CLEAN_UP}\n{before}", " 2>&1 | tee -a tee.log")
+    requeue_then_crash(slurm, tmp_path, text, words, env, stop)
+
+
+@pytest.mark.exhaustive(but="216d903-mpich")
+@both_mpis
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_job_file_is_requeued_and_fails_at_a_crash(slurm, tmp_path, release, python):
+    jobs = files_of(release, tmp_path, "jobs") / "jobs"
+    is_first = release == RELEASES[0]  # it has no run.sbatch
+    text = (jobs / ("train.sbatch" if is_first else "run.sbatch")).read_text()
+    if 'run_program "$@"' in text:
+        text = text.replace('run_program "$@"', f'{CLEAN_UP}\nrun_program "$@" 2>&1 | tee -a tee.log')
+    else:  # these launch in the background, and end with exit
+        added = (
+            f"exec 3>&1 > >(tee -a tee.log) 2>&1; trap 'exec >&3 2>&3; sleep 1; echo cleaned' EXIT\n{TRAINS * is_first}"
+        )
+        text = text.replace("\n\n", f"\n{added}\n", 1)
+    env = variables(PYTHON=python, HPCDL_JOBS=str(JOBS))
+    requeue_then_crash(slurm, tmp_path, text, [] if is_first else ["my.py"], env, BY_SIGNAL)
+
+
+SIZES = {"2": "--ntasks=2", "3": "--ntasks=3", "1": "--ntasks=1", "5": "--ntasks=5 --ntasks-per-node=3"}
+SIZES |= {"range": "--nodes=1-2"}
+
+
+@pytest.mark.exhaustive(but="2-mpich")
+@both_mpis
+@pytest.mark.parametrize("size", SIZES)
+def test_the_ranks_are_as_many_as_plain_srun_starts_and_on_its_nodes(slurm, tmp_path, size, python):
+    (tmp_path / "mine.sbatch").write_text(template("run", "srun sh -c 'echo task on $(uname -n)'"))
+    program = "import os; print('rank on', os.uname().nodename)"
+    job = slurm.submit(*SIZES[size].split(), "mine.sbatch", "-c", program, cwd=tmp_path, env=variables(PYTHON=python))
+    job.wait("COMPLETED")
+    tasks, ranks = (Counter(re.findall(rf"{word} on (\S+)", job.log())) for word in ("task", "rank"))
+    assert tasks and ranks == tasks, job.log()

@@ -1,0 +1,139 @@
+"""Run job scripts as SLURM would, with stand-ins for its commands and for the launcher."""
+
+import io
+import os
+import re
+import subprocess
+import sys
+import tarfile
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from limits import HANG_S
+from pages import ROOT
+
+from hpcdl.testing.launch import environment, marked, mpiexec
+
+JOBS = ROOT / "jobs"
+RELEASES = ["8368694", "b8bc976", "b33d3a6", "73688df", "45e7756", "216d903"]
+JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "2", "SLURM_JOB_NODELIST": "h1"}
+ARRAY = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
+
+STAND_INS = {
+    # Real ranks, two of them, which are to find nothing of a SLURM.
+    "srun": f"""[ "$1" = --mpi=list ] && exec echo pmi2
+        while [[ $1 = [-0-9]* ]]; do shift; done
+        unset ${{!SLURM_*}}
+        exec {" ".join(mpiexec())} -n 2 "$@" """,
+    "scontrol": '[ "$1" = show ] || echo "$@" >> "$HPCDL_TEST_JOB/scontrol.log"; exit ${REFUSES:-0}',
+    "squeue": 'if [ "${@: -1}" = %T ]; then echo "${STATE:-RUNNING}"; else echo "${LEFT:-1:00:00}"; fi',
+    # No ranks. The last word says what they do: exit with it, print their words, or wait for a signal or a file.
+    "launch": """case ${@: -1} in
+        wait) trap 'echo saved; exit 75' USR1; trap 'echo terminated; exit 75' TERM; : > ready
+              until [ -e finish ]; do sleep 0.02; done ;;
+        unhandled) : > ready; while :; do sleep 0.02; done ;;
+        once) [ -e tried ] || { : > tried; exit 3; } ;;
+        [0-9] | [0-9][0-9]) echo "exits with ${@: -1}"; exit "${@: -1}" ;;
+        *) shift; echo "started: $*" ;;
+    esac""",
+}
+
+
+def install(folder, **programs):
+    """Put programs into a folder, each a few lines of shell."""
+    for name, script in programs.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(f"#!/bin/bash\n{script}\n")
+        (folder / name).chmod(0o755)
+
+
+def python_with(vendor):
+    """Return a wrapper of this Python, whose mpi4py seems to load that vendor's MPI."""
+    answer = f"""echo 'MPI: ["{vendor}", "", "/usr"]'"""
+    return f'[[ $1 != -c || $2 != *get_vendor* ]] || exec {answer}\nexec {sys.executable} "$@"'
+
+
+def template(name, before="", after=None):
+    """Return a template with lines before its command. With `after`, the command loses its exec and gets that text."""
+    head, command = re.fullmatch(r"(?s)(.*\n)((?:exec|srun) .*)\n", (JOBS / f"{name}.sbatch").read_text()).groups()
+    return f"{head}{before}\n{command if after is None else command.removeprefix('exec ') + after}\n"
+
+
+def files_of(release, folder, *paths):
+    """Unpack files of a release into a folder, and return that."""
+    archive = subprocess.run(["git", "archive", release, *paths], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip("the git history lacks the release")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(folder, **({"filter": "tar"} if hasattr(tarfile, "tar_filter") else {}))
+    return folder
+
+
+class Run:
+    """One run of a script's text in a folder of its own. Nothing of it outlives the `with` block."""
+
+    def __init__(self, folder, text, *words, programs=None, shell=("bash",), **env):
+        self.folder = folder
+        install(folder / "bin", **STAND_INS | (programs or {}))
+        (folder / "slurm_script").write_text(text)
+        ours = {"PATH": f"{folder}/bin:{os.environ['PATH']}", "HPCDL_TEST_JOB": str(folder), "LAUNCH": "launch"}
+        ours["PYTHON"] = f"{folder}/bin/python" if "python" in (programs or {}) else sys.executable
+        with (folder / "log").open("wb") as log:
+            self.process = subprocess.Popen(
+                [*shell, "slurm_script", *words],
+                env=environment(JOB | ours | env),
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for pid in marked(f"HPCDL_TEST_JOB={self.folder}"):
+            with suppress(ProcessLookupError):
+                os.kill(pid, 9)
+        self.process.wait()
+
+    def until(self, is_true):
+        """Wait until the function is true, while the script runs."""
+        deadline = time.monotonic() + HANG_S
+        while not is_true():
+            assert self.process.poll() is None and time.monotonic() < deadline, self.log
+            time.sleep(0.02)
+
+    def until_ready(self):
+        self.until((self.folder / "ready").exists)
+
+    @property
+    def status(self):
+        return self.process.wait(HANG_S)
+
+    @property
+    def log(self):
+        return (self.folder / "log").read_text()
+
+    @property
+    def lines(self):
+        """The log without the lines that hpcdl adds."""
+        return [line for line in self.log.splitlines() if not line.startswith(("mine, job 7: ", "job 7: "))]
+
+    @property
+    def requeued(self):
+        file = self.folder / "scontrol.log"
+        return file.read_text().splitlines() if file.exists() else []
+
+    @property
+    def leftovers(self):
+        return [path.name for path in self.folder.glob(".*")]
+
+
+def finished(folder, text, *words, **options):
+    """Run a script to its end."""
+    with Run(Path(folder), text, *words, **options) as run:
+        run.process.wait(HANG_S)
+    return run
