@@ -12,14 +12,16 @@ import re
 import sys
 from collections.abc import Generator
 from contextlib import nullcontext
+from importlib.util import find_spec
 from io import StringIO
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from _pytest.unittest import TestCaseFunction
 
-from hpcdl_pytest_marks import ASKED, FOLDER, MARK, SIDE, START_LIMIT_S, ranks_mark
+from hpcdl_pytest_marks import ASKED, FOLDER, MARK, SIDE, START_LIMIT_S, ranks_mark, ranks_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -92,11 +94,43 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """A rank that cannot read its tests must tell the others, who may have read there that ranks are asked for."""
+    """Run the marked methods of a unittest.TestCase on ranks, for which pytest does not call `pytest_generate_tests`.
+
+    A rank that could not collect a file also joins the others here: they may have found tests on ranks in it.
+    """
     report = yield
-    if report.failed and is_rank() and may_ask_for_ranks(collector):
+    if not report.passed and is_rank() and may_ask_for_ranks(collector) and (report.failed or find_spec("mpi4py")):
         side(collector.config)
+    collected: list[pytest.Item | pytest.Collector] = []
+    for node in report.result:
+        if isinstance(node, TestCaseFunction) and (ranks_mark(node) or ASKED in node.fixturenames):
+            counts = side(collector.config).counts(ranks_mark(node))
+            from hpcdl.testing.testcase import on_ranks
+
+            collected += [on_ranks(node, count) for count in counts]
+        else:
+            collected.append(node)
+    report.result = collected
     return report
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Fail a test that has the mark `ranks`, and is about to run on another number of ranks than it names."""
+    if mark := ranks_mark(item):
+        from hpcdl.testing.asked import counts
+
+        size = ranks_of(item)
+        if not size and is_rank():
+            from mpi4py import MPI
+
+            size = MPI.COMM_WORLD.size
+        if size not in (wanted := counts(item.config, mark)):
+            pytest.fail(
+                f"{item.name} cannot run on {' or '.join(map(str, wanted))} ranks: put the mark ranks on a test "
+                "function or method, its class or its module; not on a parameter or a doctest, and not from a hook",
+                pytrace=False,
+            )
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

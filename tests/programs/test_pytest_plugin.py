@@ -214,3 +214,136 @@ def test_an_import_error_in_a_project_without_our_mark_starts_no_mpi(tmp_path):
     conftest = "import sys\ndef pytest_unconfigure(): print('MPI started:', 'mpi4py' in sys.modules)"
     write(tmp_path, conftest=conftest, test_broken="import absent")
     assert "MPI started: False" in run(tmp_path, PMI_RANK="0").stdout
+
+
+UNITTEST = """
+import unittest, pytest
+from mpi4py import MPI
+world = MPI.COMM_WORLD
+
+@pytest.mark.ranks(2)
+class TestClass(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.ranks = world.allgather(world.rank)
+    def setUp(self):
+        self.total = world.allreduce(1)
+    def test_right(self):
+        self.assertEqual((self.ranks, self.total, self._testMethodName), ([0, 1], 2, "test_right"))
+    def test_wrong_mean(self):
+        self.assertEqual(world.allreduce(6) / 2, 3)
+    def test_subtest(self):
+        for rank in range(2):
+            with self.subTest(rank=rank):
+                self.assertFalse(rank == world.rank == 1)
+    @unittest.expectedFailure
+    def test_expected(self):
+        self.assertEqual(self.total, 1)
+
+class TestMethods(unittest.TestCase):
+    @pytest.mark.ranks(2)
+    def test_marked(self):
+        self.assertEqual(world.size, 2)
+    def test_plain(self):
+        pass
+
+class TestFixture(unittest.TestCase):
+    @pytest.fixture(autouse=True)
+    def take(self, comm):
+        self.comm = comm
+    def test_comm(self):
+        self.assertEqual(self.comm.allreduce(1), 2)
+"""
+EXAMPLES = """
+import pytest
+from hypothesis import assume, given, settings, strategies as st
+from mpi4py import MPI
+world, pytestmark = MPI.COMM_WORLD, pytest.mark.ranks(2)
+if world.rank:
+    import constants
+
+@given(n=st.integers())
+def test_same_examples(n):
+    assert world.allgather(n) == [n, n]
+
+@given(n=st.integers(0, 1000))
+def test_fails_on_one_rank(n):
+    assert world.allgather(n) == [n, n], "other examples"
+    assert world.rank == 0 or n < 100
+
+@given(n=st.integers(0, 1000))
+def test_shrinks(n):
+    assert world.allreduce(n) < 200
+
+@given(n=st.integers())
+def test_one_rank_rejects(n):
+    assert world.allgather(n) == [n, n]
+    assume(world.rank or n % 3)
+
+@settings(max_examples=5 + 5 * world.rank)
+@given(n=st.integers())
+def test_unequal_numbers_of_examples(n):
+    pass
+"""
+
+
+@pytest.mark.parametrize("own_launcher", [False, True])
+@pytest.mark.exhaustive(only="True")
+def test_unittest_and_hypothesis_run_on_ranks(tmp_path, own_launcher):
+    write(tmp_path, test_classes=UNITTEST, test_examples=EXAMPLES, constants=f"VALUES = {[*range(1234, 1299)]}")
+    if own_launcher:
+        done = run_ranks(2, "-m", "pytest", "-rA", "--color=no", cwd=tmp_path, env={"COLUMNS": "200"}, timeout_s=HANG_S)
+    else:
+        done = run(tmp_path)
+    passed = "TestClass::test_right TestMethods::test_marked TestFixture::test_comm test_same_examples"
+    passed += " test_one_rank_rejects test_unequal_numbers_of_examples"
+    failed = "TestClass::test_wrong_mean TestClass::test_subtest test_fails_on_one_rank test_shrinks"
+    expected = {f"{name}[np2]": "PASSED" for name in passed.split()}
+    expected |= {f"{name}[np2]": "FAILED" for name in failed.split()}
+    expected |= {"TestClass::test_expected[np2]": "XFAIL", "TestMethods::test_plain": "PASSED"}
+    assert verdicts(done) == expected, done.stdout
+    assert "n=100," in done.stdout and "--hypothesis-seed=" in done.stdout
+    assert "AssertionError: other examples" not in done.stdout and "not all ranks finished" not in done.stdout
+
+
+def test_a_mark_that_cannot_be_honoured_fails_its_test(tmp_path):
+    conftest = "def pytest_collection_modifyitems(items): items[0].add_marker(__import__('pytest').mark.ranks(2))"
+    test = """
+import pytest
+def test_by_hook(): pass
+@pytest.mark.parametrize("n", [1, pytest.param(2, marks=pytest.mark.ranks(2))])
+def test_parameter(n): pass
+@pytest.fixture
+def marks(request):
+    request.applymarker(pytest.mark.ranks(2))
+def test_by_fixture(marks): pass
+"""
+    write(tmp_path, conftest=conftest, test_late=test)
+    done = run(tmp_path)
+    failed = dict.fromkeys(["test_by_hook", "test_parameter[2]", "test_by_fixture"], "FAILED")
+    assert verdicts(done) == {"test_parameter[1]": "PASSED", **failed}
+    assert "test_by_hook cannot run on 2 ranks" in done.stdout
+
+
+SKIPS = """
+import sys, time, numpy, pytest, hpcdl
+pytestmark = pytest.mark.timeout(0)
+if rank := sys.modules.get("hpcdl.testing.rank"):
+    rank.GRACE_S, rank.PROBE_S = 2, 0.1
+def test_skipped_late(comm):
+    time.sleep(3 * comm.rank)
+    pytest.skip("everywhere")
+def test_others_wait(comm):
+    if comm.rank == 0:
+        pytest.skip("no data here")
+    WAIT
+"""
+
+
+@pytest.mark.parametrize("wait", ["comm.barrier()", "hpcdl.allreduce(numpy.ones(1), comm)"], ids=["mpi4py", "hpcdl"])
+@pytest.mark.exhaustive(only="mpi4py")
+def test_a_skip_on_one_rank_fails_without_a_timeout_and_a_slow_rank_may_still_skip(tmp_path, wait):
+    write(tmp_path, test_skips=SKIPS.replace("WAIT", wait))
+    done = run(tmp_path)
+    assert verdicts(done) == {"test_others_wait[np2]": "FAILED"} and "1 skipped" in done.stdout, done.stdout
+    assert "Rank 0 of 2 skipped (call)" in done.stdout and "no data here" in done.stdout

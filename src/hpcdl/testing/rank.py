@@ -6,6 +6,7 @@ import faulthandler
 import json
 import os
 import pickle
+import secrets
 import signal
 import threading
 import time
@@ -13,7 +14,7 @@ import traceback
 import zlib
 from array import array
 from collections.abc import Generator
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,12 +27,16 @@ from hpcdl.diagnostics.ends import wait_until_read
 from hpcdl.diagnostics.record import thread_frames
 from hpcdl.testing.asked import PYTESTS, counts, time_limit_s
 from hpcdl.testing.cases import Case, Missing, describe, reproduce
+from hpcdl.testing.examples import Outcome, in_lockstep, seed_examples, uses_hypothesis
+from hpcdl.testing.probe import BusyProbe
 from hpcdl_pytest_marks import FOLDER, SIDE, START_LIMIT_S, ranks_mark, ranks_of
 
 END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too
-GRACE_S = 5  # a rank that failed waits so long for the others
+GRACE_S = 5  # how long a rank that has failed or skipped waits for the others
+PROBE_S = 0.5  # how often a rank that has skipped checks whether the others are still busy
 STACKS_S = 0.5  # for the others to write where they stand
 PASSED, SKIPPED, FAILED = range(3)
+SKIP_RULE = "A test must be skipped on all ranks or on none"
 
 
 class Story(NamedTuple):
@@ -43,6 +48,7 @@ class Story(NamedTuple):
     """File and line: of ranks that fail at the same one the first is shown whole."""
     message: str
     text: str
+    outcome: str = "failed"
 
 
 class Rank:
@@ -71,13 +77,16 @@ class Rank:
         self.watch(START_LIMIT_S, "the start of the tests")
 
         node = self.world.Split_type(MPI.COMM_TYPE_SHARED)
-        self.neighbours = set(node.allgather(os.getpid()))
+        self.probe = BusyProbe(set(node.allgather(os.getpid())))
         node.Free()
+        self.seed = self.verdicts.bcast(secrets.randbits(32))
+        """Of hypothesis."""
         self.subtests: list[pytest.TestReport] | None = None
         """What the running test has reported so far."""
         self.nodeids: dict[pytest.Item, str] = {}
         """What each test is called where it was collected."""
         self.errors: list[str] = []
+        self.skipped_files: list[str] = []
 
     def silence(self) -> None:
         """Leave to rank 0 what one rank must say or write, and to us what pytest-timeout cannot do inside MPI."""
@@ -131,7 +140,8 @@ class Rank:
 
     def reproduced(self, session: pytest.Session, cases: list[Case], items: list[pytest.Item]) -> list[pytest.Item]:
         """Return an item for each case. If any rank has none, all get one that fails."""
-        found, errors = reproduce(cases, items), "".join(f"\n\n{error}" for error in self.errors)
+        found = reproduce(cases, items)
+        errors = "".join(f"\n\n{error}" for error in (*self.errors, *self.skipped_files))
         mine = {place: f"Rank {self.rank}: {each}{errors}" for place, each in enumerate(found) if isinstance(each, str)}
         problems = {place: text for theirs in self.verdicts.allgather(mine) for place, text in theirs.items()}
         chosen = []
@@ -154,6 +164,8 @@ class Rank:
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
             self.errors.append(str(report.longrepr))
+        elif report.skipped:
+            self.skipped_files.append(skip_text(report))
 
     def agree_on_errors(self) -> None:
         """End on all ranks if the tests of one cannot be read: it would take part in none."""
@@ -178,7 +190,7 @@ class Rank:
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
         self.watch(time_limit_s(item), item.nodeid)
         reports, subtests = self.run(item, nextitem)
-        outcome = self.agree(item, reports, [report for report in subtests if report.failed])
+        outcome = self.agree(item, reports, subtests)
         comm = item.stash.get(COMM, None)
         if comm and outcome != FAILED:
             comm.Free()
@@ -203,20 +215,51 @@ class Rank:
         finally:
             option.maxfail, item.session.testsfailed, self.subtests = limit, failures, None
 
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
+        """Have hypothesis draw the same examples on all ranks."""
+        if not uses_hypothesis(item):
+            return (yield)
+        seed = seed_examples(self.seed)
+        if hasattr(getattr(item, "obj", None), "hypothesis"):
+            item.add_report_section("call", "seed", f"--hypothesis-seed={seed}")
+        with in_lockstep(item, partial(self.exchange_example, item)):
+            yield
+        return None
+
+    def exchange_example(self, item: pytest.Item, outcome: Outcome, failure: str) -> set[Outcome]:
+        """Return the outcomes that an example of hypothesis has had on the ranks (a collective call)."""
+        stories = [Story(self.rank, "call", "", "", failure)] if failure else []
+        return self.exchange(item, stories, example=outcome)[1]
+
+    def exchange(
+        self, item: pytest.Item, stories: list[Story], *, verdict: int = PASSED, example: Outcome | None = None
+    ) -> tuple[bool, set[Outcome]]:
+        """Report the outcome of an example, or else the test's verdict (a collective call).
+
+        Return whether all ranks have passed or all have skipped this test, and the outcomes of the reported examples.
+        """
+        case = zlib.crc32(item.nodeid.encode())
+        highest = array("q", [verdict, -verdict, case, -case, *(each is example for each in Outcome)])
+        request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, highest, MPI.MAX), highest)
+        self.wait_for_all(request, stories, item.nodeid)
+        worst, negated_best, highest_case, negated_lowest_case, *seen = highest
+        is_good = worst == -negated_best < FAILED and highest_case == -negated_lowest_case
+        return is_good, {outcome for outcome, is_seen in zip(Outcome, seen, strict=True) if is_seen}
+
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if self.subtests is not None:
             self.subtests.append(report)
 
     def agree(self, item: pytest.Item, reports: list[pytest.TestReport], subtests: list[pytest.TestReport]) -> int:
         """Make my reports say what all ranks say together; the verdict is the same on all ranks."""
-        mine = severity(max([*subtests, *reports], key=severity))
-        stories = [self.story(report, f"subtest {report.head_line}") for report in subtests]
-        stories += [self.story(report, report.when) for report in reports if report.failed]
-        case = zlib.crc32(item.nodeid.encode())
-        worst = array("q", [mine, -mine, case, -case])
-        request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, worst, MPI.MAX), worst)
-        self.wait_for_all(request, stories, item.nodeid)
-        if worst[0] == -worst[1] < FAILED and worst[2] == -worst[3]:
+        mine = severity(max([*(each for each in subtests if each.failed), *reports], key=severity))
+        stories = [self.story(report, f"subtest {report.head_line}") for report in subtests if not report.passed]
+        stories += [self.story(report, report.when) for report in reports if not report.passed]
+        is_good, examples = self.exchange(item, stories, verdict=mine)
+        while examples:  # other ranks have drawn more of them
+            is_good, examples = self.exchange(item, stories, verdict=mine)
+        if is_good:
             return mine
 
         # Every rank is here, so a plain collective is safe.
@@ -225,9 +268,9 @@ class Rank:
         if len({nodeid for _, nodeid, _ in everybody}) > 1:
             text += "The ranks ran different tests:\n"
             text += "".join(f"  rank {rank}: {nodeid}\n" for rank, (_, nodeid, _) in enumerate(everybody))
-        elif not text:
+        elif all(outcome != FAILED for outcome, _, _ in everybody):
             words = ("passed", "skipped")
-            text = "A test must be skipped on all ranks or on none:\n"
+            text += f"{SKIP_RULE}:\n"
             text += "".join(f"  rank {rank} {words[outcome]}\n" for rank, (outcome, _, _) in enumerate(everybody))
         for report in reports:
             report.outcome, report.longrepr, report.sections = "passed", None, []
@@ -238,6 +281,8 @@ class Rank:
 
     def story(self, report: pytest.TestReport, when: str) -> Story:
         """What a person needs to know of a failure on this rank."""
+        if report.skipped:
+            return Story(self.rank, when, "", "", skip_text(report), report.outcome)
         sections = "".join(f"\n-- {title} --\n{text}" for title, text in report.sections)
         crash = getattr(report.longrepr, "reprcrash", None)
         place, message = (f"{crash.path}:{crash.lineno}", crash.message.partition("\n")[0]) if crash else ("", "")
@@ -246,13 +291,23 @@ class Rank:
     # When the ranks do not come together
 
     def wait_for_all(self, request: MPI.Request, stories: list[Story], nodeid: str) -> None:
-        """Wait for the others without taking their cores; a rank that failed waits only a little."""
-        # The first of several that failed ends the job, and has said why before the next one would.
-        deadline = time.monotonic() + GRACE_S + 2 * STACKS_S * self.rank
+        """Wait for the other ranks without spinning. After a failure or a skip, end the job if they do not come."""
+        # The ranks give up one after the other, so that only the first prints its report.
+        grace_s = GRACE_S + 2 * STACKS_S * self.rank
+        deadline = time.monotonic() + grace_s
+        next_probe = time.monotonic() + PROBE_S
+        has_only_skipped = bool(stories) and all(story.outcome == "skipped" for story in stories)
         pause_s = 0.00005
         while not request.Test():
-            if stories and time.monotonic() > deadline:
-                self.give_up(f"\n{nodeid}: not all ranks finished it\n{told_once(stories, self.size)}")
+            now = time.monotonic()
+            if has_only_skipped and now > next_probe:  # a rank that is merely slow may yet skip too
+                if self.probe.has_reply:
+                    deadline = now + grace_s
+                self.probe.send()
+                next_probe = now + PROBE_S
+            if stories and now > deadline:
+                rule = f"{SKIP_RULE}.\n" if has_only_skipped else ""
+                self.give_up(f"\n{nodeid}: not all ranks finished it\n{told_once(stories, self.size)}{rule}")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 0.002)
 
@@ -262,9 +317,7 @@ class Rank:
             (self.folder / f"failed-{self.rank}").write_text(text)
         else:
             os.write(self.terminal, text.encode())
-        for pid in self.neighbours - {os.getpid()}:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGUSR1)
+        self.probe.signal_others(signal.SIGUSR1)
         time.sleep(STACKS_S)
         wait_until_read(self.terminal)
         self.world.Abort(1)
@@ -323,6 +376,13 @@ def severity(report: pytest.TestReport) -> int:
     return (PASSED, SKIPPED, FAILED)[("passed", "skipped", "failed").index(report.outcome)]
 
 
+def skip_text(report: pytest.TestReport | pytest.CollectReport) -> str:
+    """Return where and why a test or a file was skipped, or how it has failed as expected."""
+    if isinstance(report.longrepr, tuple):
+        return "{}:{}: {}".format(*report.longrepr)
+    return f"expected failure: {report.longreprtext}"
+
+
 def told_once(stories: list[Story], size: int) -> str:
     """Each failure whole, once; of other ranks that failed at the same line, only what they say there."""
     places: dict[tuple[str, str], list[Story]] = {}
@@ -330,9 +390,11 @@ def told_once(stories: list[Story], size: int) -> str:
         places.setdefault((story.when, story.place or story.text), []).append(story)
     text = ""
     for (when, _), (first, *others) in places.items():
-        text += f"Rank {first.rank} of {size} failed ({when}):\n{first.text}\n"
+        text += f"Rank {first.rank} of {size} {first.outcome} ({when}):\n{first.text}\n"
         text += (
-            "".join(f"{f'Rank {other.rank} failed there, too: {other.message}'.rstrip(': ')}\n" for other in others)
+            "".join(
+                f"{f'Rank {other.rank} {other.outcome} there, too: {other.message}'.rstrip(': ')}\n" for other in others
+            )
             + "\n"
         )
     return text

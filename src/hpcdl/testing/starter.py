@@ -21,7 +21,7 @@ from hpcdl.testing.asked import all_stacks, counts, time_limit_s
 from hpcdl.testing.cases import describe
 from hpcdl.testing.launch import Job, mpiexec
 from hpcdl.testing.options import command_line, refuse_plugin_objects, write_options
-from hpcdl_pytest_marks import FOLDER, ranks_mark, ranks_of
+from hpcdl_pytest_marks import FOLDER, ranks_of
 
 START_LIMIT_S = 180  # longer than the ranks' own, so that their stacks are seen
 TAIL = 6000  # characters of a broken start's output to show
@@ -54,12 +54,6 @@ class Starter:
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         """What needs no MPI goes first; then one number of ranks after the other, so that each is started once."""
         for item in items:
-            mark = ranks_mark(item)
-            if mark and ranks_of(item) not in counts(self.config, mark):
-                raise pytest.UsageError(
-                    f"{item.nodeid} has its mark ranks too late to be run on {counts(self.config, mark)}: "
-                    "mark the function, its class or its module, and neither a parameter nor a unittest.TestCase"
-                )
             if ranks_of(item):
                 refuse_plugin_objects(self.config, item)
                 item.stash[LIMIT_S] = time_limit_s(item)

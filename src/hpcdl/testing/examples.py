@@ -1,0 +1,114 @@
+"""Tests with hypothesis on ranks: all ranks draw the same examples, and stay in step after each one."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum
+from typing import Any
+
+import pytest
+
+
+class Outcome(Enum):
+    """How an example has ended on one rank."""
+
+    PASSED = 0
+    REJECTED = 1
+    """By `assume`."""
+    FAILED = 2
+
+
+Exchange = Callable[[Outcome, str], set[Outcome]]
+"""Takes this rank's outcome of an example and the text of its failure, and returns the outcomes of all ranks."""
+
+
+class _Diverged(BaseException):
+    """Ends the search on all ranks. hypothesis would take an Exception for a failure to shrink."""
+
+
+def uses_hypothesis(item: pytest.Item) -> bool:
+    """Return whether hypothesis is imported, or the test itself imports it."""
+    code = getattr(getattr(item, "function", None), "__code__", None)
+    return "hypothesis" in sys.modules or (code is not None and "hypothesis" in code.co_names)
+
+
+def seed_examples(seed: int) -> Any:
+    """Seed the tests that have no seed of their own, as --hypothesis-seed does. Return the seed in effect."""
+    from hypothesis import core
+    from hypothesis.internal.conjecture import providers
+
+    if core.global_force_seed is None:
+        core.global_force_seed = seed  # type: ignore[assignment]
+    # hypothesis also draws constants from the imported modules of the project, which may differ between the ranks.
+    if hasattr(providers, "_local_constants"):
+        none = type(providers._local_constants)()
+        providers._get_local_constants = lambda: none
+    return core.global_force_seed
+
+
+@contextmanager
+def in_lockstep(item: pytest.Item, exchange: Exchange) -> Iterator[None]:
+    """Inside, the ranks compare the outcome of each example of a test with `@given`.
+
+    If all fail, they shrink the example together. If only some do, the search ends there: else those would shrink it
+    while the others draw new ones.
+    """
+    test = getattr(item, "obj", None)
+    test = getattr(test, "__func__", test)
+    handle = getattr(test, "hypothesis", None)
+    if handle is None or inspect.iscoroutinefunction(handle.inner_test):
+        yield
+        return
+    _disable_default_deadline(test)
+    inner = handle.inner_test
+    handle.inner_test = _exchanging(inner, exchange)
+    try:
+        yield
+    except _Diverged as diverged:
+        error, example = diverged.args
+        if error is not None:
+            item.add_report_section("call", "example", example)
+            raise error from error.__cause__
+    finally:
+        handle.inner_test = inner
+
+
+def _disable_default_deadline(test: Any) -> None:
+    """The time of an example includes waiting for other ranks, so one rank alone might exceed the deadline."""
+    from hypothesis import settings
+
+    current = test._hypothesis_internal_use_settings
+    if current.deadline == settings.get_profile("default").deadline:
+        test._hypothesis_internal_use_settings = settings(current, deadline=None)
+
+
+def _exchanging(inner: Callable[..., Any], exchange: Exchange) -> Callable[..., Any]:
+    from hypothesis import reject
+    from hypothesis.errors import UnsatisfiedAssumption
+
+    @functools.wraps(inner)
+    def run_example(*args: Any, **kwargs: Any) -> Any:
+        try:
+            result = inner(*args, **kwargs)
+        except UnsatisfiedAssumption:
+            if Outcome.FAILED in exchange(Outcome.REJECTED, ""):
+                raise _Diverged(None, "") from None
+            raise
+        except (Exception, pytest.fail.Exception) as error:
+            example = ", ".join([*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())])
+            if exchange(Outcome.FAILED, f"{traceback.format_exc()}Example: {example}") != {Outcome.FAILED}:
+                raise _Diverged(error, example) from None
+            raise
+        outcomes = exchange(Outcome.PASSED, "")
+        if Outcome.FAILED in outcomes:
+            raise _Diverged(None, "")
+        if Outcome.REJECTED in outcomes:
+            reject()
+        return result
+
+    return run_example

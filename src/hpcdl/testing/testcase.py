@@ -1,0 +1,50 @@
+"""Methods of a unittest.TestCase as tests on ranks. pytest cannot parametrize them, so their items are made here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import _pytest.python
+from _pytest.scope import Scope
+from _pytest.unittest import TestCaseFunction
+
+from hpcdl_pytest_marks import ASKED
+
+
+def on_ranks(item: TestCaseFunction, count: int) -> TestCaseOnRanks:
+    """Return an item that runs the same method on `count` ranks, named like a parametrized test: `test_x[np2]`."""
+    names = vars(_pytest.python)
+    callspec = (names.get("CallSpec") or names["CallSpec2"])(  # renamed in pytest 9
+        params={ASKED: count}, indices={ASKED: 0}, _arg2scope={ASKED: Scope.Function}, _idlist=[f"np{count}"]
+    )
+    name = f"{item.name}[{callspec.id}]"
+    return TestCaseOnRanks.from_parent(
+        item.parent, name=name, originalname=item.name, callspec=callspec, keywords={callspec.id: True}
+    )
+
+
+class TestCaseOnRanks(TestCaseFunction):
+    """pytest finds the method by the item's name, so that loses its suffix wherever pytest does."""
+
+    def _getinstance(self) -> Any:
+        with self._method_name():
+            return super()._getinstance()  # type: ignore[no-untyped-call]
+
+    def setup(self) -> None:
+        with self._method_name():
+            super().setup()
+
+    def runtest(self) -> None:
+        with self._method_name():
+            super().runtest()
+
+    @contextmanager
+    def _method_name(self) -> Iterator[None]:
+        name = self.name
+        self.name = self.originalname
+        try:
+            yield
+        finally:
+            self.name = name
