@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from functools import cache
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
+from torch.overrides import TorchFunctionMode
 
 from hpcdl.comm.communicators import own_communicator
 from hpcdl.torch.functional import refuse, sum_on_host
+from hpcdl.torch.private import never_compiled
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -41,7 +44,7 @@ class SyncBatchNorm(_BatchNorm):
     in forward and two in backward, so all ranks must do both; on a GPU each makes the host wait once. Eval mode does
     not communicate. The running statistics are the same on all ranks, with the variance of the global batch made
     unbiased, as in torch's BatchNorm. The gradients of weight and bias are local, and are reduced like any other
-    gradient.
+    gradient. An unpickled layer uses COMM_WORLD, unless `comm` was COMM_SELF.
 
     In training all ranks get the same ValueError where all their inputs together hold one value per channel, or where a
     rank's input is of another shape, and the same TypeError where it is of another type.
@@ -68,10 +71,35 @@ class SyncBatchNorm(_BatchNorm):
         """Normalise; in training a collective call."""
         if not self.training:
             return super().forward(input)
-        # Where the gradients travel too: so that a rank that comes there without having come here is noticed.
+        # The gradients' checks use this communicator too, so a rank that skips this layer is noticed.
         comm = own_communicator(self.comm)
         if (error := self._refusal(input)) is not None:
             refuse(error, comm)
+        counter = self.num_batches_tracked
+        batches = counter.view(1) if self.momentum is None and counter is not None else None
+        output, n, mean, variance, earlier = self._normalise(comm, input, self.weight, self.bias, self.eps, batches)
+        if self.track_running_stats:
+            if counter is not None:
+                counter.add_(1)
+            momentum = self.momentum
+            if momentum is None:  # the mean over all batches
+                momentum = 1 / (earlier[0] + 1) if earlier else 0.0
+            _update(self.running_mean, self.running_var, n, mean, variance, momentum)
+        return output
+
+    def _normalise(
+        self,
+        comm: MPI.Comm,
+        input: Tensor,
+        weight: Tensor | None,
+        bias: Tensor | None,
+        eps: float,
+        download: Tensor | None = None,
+    ) -> tuple[Tensor, int, Tensor, Tensor, list[float]]:
+        """Return the output; the global count per channel, mean and variance; and the values of `download`.
+
+        Those come to the host with the count, which saves a wait for the GPU.
+        """
         x = input.to(torch.promote_types(input.dtype, torch.float32))
         shape, others = [1, -1] + [1] * (x.dim() - 2), [0, *range(2, x.dim())]
 
@@ -81,10 +109,8 @@ class SyncBatchNorm(_BatchNorm):
 
         own = slice(0 if self in _left_out else None)
         mine = x.new_full((1,), x[own].numel() / max(1, self.num_features), dtype=torch.float64)
-        tracked = self.num_batches_tracked
-        batches = tracked.view(1) if self.momentum is None and tracked is not None else None
-        both, on_host = summed(torch.cat([x[own].sum(others, dtype=torch.float64), mine]), batches)
-        count, *earlier_batches = on_host[self.num_features :].tolist()
+        both, on_host = summed(torch.cat([x[own].sum(others, dtype=torch.float64), mine]), download)
+        count, *downloaded = on_host[self.num_features :].tolist()
         n = int(count)
         if n == 1:
             raise ValueError(
@@ -94,11 +120,12 @@ class SyncBatchNorm(_BatchNorm):
         mean = both[:-1] / max(n, 1)
         centred = x - mean.to(x.dtype).view(shape)
         variance = summed(centred[own].square().sum(others, dtype=torch.float64))[0] / max(n, 1)
-        self._track(n, mean, variance, *earlier_batches)
-        output = centred * (variance + self.eps).rsqrt().to(x.dtype).view(shape)
-        if self.affine:
-            output = output * self.weight.view(shape) + self.bias.view(shape)
-        return output.to(input.dtype)
+        output = centred * (variance + eps).rsqrt().to(x.dtype).view(shape)
+        if weight is not None:
+            output = output * weight.view(shape)
+        if bias is not None:
+            output = output + bias.view(shape)
+        return output.to(input.dtype), n, mean, variance, downloaded
 
     def _check_input_dim(self, input: Tensor) -> None:
         if (error := self._refusal(input)) is not None:
@@ -112,22 +139,17 @@ class SyncBatchNorm(_BatchNorm):
             return TypeError(f"the input must be of a floating-point type, got {input.dtype}")
         return None
 
-    @torch.no_grad()
-    def _track(self, n: int, mean: Tensor, variance: Tensor, earlier_batches: float | None = None) -> None:
-        """Take the batch into the running statistics; one of nothing changes none, as in torch."""
-        if not self.track_running_stats:
-            return
-        if self.num_batches_tracked is not None:
-            self.num_batches_tracked.add_(1)
-        if n == 0 or self.running_mean is None or self.running_var is None:
-            return
-        if self.momentum is not None:
-            share = self.momentum
-        else:  # the mean over all batches
-            share = 1 / (earlier_batches + 1) if earlier_batches is not None else 0.0
-        unbiased = variance * (n / (n - 1))
-        self.running_mean.mul_(1 - share).add_(mean.to(self.running_mean.dtype), alpha=share)
-        self.running_var.mul_(1 - share).add_(unbiased.to(self.running_var.dtype), alpha=share)
+    def __getstate__(self) -> dict[str, Any]:
+        state: dict[str, Any] = super().__getstate__()  # type: ignore[no-untyped-call]
+        if self.comm is not None:
+            from mpi4py import MPI
+
+            if self.comm != MPI.COMM_SELF:  # mpi4py pickles only the predefined communicators
+                state["comm"] = None
+        return state
+
+    def __copy__(self) -> SyncBatchNorm:
+        return _converted(self, type(self), self.comm)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> SyncBatchNorm:
         # A communicator is not copied: the copy talks over the same one.
@@ -137,28 +159,177 @@ class SyncBatchNorm(_BatchNorm):
         return new
 
 
+@torch.no_grad()
+def _update(
+    running_mean: Tensor | None, running_var: Tensor | None, n: int, mean: Tensor, variance: Tensor, momentum: float
+) -> None:
+    """Update the running statistics with a batch of n values per channel. As in torch, an empty one changes nothing."""
+    if n == 0 or running_mean is None or running_var is None:
+        return
+    unbiased = variance * (n / (n - 1))
+    running_mean.mul_(1 - momentum).add_(mean.to(running_mean.dtype), alpha=momentum)
+    running_var.mul_(1 - momentum).add_(unbiased.to(running_var.dtype), alpha=momentum)
+
+
+# ---- conversion --------------------------------------------------------------------------------------------------
+
+_TORCH_CLASSES = (_BatchNorm, nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+_MOMENTS = ("mean", "var", "std", "var_mean", "std_mean")
+
+
 def convert_sync_batchnorm(module: nn.Module, comm: MPI.Comm | None = None) -> nn.Module:
     """Replace every BatchNorm in the module by a SyncBatchNorm, and return the module (a new one for a BatchNorm).
 
     Parameters, buffers, their names, hooks and the training flag are kept, and shared with what was replaced; modules
-    of other kinds are left alone. An optimiser created earlier keeps working. A lazy BatchNorm must have seen its first
-    batch, else it is a ValueError. Not a collective call.
+    of other kinds are left alone. An optimiser created earlier keeps working. Not a collective call.
+
+    A subclass, such as timm's BatchNormAct2d, keeps its methods and its forward pass, in which `super().forward` and
+    `F.batch_norm` use the global batch. If it computes statistics in another way, its first forward pass in training
+    raises a ValueError that names the layer. The conversion itself raises one for a lazy BatchNorm that has seen no
+    batch, and for a layer whose `forward` was replaced on the instance.
     """
     found = list(module.named_modules(remove_duplicate=False))  # one that is used twice has two names
-    if lazy := [path for path, one in found if isinstance(one, _BatchNorm) and any(map(is_lazy, one.parameters()))]:
-        raise ValueError(f"{lazy[0]!r} does not know its number of features yet: run one batch through it first")
-    converted: dict[nn.Module, nn.Module] = {
-        one: _converted(one, comm) for _, one in found if isinstance(one, _BatchNorm)
-    }
-    for path, one in found:
-        if path and one in converted:
+    converted: dict[nn.Module, nn.Module] = {}
+    for path, layer in found:
+        if isinstance(layer, _BatchNorm) and layer not in converted:
+            _check_convertible(path, layer)
+            kind: Any = type(layer)
+            kind = SyncBatchNorm if kind in _TORCH_CLASSES else _synchronised(kind)
+            converted[layer] = _converted(layer, kind, comm)
+            vars(converted[layer]).update(_path=path)
+    result = converted.get(module, module)
+    for path, layer in found:
+        if path and layer in converted:
             parent, _, name = path.rpartition(".")
-            module.get_submodule(parent).add_module(name, converted[one])
-    return converted.get(module, module)
+            result.get_submodule(parent).add_module(name, converted[layer])
+    return result
 
 
-def _converted(module: nn.Module, comm: MPI.Comm | None) -> SyncBatchNorm:
-    new = SyncBatchNorm.__new__(SyncBatchNorm)
-    new.__dict__.update({name: copy.copy(kept) if type(kept) is dict else kept for name, kept in vars(module).items()})
+def unsynchronised_layers(module: nn.Module) -> dict[str, nn.SyncBatchNorm]:
+    """Return, by name, the module's layers of torch's nn.SyncBatchNorm that torch cannot synchronise.
+
+    It needs a GPU and a process group of several ranks. Without a group it silently uses the local batch.
+    """
+    dist = torch.distributed
+    has_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+    return {
+        path: layer
+        for path, layer in module.named_modules()
+        if isinstance(layer, nn.SyncBatchNorm)
+        and not isinstance(layer, SyncBatchNorm)
+        and layer.process_group is None
+        and (not has_group or any(each.is_cpu for each in (*layer.parameters(), *layer.buffers())))
+    }
+
+
+def synchronise_in_place(path: str, layer: nn.SyncBatchNorm, comm: MPI.Comm | None) -> None:
+    """Make a layer of torch's use the batches of all ranks of `comm`. It stays an instance of its class."""
+    _check_convertible(path, layer)
+    kind: Any = type(layer)
+    layer.__class__ = _synchronised(kind)
+    vars(layer).update(comm=comm, _path=path)
+
+
+def _check_convertible(path: str, layer: _BatchNorm) -> None:
+    if any(map(is_lazy, (*layer.parameters(), *layer.buffers()))):
+        raise ValueError(f"{path!r} does not know its number of features yet: run one batch through it first")
+    if "forward" in vars(layer):
+        raise ValueError(f"{path!r} cannot be synchronised, as its forward was replaced: convert the module first")
+
+
+def _converted(layer: nn.Module, kind: type[SyncBatchNorm], comm: MPI.Comm | None) -> SyncBatchNorm:
+    """Return a layer of that class which shares the tensors, children and hooks of this one."""
+    new = kind.__new__(kind)
+    new.__dict__.update({name: copy.copy(kept) if type(kept) is dict else kept for name, kept in vars(layer).items()})
     new.comm = comm
     return new
+
+
+class _Functional(SyncBatchNorm):
+    """What `super().forward` reaches in a converted subclass: torch's own code, which calls F.batch_norm."""
+
+    forward = _BatchNorm.forward
+
+
+@cache
+def _synchronised(kind: Any) -> Any:
+    """Return a subclass of both SyncBatchNorm and `kind`, which runs the latter's forward with global statistics."""
+    if issubclass(kind, SyncBatchNorm):
+        return kind
+
+    def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if not self.training:
+            return super(result, self).forward(*args, **kwargs)
+        with _GlobalStatistics(self) as mode:
+            output = super(result, self).forward(*args, **kwargs)
+        if not mode.has_normalised:
+            mode.refuse("calls neither super().forward nor F.batch_norm")
+        return output
+
+    def reduce(self: Any, protocol: int) -> tuple[Any, ...]:
+        return _new_synchronised, (kind,), self.__getstate__()  # pickle cannot find this class by its name
+
+    bases = [kind, _Functional]
+    if issubclass(kind, nn.SyncBatchNorm):  # its forward must not be reached: it would use a process group
+        bases = [*dict.fromkeys([kind, nn.SyncBatchNorm])]
+        bases.insert(-1, _Functional)
+    name = kind.__name__ if kind.__name__.startswith("Sync") else f"Sync{kind.__name__}"
+    result: Any = type(kind)(name, tuple(bases), {"forward": forward, "__reduce_ex__": reduce, "__module__": __name__})
+    return never_compiled(result)  # torch.compile cannot resume inside the mode
+
+
+def _new_synchronised(kind: type) -> object:  # pickles hold this name
+    return object.__new__(_synchronised(kind))
+
+
+class _GlobalStatistics(TorchFunctionMode):
+    """While a converted subclass runs its forward, replaces torch's batch_norm by the synchronised one."""
+
+    def __init__(self, layer: SyncBatchNorm) -> None:
+        self._layer = layer
+        self.has_normalised = False
+
+    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is nn.functional.batch_norm:
+            return self._batch_norm(*args, **kwargs)
+        if func is torch.batch_norm:
+            names = ("input", "weight", "bias", "running_mean", "running_var", "training", "momentum", "eps")
+            given = dict(zip(names, args, strict=False)) | kwargs
+            return self._batch_norm(**{name: given[name] for name in names})
+        if getattr(func, "__name__", "") in _MOMENTS and args and args[0].dim() > 1:
+            dims = kwargs.get("dim", args[1] if len(args) > 1 else None)
+            if dims is not False and 0 in (dims if isinstance(dims, list | tuple) else [dims]):
+                self.refuse(f"takes the {func.__name__} of the local batch")
+        return func(*args, **kwargs)
+
+    def _batch_norm(
+        self,
+        input: Tensor,
+        running_mean: Tensor | None,
+        running_var: Tensor | None,
+        weight: Tensor | None = None,
+        bias: Tensor | None = None,
+        training: bool = False,
+        momentum: float = 0.1,
+        eps: float = 1e-5,
+    ) -> Tensor:
+        layer = self._layer
+        self.has_normalised = True
+        if not training:
+            return nn.functional.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
+        # Ghost and instance normalisation fold samples into the channels, which then mean other things on each rank.
+        if (error := layer._refusal(input)) is not None:
+            self.refuse(f"passes F.batch_norm another input than its own ({error})")
+        output, n, mean, variance, _ = layer._normalise(own_communicator(layer.comm), input, weight, bias, eps)
+        _update(running_mean, running_var, n, mean, variance, momentum)
+        return output
+
+    def refuse(self, problem: str) -> NoReturn:
+        """Raise ValueError on all ranks."""
+        layer = self._layer
+        error = ValueError(
+            f"the statistics of {vars(layer).get('_path', '')!r} ({type(layer).__name__}) cannot be synchronised, as "
+            f"its forward {problem}: normalise by super().forward, or convert only the module's other layers"
+        )
+        refuse(error, own_communicator(layer.comm))
