@@ -6,7 +6,7 @@ import re
 from pages import ROOT
 
 FOLDER = ROOT / "src" / "hpcdl" / "torch" / "ddp"
-CORE = {"core", "points", "agreement", "buckets", "hooks", "overlap", "parameter_hooks"}
+CORE = {"core", "points", "agreement", "buckets", "hooks", "overlap", "parameter_hooks", "sync"}
 """Every other module of the folder is an extension or a wrapper."""
 EXTENSIONS = (
     r"\b(join|stand in|sparse|change[ds]?|rebuild|refresh|(un)?frozen|scaler|culprit|overflow\w*|buffers?|late)\b"

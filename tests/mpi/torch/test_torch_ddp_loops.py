@@ -38,6 +38,15 @@ def nanogpt(model, other, x):
         model(each).square().mean().backward()
 
 
+def flag_off_for_a_second_forward(model, other, x):
+    model.require_backward_grad_sync = True
+    loss = model(x[0]).square().mean()
+    model.require_backward_grad_sync = False
+    each = x[1].clone().requires_grad_()
+    (slope,) = torch.autograd.grad(model(each).square().sum(), each, create_graph=True)
+    (loss + slope.square().mean()).backward()
+
+
 def gan(critic, generator, x):
     critic(generator(x[0])).mean().backward()
     real = critic(x[1]).mean()
@@ -100,9 +109,20 @@ def gradients(loop, wrap, rank):
 
 @pytest.mark.parametrize("nodes", ["2", "1+1"])
 @pytest.mark.parametrize(
-    "loop", [textbook, no_sync, nanogpt, gan, skipping_scaler, clipping, two_losses, logging_process]
+    "loop",
+    [
+        textbook,
+        no_sync,
+        nanogpt,
+        flag_off_for_a_second_forward,
+        gan,
+        skipping_scaler,
+        clipping,
+        two_losses,
+        logging_process,
+    ],
 )
-@pytest.mark.thorough(but="nanogpt-2")
+@pytest.mark.thorough(but=["nanogpt-2", "flag_off_for_a_second_forward-2"])
 def test_a_loop_has_the_gradients_of_torchs_wrapper(comm, begin, loop, nodes):
     begin("gloo")
 
@@ -141,6 +161,27 @@ def test_the_flag_sends_what_no_sync_sends_and_spares_a_forward_pass_that_has_ru
         model.require_backward_grad_sync = False
         loss.backward()
         assert sent[0] == sent[1] and model.module.bias.grad == 0.5
+
+
+def test_a_forward_pass_with_the_flag_on_gets_one_reduction_as_in_torch(comm, begin):
+    begin("gloo")
+    results = []
+    for wrap in nn.parallel.DistributedDataParallel, lambda module: DistributedDataParallel(module, comm):
+        model = wrap(nn.Linear(1, 1, bias=False))
+        first = model(torch.ones(1) + comm.rank)
+        model.require_backward_grad_sync = False
+        second = model(10 * torch.ones(1) * comm.rank)
+        first.backward()
+        second.backward()
+        results.append(model.module.weight.grad.item())
+    assert results == [1.5 + 10 * comm.rank] * 2
+
+
+def test_a_forward_pass_for_a_metric_does_not_split_a_step_of_exact_sums(comm):
+    model = DistributedDataParallel(nn.Linear(1, 1, bias=False), comm, same_result=True)
+    model(torch.ones(1))
+    nanogpt(model, None, torch.ones(MICRO, 1))
+    torch.testing.assert_close(model.module.weight.grad, 2 * model.module.weight.detach())
 
 
 def test_torchs_other_attributes_are_honoured_or_refused(comm):

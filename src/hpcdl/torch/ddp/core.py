@@ -20,12 +20,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from hpcdl.torch.ddp.agreement import Agreement, Report, Verdict
+from hpcdl.torch.ddp.agreement import FRESH, Agreement, Report, Verdict
 from hpcdl.torch.ddp.buckets import Bucket, ShortGradients
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
 from hpcdl.torch.ddp.overlap import Overlap
 from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
 from hpcdl.torch.ddp.points import Points
+from hpcdl.torch.ddp.sync import SyncState
 from hpcdl.torch.private import at_the_end_of_backward
 
 if TYPE_CHECKING:
@@ -40,8 +41,7 @@ class BucketReducer:
         self.allreduce, self.meeting, self.on, self.compares = allreduce, meeting, on, compares
         self.hook: Hook = allreduce
         """The collective: reduces one bucket in place. With overlap it may run on the progress thread."""
-        self.synchronises = True
-        """Whether a backward pass ends with a reduction."""
+        self.sync = SyncState()
         self.waited_s = 0.0
         """The time that backward has spent waiting for reductions."""
         # Parameters own their hooks in C++, where the garbage collector cannot see a cycle.
@@ -78,9 +78,9 @@ class BucketReducer:
             self.settle()
             for call in self.on.before_pass:
                 call(self)
-            end = partial(self._ended, self.synchronises)
-            at_the_end_of_backward(end)
-            self.end, self._unfinished = weakref.ref(end), self.synchronises
+            reduces = self.sync.enabled and (self.sync.required or self.sync.requested)
+            at_the_end_of_backward(end := partial(self._ended, reduces))
+            self.end, self._unfinished = weakref.ref(end), reduces
 
     def is_reducing(self) -> bool:
         """Return whether a backward pass is running that will end with a reduction."""
@@ -179,12 +179,12 @@ class BucketReducer:
             add_to(self, report)
         verdict = self._agreement.exchange(report, self._fresh, compares=self.compares)
         if report.reduces:
+            if self._fresh or max(verdict.usage, default=0) >= FRESH:  # not so in a pass of torch.autograd.grad
+                self.sync.requested = False
             self._fresh, self._usage = set(), verdict.usage
         for call in self.on.after_exchange:
             call(self, report, verdict)
         return verdict
-
-    # ---- after a backward pass has raised ------------------------------------------------------------------------
 
     def settle(self) -> None:
         """If the last backward pass raised on all ranks, complete what it has started, so that training can go on."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
@@ -57,6 +58,10 @@ class ExactReducer(Reducer):
         """The parameters whose reduced gradient no step has used yet, with their versions."""
         self._carried: dict[int, torch.Tensor] = {}
         """Those gradients, set aside until the next reduction adds to them."""
+        self._had_local_forward = False
+        """Whether this step has had a forward pass with `require_backward_grad_sync` off."""
+        self._reached_request = False
+        """Whether the running backward pass has reached the outputs of one with the flag on."""
         listen(self)
 
     def _rebuild(self, changes: Changes, changed: Named) -> None:
@@ -79,14 +84,43 @@ class ExactReducer(Reducer):
 
     def _clear_gradients(self, *, carry: bool) -> None:
         """Drop the gradients that a step has used. With `carry`, set the others aside."""
+        if self._unstepped:
+            self._forget_manual_step()
         for number, (_, parameter) in enumerate(self.named):
-            if self._unstepped.get(number) != version(parameter):
+            if number not in self._unstepped:
                 parameter.grad = None
             elif carry and parameter.grad is not None:
                 self._carried[number] = parameter.grad.clone()  # the next sum reuses its memory
                 parameter.grad = None
         if carry:
             self._unstepped = {}
+
+    def _forget_manual_step(self) -> None:
+        """Take it for a step without an optimiser if all parameters that have a gradient were changed in place."""
+        for number, before in self._unstepped.items():
+            parameter = self.named[number][1]
+            if parameter.grad is not None and version(parameter) == before:
+                return
+        self._unstepped = {}
+
+    def run_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Callable[..., None]]:
+        """Call the module. Return its outputs, and the hook for their gradients."""
+        # What forward does to a parameter, such as a clamp, is no step.
+        unchanged = [number for number, old in self._unstepped.items() if version(self.named[number][1]) == old]
+        outputs = module(*args, **kwargs)
+        for number in unchanged:
+            if number in self._unstepped:
+                self._unstepped[number] = version(self.named[number][1])
+        # A forward pass for a metric must not end the step early, so a request counts only if backward reaches it.
+        self.sync.requested = False
+        if self.sync.enabled and self.sync.required:
+            return outputs, self._begin_requested
+        self._had_local_forward |= torch.is_grad_enabled()
+        return outputs, self.begin
+
+    def _begin_requested(self, *_: object) -> None:
+        self._reached_request = True
+        self.begin()
 
     def _add_carried(self) -> None:
         while self._carried:
@@ -120,6 +154,8 @@ class ExactReducer(Reducer):
         """The gradient stays with its parameter until backward ends."""
 
     def _ended(self, synchronises: bool) -> None:
+        synchronises |= self.sync.enabled and self._reached_request and self._had_local_forward
+        self._reached_request = False
         arrived = [(number, each) for number, (_, each) in enumerate(self.named) if each.grad is not None]
         for number, parameter in arrived:
             self._sums.add(number, parameter.grad)  # type: ignore[arg-type]
@@ -145,6 +181,7 @@ class ExactReducer(Reducer):
         parts = int(self._reduce(torch.from_numpy(np.array([self._parts]))))
         told = self._reduce(host_vector([*self._guard.summary(), *self._sums.largest()]), op="max").tolist()
         self._parts, self._version = 0, None
+        self._had_local_forward = False
         self._reset()  # first, so that all ranks are between steps if the check raises
         self._guard.check(
             Summary(*told[: len(Summary._fields)]), parts, Everybody(self.comm).reduce, self.comm.rank, self.comm.size

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import copy
+import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import fields, is_dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import register_multi_grad_hook
+from torch.autograd.graph import get_gradient_edge, register_multi_grad_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+import hpcdl
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
+from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp import arguments, attributes
 from hpcdl.torch.ddp.agreement import Report
 from hpcdl.torch.ddp.buffers import Buffers
@@ -24,13 +27,16 @@ from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.exact import ExactReducer
 from hpcdl.torch.ddp.hooks import CommHook, GradBucket, spans_nodes
 from hpcdl.torch.ddp.join import Join, OptimizerStates
+from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.state import use_plain_keys, with_inner_versions
 from hpcdl.torch.ddp.steps import listen
+from hpcdl.torch.ddp.sync import SyncState
 from hpcdl.torch.nested import moved
+from hpcdl.torch.norm import synchronise_in_place, unsynchronised_layers
 from hpcdl.torch.objects import Named, broadcast_parameters, copy_from_root
 from hpcdl.torch.optim.scaler import GradScaler
-from hpcdl.torch.private import in_backward, leaves_in
+from hpcdl.torch.private import in_backward, leaves_in, will_accumulate
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -66,7 +72,8 @@ class DistributedDataParallel(nn.Module):
     - `same_result`: bitwise reproducible on any number of ranks. Each `backward` is a micro-batch, all but a rank's
       last one under `no_sync()`; a rank with none calls `reducer.reduce()`. Gradients and running statistics become the
       mean over all micro-batches. A rank holds the gradient of each of its micro-batches until then, and `.grad` is
-      None. The result is added to a gradient that was neither cleared nor used in a step.
+      None. The result is added to a gradient that was neither cleared nor used in a step. Changing all parameters in
+      place, outside forward, counts as a step.
     - `broadcast_buffers`: False leaves each rank its own buffers.
     - `ignore`: the names of parameters and buffers that stay each rank's own.
     - `scaler`: the `hpcdl.torch.GradScaler` in use. It checks each rank's gradients before they are reduced, to find
@@ -82,6 +89,10 @@ class DistributedDataParallel(nn.Module):
     module's own keys, and loading also accepts torch's "module." prefix. On a GPU the model may use any streams: the
     gradients are valid on the stream that `backward` was called on.
 
+    Layers of torch's nn.SyncBatchNorm are synchronised over `comm`, unless torch can do that over its process group.
+    One rank alone may copy, unpickle and evaluate the wrapper. The copy connects to the other ranks when it first
+    trains, or when its `reducer` is used.
+
     `reducer.hook` is the function that reduces one bucket, and can be replaced before the first step, as
     `hpcdl.compress.Compression` does.
 
@@ -89,7 +100,9 @@ class DistributedDataParallel(nn.Module):
     arXiv 1802.05799, section 4.
     """
 
-    _stops_syncing = False
+    reducer: Reducer
+    _is_copy = False
+    _has_trained = False
 
     def __init__(
         self,
@@ -115,13 +128,13 @@ class DistributedDataParallel(nn.Module):
         **unknown: Any,
     ) -> None:
         super().__init__()
-        exact: dict[str, Any] = {"algorithm": algorithm, "average": average, "compare_parameters": compare_parameters}
-        bucketed = exact | {
+        self._options: dict[str, Any] = {
+            "algorithm": algorithm,
+            "average": average,
+            "compare_parameters": compare_parameters,
             "bucket_cap_mb": bucket_cap_mb,
             "first_bucket_mb": first_bucket_mb,
             "wire_dtype": wire_dtype,
-        }
-        self._options: dict[str, Any] = bucketed | {
             "overlap": overlap,
             "same_result": same_result,
             "broadcast_buffers": broadcast_buffers,
@@ -131,81 +144,154 @@ class DistributedDataParallel(nn.Module):
             "device_ids": device_ids,
             "output_device": output_device,
         }
-        arguments.check(module, comm, self._options, unknown)
+        if not self._is_copy:
+            arguments.check(module, comm, self._options, unknown)
         self.module, self._comm = module, comm
-        ignored = arguments.ignored(module, self._options["ignore"])
-        self._wrapped = wrapped = Wrapped(self._modules, ignored)
-        everything = [*module.named_parameters(), *module.named_buffers()]
-        broadcast_parameters([(name, each) for name, each in everything if name not in ignored], comm)
-        named = wrapped.named_parameters()
-
-        if same_result:
-            self.reducer: Reducer = ExactReducer(module, comm, **exact)
-        else:
-            self.reducer = Reducer(named, comm, **overlap_options(overlap, comm), **bucketed)
-        reducer, trainable = self.reducer, [each for each in named if each[1].requires_grad]
-        # Exact sums do not depend on a parameter's type or memory format.
-        reducer.changes = Changes(wrapped, trainable, Tensor.size if same_result else layout)
-        reducer.parameter_hooks.add_frozen(each for _, each in named if not each.requires_grad)
-        reducer.on_change = partial(_broadcast_new, WeakIdKeyDictionary({p: None for _, p in named}), reducer.meeting)
-        if broadcast_buffers and not same_result:
-            reducer.buffers = Buffers(wrapped, reducer.meeting)
-        if find_unused_parameters and reducer.comm.rank == 0:
-            reducer.on.after_exchange.append(partial(_warn_of_unused, set()))
-        self.scaler = reducer.scaler = scaler if scaler is not None and scaler.is_enabled() else None
+        self._ignored = arguments.ignored(module, self._options["ignore"])
+        self._wrapped = Wrapped(self._modules, self._ignored)
+        self._sync = SyncState()
+        self.scaler = scaler if scaler is not None and scaler.is_enabled() else None
         if self.scaler:
             self.scaler.saves_step = True
-        reducer.sparse.on_first = listen
-        reducer.sparse.expect(module)
-        reducer.tied.expect(reducer, module)
+        named = self._wrapped.named_parameters()
         self._input_device = arguments.input_device(named, device_ids)
-        self._optimizer_states = OptimizerStates(wrapped)
+        self._optimizer_states = OptimizerStates(self._wrapped)
         use_plain_keys(self)
         hints = {"static_graph": static_graph, "gradient_as_bucket_view": True, "require_forward_param_sync": False}
-        self._of_torch: dict[str, Any] = hints | {"parameters_to_ignore": ignored}
+        self._of_torch: dict[str, Any] = hints | {"parameters_to_ignore": self._ignored}
         self._of_torch |= {
             name: self._options[name] for name in ("device_ids", "output_device", "find_unused_parameters")
         }
+        self._connecting_hooks: ParameterHooks | None = None
+        """In a copy that has no reducer yet: hooks that notice a backward pass, also one that bypasses the wrapper."""
+        if self._is_copy:
+            self._connecting_hooks = ParameterHooks(partial(_connect_on_gradient, weakref.ref(self)))
+            self._connecting_hooks.add(each for _, each in named if each.requires_grad)
+            self._connecting_hooks.add_frozen(each for _, each in named if not each.requires_grad)
+        else:
+            self._connect()
+
+    def _connect(self) -> None:
+        """Give all ranks rank 0's parameters and buffers, and create the reducer (a collective call)."""
+        module, comm, options = self.module, self._comm, self._options
+        if self._connecting_hooks:
+            arguments.check(module, comm, options, {})
+            self._connecting_hooks.remove()
+            self._connecting_hooks = None
+        self._synchronise_norms()
+        parameters: Named = [(name, each) for name, each in module.named_parameters() if name not in self._ignored]
+        if self._is_copy:
+            _broadcast_to_copy(parameters, self._wrapped.named_buffers(), comm)
+        else:
+            broadcast_parameters([*parameters, *self._wrapped.named_buffers()], comm)
+
+        named = self._wrapped.named_parameters()
+        common = {name: options[name] for name in ("algorithm", "average", "compare_parameters")}
+        if options["same_result"]:
+            reducer: Reducer = ExactReducer(module, comm, **common)
+        else:
+            bucketing = {name: options[name] for name in ("bucket_cap_mb", "first_bucket_mb", "wire_dtype")}
+            reducer = Reducer(named, comm, **overlap_options(options["overlap"], comm), **common, **bucketing)
+        self.reducer = reducer
+        reducer.sync = self._sync
+        reducer.scaler = self.scaler
+        trainable = [each for each in named if each[1].requires_grad]
+        # Exact sums do not depend on a parameter's type or memory format.
+        reducer.changes = Changes(self._wrapped, trainable, Tensor.size if options["same_result"] else layout)
+        reducer.parameter_hooks.add_frozen(each for _, each in named if not each.requires_grad)
+        reducer.on_change = partial(_broadcast_new, WeakIdKeyDictionary({p: None for _, p in named}), reducer.meeting)
+        if options["broadcast_buffers"] and not options["same_result"]:
+            reducer.buffers = Buffers(self._wrapped, reducer.meeting)
+        if options["find_unused_parameters"] and reducer.comm.rank == 0:
+            reducer.on.after_exchange.append(partial(_warn_of_unused, set()))
+        reducer.sparse.on_first = listen
+        reducer.sparse.expect(module)
+        reducer.tied.expect(reducer, module)
+
+    def _synchronise_norms(self) -> None:
+        """Synchronise the layers of torch's nn.SyncBatchNorm that would use each rank's batch alone."""
+        layers = unsynchronised_layers(self.module)
+        if not layers or hpcdl.size(self._comm) == 1:
+            return
+        for path, layer in layers.items():
+            if not self._options["same_result"]:
+                synchronise_in_place(path, layer, self._comm)
+            elif layer.training:
+                raise ValueError(
+                    f"same_result cannot be combined with nn.SyncBatchNorm ({path!r}), whose statistics depend on the "
+                    "number of ranks: use BatchNorm, or put the layer in eval mode"
+                )
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module, and return its output."""
         if torch.is_grad_enabled() and not in_backward():
-            if self._stops_syncing:
-                self.reducer.synchronises = self._stops_syncing = False
-            self.reducer.settle()
-            # New parameters must be rank 0's before they are used. Other changes are found when backward begins.
-            if self.training and self.reducer.changes and self.reducer.changes.may_have_new():
-                self.reducer.refresh()
+            if self._sync.enabled and self._sync.required:
+                self._sync.requested = True
+            if not self._has_trained and self.training:
+                self._before_first_training()
+            if self._connecting_hooks is None:
+                self.reducer.settle()
+                # New parameters must be rank 0's before they are used. Other changes are found when backward begins.
+                if self.training and self.reducer.changes and self.reducer.changes.may_have_new():
+                    self._synchronise_norms()
+                    self.reducer.refresh()
         if self._input_device is not None:
             args, kwargs = moved((args, kwargs), self._input_device)
-        outputs = self.module(*args, **kwargs)
+        if self._connecting_hooks:
+            outputs = self.module(*args, **kwargs)
+            begin: Callable[..., None] = self._connect_and_begin
+        elif self._options["same_result"]:
+            outputs, begin = cast(ExactReducer, self.reducer).run_forward(self.module, args, kwargs)
+        else:
+            outputs = self.module(*args, **kwargs)
+            begin = self.reducer.begin
         # A hook of a parameter could not tell when backward has ended: under reentrant checkpoints a small backward
         # pass of its own ends for every block. The outputs' gradients come ahead of all others, in the outermost one.
         tensors = [each for each in _tensors(outputs) if each.grad_fn is not None]
         if tensors:
-            register_multi_grad_hook(tensors, self.reducer.begin, mode="any")
+            register_multi_grad_hook(tensors, begin, mode="any")
         return outputs
+
+    def _before_first_training(self) -> None:
+        if not any(each.requires_grad for each in self._wrapped.parameters()):
+            return  # a frozen copy, such as a moving average
+        self._has_trained = True
+        self._synchronise_norms()  # the module may have been converted since it was wrapped
+        if self._connecting_hooks and self._options["same_result"]:  # exact sums must see the buffers before forward
+            self._connect()
+
+    def _connect_and_begin(self, *_: object) -> None:
+        """The hook on a copy's outputs. A pass that only differentiates by the inputs needs no other rank."""
+        nodes = [get_gradient_edge(each).node for each in self._wrapped.parameters() if each.requires_grad]
+        if self._needs_reducer() and any(map(will_accumulate, nodes)):
+            self.reducer.begin()
+
+    def _needs_reducer(self) -> bool:
+        """Return whether a copy's backward pass does more than add to the local gradients."""
+        sync = self._sync
+        return self._options["same_result"] or (sync.enabled and (sync.required or sync.requested))
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients locally inside this context; the next backward pass outside reduces their sum."""
-        before, self.reducer.synchronises = self.require_backward_grad_sync, False
+        sync = self._sync
+        before = sync.enabled, sync.required
+        sync.enabled = False
         try:
             yield
         finally:
-            self.reducer.synchronises, self._stops_syncing = before, False
+            sync.enabled, sync.required = before
 
     @property
     def require_backward_grad_sync(self) -> bool:
-        """Whether backward reduces the gradients. Set it to False before forward to accumulate, as in `no_sync`."""
-        return self.reducer.synchronises and not self._stops_syncing
+        """Whether forward passes request a reduction. Set it to False before forward to accumulate, as in torch."""
+        return self._sync.enabled and self._sync.required
 
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
-        # As in torch, a forward pass that has run still gets its reduction. With exact sums that would split the step.
-        self._stops_syncing = not value
-        if value or self._options["same_result"]:
-            self.reducer.synchronises = bool(value)
+        self._sync.required = bool(value)
+        if value:
+            self._sync.enabled = True
 
     @property
     def broadcast_buffers(self) -> bool:
@@ -217,11 +303,15 @@ class DistributedDataParallel(nn.Module):
         if bool(value) != self.broadcast_buffers:
             self._refuse_same_result("a change of broadcast_buffers")
             self._options["broadcast_buffers"] = value
-            self.reducer.buffers = Buffers(self._wrapped, self.reducer.meeting) if value else None
+            if self._connecting_hooks is None:
+                self.reducer.buffers = Buffers(self._wrapped, self.reducer.meeting) if value else None
 
     forward_sync_buffers = broadcast_buffers
 
     def __getattr__(self, name: str) -> Any:
+        if name == "reducer" and vars(self).get("_connecting_hooks"):
+            self._connect()
+            return self.reducer
         known = vars(self).get("_of_torch", ())
         return known[name] if name in known else super().__getattr__(name)
 
@@ -235,7 +325,7 @@ class DistributedDataParallel(nn.Module):
     @property
     def unused_parameters(self) -> list[str]:
         """Return the names of the trainable parameters that no rank used before the last reduction."""
-        return self.reducer.unused
+        return [] if self._connecting_hooks else self.reducer.unused
 
     def register_comm_hook(self, state: Any, hook: Callable[[Any, GradBucket], Any]) -> None:
         """Have `hook(state, bucket)` reduce each bucket instead of the all-reduce; on all ranks, before the first step.
@@ -275,22 +365,56 @@ class DistributedDataParallel(nn.Module):
         """Load plain keys, or those that torch's own wrapper writes, which begin with "module."."""
         return super().load_state_dict(with_inner_versions(self, state_dict), *args, **kwargs)
 
+    def __copy__(self) -> DistributedDataParallel:
+        """Return a wrapper that shares this one's module, and its reducer if it has one."""
+        if self._connecting_hooks:
+            return self  # two wrappers would each create a reducer for the same parameters
+        shallow = type(self).__new__(type(self))
+        vars(shallow).update(vars(self))
+        return shallow
+
     def __deepcopy__(self, memo: dict[int, Any]) -> DistributedDataParallel:
-        """Wrap a copy of the module, with the same communicator and options but no hook (a collective call)."""
+        """Wrap a copy of the module, with the same communicator and options but no hook. Not a collective call."""
         module, scaler = copy.deepcopy((self.module, self._options["scaler"]), memo)
         return _unpickled(type(self), module, self._options | {"scaler": scaler}, self.training, self._comm)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the module and the options. Unpickling is a collective call, and wraps it on COMM_WORLD."""
+        """Pickle the module and the options. Unpickling wraps it on COMM_WORLD, and is not a collective call."""
         return _unpickled, (type(self), self.module, self._options, self.training)
 
 
 def _unpickled(  # pickles hold this name
     kind: type[DistributedDataParallel], module: nn.Module, options: dict[str, Any], training: bool, comm: Any = None
 ) -> DistributedDataParallel:
-    wrapper = kind(module, comm, **options)
+    wrapper = kind.__new__(kind)
+    vars(wrapper)["_is_copy"] = True
+    kind.__init__(wrapper, module, comm, **options)
     wrapper.training = training
     return wrapper
+
+
+def _connect_on_gradient(reference: weakref.ref[DistributedDataParallel], parameter: Tensor) -> None:
+    """Connect a copy whose module was called directly, and have this backward pass end with a reduction."""
+    wrapper = reference()
+    if wrapper is not None and wrapper._needs_reducer():
+        wrapper.reducer.first_arrived(parameter)
+
+
+def _broadcast_to_copy(parameters: Named, buffers: Named, comm: MPI.Intracomm | None) -> None:
+    """Broadcast as the constructor does, but safely within a backward pass."""
+    # Through .data, as the graph may have saved them.
+    parameters = [(name, each.data) for name, each in parameters]
+    if not in_backward():
+        broadcast_parameters([*parameters, *((name, each.data) for name, each in buffers)], comm)
+        return
+    before = read([checksum(each) for _, each in parameters])
+    # Forward has updated the buffers. The end of the reduction broadcasts them, if that is wanted.
+    broadcast_parameters([*parameters, *((name, each.clone()) for name, each in buffers)], comm)
+    if read([checksum(each) for _, each in parameters]) != before:
+        warn(
+            "this rank's copy of the wrapper had other parameters than rank 0's. It has those now, but its first "
+            "gradient is wrong: call broadcast_parameters(model) before a copy trains"
+        )
 
 
 def _tensors(outputs: Any) -> Iterator[Tensor]:

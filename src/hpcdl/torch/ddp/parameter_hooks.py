@@ -53,6 +53,13 @@ class ParameterHooks:
                 self._hook(parameter.requires_grad_(True))
                 parameter.requires_grad_(False)
 
+    def remove(self) -> None:
+        """Remove the hooks of `add` and `add_frozen`."""
+        for _, handle in self._hooked.values():
+            handle.remove()
+        self._hooked.clear()
+        self._trainable.clear()
+
     def _hook(self, parameter: Tensor) -> None:
         if (known := self._hooked.get(id(parameter))) is None or known[0]() is not parameter:
             handle = parameter.register_post_accumulate_grad_hook(self._function)  # type: ignore[no-untyped-call]

@@ -125,6 +125,15 @@ class Reducer(overflow.ScaledReducer):
 
     # ---- what the wrappers ask of the extensions -----------------------------------------------------------------
 
+    @property
+    def synchronises(self) -> bool:
+        """False while backward passes only accumulate, as inside `no_sync()`."""
+        return self.sync.enabled
+
+    @synchronises.setter
+    def synchronises(self, value: bool) -> None:
+        self.sync.enabled = value
+
     def named_parameters(self) -> Named:
         """Return the parameters whose gradients are reduced, in the module's or optimiser's order."""
         return (

@@ -77,7 +77,7 @@ class TiedEmbeddings:
 
     def find_output_layer(self, reducer: ScaledReducer) -> None:
         """As backward begins, hook the node that will give each table its first part."""
-        wanted = {*self._active(reducer)} if reducer.synchronises else set()
+        wanted = {*self._active(reducer)} if reducer.sync.enabled else set()
         for node, place, end in edges_to_leaves(running_node()) if wanted else ():
             if (number := reducer.numbers.get(id(end.variable))) in wanted:
                 node.register_hook(partial(self._on_part, weakref.ref(reducer), end, place))

@@ -1,0 +1,256 @@
+"""Models as libraries build them, converted and wrapped, train as one process does on the whole batch."""
+
+import copy
+import pickle
+import warnings
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from torch import nn  # noqa: E402
+from torch.nn import functional  # noqa: E402
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+from hpcdl.torch import DistributedDataParallel, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+
+
+class Activated(nn.BatchNorm2d):
+    def __init__(self, channels):
+        super().__init__(channels)
+        self.act = nn.PReLU()
+
+    def forward(self, x):
+        return self.act(super().forward(x))
+
+
+class Pasted(nn.BatchNorm2d):
+    """As timm's, it calls the function itself."""
+
+    def forward(self, x):
+        self.num_batches_tracked += self.training
+        x = functional.batch_norm(x, self.running_mean, self.running_var, self.weight, self.bias, self.training, 0.3)
+        return x.relu_()
+
+
+class Native(nn.BatchNorm2d):
+    def forward(self, x):
+        x = torch.batch_norm(x, self.weight, None, self.running_mean, self.running_var, self.training, 0.2, 0.1, False)
+        return x * x.mean((2, 3), keepdim=True) + self.bias.view(-1, 1, 1)
+
+
+class Frozen(nn.BatchNorm2d):
+    def forward(self, x):
+        return functional.batch_norm(x, self.running_mean, self.running_var, self.weight, self.bias, training=False)
+
+
+class NeverTrains(nn.BatchNorm2d):
+    def train(self, mode=True):
+        return super().train(False)
+
+
+class Nested(nn.BatchNorm2d):
+    def __init__(self, channels):
+        super().__init__(channels, momentum=None)
+        self.others = nn.Sequential(nn.BatchNorm2d(channels), Activated(channels))
+
+    def forward(self, x):
+        return super().forward(x) + self.others(x.sin())
+
+
+class TorchsActivated(nn.SyncBatchNorm):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+class ByHand(nn.BatchNorm2d):
+    def forward(self, x):
+        return x - x.transpose(0, 1).flatten(1).mean(1).view(-1, 1, 1)
+
+
+class Renormalised(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) + x.detach().mean(dim=(0, 2, 3)).view(-1, 1, 1)
+
+
+class Ghost(nn.BatchNorm2d):
+    def forward(self, x):
+        return functional.batch_norm(x.view(-1, 8, *x.shape[2:]), None, None, training=True).view_as(x)
+
+
+def network(*kinds):
+    torch.manual_seed(0)
+    layers = [each for kind in kinds for each in (nn.Conv2d(4, 4, 1), kind(4))]
+    return nn.Sequential(*layers).double().train()
+
+
+def batch(step, comm):
+    """The whole batch, and this rank's half."""
+    whole = torch.randn(8, 4, 3, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(step))
+    whole[4:] += 1
+    return whole, whole.chunk(2)[comm.rank]
+
+
+def assert_trains_as_one_process(model, plain, comm, call=None):
+    optimizers = [torch.optim.SGD(each.parameters(), 0.1) for each in (plain, model)]
+    for step in range(2):
+        for forward, optimizer, x in zip(
+            (plain, model if call is None else call), optimizers, batch(step, comm), strict=True
+        ):
+            optimizer.zero_grad()
+            forward(x).sin().mean().backward()
+            optimizer.step()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
+
+
+@pytest.mark.parametrize("kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated])
+def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
+    plain = network(kind, nn.BatchNorm2d)
+    converted = convert_sync_batchnorm(convert_sync_batchnorm(copy.deepcopy(plain)), comm)
+    assert isinstance(converted[1], kind) and isinstance(converted[1], SyncBatchNorm)
+    model = DistributedDataParallel(converted, comm)
+    assert_trains_as_one_process(model, plain, comm)
+    if comm.rank == 0:
+        x, _ = batch(5, comm)
+        for kept in copy.deepcopy(model), pickle.loads(pickle.dumps(model)):
+            torch.testing.assert_close(kept.eval()(x), plain.eval()(x))
+
+
+@pytest.mark.thorough
+def test_a_converted_subclass_may_be_compiled(comm):
+    plain = network(Pasted, Activated)
+    model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
+    assert_trains_as_one_process(model, plain, comm, torch.compile(model, backend="aot_eager"))
+
+
+def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
+    plain = network(Nested)[1]
+    model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
+    assert_trains_as_one_process(model, plain, comm)
+
+
+@pytest.mark.parametrize("kind", [ByHand, Renormalised, Ghost])
+def test_a_subclass_that_cannot_be_synchronised_is_refused_by_name(comm, kind):
+    model = convert_sync_batchnorm(network(kind), comm)
+    with pytest.raises(ValueError, match=rf"'1' \(Sync{kind.__name__}\) cannot be synchronised"):
+        model(batch(0, comm)[1])
+    patched = network(nn.BatchNorm2d)
+    patched[1].forward = patched[1].forward
+    with pytest.raises(ValueError, match="'1' cannot be synchronised"):
+        convert_sync_batchnorm(patched, comm)
+
+
+@pytest.mark.parametrize("when", ["before wrapping", "after wrapping", "beside a process group"])
+def test_torchs_sync_batch_norm_is_synchronised(comm, begin, when):
+    plain = network(nn.BatchNorm2d, nn.BatchNorm2d)
+    plain[3].eval()
+    if when == "beside a process group":
+        begin("gloo")
+    convert = nn.SyncBatchNorm.convert_sync_batchnorm
+    if when == "after wrapping":
+        model = convert(DistributedDataParallel(copy.deepcopy(plain), comm))
+    else:
+        model = DistributedDataParallel(convert(copy.deepcopy(plain)), comm)
+    assert_trains_as_one_process(model, plain, comm)
+    assert isinstance(model.module[1], nn.SyncBatchNorm)
+
+
+def test_same_result_refuses_torchs_sync_batch_norm_unless_it_is_frozen(comm):
+    DistributedDataParallel(network(TorchsActivated).eval(), comm, same_result=True)
+    with pytest.raises(ValueError, match=r"nn.SyncBatchNorm \('1'\).*use BatchNorm"):
+        DistributedDataParallel(network(TorchsActivated), comm, same_result=True)
+
+
+@pytest.mark.parametrize("same_result", [False, True])
+def test_one_rank_alone_may_keep_and_use_copies(comm, same_result):
+    plain = network(Frozen)
+    model = DistributedDataParallel(copy.deepcopy(plain), comm, same_result=same_result)
+    if comm.rank == 0:
+        x = batch(0, comm)[0].requires_grad_()
+        average = torch.optim.swa_utils.AveragedModel(model).requires_grad_(False)
+        average.update_parameters(model)
+        average(x).sum().backward()
+        best = pickle.loads(pickle.dumps(copy.deepcopy(copy.copy(model))))
+        best.load_state_dict(model.state_dict())
+        best.require_backward_grad_sync = best.broadcast_buffers = True
+        torch.autograd.grad(best.train(not same_result)(x).sum(), x)
+        assert best.unused_parameters == []
+    if same_result:
+        model(batch(0, comm)[1]).sum().backward()
+    else:
+        assert_trains_as_one_process(model, plain, comm)
+
+
+@pytest.mark.parametrize("how", ["wrapper", "eval", "module", "checkpoint", "unfrozen"])
+def test_a_copy_connects_when_it_first_trains(comm, how):
+    plain = network(Activated, nn.BatchNorm2d).train(how != "eval")
+    original = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
+    model = copy.deepcopy(original.requires_grad_(how != "unfrozen")).requires_grad_()
+    calls = {
+        "module": model.module,
+        "unfrozen": model.module,
+        "checkpoint": lambda x: checkpoint(model, x.requires_grad_(), use_reentrant=True),
+    }
+    if how == "checkpoint":
+        model.eval(), plain.eval()
+    assert_trains_as_one_process(model, plain, comm, calls.get(how))
+
+
+@pytest.mark.parametrize("training", [True, False])
+def test_a_copy_with_exact_sums_has_the_bits_of_the_original(comm, training):
+    original = DistributedDataParallel(network(nn.BatchNorm2d).float().train(training), comm, same_result=True)
+    models = original.train(training), copy.deepcopy(original)
+    for model in models:
+        with model.no_sync():
+            model(batch(0, comm)[1].float()).sin().mean().backward()
+        model(batch(1, comm)[1].float()).sin().mean().backward()
+    states = [[*each.buffers(), *(p.grad for p in each.parameters())] for each in models]
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+def test_copies_that_differ_get_rank_0s_parameters_and_a_warning(comm):
+    model = copy.deepcopy(DistributedDataParallel(nn.Linear(1, 1, bias=False), comm))
+    nn.init.constant_(model.module.weight, comm.rank + 1)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        model(torch.ones(1)).backward()
+    assert model.module.weight == 1
+    assert ["broadcast_parameters" in str(each.message) for each in caught] == [True] * comm.rank
+
+
+class Clamped(nn.Linear):
+    def forward(self, x):
+        with torch.no_grad():
+            for each in self.clamped:
+                each.clamp_(-5, 5)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("where", ["forward", "forward, all", "evaluation", "loop"])
+def test_exact_sums_accumulate_for_a_parameter_that_is_changed_in_place(comm, where):
+    torch.manual_seed(0)
+    plain = Clamped(3, 2)
+    plain.clamped = {"forward": [plain.bias], "loop": []}.get(where, [plain.weight, plain.bias])
+    model = DistributedDataParallel(copy.deepcopy(plain), comm, same_result=True)
+    for x in torch.randn(4, 2, 5, 3):
+        plain(x).square().mean().backward()
+        model(x[comm.rank]).square().mean().backward()
+        with torch.no_grad():
+            if where == "evaluation":
+                model(x[0])
+            if where == "loop":
+                model.module.bias.clamp_(-5, 5)
+    torch.testing.assert_close(*([p.grad for p in each.parameters()] for each in (model, plain)))
+
+
+def test_exact_sums_take_a_change_of_all_parameters_outside_forward_for_a_step(comm):
+    model = DistributedDataParallel(Clamped(1, 1), comm, same_result=True)
+    model.module.clamped = [model.module.bias]
+    for _ in range(2):
+        model(torch.ones(1)).backward()
+        with torch.no_grad():
+            for each in model.parameters():
+                assert each.grad == 1
+                each -= 0.1 * each.grad
