@@ -59,7 +59,14 @@ setup(
     py_modules=["hpcdl_backend", "hpcdl_pytest", "hpcdl_pytest_marks"],
     package_data={
         "hpcdl.kernel": ["*.h"],
-        "hpcdl": ["py.typed", "cli/draw/*.html", "cli/draw/*.js", "cli/*.sbatch", "cli/*.sh", "horovod/path/**/*.py"],
+        "hpcdl": [
+            "py.typed",
+            "cli/draw/*.html",
+            "cli/draw/*.js",
+            "cli/*.sbatch",
+            "compat/*.sh",
+            "horovod/path/**/*.py",
+        ],
     },
     # jobs/gpu.py runs this file where jobs/ has been copied away from the clone.
     data_files=[("share/hpcdl", [str(path) for path in Path("examples").glob("gpu.py")])],
