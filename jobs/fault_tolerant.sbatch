@@ -13,6 +13,7 @@ set -eo pipefail
 
 # Your environment. Edit it here, or set it when you submit, as in PYTHON=~/env/bin/python sbatch ...
 PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
+export LAUNCH=${LAUNCH-}          # what starts the ranks, such as "srun --mpi=pmix"; if empty, it is chosen for the MPI
 MODULES=${MODULES-}               # what to module load. Loading one twice would undo your exports
 for name in $MODULES; do
     command -v module >/dev/null || . "$MODULESHOME/init/bash"
@@ -28,7 +29,7 @@ ulfm=(
     --rank-by node                            # the detector finds neighbours that are lost together one by one
     ${INTERFACE:+--mca btl_tcp_if_include "$INTERFACE"}   # the network, as in eth0, where there are several
 )
-export STATUS=$PWD/.$SLURM_JOB_NAME-$SLURM_JOB_ID.status   # mpiexec's status says nothing, so the program writes its own
+export STATUS=$PWD/.$SLURM_JOB_NAME-$SLURM_JOB_ID.status   # for the program's status: mpiexec's says nothing
 program=(-m hpcdl train --survive --status "$STATUS")
 if [ "${PROGRAM-}" ]; then program=("$PROGRAM"); fi
 

@@ -45,7 +45,7 @@ if "STATUS" in os.environ and hpcdl.rank() == 0:
 """
 CLEAN_UP = "trap 'echo cleaned' EXIT"
 TRAINS = 'set -- "$@" --data . --epochs $((SLURM_RESTART_COUNT ? 1 : 100000))'
-BENCHES = 'set -- "$@" --max 4 --algorithms ring --time $((SLURM_RESTART_COUNT ? 1 : 9999999))ms; echo running on 2'
+BENCHES = 'set -- "$@" --max 16 --algorithms ring --iterations $((SLURM_RESTART_COUNT ? 1 : 1000000))'
 PYXIS = 'srun() { for word; do shift; [[ $word = --container-* ]] || set -- "$@" "$word"; done; command srun "$@"; }'
 
 
@@ -62,7 +62,7 @@ def requeue_then_crash(slurm, folder, text, words, env, stop):
     write_images(folder)
     options = "--nodes=2", ONE_A_NODE, "--array=1", "--output=job-%A_%a.log", "--open-mode=append", "mine.sbatch"
     job = slurm.submit(*options, *words, cwd=folder, env=env)
-    job.wait_for(r"running on 2| +1/100000 ")
+    job.wait_for(r"running on 2| +1/100000 |hpcdl-allreduce, job")
     slurm.on(1, "sh", "-c", stop.format(f"{job.number}_1"), cwd=folder)
     job.wait("PENDING")
     slurm.on(1, "scontrol", "update", f"JobId={job.number}", "TimeLimit=30")

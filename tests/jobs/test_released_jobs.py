@@ -75,6 +75,12 @@ def test_a_crash_that_nothing_handles_fails_the_job_after_its_trap(tmp_path, cas
     assert (run.status, run.lines[-1], run.log.count("cleaned"), run.leftovers) == (3, "cleaned a b", 1, []), run.log
 
 
+@pytest.mark.thorough
+def test_sh_need_not_be_bash(tmp_path):
+    run = finished(tmp_path, script(f"set -e; {CLEANS}", "run_program 3"), "a", "b", shell=("sh",))
+    assert (run.status, run.lines) == (3, ["exits with 3", "cleaned a b"])
+
+
 LINES = {"plain": "@", "tee": "@ 2>&1 | tee out", "&": "@ & wait $!", "function": "f() { @; }; f"}
 
 

@@ -2,6 +2,7 @@
 # $MODULES, sets $mpi, $ranks and the array $launch, and defines fail, warn, run_ranks, run_program, run_survivors and
 # seconds_left. The decisions are those of `hpcdl start`, by way of job_files.py. Any shell option and IFS may be set.
 
+[ "${BASH_VERSION-}" ] || exec bash --posix "$0" "$@"   # under a #!/bin/sh that is not bash
 hpcdl_arguments=("$@") hpcdl_files=$PWD/.hpcdl-$SLURM_JOB_ID-$$ hpcdl_failure=0
 hpcdl_exit_job() {                            # so that an EXIT trap sees the job's arguments, and not a function's
     local status=$1

@@ -42,11 +42,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "In a SLURM job: run a program on all ranks, as hpcdl run does, by the launcher that suits the MPI or by "
         "$LAUNCH. The ranks get SIGUSR1 before the time limit, when this command gets it, or when the file "
         "hpcdl-JOBID.stop appears in the folder of submission. If they then exit with status 75, the job is queued "
-        "again. In an array, {} in the arguments is this task's word of $VALUES. The exit status is that of the ranks."
+        "again. In an array, {} in the arguments is this task's word of $VALUES. The exit status is that of the ranks. "
+        "The commands of hpcdl other than train save nothing, and so run until the limit."
     )
     option = parser.add_argument
     option("--dry-run", action="store_true", help="print the launch line, and do not run it")
-    option("--stop-before", type=parse_seconds, metavar="TIME", help="a program's time to save (2min); 0s: none")
+    option("--stop-before", type=parse_seconds, metavar="TIME", help="time to save in (2min); 0s: no signal")
     option("--launcher-args", type=shlex.split, default=[], metavar="WORDS", help="more arguments for srun or mpiexec")
     option("--batch-per-rank", type=count, metavar="N", help="give synchronous hpcdl train a batch of N x ranks")
     option("--survive", action="store_true", help="ranks may fail (Open MPI); the program writes its status to $STATUS")

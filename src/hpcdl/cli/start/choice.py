@@ -5,7 +5,6 @@ Nothing here touches the system: every question goes to a `Site`. tests/jobs/tes
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 from collections.abc import Callable, Mapping
@@ -64,7 +63,7 @@ def choose(
     site = make_site(variables)  # its commands see the changes below
     record = site.job_record()
     _drop_inherited(variables, site, record)
-    warnings = _set_defaults(variables)
+    warnings = _set_defaults(variables, site)
     ranks = _count_ranks(variables, site, record)
     placement = [
         f"{name}={variables[name]}" for name in PLACEMENT.split() if variables.get(name, "") not in ("", "block")
@@ -137,10 +136,10 @@ def _drop_inherited(variables: dict[str, str], site: Site, record: str) -> None:
             _drop(variables, "SLURM_GPU_BIND SLURM_TRES_BIND")
 
 
-def _set_defaults(variables: dict[str, str]) -> list[str]:
+def _set_defaults(variables: dict[str, str], site: Site) -> list[str]:
     """Add what every launcher needs, and return warnings."""
     variables["SLURM_EXPORT_ENV"] = "ALL"  # else srun repeats sbatch's --export, and the ranks lack what the job sets
-    if os.geteuid() == 0:
+    if site.is_root:
         variables |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
     cores = variables.get("SLURM_CPUS_PER_TASK")
     threads = variables["OMP_NUM_THREADS"] = variables.get("OMP_NUM_THREADS") or cores or "1"

@@ -45,6 +45,7 @@ class Site:
     def __init__(self, variables: Mapping[str, str]) -> None:
         self.variables = variables
         self.python = variables["PYTHON"]
+        self.is_root = os.geteuid() == 0
 
     def run(self, *command: str) -> tuple[bool, str]:
         """Return whether the command succeeded, and what it printed on both streams."""
