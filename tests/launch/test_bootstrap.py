@@ -230,7 +230,14 @@ def test_the_guard_ends_a_rank_that_would_hang_and_always_removes_the_files(tmp_
     assert [file.name for file in tmp_path.iterdir()] == ["other"]
 
 
-FRESH = {"problem": "", "running": False, "world": "", "size": 2, "pid": 0}
+FRESH = {"failure": "", "host": "node", "problem": "", "running": False, "world": "", "size": 2, "pid": 0}
+
+
+def test_a_rank_whose_mpi_cannot_start_is_named_to_all():
+    answers = bootstrap._answers(
+        [FRESH | {"library": "MPICH Version: 5", "node": "a", "failure": each} for each in ("", "no transport")]
+    )
+    assert answers == [{"do": "refuse", "why": "MPI_Init fails on rank 1 (node): no transport"}] * 2
 
 
 def test_ranks_that_differ_in_the_world_size_are_refused():
@@ -270,3 +277,35 @@ def test_gloos_interface_steers_mpi_unless_mpis_own_variable_is_set(monkeypatch)
     assert "GLOO_SOCKET_IFNAME=lo,none must name" in interface.adopt()
     monkeypatch.setattr("os.environ", {"GLOO_SOCKET_IFNAME": "lo", "UCX_NET_DEVICES": "mlx5_0:1"})
     assert (interface.mpi_variables(), interface.adopt(), mpich.addresses()) == ({}, "", ["127.0.0.1"])
+
+
+@pytest.mark.parametrize(
+    ("names", "devices"),
+    [
+        ("eth0", "eth0"),
+        ("ib0", "ib0,mlx5_0:1"),
+        ("ib1,ib0", "ib1,ib0,mlx4_0:2,mlx5_0:1"),
+        ("bond0", "bond0,mlx5_0:1,mlx4_0:2"),
+        ("vlan7", "vlan7,rxe0:1"),
+    ],
+)
+def test_ucx_keeps_the_rdma_adapters_behind_gloos_interfaces(monkeypatch, tmp_path, names, devices):
+    files = {
+        "net/eth0/dev_port": "0",
+        "net/ib0/dev_port": "0",
+        "net/ib0/device/infiniband/mlx5_0/ports/1/state": "",
+        "net/ib1/dev_port": "1",
+        "net/ib1/device/infiniband/mlx4_0/ports/1/state": "",
+        "net/ib1/device/infiniband/mlx4_0/ports/2/state": "",
+        "net/bond0/lower_ib0": "",
+        "net/bond0/lower_ib1": "",
+        "net/vlan7/lower_eth1": "",
+        "infiniband/rxe0/ports/1/gid_attrs/ndevs/0": "eth1",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    monkeypatch.setattr(interface, "SYSFS", tmp_path)
+    monkeypatch.setattr("os.environ", {"GLOO_SOCKET_IFNAME": names})
+    variables = interface.mpi_variables()
+    assert (variables["UCX_NET_DEVICES"], variables["OMPI_MCA_btl_tcp_if_include"]) == (devices, names)

@@ -1,17 +1,14 @@
 """Start MPI in processes that no MPI launcher has started, such as torchrun's, through torch's rendezvous store.
 
-The ranks report to rank 0 through the store (`exchange.py`). If none has started MPI, rank 0 starts a stand-in for the
-launcher and sends each rank an invitation to it (`mpich.py`, `open_mpi.py`), with which that rank initialises MPI
-(`process.py`). Importing this starts no MPI.
+Each rank tries MPI in another process (`probe.py`), and reports to rank 0 through the store (`exchange.py`). If all can
+start MPI and none has, rank 0 starts a stand-in for the launcher and sends each rank an invitation to it (`mpich.py`,
+`open_mpi.py`), with which that rank initialises MPI (`process.py`). Importing this starts no MPI.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import socket
-import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
@@ -22,12 +19,10 @@ from hpcdl.comm.launch import LAUNCHERS, TORCHRUN, Launch, classify
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, mpich, open_mpi, process
 from hpcdl.launch.bootstrap.exchange import Message, consult
+from hpcdl.launch.bootstrap.probe import Probe, try_mpi
 from hpcdl.launch.bootstrap.process import running_mpi, world_name
 
 __all__ = ["RefusedError", "has_launcher", "start_mpi", "world_name"]
-
-PROBE = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
-PROBE_S = 120
 
 
 class RefusedError(HpcdlError):
@@ -54,19 +49,21 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
     library if this call only agrees on the outcome of starting it.
     """
     is_worker = parent_process() or _launcher(but="HPCDL_DETECT").by == TORCHRUN
-    library, cause = "", None
+    found = Probe()
+    cause = None
     try:
         if has_launcher() or (size == 1 and not is_worker):
             import_module("mpi4py.MPI")
         elif not running_mpi():
-            library = _library()
+            found = try_mpi()
     except (ImportError, RuntimeError) as error:
         cause = error
         problem = f"mpi4py cannot load MPI ({' '.join(str(error).split())}): hpcdl doctor gives the remedy"
     else:
         problem = _problem(rank, size, tried) or ("" if running_mpi() else interface.adopt())
     report = {"problem": problem, "running": bool(running_mpi()), "world": world_name(), "pid": os.getpid()}
-    report |= {"node": _node(), "size": size, "library": library, "no_ucx": interface.is_hidden_from_ucx()}
+    report |= {"node": _node(), "size": size, "no_ucx": interface.is_hidden_from_ucx()}
+    report |= {"library": found.library, "failure": found.failure, "host": socket.gethostname()}
     try:
         answer = consult(store, rank, size, report, _answers, timeout_s)
     except TimeoutError:
@@ -97,12 +94,18 @@ def _answers(reports: Sequence[Message]) -> list[Message]:
         return [{"do": "nothing"}] * size
     library, nodes = reports[0]["library"], [report["node"] for report in reports]
     above = _launcher(but="HPCDL_DETECT TORCHELASTIC_RUN_ID")
+    is_mpich = library.startswith("MPICH Version")
+    inherits_pmix = not is_mpich and above.pmi == "pmix" and above.size == size  # through torchrun
+    for rank, report in enumerate(reports):
+        if report["failure"] and not inherits_pmix:
+            why = f"MPI_Init fails on rank {rank} ({report['host']}): {report['failure']}"
+            return [{"do": "refuse", "why": why}] * size
     try:
-        if library.startswith("MPICH Version"):
+        if is_mpich:
             no_ucx = any(report["no_ucx"] for report in reports)
             return [{"do": "mpich", "library": library, "no_ucx": no_ucx} | mpich.invite(nodes)] * size
-        # PMIx is inherited through torchrun, and other libraries may have a launcher that is unknown here.
-        if size == 1 or not library.startswith("Open MPI") or (above.pmi == "pmix" and above.size == size):
+        # Other libraries may have a launcher that is unknown here.
+        if size == 1 or inherits_pmix or not library.startswith("Open MPI"):
             return [{"do": "try", "library": library or "this MPI"}] * size
         invitations = open_mpi.invite(library, nodes, [report["pid"] for report in reports])
         return [{"do": "open_mpi", "library": library} | each for each in invitations]
@@ -170,19 +173,3 @@ def _node() -> str:
             *map(os.readlink, ("/proc/self/ns/net", "/proc/self/ns/pid")),
         ]
     return repr(parts)
-
-
-def _library() -> str:
-    """Return the first line of the MPI library's version, or an empty one. Raise RuntimeError if there is no MPI.
-
-    Another process asks: mpi4py decides at its import whether it initialises and finalises MPI.
-    """
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("MPI4PY_RC_")}
-    environ["PYTHONPATH"] = os.pathsep.join(map(str, sys.path))
-    with suppress(OSError, subprocess.TimeoutExpired):
-        command = [sys.executable, "-c", PROBE]
-        found = subprocess.run(command, env=environ, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_S)
-        if found.returncode and (errors := re.findall(rb"(?m)^\w+Error: (.*)", found.stderr)):
-            raise RuntimeError(errors[-1].decode(errors="replace"))
-        return " ".join(found.stdout.decode(errors="replace").partition("\n")[0].partition(",")[0].split())
-    return ""

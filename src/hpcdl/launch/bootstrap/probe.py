@@ -1,0 +1,94 @@
+"""Try MPI in another process before this one depends on it.
+
+mpi4py decides at its import whether it initialises and finalises MPI, and a failure in MPI_Init aborts the process.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from textwrap import shorten
+from typing import NamedTuple
+
+from hpcdl.launch.bootstrap import interface, process
+
+# Other libraries may refuse to start without their launcher, which would prove nothing.
+PROGRAM = """
+import mpi4py
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+print(MPI.Get_library_version(), flush=True)
+if MPI.Get_library_version().startswith(("MPICH Version", "Open MPI v5.")):
+    MPI.Init_thread()
+    MPI.Finalize()
+"""
+LIMIT_S = 120
+REASON_CHARACTERS = 500
+NETWORK_BTLS = "ofi,uct,usnic"
+"""Transports that Open MPI's trial leaves out. It starts without them where they fail, and closing ofi takes 1 s."""
+
+
+class Probe(NamedTuple):
+    """What the other process has found."""
+
+    library: str = ""
+    """The first line of the MPI library's version; empty if it is unknown."""
+    failure: str = ""
+    """Why MPI_Init fails on this node; empty if it works or was not tried."""
+
+
+def try_mpi() -> Probe:
+    """Load MPI, and initialise it alone. Raise RuntimeError if there is no MPI library."""
+    command = [sys.executable, "-c", PROGRAM]
+    try:
+        # In a session of its own, so that it removes its files even if this rank's process group is killed.
+        done = subprocess.run(
+            command,
+            env=_environment(),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=LIMIT_S,
+            start_new_session=True,
+        )
+    except subprocess.TimeoutExpired as error:
+        library = _library((error.stdout or b"").decode(errors="replace"))
+        return Probe(library, f"it has not returned within {LIMIT_S} s" if library else "")
+    except OSError:
+        return Probe()
+    output, errors = done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace")
+    library = _library(output)
+    if done.returncode == 0:
+        return Probe(library)
+    if library:
+        return Probe(library, _reason(output, errors) or f"status {done.returncode}")
+    if raised := re.findall(r"(?m)^\w+Error: (.*)", errors):
+        raise RuntimeError(raised[-1])
+    return Probe()
+
+
+def _environment() -> dict[str, str]:
+    """Return the variables with which this rank would start MPI, except those of its place in the job."""
+    environ = {name: value for name, value in process.without_launcher().items() if not name.startswith("MPI4PY_RC_")}
+    environ |= interface.mpi_variables()
+    environ["PYTHONPATH"] = os.pathsep.join(map(str, sys.path))
+    environ["MPIR_CVAR_PMI_VERSION"] = "1"
+    if interface.is_hidden_from_ucx():
+        environ.setdefault("MPIR_CVAR_CH4_NETMOD", "ofi")
+    transports = environ.get("OMPI_MCA_btl") or "^ofi"
+    if transports.startswith("^"):
+        environ["OMPI_MCA_btl"] = f"{transports},{NETWORK_BTLS}"
+    return environ
+
+
+def _library(output: str) -> str:
+    return " ".join(output.partition("\n")[0].partition(",")[0].split())
+
+
+def _reason(output: str, errors: str) -> str:
+    """Return what a failed MPI_Init has printed about the cause, as one line."""
+    if found := re.search(r"UCX +ERROR .*", output + errors):
+        return " ".join(found[0].split())
+    words = [word for word in errors.split() if word.strip("-*")]  # Open MPI frames its messages
+    return shorten(" ".join(words), REASON_CHARACTERS)
