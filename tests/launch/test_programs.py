@@ -92,3 +92,23 @@ if __name__ == "__main__":
     hpcdl.barrier()
 """
     run(tmp_path, text, start="")
+
+
+@pytest.mark.thorough
+def test_without_thread_multiple_a_script_stays_with_gloo_unless_it_names_hpcdl() -> None:
+    text = """
+try:
+    dist.init_process_group("hpcdl")
+except Exception as error:
+    print(error)
+MPI.COMM_WORLD.Barrier()  # the first store is closed
+dist.init_process_group("gloo")
+dist.all_reduce(x := torch.ones(1), group=dist.new_group(backend=dist.get_backend()))
+assert x.item() == 2 and not ours()
+dist.barrier()
+dist.destroy_process_group()
+"""
+    env = {"MPI4PY_RC_THREAD_LEVEL": "serialized"}
+    done = run_ranks(2, "-m", "hpcdl.run", "-c", BEGIN + text, env=env, timeout_s=HANG_S)
+    assert done.returncode == 0 and done.stdout.count("must be started with MPI.THREAD_MULTIPLE") == 2, done.stderr
+    assert done.stderr.count("hpcdl:") == done.stderr.count("stay with gloo, since the MPI of rank 0") == 1

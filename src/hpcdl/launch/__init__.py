@@ -133,9 +133,10 @@ def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_fol
     if world.size > 1 and options.spawn == "once":
         node = connect(world, members, ending)
     children.track(world.rank, node)
+    obstacle = _backend_obstacle(world)
     if find_spec("torch"):
         # Not sooner, since scripts set variables such as OMP_NUM_THREADS before they import torch.
-        after_import("torch", partial(_take_seat, options.backend, world.rank, node))
+        after_import("torch", partial(_patch_torch, options.backend, world.rank, node, obstacle))
         sys.path.append(os.path.join(os.path.dirname(os.path.dirname(__file__)), "horovod", "path"))
     if options.pass_local_rank:
         options.program.insert(1, f"--local-rank={members.index(world.rank)}")
@@ -146,10 +147,23 @@ def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_fol
         script.run(options)
 
 
-def _take_seat(backend: str, rank: int, node: Parent | Copy | None) -> None:
+def _backend_obstacle(world: MPI.Intracomm) -> str:
+    """Return why the backend hpcdl cannot run on these ranks, or an empty string. A collective call."""
+    from hpcdl.comm.progress import has_threads
+
+    obstacle = None
+    if not has_threads():
+        obstacle = (
+            f"the MPI of rank {world.rank} does not provide MPI_THREAD_MULTIPLE. Load a build that does, such as "
+            "ParaStation MPI's -mt, and leave MPI4PY_RC_THREAD_LEVEL unset"
+        )
+    return next(filter(None, watched(world).allgather(obstacle)), "")
+
+
+def _patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: str) -> None:
     from hpcdl.launch.torch_patches import take
 
-    take(backend, rank, node)
+    take(backend, rank, node, obstacle)
 
 
 __getattr__ = old_names(__name__)

@@ -24,10 +24,18 @@ GLOO = _Name("gloo")
 """What our groups are called: programs choose their device by the name, and Ignite whether to synchronise at all."""
 
 
-def take(backend: str, rank: int, node: Parent | Copy | None) -> None:
-    """Have the groups that a program makes for CPU tensors be of this backend, and `node` run what it spawns."""
+def take(backend: str, rank: int, node: Parent | Copy | None, obstacle: str = "") -> None:
+    """Have the groups that a program makes for CPU tensors be of this backend, and `node` run what it spawns.
+
+    `obstacle` says why the backend hpcdl cannot run. The groups are then gloo's, unless the program names hpcdl.
+    """
     register()
     said = rank > 0 or backend != "hpcdl"
+    note = "collectives of torch.distributed run over hpcdl, in place of gloo"
+    named_backend = backend
+    if obstacle:
+        backend = "gloo"
+        note = f"collectives of torch.distributed stay with gloo, since {obstacle}"
 
     def init_process_group(own: Any, given: dict[str, Any]) -> Any:
         nonlocal said
@@ -42,12 +50,13 @@ def take(backend: str, rank: int, node: Parent | Copy | None) -> None:
         named = str(given.get("backend") or "undefined").lower()
         by_device = (named == "undefined" or "cpu:" in named) and not torch.accelerator.is_available()
         if by_device or named.removeprefix("cpu:") in ("gloo", "mpi", "ccl", "hpcdl"):
-            given |= {"backend": backend, "pg_options": given.get("pg_options") if named == backend else None}
+            chosen = named_backend if named.endswith("hpcdl") else backend
+            given |= {"backend": chosen, "pg_options": given.get("pg_options") if named == chosen else None}
             if named == "mpi":  # which ignores these, so programs pass anything
                 given |= {"rank": -1, "world_size": -1, "init_method": None, "store": None}
-            if not said:
-                print("hpcdl: collectives of torch.distributed run over hpcdl, in place of gloo", file=sys.stderr)
-            said = True
+            if not said and chosen == backend:
+                print(f"hpcdl: {note}", file=sys.stderr)
+                said = True
         return own(**given)
 
     def new_group(own: Any, given: dict[str, Any]) -> Any:
