@@ -1,6 +1,6 @@
 """Create a communicator in the background, without holding up the program's own constructors.
 
-Once a rank has begun to create a communicator, Open MPI 4 and 5 let no creation of lower priority start there until
+Once a rank has begun to create a communicator, Open MPI 4 to 6 let no creation of lower priority start there until
 all ranks have joined in. But mpi4py holds the GIL while it duplicates a communicator at the first object reduction.
 A rank in that call cannot join in, and waits for one whose call cannot start. Open MPI lifts its ban whenever any
 creation ends. So while ours waits, a thread in the C kernel creates a communicator of this rank alone every 50 ms.
@@ -49,7 +49,7 @@ def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
 def open_mpi() -> Any:
     """Return Open MPI's library, in the versions where the arguments of its internal function are known; else None."""
     vendor, version = MPI.get_vendor()
-    if vendor != "Open MPI" or version[0] not in (4, 5):
+    if vendor != "Open MPI" or version[0] not in (4, 5, 6):
         return None
     library = ctypes.CDLL(MPI.__file__)
     return library if hasattr(library, "ompi_comm_create_group") else None

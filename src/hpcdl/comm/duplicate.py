@@ -1,15 +1,16 @@
 """Duplicate a user's communicator without blocking, and without disturbing the program's own calls on it.
 
-That is MPI_Comm_idup, except under Open MPI 4 and 5. There it starts collectives on the user's communicator at no fixed
+That is MPI_Comm_idup, except under Open MPI. There it starts collectives on the user's communicator at no fixed
 time, which get mixed up with the program's non-blocking ones. So it is used only if all ranks are in a blocking call.
 Otherwise a thread does what MPI_Comm_create_group does. That function's messages would match the program's receives of
 any tag, and it refuses the negative tags that do not, so the library's exported function behind it is called.
+In a version whose arguments of that function are unknown, only the blocking MPI_Comm_dup is safe.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -17,16 +18,36 @@ from mpi4py import MPI
 
 from hpcdl.comm.creation import by_group, creating, open_mpi
 from hpcdl.comm.pending import keep_alive
+from hpcdl.comm.waits import watched
+from hpcdl.logs import warn
 
 Duplicating: TypeAlias = Generator[Any, None, MPI.Intracomm]
 
 
 def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> Duplicating:
     """Start, as one collective call on `comm`, and return the remaining steps. `blocking` may differ among ranks."""
-    if open_mpi() is None:
+    vendor, version = MPI.get_vendor()
+    if vendor != "Open MPI":
         return _completed(*comm.Idup())
+    if open_mpi() is None:
+        if not blocking and comm.size > 1:
+            _warn_of_blocking(version)
+        return _ready(watched(comm).Dup())
     all_block = np.array([blocking], np.int32)
     return _under_open_mpi(comm, all_block, keep_alive(comm.Iallreduce(MPI.IN_PLACE, all_block, MPI.MIN), all_block))
+
+
+@cache
+def _warn_of_blocking(version: tuple[int, ...]) -> None:
+    warn(
+        f"with Open MPI {'.'.join(map(str, version))}, which this hpcdl does not know, the first call on a "
+        "communicator waits for all ranks even if it is non-blocking. Call hpcdl.barrier(comm) first, or upgrade hpcdl"
+    )
+
+
+def _ready(made: MPI.Intracomm) -> Duplicating:
+    yield from ()
+    return made
 
 
 def _completed(made: MPI.Intracomm, request: MPI.Request) -> Duplicating:
