@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import time
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,6 +18,7 @@ from pages import ROOT
 
 from hpcdl.logs import host
 from hpcdl.testing import run_ranks
+from hpcdl.testing.launch import Job
 
 PROGRAM = """
 import os, signal, sys, threading, time
@@ -109,6 +111,28 @@ def test_a_rank_that_ends_out_of_turn_ends_the_job_and_is_named(ends: dict[str, 
         assert done.returncode != 0, how
         assert re.search(ends[how].says, done.stderr), f"{how}:\n{done.stderr}"
         assert len(re.findall(r"^\w+Error: ", done.stderr, re.MULTILINE)) <= 1, f"{how}:\n{done.stderr}"
+
+
+EXITS_BESIDE_MPI4PY = """
+import sys, numpy as np, hpcdl
+from hpcdl import settings
+from mpi4py import MPI
+hpcdl.allreduce(np.ones(3))
+settings.STALL_S = 0.5
+if hpcdl.rank() < 2:
+    sys.exit("no such folder")
+MPI.COMM_WORLD.allreduce(1)  # which holds the GIL, so this rank's watchdog cannot speak
+"""
+
+
+@pytest.mark.thorough
+def test_a_rank_that_exits_while_another_is_in_a_call_of_mpi4pys_says_so(tmp_path: Path) -> None:
+    report = r"hpcdl: rank 1 \S+ has ended its program, and has waited 0.5 s in MPI_Finalize for rank 2 .* -m mpi4py"
+    with (tmp_path / "errors").open("wb") as errors, Job(3, "-c", EXITS_BESIDE_MPI4PY, stderr=errors) as job:
+        until = time.monotonic() + HANG_S
+        while not re.search(report, said := (tmp_path / "errors").read_text()):
+            assert time.monotonic() < until and job.process.poll() is None, said
+            time.sleep(0.05)
 
 
 ALIKE = """

@@ -4,7 +4,7 @@ import socket
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from random import Random
 
 import pytest
@@ -53,6 +53,7 @@ def job(monkeypatch, no_socket_timeouts):
     # These ranks share one main thread, which moves on between their answers.
     monkeypatch.setattr(watch, "whereabouts", lambda frame: "in main")
     monkeypatch.setattr(watch, "end_job", lambda: None)
+    monkeypatch.setattr(watch.finalizing, "start", lambda *_: None)
     monkeypatch.setattr(Watch, "_look", lambda self: None)
     monkeypatch.setattr(Watch, "_say", staticmethod(said.append))
     yield lambda size, per_host=1000: jobs.append(Job(size, per_host, said)) or jobs[-1]
@@ -133,6 +134,66 @@ def test_a_rank_behind_a_one_way_firewall_is_not_taken_for_killed(job):
     job.watches[0]._forget()  # none of its connections gets through
     job.check(1)
     assert job.said == []
+
+
+def die(each):
+    """Close a watchdog's sockets, as the end of its process does."""
+    each._forget()
+    for connection in each.exits.lifelines._connections:
+        with suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+
+
+def eventually(condition):
+    until = time.monotonic() + HANG_S
+    while not condition():
+        assert time.monotonic() < until
+        time.sleep(0.005)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_lifelines_show_all_ranks_who_has_died_without_anybody_waiting(job, monkeypatch, seed):
+    monkeypatch.setattr(exits, "NOTIFIED", 3)
+    monkeypatch.setattr(exits, "ends_job", lambda: False)
+    job, random = job(8, per_host=2), Random(seed)
+    for each, channel in zip(job.watches, job.channels, strict=True):
+        each.exits.hold_lifelines(channel)
+        assert not each.exits.any_absent
+    first = random.randrange(8)
+    dead = {(first + step) % 8 for step in range(seed + 1)}
+    for rank in dead:
+        die(job.watches[rank])
+    survivors = [each for each in job.watches if each.rank not in dead]
+    eventually(lambda: all(each.exits.disconnected == dead and each.exits.any_absent for each in survivors))
+    for each in survivors:
+        assert "is gone" in each.exits.absent_member(job.channels[each.rank])
+
+
+def test_a_lifeline_that_the_network_breaks_is_made_again_and_is_no_death(job):
+    job = job(2)
+    watcher, kept = job.watches[1].exits, job.watches[0].exits.lifelines._connections
+    watcher.hold_lifelines(job.channels[1])
+    kept[0].shutdown(socket.SHUT_RDWR)
+    eventually(lambda: len(watcher.lifelines._connections) == 2)
+    assert not watcher.any_absent
+    die(job.watches[0])
+    eventually(lambda: watcher.disconnected == {0})
+
+
+@pytest.mark.parametrize("has_died", [True, False])
+def test_a_wait_that_cannot_raise_about_a_dead_rank_is_ended_after_a_while(job, monkeypatch, has_died):
+    monkeypatch.setattr(watch, "ends_job", lambda: False)
+    job = job(2)
+    job.channels[1].polls = True
+    job.greet()
+    job.watches[0]._forget() if has_died else job.watches[0].leave()
+    job.operation[record.NUMBER] = 1
+    monkeypatch.setattr(watch, "STUCK_S", HANG_S)
+    job.check(1)
+    assert job.channels[1].verdict and not job.said
+    monkeypatch.setattr(watch, "STUCK_S", 0)
+    job.check(1)
+    assert bool(job.said) == has_died
 
 
 def test_a_rank_ends_without_starting_a_thread(job, monkeypatch):

@@ -106,6 +106,11 @@ class Exits:
         running = [peer for peer in self._successors.copy().values() if peer.rank not in self.notices]
         self._client.ask_all(running, "left", notices=notices)
 
+    def running_successor(self) -> Peer | None:
+        """Return the next rank round the circle, of those that this one knows, unless it has ended too."""
+        peers = sorted(self._successors.copy().values(), key=lambda peer: (peer.rank < self.rank, peer.rank))
+        return peers[0] if peers and peers[0].rank not in self.notices else None
+
     def until_all_exit(self, channel: Counted) -> Iterator[None]:
         """Note that this rank is about to exit, and yield for as long as another may still be at work."""
         self.is_exiting = True

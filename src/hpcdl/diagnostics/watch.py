@@ -24,7 +24,7 @@ from zlib import crc32
 from mpi4py import MPI
 
 from hpcdl import settings
-from hpcdl.diagnostics import client, deadlock, record
+from hpcdl.diagnostics import client, deadlock, finalizing, record
 from hpcdl.diagnostics.addresses import LOOPBACK, addresses, spans_nodes
 from hpcdl.diagnostics.counts import Counted, cross, has_entered, name_of, steady_order
 from hpcdl.diagnostics.ends import ends_job, report, wait_until_read
@@ -235,7 +235,9 @@ class Watch:
                 text = f"{name_of(channel, rank)} {what} {describe(operation)}"
                 deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
             since = self._stuck_since.setdefault(channel.key, time.monotonic())
-            if channel.polls or time.monotonic() < since + STUCK_S:
+            # A wait that polls raises the error, unless it is in a send to a dead rank, which libfabric retries.
+            may_be_stuck = not channel.polls or channel.peers[rank].rank in self.exits.lost
+            if not may_be_stuck or time.monotonic() < since + STUCK_S:
                 return
         # Many ranks may notice it. The first to print it ends the others.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
@@ -333,8 +335,22 @@ class Watch:
             if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
                 channel.unfinished = channel.unfinished or operation[NUMBER]
         self.exits.announce(copied(self.channels))
+        if ends_job() and not MPI.Is_finalized() and settings.STALL_S > 0:
+            self._report_long_exit()
         self.relay.finish()
         self._forget()
+
+    def _report_long_exit(self) -> None:
+        """Arrange for a report if this rank waits long in MPI_Finalize. Of consecutive ranks, only the last reports."""
+        peer = self.exits.running_successor()
+        if peer is not None:
+            text = (
+                f"hpcdl: rank {self.rank} ({self.host}) has ended its program, and has waited {settings.STALL_S:g} s "
+                f"in MPI_Finalize for rank {peer.rank} ({peer.host}), which is still running. If that rank waits for "
+                "this one in a call of mpi4py's, the job hangs. Start it by hpcdl run or python -m mpi4py, which end "
+                "all ranks when one exits with an error"
+            )
+            finalizing.start(text, settings.STALL_S, peer.port, self.client.addresses_of(peer))
 
     def _forget(self) -> None:
         """Answer no more questions. A forked child is not the process that they are meant for."""
