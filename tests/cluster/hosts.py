@@ -6,12 +6,14 @@ As a script it is to MPI's launchers what ssh is to them elsewhere: hosts.py [ss
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -185,6 +187,18 @@ class Hosts:
         if not 1 <= number <= self.count:
             raise ValueError(f"there is no host {number}: they are 1 to {self.count}")
         return f"port{number}"
+
+
+def enter(number: int) -> None:
+    """Move this process, which must have one thread, to that host. A fork starts there sooner than a command does."""
+    libc, name = ctypes.CDLL(None, use_errno=True), f"{NAMES}{number}"
+    new_mounts, new_uts, new_ipc = 0x20000, 0x4000000, 0x8000000  # of <sched.h>
+    with open(NAMESPACES / name) as network:
+        if libc.setns(network.fileno(), 0) or libc.unshare(new_mounts | new_uts | new_ipc):
+            raise OSError(ctypes.get_errno(), f"cannot enter {name}")
+    run("mount", "--make-rprivate", "/")
+    run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
+    socket.sethostname(name)
 
 
 def locked() -> TextIO:

@@ -1,4 +1,8 @@
-"""Rank 1 leaves while the others are in a call: python leaving.py EVENT:CALL:RANKS...
+"""Rank 1 leaves, and the others make a call that needs it: python leaving.py EVENT:CALL:RANKS[:WHEN]...
+
+Without WHEN both happen at once. With "before" rank 1 has gone before the call begins. With a number all ranks repeat
+the call, and a signal kills rank 1 in the midst of one, that many milliseconds after the third. If HOSTS is set, each
+rank runs on one of the hosts of cluster/hosts.py, which must be up.
 
 Each case runs on gloo, and under HPCDL_REPLACE_GLOO, in forks that end as programs do. A line of JSON has, by backend,
 each rank's exit status and the notes that it has written.
@@ -12,7 +16,9 @@ import signal
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from datetime import timedelta
+from itertools import count
 from pathlib import Path
 
 import torch
@@ -20,8 +26,13 @@ import torch._dynamo
 import torch.distributed as dist
 
 import hpcdl.torch.backend.world  # noqa: F401  # once for all forks
+from hpcdl.launch.bootstrap import open_mpi, process
+
+sys.path.append(str(Path(__file__).parents[1]))
+from cluster import hosts
 
 AT_ONCE = 5
+GLOO_TIMEOUT = timedelta(seconds=3)  # only by this does gloo notice that a member of a new group is missing
 NEVER = timedelta(days=1)  # the test's own limit ends a hang
 
 
@@ -42,18 +53,78 @@ EVENTS = {
 }
 
 
+IN_NEW_GROUP = "meeting", "creating", "opening"
+
+
+def new_group():
+    dist.all_reduce(torch.ones(1), group=dist.new_group(timeout=NEVER if is_hpcdl() else GLOO_TIMEOUT))
+
+
+def leave_in_new_group(call, leave):
+    """Leave while waiting for the others, or when all have arrived: before or after MPI has made the communicator."""
+    if is_hpcdl():
+        from hpcdl.torch.backend import rendezvous, start
+
+        module, name = {
+            "meeting": (rendezvous, "poll"),
+            "creating": (start, "without_blocking"),
+            "opening": (start, "attach_channel"),
+        }[call]
+        setattr(module, name, lambda *_, **__: leave())
+        new_group()
+    leave()
+
+
+def is_hpcdl():
+    return dist.group.WORLD.name() == "hpcdl"
+
+
+def move_mpi():
+    """Over libfabric, a first message to a rank may stay unsent until the sender calls MPI again."""
+    time.sleep(0.01)
+    if is_hpcdl():
+        from hpcdl.comm.pump import pump
+
+        pump()
+
+
+def checked_sum(length, **options):
+    """A call that returns must have the right result, whenever its peer has died."""
+    x = torch.full((length,), dist.get_rank() + 1.0)
+    if work := dist.all_reduce(x, **options):
+        work.wait()
+    assert x.eq(sum(range(dist.get_world_size() + 1))).all()
+
+
+def shift(x):
+    rank, size = dist.get_rank(), dist.get_world_size()
+    x.fill_(rank)
+    received = torch.full_like(x, -1)
+    for work in [dist.isend(x, (rank + 1) % size), dist.irecv(received, (rank - 1) % size)]:
+        work.wait()
+    assert received.eq((rank - 1) % size).all()
+    dist.barrier()
+
+
 def prepared(call, rank):
     """Do what takes all ranks, and return the survivors' call."""
     x, long = torch.ones(4), torch.ones(1 << 20)
-    if call == "backward":
-        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
-        return lambda: model(x).backward()
+    if call in ("backward", "buckets"):
+        width = 4 if call == "backward" else 600
+        layers = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(3)))
+        model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=1)
+        return lambda: model(torch.ones(width)).sum().backward()
+    if call in ("new_group", *IN_NEW_GROUP):
+        return new_group
     if call == "subgroup":  # on 3 ranks, rank 2 does not need rank 1
         pair, others = dist.new_group([0, 1]), dist.new_group([0, 2][: dist.get_world_size() - 1])
         return lambda: [dist.all_reduce(x, group=each) for each in ([others] if rank else [others, pair])]
     return {
-        "blocking": lambda: dist.all_reduce(x),
-        "asynchronous": lambda: dist.all_reduce(long, async_op=True).wait(),
+        "blocking": lambda: checked_sum(4),
+        "long": lambda: checked_sum(1 << 20),
+        "asynchronous": lambda: checked_sum(1 << 20, async_op=True),
+        "shift": lambda: shift(long),
+        "short_sends": lambda: [dist.send(x, 1) for _ in count()],
         "recv": lambda: dist.recv(x, 1),
         "send": lambda: dist.send(long, 1),
         "future": lambda: dist.broadcast(x, 1, async_op=True).get_future().wait(),
@@ -65,7 +136,41 @@ def prepared(call, rank):
     }[call]
 
 
-def work(folder, backend, event, call, size, rank):
+def wait_until_gone(folder):
+    """Wait until rank 1's process has ended, and both hpcdl and MPI have had the chance to see that."""
+    stat = Path("/proc", (folder / "pid").read_text(), "stat")
+    with suppress(OSError):
+        while stat.read_text().rpartition(")")[2].split()[0] != "Z":
+            time.sleep(0.01)
+    if is_hpcdl():
+        from hpcdl.diagnostics.watch import watch
+
+        while not watch().exits.any_absent:
+            time.sleep(0.01)
+    move_mpi()
+
+
+def let_open_mpi_span_hosts():
+    """hpcdl starts Open MPI's placeholders on one node only, as it cannot log in to others. Here hosts.py can."""
+    invite, start_helper = open_mpi.invite, process.start_helper
+
+    def start_on_hosts(command, **options):
+        size, *program = command[command.index("-n") + 1 :]
+        variables = {"PMIX_MCA_gds": "hash"}  # a rank does not see its daemon's /dev/shm
+        line = hosts.Hosts(int(size)).mpiexec("openmpi", Path(command[0]).parent, 1, program, variables)
+        return start_helper(line, **options)
+
+    def invite_all(library, nodes, pids):
+        process.start_helper = start_on_hosts
+        return invite(library, nodes[:1], pids)
+
+    open_mpi.invite = invite_all
+
+
+def work(folder, backend, event, call, size, when, rank):
+    if os.environ.get("HOSTS"):
+        hosts.enter(rank + 1)
+        let_open_mpi_span_hosts()
     notes = open(folder / str(rank), "w")  # noqa: SIM115  # buffered, as a log is
     atexit.register(lambda: print("exit handler", file=notes, flush=True))
     signal.signal(signal.SIGUSR1, lambda *_: None)
@@ -74,20 +179,32 @@ def work(folder, backend, event, call, size, rank):
     assert dist.group.WORLD.name() == backend
     run = prepared(call, rank)
     dist.barrier()
+    if rank == 1:
+        (folder / "pid").write_text(str(os.getpid()))
     (folder / f"maps-{rank}").write_text(Path("/proc/self/maps").read_text())
     while len([*folder.glob("maps-*")]) < size:  # all have left the barrier
-        time.sleep(0.01)
+        move_mpi()
+    for _ in range(3 if when.isdecimal() else 0):
+        run()
+    if rank == 1 and when.isdecimal():
+        signal.setitimer(signal.ITIMER_REAL, int(when) / 1000)  # a thread could kill only when it has the GIL
+        while True:
+            run()
     if rank == 1:
-        return EVENTS[event]()
+        return leave_in_new_group(call, EVENTS[event]) if call in IN_NEW_GROUP else EVENTS[event]()
+    if when == "before":
+        wait_until_gone(folder)
     if event == "warned":
         os.kill(os.getpid(), signal.SIGUSR1)
     began = time.monotonic()
     try:
         run()
+        while when.isdecimal():
+            run()
         print("returned", file=notes)
     except RuntimeError as error:
         print("raised" if backend == "gloo" or "rank 1 (" in str(error) else error, file=notes)
-        print(f"{backend} {event} {call} raised after {time.monotonic() - began:.1f} s", file=sys.stderr)
+        print(f"{backend} {event} {call} {when} raised after {time.monotonic() - began:.1f} s", file=sys.stderr)
     del run
     dist.destroy_process_group()
     dist.init_process_group("gloo", f"file://{folder}/again", NEVER, size - 1, rank // 2)
@@ -97,11 +214,11 @@ def work(folder, backend, event, call, size, rank):
 
 
 def start(backend, case):
-    event, call, size = case.split(":")
+    event, call, size, when = f"{case}:".split(":")[:4]
     folder, pids = Path(tempfile.mkdtemp(dir=os.getcwd())), []
     for rank in range(int(size)):
         if not (pid := os.fork()):
-            sys.exit(work(folder, backend, event, call, int(size), rank))
+            sys.exit(work(folder, backend, event, call, int(size), when, rank))
         pids.append(pid)
     return folder, pids
 

@@ -129,6 +129,19 @@ def test_under_the_variable_those_groups_stay_with_gloo(tmp_path):
     assert alone == ["gloo"] * 2 and said.count("stays with gloo") == 3
 
 
+def test_if_mpi_cannot_start_or_lacks_threads_the_variable_leaves_all_ranks_with_gloo_and_one_line(tmp_path):
+    failing, serialized, named, said = workers(
+        tmp_path, "failing_init_of_gloo:2", "serialized_of_gloo:2", "failing_init:2"
+    )
+    assert failing == serialized == ["gloo"] * 2 and all("MPI_Init fails on rank 1" in each for each in named), said
+    assert re.fullmatch(r"hpcdl: .*stays with gloo.*MPI_Init fails on rank 1.*\nhpcdl: .*THREAD_MULTIPLE.*\n", said)
+
+
+def test_a_member_that_stops_while_mpi_makes_the_group_is_an_error_at_the_timeout(tmp_path):
+    (first, _), said = workers(tmp_path, "stuck_in_new_group:2")
+    assert re.match(r"DistBackendError: rank 0 \S+ has waited 0.2 s for MPI to connect the ranks 0, 1", first), said
+
+
 def test_a_killed_rank_ends_the_others_calls_and_one_that_is_done_does_not(tmp_path):
     killed, early_end, said = workers(tmp_path, "killed:3", "early_end:3")
     assert killed[1] == "died" and all(re.search(r"Error: rank 1 \S+ is gone", each) for each in killed[::2]), said
@@ -242,6 +255,7 @@ CALLS = (
 )
 PAIRS = [f"{EVENTS[i]}:{CALLS[j]}:{2 + (i + j) % 2}" for i in range(5) for j in range(5)]
 OTHERS = [f"{event}:{call}:3" for event in EVENTS for call in CALLS if f"{event}:{call}:3" not in PAIRS]
+OTHERS += [f"killed:{call}:3" for call in ("new_group", "meeting", "creating", "opening")]
 
 
 BY_TCP = {"HPCDL_SHARED": "0", "MPIR_CVAR_NOLOCAL": "1", "UCX_TLS": "tcp,self", "UCX_LOG_FILE": "stderr"}

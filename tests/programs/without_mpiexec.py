@@ -118,8 +118,43 @@ def names(rank, size, port):
 
 
 def other_mpi(rank, size, port):
-    hpcdl.launch.bootstrap._library = lambda: "Intel(R) MPI Library"
+    hpcdl.launch.bootstrap.try_mpi = lambda: hpcdl.launch.bootstrap.Probe("Intel(R) MPI Library")
     return group("", rank, size, method=f"tcp://127.0.0.1:{port}")
+
+
+def failing_init(rank, size, port, backend="hpcdl"):
+    """Rank 1's site asks for transports that its node lacks."""
+    if rank == 1:
+        os.environ.update(UCX_TLS="rc", UCX_NET_DEVICES="lo", MPIR_CVAR_CH4_NETMOD="ucx", OMPI_MCA_pml="missing")
+    return group("", rank, size, backend, f"tcp://127.0.0.1:{port}")
+
+
+def failing_init_of_gloo(rank, size, port):
+    os.environ["HPCDL_REPLACE_GLOO"] = "1"
+    return failing_init(rank, size, port, "gloo")
+
+
+def serialized_of_gloo(rank, size, port):
+    os.environ.update(HPCDL_REPLACE_GLOO="1", MPI4PY_RC_THREAD_LEVEL="serialized")
+    return group("", rank, size, "gloo", f"tcp://127.0.0.1:{port}")
+
+
+def stuck_in_new_group(rank, size, port):
+    """Rank 1 arrives, and then does not enter MPI's call."""
+    init_process_group("hpcdl", f"tcp://127.0.0.1:{port}", TIMEOUT, size, rank)
+    from hpcdl.torch.backend import start
+
+    start.LEAST_OPENING_S, meet = 0, start.meet
+
+    def meet_and_stay(store, *arguments):
+        meet(store, *arguments[:-1], TIMEOUT.total_seconds())
+        while rank == 1:
+            if (FOLDER / "stuck_in_new_group-0.json").exists():
+                raise RuntimeError("stayed")
+            time.sleep(0.01)
+
+    start.meet = meet_and_stay
+    dist.new_group(timeout=timedelta(seconds=0.2))
 
 
 def killed(rank, size, port):

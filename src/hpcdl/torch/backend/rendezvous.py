@@ -11,6 +11,9 @@ from zlib import crc32
 from mpi4py import MPI
 from torch.distributed import DistBackendError, DistNetworkError, PrefixStore, TCPStore  # type: ignore[attr-defined]
 
+from hpcdl.comm.waits import counts_of
+from hpcdl.diagnostics.ends import ends_job
+from hpcdl.diagnostics.watch import watch
 from hpcdl.launch.bootstrap import world_name
 from hpcdl.launch.bootstrap.exchange import poll
 
@@ -23,8 +26,14 @@ _meetings = Counter[tuple[str, tuple[int, ...]]]()
 _served: list[TCPStore] = []
 
 
+def check_alive(members: Sequence[int]) -> None:
+    """Raise DistBackendError if a member of a new group is known to have ended, and no launcher ends the job."""
+    if not ends_job() and (absent := watch().exits.absent(counts_of(MPI.COMM_WORLD), members)):
+        raise DistBackendError(f"{absent}, so no process group of the ranks {', '.join(map(str, members))} can be made")
+
+
 def meet(store: Any, name: str, rank: int, members: Sequence[int], timeout_s: float) -> None:
-    """Wait until all members have come. After this MPI makes the communicator, and cannot be interrupted."""
+    """Wait until all members have arrived. Raise DistBackendError at the timeout, or when one of them has ended."""
     # torch gives the names anew after destroy_process_group, and the store may still be the same.
     # torchrun also keeps it over restarts.
     group = name, tuple(members)
@@ -50,7 +59,13 @@ def _missing(store: Any, prefix: str, rank: int, members: Sequence[int], timeout
     # A rank that tries again after a timeout counts once.
     if store.add(f"{prefix}/{rank}", 1) == 1 and store.add(f"{prefix}/count", 1) == len(members):
         store.set(f"{prefix}/all", "come")
-    if poll(lambda: store.check([f"{prefix}/all"]), len(members), timeout_s):
+
+    def have_all_arrived() -> bool:
+        has_key = store.check([f"{prefix}/all"])
+        check_alive(members)  # a dead rank's key stays
+        return bool(has_key)
+
+    if poll(have_all_arrived, len(members), timeout_s):
         return []
     return [member for number, member in enumerate(members) if not store.check([f"{prefix}/{number}"])]
 

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
-from functools import cache
-from typing import Any
+import time
+from collections.abc import Generator, Sequence
+from functools import cache, partial
+from typing import Any, cast
 from zlib import crc32
 
 import torch
 from mpi4py import MPI
 from torch import distributed as dist
 
+from hpcdl.comm.channel import attach_channel
 from hpcdl.comm.launch import right_launcher, under_launcher
+from hpcdl.comm.meeting import Message
+from hpcdl.comm.progress import wait, without_blocking
 from hpcdl.comm.waits import waiting_for, watched
 from hpcdl.diagnostics.ends import install_abort_hook
 from hpcdl.errors import HpcdlError
@@ -21,8 +25,11 @@ from hpcdl.launch.bootstrap import interface, world_name
 from hpcdl.logs import warn
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
-from hpcdl.torch.backend.rendezvous import keep_serving, meet
+from hpcdl.torch.backend.rendezvous import check_alive, keep_serving, meet
 from hpcdl.torch.private import check_backend_names, other_backends, without_dispatch_modes
+
+LEAST_OPENING_S = 5.0
+"""MPI may take this long to connect a group whose timeout is shorter, as that is meant for its collectives."""
 
 
 @cache
@@ -65,17 +72,53 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
     meet(wanted.store, wanted.group_id, wanted.group_rank, members, timeout_s)
     if whole and wanted.group_rank == 0:
         keep_serving(wanted.store)
-    # Create_group involves only the members. The tag separates groups that are being created at the same time.
-    chosen = MPI.COMM_WORLD.group.Incl(members)
-    with waiting_for(MPI.COMM_WORLD, members, "to make a process group"):
-        comm = MPI.COMM_WORLD.Create_group(chosen, crc32(wanted.group_id.encode()) % 32768)
-    chosen.Free()
+    comm = _open_communicator(wanted.group_id, members, max(timeout_s, LEAST_OPENING_S))
     if whole:
         install_abort_hook()
     group = ProcessGroupHpcdl(comm, given.algorithm, timeout_s, wanted.store)
     if whole and comm.rank == 0 and len(group.channel.nodes) > 1 and not world_name() and interface.mpi_variables():
         warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")
     return group
+
+
+def _open_communicator(name: str, members: list[int], limit_s: float) -> MPI.Intracomm:
+    """Return a new communicator of these ranks, with its channel open.
+
+    Raise DistBackendError if a member ends meanwhile, or after `limit_s`.
+    """
+    deadline = time.monotonic() + limit_s
+
+    def check_errors() -> None:
+        check_alive(members)
+        if time.monotonic() > deadline:
+            raise dist.DistBackendError(
+                f"rank {MPI.COMM_WORLD.rank} ({os.uname().nodename}) has waited {limit_s:g} s for MPI to connect the "
+                f"ranks {', '.join(map(str, members))}, which had all arrived: one has stopped, or cannot be reached"
+            )
+
+    group = MPI.COMM_WORLD.group.Incl(members)
+    tag = crc32(name.encode()) % 32768  # separates groups that are being created at the same time
+    with waiting_for(MPI.COMM_WORLD, members, "to make a process group"):
+        # Create_group involves only the members, and has no non-blocking form. After an error, its thread stays in it.
+        comm = _complete(without_blocking(partial(MPI.COMM_WORLD.Create_group, group, tag), check_errors))
+        group.Free()
+        channel = attach_channel(comm, blocking=True)
+        if (opening := channel.opening) is not None:
+            try:
+                wait(Message(opening, check_errors, is_transfer=False))
+            except BaseException as error:
+                channel.interrupt(error, opening)
+                raise
+    return comm
+
+
+def _complete(steps: Generator[Any, None, Any]) -> MPI.Intracomm:
+    """Wait for each request of the steps, and return the communicator that they make."""
+    try:
+        while True:
+            wait(next(steps))
+    except StopIteration as end:
+        return cast(MPI.Intracomm, end.value)
 
 
 def _refuse_mixed() -> None:

@@ -1,0 +1,58 @@
+"""Ranks that die on another host, with gloo as the oracle: the table of programs/leaving.py, over TCP."""
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from limits import HANG_S
+
+from cluster.hosts import Hosts, missing
+from hpcdl.testing.launch import environment, is_open_mpi
+
+pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=missing())]
+
+LEAVING = Path(__file__).parents[1] / "programs" / "leaving.py"
+EVENTS = "killed", "exits", "raises", "terminated", "vanishes"
+CALLS = "buckets", "blocking", "asynchronous", "short_sends", "recv", "objects", "monitored", "subgroup", "new_group"
+
+PAIRS = [
+    *("killed:buckets:2:before", "exits:short_sends:2:before", "terminated:asynchronous:3:before"),
+    *("vanishes:monitored:2:before", "raises:blocking:2:before"),
+    *("killed:meeting:2", "terminated:creating:2", "vanishes:opening:3"),
+    *("killed:buckets:2:20", "killed:shift:2:20"),
+]
+BETWEEN = [f"{event}:{call}:{2 + i % 2}:before" for i, event in enumerate(EVENTS) for call in CALLS]
+IN_NEW_GROUP = [f"killed:{call}:{size}" for call in ("meeting", "creating", "opening") for size in (2, 3)]
+DURING = [f"killed:{call}:2:{ms}" for call in ("buckets", "long", "asynchronous", "shift") for ms in (3, 17, 31, 59)]
+LIBFABRIC = {"MPIR_CVAR_CH4_NETMOD": "ofi"}
+TABLE = {
+    "pairs": (PAIRS, {}),
+    "libfabric": (PAIRS[:2], LIBFABRIC),
+    "between": (BETWEEN, {}),
+    "between-libfabric": (BETWEEN[: len(CALLS)], LIBFABRIC),
+    "new_group": (IN_NEW_GROUP, {}),
+    "during": (DURING, {}),
+}
+
+
+@pytest.mark.parametrize("part", TABLE)
+@pytest.mark.exhaustive(only=["between", "new_group", "during"])
+def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_path, part):
+    pytest.importorskip("torch")
+    cases, variables = TABLE[part]
+    if variables and is_open_mpi():
+        pytest.skip("a variable of MPICH")
+    env = environment() | variables | {"HOSTS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
+    with Hosts(3):
+        command = [sys.executable, LEAVING, *cases]
+        done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=HANG_S)
+    assert done.returncode == 0, done.stderr
+    for case, found in zip(cases, map(json.loads, done.stdout.splitlines()), strict=True):
+        assert found["gloo"][0][:2] == [0, "raised"], case
+        # MPICH crashes in a send on a connection that it has seen closing, which a call in progress may make.
+        may_crash = case.count(":") == 3 and not case.endswith("before") and not is_open_mpi()
+        if not (may_crash and found["hpcdl"][0] == [-signal.SIGSEGV]):
+            assert found["hpcdl"] == found["gloo"], f"{case}\n{done.stderr}"
