@@ -9,6 +9,7 @@ import os
 import re
 import subprocess
 import sys
+from tempfile import TemporaryDirectory
 from textwrap import shorten
 from typing import NamedTuple
 
@@ -41,17 +42,8 @@ class Probe(NamedTuple):
 
 def try_mpi() -> Probe:
     """Load MPI, and initialise it alone. Raise RuntimeError if there is no MPI library."""
-    command = [sys.executable, "-c", PROGRAM]
     try:
-        # In a session of its own, so that it removes its files even if this rank's process group is killed.
-        done = subprocess.run(
-            command,
-            env=_environment(),
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=LIMIT_S,
-            start_new_session=True,
-        )
+        done = _run()
     except subprocess.TimeoutExpired as error:
         library = _library((error.stdout or b"").decode(errors="replace"))
         return Probe(library, f"it has not returned within {LIMIT_S} s" if library else "")
@@ -66,6 +58,20 @@ def try_mpi() -> Probe:
     if raised := re.findall(r"(?m)^\w+Error: (.*)", errors):
         raise RuntimeError(raised[-1])
     return Probe()
+
+
+def _run() -> subprocess.CompletedProcess[bytes]:
+    with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        # Started alone, Open MPI would leave a file in /dev/shm.
+        environ = _environment() | {"OMPI_MCA_btl_sm_backing_directory": folder}
+        return subprocess.run(
+            [sys.executable, "-c", PROGRAM],
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=LIMIT_S,
+            start_new_session=True,  # so that it finalises MPI even if this rank's process group is killed
+        )
 
 
 def _environment() -> dict[str, str]:
