@@ -95,7 +95,8 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
         from hpcdl.diagnostics.watch import watch  # which would have started MPI
 
         watched(MPI.COMM_WORLD).Barrier()  # now all watchdogs listen
-        watch().exits.hold_lifelines(counts_of(MPI.COMM_WORLD))
+        if MPI.COMM_WORLD.size > 1:
+            watch().exits.hold_lifelines(counts_of(MPI.COMM_WORLD))
     if server is not None:
         with suppress(OSError):  # another rank has died just now
             os.write(server, pmi_server.STARTED)

@@ -28,7 +28,9 @@ _served: list[TCPStore] = []
 
 def check_alive(members: Sequence[int]) -> None:
     """Raise DistBackendError if a member of a new group is known to have ended, and no launcher ends the job."""
-    if not ends_job() and (absent := watch().exits.absent(counts_of(MPI.COMM_WORLD), members)):
+    if ends_job() or len(members) == 1:
+        return
+    if absent := watch().exits.absent(counts_of(MPI.COMM_WORLD), members):
         raise DistBackendError(f"{absent}, so no process group of the ranks {', '.join(map(str, members))} can be made")
 
 
