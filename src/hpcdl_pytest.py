@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from _pytest.unittest import TestCaseFunction
 
-from hpcdl_pytest_marks import ASKED, FOLDER, MARK, SIDE, START_LIMIT_S, ranks_mark, ranks_of
+from hpcdl_pytest_marks import FOLDER, MARK, RANKS_PARAMETER, ROLE, START_LIMIT_S, ranks_mark, ranks_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
 """In which launchers tell a rank who it is. Not SLURM_PROCID: a batch script has it too, where no rank runs yet."""
-SILENT = pytest.StashKey[tuple[Any, Any, StringIO]]()
+MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -70,24 +70,24 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """Under a user's own mpiexec rank 0 speaks for all if a test asks for ranks: till then the others keep quiet."""
     config = session.config
     if FOLDER in os.environ:
-        side(config)
+        role(config)
     elif any(os.environ.get(name, "0") != "0" for name in RANK_VARIABLES) and config.pluginmanager.hasplugin(
         "terminal"
     ):
         writer = config.get_terminal_writer()
-        config.stash[SILENT] = writer, writer._file, StringIO()
-        writer._file = config.stash[SILENT][2]
+        config.stash[MUTED_OUTPUT] = writer, writer._file, StringIO()
+        writer._file = config.stash[MUTED_OUTPUT][2]
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Make one item of a test for each number of ranks that it asks for."""
     mark = ranks_mark(metafunc.definition)
-    if mark or ASKED in metafunc.fixturenames:
-        counts = side(metafunc.config).counts(mark)
-        if ASKED not in metafunc.fixturenames:
-            metafunc.fixturenames.append(ASKED)
-        metafunc.parametrize(ASKED, counts, ids=[f"np{n}" for n in counts], indirect=True)
+    if mark or RANKS_PARAMETER in metafunc.fixturenames:
+        counts = role(metafunc.config).counts(mark)
+        if RANKS_PARAMETER not in metafunc.fixturenames:
+            metafunc.fixturenames.append(RANKS_PARAMETER)
+        metafunc.parametrize(RANKS_PARAMETER, counts, ids=[f"np{n}" for n in counts], indirect=True)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -99,12 +99,12 @@ def pytest_make_collect_report(
     A rank that could not collect a file also joins the others here: they may have found tests on ranks in it.
     """
     report = yield
-    if not report.passed and is_rank() and may_ask_for_ranks(collector) and (report.failed or find_spec("mpi4py")):
-        side(collector.config)
+    if not report.passed and is_rank() and may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
+        role(collector.config)
     collected: list[pytest.Item | pytest.Collector] = []
     for node in report.result:
-        if isinstance(node, TestCaseFunction) and (ranks_mark(node) or ASKED in node.fixturenames):
-            counts = side(collector.config).counts(ranks_mark(node))
+        if isinstance(node, TestCaseFunction) and (ranks_mark(node) or RANKS_PARAMETER in node.fixturenames):
+            counts = role(collector.config).counts(ranks_mark(node))
             from hpcdl.testing.testcase import on_ranks
 
             collected += [on_ranks(node, count) for count in counts]
@@ -135,8 +135,8 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Where no test has asked for ranks each process goes on by itself, and says what it has kept to itself."""
-    if SIDE not in session.config.stash and (kept := session.config.stash.get(SILENT, None)):
-        del session.config.stash[SILENT]
+    if ROLE not in session.config.stash and (kept := session.config.stash.get(MUTED_OUTPUT, None)):
+        del session.config.stash[MUTED_OUTPUT]
         writer, file, text = kept
         writer._file = file
         writer.write(text.getvalue())
@@ -163,7 +163,7 @@ def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
     return False
 
 
-def may_ask_for_ranks(collector: pytest.Collector) -> bool:
+def may_use_ranks(collector: pytest.Collector) -> bool:
     """Does a file that could not be imported, or a conftest.py above it, mention our mark or our fixture?"""
     is_ours = not others_provide_comm(collector.config.pluginmanager)
     pattern = rb"mark\.ranks\b" + (rb"|def \w+\([^)]*\bcomm\b" if is_ours else b"")
@@ -177,9 +177,9 @@ def is_rank() -> bool:
     return FOLDER in os.environ or any(name in os.environ for name in RANK_VARIABLES)
 
 
-def side(config: pytest.Config) -> Any:
+def role(config: pytest.Config) -> Any:
     """What this process is in a run on ranks, from the first test on that asks for them: a rank, or who starts them."""
-    if SIDE not in config.stash:
+    if ROLE not in config.stash:
         if is_rank():
             # The others may never come: then even the import, which starts MPI, would wait for ever.
             capture = config.pluginmanager.getplugin("capturemanager")
@@ -188,13 +188,13 @@ def side(config: pytest.Config) -> Any:
             faulthandler.dump_traceback_later(START_LIMIT_S, exit=True, file=terminal)
             from hpcdl.testing.rank import Rank
 
-            config.stash[SIDE] = Rank(config, terminal)
+            config.stash[ROLE] = Rank(config, terminal)
         else:
             from hpcdl.testing.starter import Starter
 
-            config.stash[SIDE] = Starter(config)
-        config.pluginmanager.register(config.stash[SIDE], "hpcdl-ranks")
-    return config.stash[SIDE]
+            config.stash[ROLE] = Starter(config)
+        config.pluginmanager.register(config.stash[ROLE], "hpcdl-ranks")
+    return config.stash[ROLE]
 
 
 @pytest.fixture
@@ -209,5 +209,5 @@ class Fixtures:
     @pytest.fixture
     def comm(self, request: pytest.FixtureRequest, hpcdl_ranks: int) -> MPI.Intracomm:
         """A communicator of all ranks that run this test, and that no other test uses."""
-        communicator: MPI.Intracomm = side(request.config).communicator(request.node)
+        communicator: MPI.Intracomm = role(request.config).communicator(request.node)
         return communicator

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-ASKED = "hpcdl_ranks"
+RANKS_PARAMETER = "hpcdl_ranks"
 """The parameter by which a test is known to run on ranks, and on how many."""
 FOLDER = "HPCDL_TEST_FOLDER"
 """Where ranks that another pytest has started find what to run, and tell it what came of it."""
@@ -19,7 +19,7 @@ START_LIMIT_S = 120
 MARK = "ranks(n, ...): run the test on n MPI ranks, once for each number"
 IMPORT_PATH = [*sys.path]
 """As it was before pytest added the folders of the tests."""
-SIDE = pytest.StashKey[Any]()
+ROLE = pytest.StashKey[Any]()
 
 
 def ranks_mark(item: pytest.Item) -> pytest.Mark | None:
@@ -28,7 +28,7 @@ def ranks_mark(item: pytest.Item) -> pytest.Mark | None:
     if mark and any(re.match(r"ranks\s*([(:]|$)", line) and line != MARK for line in item.config.getini("markers")):
         names = getattr(item, "fixturenames", ())
         has_counts = bool(mark.args) and all(isinstance(each, int) for each in mark.args)
-        if not has_counts or ("comm" in names and ASKED not in names):
+        if not has_counts or ("comm" in names and RANKS_PARAMETER not in names):
             return None
     return mark
 
@@ -36,4 +36,4 @@ def ranks_mark(item: pytest.Item) -> pytest.Mark | None:
 def ranks_of(item: pytest.Item) -> int:
     """On how many ranks an item runs; 0 for what no other rank takes part in."""
     callspec = getattr(item, "callspec", None)
-    return callspec.params.get(ASKED, 0) if callspec else 0
+    return callspec.params.get(RANKS_PARAMETER, 0) if callspec else 0

@@ -219,7 +219,7 @@ FAULTS = [Fault(*row) for row in [
      "False"),
     ("backward returns before the last gradients are reduced",
      "torch/ddp/core.py", "mpi/torch/test_torch_ddp mpi/train/test_train",
-     "            self.in_flight.wait()",
+     "            self.scheduler.wait()",
      "            pass"),
     ("buckets are reduced from the first layer on",
      "torch/ddp/buckets.py", "mpi/torch/test_torch_ddp",

@@ -24,7 +24,7 @@ from hpcdl.diagnostics.record import traffic
 from hpcdl.kernel import thread_sent_bytes
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.exact import ExactReducer
-from hpcdl.torch.ddp.hooks import lanes
+from hpcdl.torch.ddp.hooks import node_communicators
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.versions import VERSION, version_of
 
@@ -113,10 +113,10 @@ class Compression:
             if len(set(map(len, nodes))) > 1:
                 raise ValueError(f"by_node needs equally many ranks on all nodes, not {[*map(len, nodes)]}: use flat")
             self._nodes = [*map(list, nodes)]
-            self._inside, comm = lanes(comm)
+            self._inside, comm = node_communicators(comm)
         if algorithm is None:  # MPI's own all-reduce cannot carry payloads
             algorithm = ours.allreduce.algorithm if ours and ours.allreduce.algorithm != "native" else "auto"
-        self._wire_dtype = wire_dtype or (ours.allreduce.asked_dtype if ours else None)
+        self._wire_dtype = wire_dtype or (ours.allreduce.requested_dtype if ours else None)
         self._between = comm
         self.use(algorithm)
         self._correction = correction_for(method, optimizer)

@@ -29,7 +29,7 @@ from hpcdl.testing.asked import PYTESTS, counts, time_limit_s
 from hpcdl.testing.cases import Case, Missing, describe, reproduce
 from hpcdl.testing.examples import Outcome, in_lockstep, seed_examples, uses_hypothesis
 from hpcdl.testing.probe import BusyProbe
-from hpcdl_pytest_marks import FOLDER, SIDE, START_LIMIT_S, ranks_mark, ranks_of
+from hpcdl_pytest_marks import FOLDER, ROLE, START_LIMIT_S, ranks_mark, ranks_of
 
 END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too
 GRACE_S = 5  # how long a rank that has failed or skipped waits for the others
@@ -39,7 +39,7 @@ PASSED, SKIPPED, FAILED = range(3)
 SKIP_RULE = "A test must be skipped on all ranks or on none"
 
 
-class Story(NamedTuple):
+class Problem(NamedTuple):
     """What a person needs to know of a failure on one rank."""
 
     rank: int
@@ -74,7 +74,7 @@ class Rank:
         self.timer: threading.Timer | None = None
         self.finished = False
         faulthandler.cancel_dump_traceback_later()
-        self.watch(START_LIMIT_S, "the start of the tests")
+        self.set_timeout(START_LIMIT_S, "the start of the tests")
 
         node = self.world.Split_type(MPI.COMM_TYPE_SHARED)
         self.probe = BusyProbe(set(node.allgather(os.getpid())))
@@ -88,7 +88,7 @@ class Rank:
         self.errors: list[str] = []
         self.skipped_files: list[str] = []
 
-    def silence(self) -> None:
+    def mute_other_ranks(self) -> None:
         """Leave to rank 0 what one rank must say or write, and to us what pytest-timeout cannot do inside MPI."""
         plugins = self.config.pluginmanager
         if plugins.hasplugin("timeout"):
@@ -116,9 +116,9 @@ class Rank:
         else:
             self.agree_on_errors()
         if not self.folder and not any(self.verdicts.allgather(any(map(ranks_of, items)))):
-            self.step_aside()
+            self.unregister()
             return (yield)
-        self.silence()
+        self.mute_other_ranks()
         if self.folder:
             cases = pickle.loads((self.folder / "cases").read_bytes())
         else:
@@ -142,24 +142,26 @@ class Rank:
         """Return an item for each case. If any rank has none, all get one that fails."""
         found = reproduce(cases, items)
         errors = "".join(f"\n\n{error}" for error in (*self.errors, *self.skipped_files))
-        mine = {place: f"Rank {self.rank}: {each}{errors}" for place, each in enumerate(found) if isinstance(each, str)}
-        problems = {place: text for theirs in self.verdicts.allgather(mine) for place, text in theirs.items()}
+        reasons = {
+            place: f"Rank {self.rank}: {each}{errors}" for place, each in enumerate(found) if isinstance(each, str)
+        }
+        missing = {place: text for remote in self.verdicts.allgather(reasons) for place, text in remote.items()}
         chosen = []
         for place, (case, item) in enumerate(zip(cases, found, strict=True)):
-            if isinstance(item, str) or place in problems:
+            if isinstance(item, str) or place in missing:
                 item = Missing.from_parent(session, name=case.name, nodeid=case.nodeid)
-                item.problem = problems[place]
+                item.problem = missing[place]
             self.nodeids[item] = case.nodeid
             chosen.append(item)
         return chosen
 
-    def step_aside(self) -> None:
+    def unregister(self) -> None:
         """The tests that were named are not ours, as where another MPI plugin has started these ranks."""
         signal.setitimer(signal.ITIMER_REAL, 0)
         if self.timer:
             self.timer.cancel()
         self.config.pluginmanager.unregister(self)
-        del self.config.stash[SIDE]
+        del self.config.stash[ROLE]
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
@@ -169,12 +171,12 @@ class Rank:
 
     def agree_on_errors(self) -> None:
         """End on all ranks if the tests of one cannot be read: it would take part in none."""
-        everybody = self.world.allgather(self.errors)
-        if any(everybody) and not all(everybody):
-            rank, error = next((rank, errors[0]) for rank, errors in enumerate(everybody) if errors)
-            speaks = everybody.index([]) == self.rank
+        all_ranks = self.world.allgather(self.errors)
+        if any(all_ranks) and not all(all_ranks):
+            rank, error = next((rank, errors[0]) for rank, errors in enumerate(all_ranks) if errors)
+            is_reporter = all_ranks.index([]) == self.rank
             raise pytest.UsageError(
-                f"rank {rank} cannot read its tests{':' if speaks else ''}\n{error if speaks else ''}"
+                f"rank {rank} cannot read its tests{':' if is_reporter else ''}\n{error if is_reporter else ''}"
             )
 
     def communicator(self, item: pytest.Item) -> MPI.Intracomm:
@@ -186,18 +188,20 @@ class Rank:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
-        self.event(case=self.nodeids[item])
+        self.write_event(case=self.nodeids[item])
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-        self.watch(time_limit_s(item), item.nodeid)
+        self.set_timeout(time_limit_s(item), item.nodeid)
         reports, subtests = self.run(item, nextitem)
-        outcome = self.agree(item, reports, subtests)
+        outcome = self.agree_on_verdict(item, reports, subtests)
         comm = item.stash.get(COMM, None)
         if comm and outcome != FAILED:
             comm.Free()
-        self.watch(START_LIMIT_S, f"what follows {item.nodeid}")
+        self.set_timeout(START_LIMIT_S, f"what follows {item.nodeid}")
 
         pack = item.ihook.pytest_report_to_serializable
-        self.event(verdict=self.nodeids[item], reports=[pack(config=self.config, report=report) for report in reports])
+        self.write_event(
+            verdict=self.nodeids[item], reports=[pack(config=self.config, report=report) for report in reports]
+        )
         for report in reports:
             item.ihook.pytest_runtest_logreport(report=report)
         item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
@@ -229,11 +233,11 @@ class Rank:
 
     def exchange_example(self, item: pytest.Item, outcome: Outcome, failure: str) -> set[Outcome]:
         """Return the outcomes that an example of hypothesis has had on the ranks (a collective call)."""
-        stories = [Story(self.rank, "call", "", "", failure)] if failure else []
-        return self.exchange(item, stories, example=outcome)[1]
+        problems = [Problem(self.rank, "call", "", "", failure)] if failure else []
+        return self.exchange(item, problems, example=outcome)[1]
 
     def exchange(
-        self, item: pytest.Item, stories: list[Story], *, verdict: int = PASSED, example: Outcome | None = None
+        self, item: pytest.Item, problems: list[Problem], *, verdict: int = PASSED, example: Outcome | None = None
     ) -> tuple[bool, set[Outcome]]:
         """Report the outcome of an example, or else the test's verdict (a collective call).
 
@@ -242,7 +246,7 @@ class Rank:
         case = zlib.crc32(item.nodeid.encode())
         highest = array("q", [verdict, -verdict, case, -case, *(each is example for each in Outcome)])
         request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, highest, MPI.MAX), highest)
-        self.wait_for_all(request, stories, item.nodeid)
+        self.wait_for_all(request, problems, item.nodeid)
         worst, negated_best, highest_case, negated_lowest_case, *seen = highest
         is_good = worst == -negated_best < FAILED and highest_case == -negated_lowest_case
         return is_good, {outcome for outcome, is_seen in zip(Outcome, seen, strict=True) if is_seen}
@@ -251,27 +255,31 @@ class Rank:
         if self.subtests is not None:
             self.subtests.append(report)
 
-    def agree(self, item: pytest.Item, reports: list[pytest.TestReport], subtests: list[pytest.TestReport]) -> int:
+    def agree_on_verdict(
+        self, item: pytest.Item, reports: list[pytest.TestReport], subtests: list[pytest.TestReport]
+    ) -> int:
         """Make my reports say what all ranks say together; the verdict is the same on all ranks."""
-        mine = severity(max([*(each for each in subtests if each.failed), *reports], key=severity))
-        stories = [self.story(report, f"subtest {report.head_line}") for report in subtests if not report.passed]
-        stories += [self.story(report, report.when) for report in reports if not report.passed]
-        is_good, examples = self.exchange(item, stories, verdict=mine)
+        local = severity(max([*(each for each in subtests if each.failed), *reports], key=severity))
+        problems = [
+            self.describe_problem(report, f"subtest {report.head_line}") for report in subtests if not report.passed
+        ]
+        problems += [self.describe_problem(report, report.when) for report in reports if not report.passed]
+        is_good, examples = self.exchange(item, problems, verdict=local)
         while examples:  # other ranks have drawn more of them
-            is_good, examples = self.exchange(item, stories, verdict=mine)
+            is_good, examples = self.exchange(item, problems, verdict=local)
         if is_good:
-            return mine
+            return local
 
         # Every rank is here, so a plain collective is safe.
-        everybody = self.verdicts.allgather((mine, item.nodeid, stories))
-        text = told_once([story for _, _, stories in everybody for story in stories], self.size)
-        if len({nodeid for _, nodeid, _ in everybody}) > 1:
+        all_ranks = self.verdicts.allgather((local, item.nodeid, problems))
+        text = format_problems([problem for _, _, problems in all_ranks for problem in problems], self.size)
+        if len({nodeid for _, nodeid, _ in all_ranks}) > 1:
             text += "The ranks ran different tests:\n"
-            text += "".join(f"  rank {rank}: {nodeid}\n" for rank, (_, nodeid, _) in enumerate(everybody))
-        elif all(outcome != FAILED for outcome, _, _ in everybody):
+            text += "".join(f"  rank {rank}: {nodeid}\n" for rank, (_, nodeid, _) in enumerate(all_ranks))
+        elif all(outcome != FAILED for outcome, _, _ in all_ranks):
             words = ("passed", "skipped")
             text += f"{SKIP_RULE}:\n"
-            text += "".join(f"  rank {rank} {words[outcome]}\n" for rank, (outcome, _, _) in enumerate(everybody))
+            text += "".join(f"  rank {rank} {words[outcome]}\n" for rank, (outcome, _, _) in enumerate(all_ranks))
         for report in reports:
             report.outcome, report.longrepr, report.sections = "passed", None, []
             vars(report).pop("wasxfail", None)
@@ -279,24 +287,24 @@ class Rank:
         blamed.outcome, blamed.longrepr = "failed", text
         return FAILED
 
-    def story(self, report: pytest.TestReport, when: str) -> Story:
+    def describe_problem(self, report: pytest.TestReport, when: str) -> Problem:
         """What a person needs to know of a failure on this rank."""
         if report.skipped:
-            return Story(self.rank, when, "", "", skip_text(report), report.outcome)
+            return Problem(self.rank, when, "", "", skip_text(report), report.outcome)
         sections = "".join(f"\n-- {title} --\n{text}" for title, text in report.sections)
         crash = getattr(report.longrepr, "reprcrash", None)
         place, message = (f"{crash.path}:{crash.lineno}", crash.message.partition("\n")[0]) if crash else ("", "")
-        return Story(self.rank, when, place, message, f"{report.longreprtext}{sections}")
+        return Problem(self.rank, when, place, message, f"{report.longreprtext}{sections}")
 
     # When the ranks do not come together
 
-    def wait_for_all(self, request: MPI.Request, stories: list[Story], nodeid: str) -> None:
+    def wait_for_all(self, request: MPI.Request, problems: list[Problem], nodeid: str) -> None:
         """Wait for the other ranks without spinning. After a failure or a skip, end the job if they do not come."""
         # The ranks give up one after the other, so that only the first prints its report.
         grace_s = GRACE_S + 2 * STACKS_S * self.rank
         deadline = time.monotonic() + grace_s
         next_probe = time.monotonic() + PROBE_S
-        has_only_skipped = bool(stories) and all(story.outcome == "skipped" for story in stories)
+        has_only_skipped = bool(problems) and all(problem.outcome == "skipped" for problem in problems)
         pause_s = 0.00005
         while not request.Test():
             now = time.monotonic()
@@ -305,13 +313,13 @@ class Rank:
                     deadline = now + grace_s
                 self.probe.send()
                 next_probe = now + PROBE_S
-            if stories and now > deadline:
+            if problems and now > deadline:
                 rule = f"{SKIP_RULE}.\n" if has_only_skipped else ""
-                self.give_up(f"\n{nodeid}: not all ranks finished it\n{told_once(stories, self.size)}{rule}")
+                self.abort_job(f"\n{nodeid}: not all ranks finished it\n{format_problems(problems, self.size)}{rule}")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 0.002)
 
-    def give_up(self, text: str) -> None:
+    def abort_job(self, text: str) -> None:
         """I failed and others wait for what I shall never send: show where they are, and end the job."""
         if self.folder:
             (self.folder / f"failed-{self.rank}").write_text(text)
@@ -322,7 +330,7 @@ class Rank:
         wait_until_read(self.terminal)
         self.world.Abort(1)
 
-    def watch(self, seconds: float, what: str) -> None:
+    def set_timeout(self, seconds: float, what: str) -> None:
         """From now on: after so many seconds my threads' stacks are written, and then this process ends."""
         if self.folder:
             faulthandler.dump_traceback_later(seconds, file=self.stacks)
@@ -331,11 +339,11 @@ class Rank:
         if self.timer:
             self.timer.cancel()
         if not self.folder:
-            self.timer = threading.Timer(seconds, self.tell_hang, (seconds, what))
+            self.timer = threading.Timer(seconds, self.report_hang, (seconds, what))
             self.timer.daemon = True
             self.timer.start()
 
-    def tell_hang(self, seconds: float, what: str) -> None:
+    def report_hang(self, seconds: float, what: str) -> None:
         """Print where the main thread stands, past pytest's capture and in one piece."""
         frame = thread_frames()[threading.main_thread().ident or 0]
         stack = [each for each in traceback.extract_stack(frame) if not any(part in each.filename for part in PYTESTS)]
@@ -343,7 +351,7 @@ class Rank:
         text += "".join(traceback.format_list(stack))
         os.write(self.terminal, text.encode())
 
-    def event(self, **fields: Any) -> None:
+    def write_event(self, **fields: Any) -> None:
         """Tell the starter."""
         if self.events:
             self.events.write(json.dumps(fields, default=str) + "\n")
@@ -365,7 +373,7 @@ class Rank:
 
     @pytest.hookimpl(trylast=True)
     def pytest_unconfigure(self) -> None:
-        self.watch(END_LIMIT_S, "the end of MPI")
+        self.set_timeout(END_LIMIT_S, "the end of MPI")
 
 
 COMM = pytest.StashKey[MPI.Intracomm]()
@@ -383,11 +391,11 @@ def skip_text(report: pytest.TestReport | pytest.CollectReport) -> str:
     return f"expected failure: {report.longreprtext}"
 
 
-def told_once(stories: list[Story], size: int) -> str:
+def format_problems(problems: list[Problem], size: int) -> str:
     """Each failure whole, once; of other ranks that failed at the same line, only what they say there."""
-    places: dict[tuple[str, str], list[Story]] = {}
-    for story in stories:
-        places.setdefault((story.when, story.place or story.text), []).append(story)
+    places: dict[tuple[str, str], list[Problem]] = {}
+    for problem in problems:
+        places.setdefault((problem.when, problem.place or problem.text), []).append(problem)
     text = ""
     for (when, _), (first, *others) in places.items():
         text += f"Rank {first.rank} of {size} {first.outcome} ({when}):\n{first.text}\n"

@@ -24,7 +24,7 @@ from hpcdl.testing.options import command_line, refuse_plugin_objects, write_opt
 from hpcdl_pytest_marks import FOLDER, ranks_of
 
 START_LIMIT_S = 180  # longer than the ranks' own, so that their stacks are seen
-TAIL = 6000  # characters of a broken start's output to show
+OUTPUT_TAIL = 6000  # characters of a broken start's output to show
 
 
 class Starter:
@@ -32,7 +32,7 @@ class Starter:
 
     def __init__(self, config: pytest.Config) -> None:
         self.config = config
-        self.starts: dict[int, Start] = {}
+        self.rank_jobs: dict[int, RankJob] = {}
         self.jobs = 1
         self.sizes: list[int] = []
         """The numbers of ranks of the selected tests, in ascending order."""
@@ -78,12 +78,12 @@ class Starter:
         if not size:
             return None
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-        if size not in self.starts or not self.starts[size].covers(item):
+        if size not in self.rank_jobs or not self.rank_jobs[size].covers(item):
             self.end(size)
             items = item.session.items
             rest = [other for other in items[items.index(item) :] if ranks_of(other) == size]
-            self.starts[size] = Start(self.config, [item] if self.is_worker() else rest)
-        for report in self.starts[size].reports(item):
+            self.rank_jobs[size] = RankJob(self.config, [item] if self.is_worker() else rest)
+        for report in self.rank_jobs[size].reports(item):
             item.ihook.pytest_runtest_logreport(report=report)
         item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
         return True
@@ -105,22 +105,22 @@ class Starter:
         """Start the jobs of later numbers of ranks, as many as may run, while this process runs or reports a test."""
         items, running = current.session.items, 0
         for size in (size for size in self.sizes if size >= ranks_of(current)):
-            if size not in self.starts:
-                self.starts[size] = Start(self.config, [item for item in items if ranks_of(item) == size])
-            running += self.starts[size].job.process.poll() is None
+            if size not in self.rank_jobs:
+                self.rank_jobs[size] = RankJob(self.config, [item for item in items if ranks_of(item) == size])
+            running += self.rank_jobs[size].job.process.poll() is None
             if running == self.jobs:
                 return
 
     def end(self, size: int) -> None:
         """End the ranks of all starts up to that size."""
-        for each in [each for each in self.starts if each <= size]:
-            self.starts.pop(each).end()
+        for each in [each for each in self.rank_jobs if each <= size]:
+            self.rank_jobs.pop(each).end()
 
     def pytest_sessionfinish(self) -> None:
-        self.end(max(self.starts, default=0))
+        self.end(max(self.rank_jobs, default=0))
 
 
-class Start:
+class RankJob:
     """One mpiexec that runs the given items in order, and what it has told so far."""
 
     def __init__(self, config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -128,31 +128,31 @@ class Start:
         self.waiting = [item.nodeid for item in items]
         self.started: set[str] = set()
         self.verdicts: dict[str, list[pytest.TestReport]] = {}
-        self.read = 0
-        self.over = False  # the cases still waiting need another start
+        self.events_offset = 0
+        self.needs_restart = False  # the cases still waiting need another start
 
         # In pytest's cache folder, since ranks on other hosts see the project but not this host's /tmp.
-        shelf = config.cache.mkdir("ranks") if hasattr(config, "cache") else None
-        self.folder = Path(tempfile.mkdtemp(dir=shelf, prefix="start-"))
+        parent = config.cache.mkdir("ranks") if hasattr(config, "cache") else None
+        self.folder = Path(tempfile.mkdtemp(dir=parent, prefix="start-"))
         (self.folder / "cases").write_bytes(pickle.dumps(describe(items)))
         write_options(config, self.folder)
         self.output = open(self.folder / "output", "wb")
-        aloud = config.option.capture == "no"
+        is_uncaptured = config.option.capture == "no"
         self.job = Job(
             ranks_of(items[0]),
-            *measured(config),
+            *coverage_arguments(config),
             *("-m", "pytest", *command_line(config)),
             *dict.fromkeys(str(item.path) for item in items),
             # Where nothing but ranks may start MPI, a person keeps mpi4py from it by this variable.
             env={FOLDER: str(self.folder), "PYTEST_ADDOPTS": "", "MPI4PY_RC_INITIALIZE": "1"},
             cwd=config.invocation_params.dir,
-            stdout=None if aloud else self.output,
-            stderr=None if aloud else self.output,
+            stdout=None if is_uncaptured else self.output,
+            stderr=None if is_uncaptured else self.output,
         )
 
     def covers(self, item: pytest.Item) -> bool:
         """Will these ranks run the item?"""
-        return not self.over and item.nodeid in self.waiting
+        return not self.needs_restart and item.nodeid in self.waiting
 
     def reports(self, item: pytest.Item) -> list[pytest.TestReport]:
         """Wait for the ranks' verdict on an item, and put it into pytest's words."""
@@ -160,12 +160,12 @@ class Start:
         self.wait(lambda: item.nodeid in self.verdicts, item.stash[LIMIT_S] + START_LIMIT_S)
         self.waiting.remove(item.nodeid)
         if item.nodeid not in self.verdicts:
-            return self.failed(item, self.broken(item))
-        if not self.waiting and (problem := self.ended_badly()):
-            return self.failed(item, problem)
+            return self.failure_reports(item, self.describe_crash(item))
+        if not self.waiting and (problem := self.check_exit()):
+            return self.failure_reports(item, problem)
         return self.verdicts[item.nodeid]
 
-    def failed(self, item: pytest.Item, text: str) -> list[pytest.TestReport]:
+    def failure_reports(self, item: pytest.Item, text: str) -> list[pytest.TestReport]:
         """The reports of a test that has failed so."""
         outcomes: dict[Any, Any] = {"setup": "passed", "call": "failed", "teardown": "passed"}
         return [
@@ -173,26 +173,26 @@ class Start:
             for when, outcome in outcomes.items()
         ]
 
-    def wait(self, happened: Callable[[], bool], limit_s: float) -> None:
+    def wait(self, condition: Callable[[], bool], limit_s: float) -> None:
         """Take in what the ranks tell until it has happened or the job has ended."""
         deadline = time.monotonic() + limit_s
         while True:
             ended = self.job.process.poll() is not None  # asked first: what it told last must still be read
-            self.take_in()
-            if happened() or ended:
+            self.read_events()
+            if condition() or ended:
                 return
             if time.monotonic() > deadline:
                 self.job.end()
             time.sleep(0.05)  # the ranks go on meanwhile, and may need this core
 
-    def take_in(self) -> None:
+    def read_events(self) -> None:
         """Read the new whole lines of the events; opened anew each time, for file systems over a network."""
         with suppress(FileNotFoundError), open(self.folder / "events", "rb") as file:
-            file.seek(self.read)
+            file.seek(self.events_offset)
             for line in file:
                 if not line.endswith(b"\n"):
                     break
-                self.read += len(line)
+                self.events_offset += len(line)
                 event = json.loads(line)
                 if "case" in event:
                     self.started.add(event["case"])
@@ -205,15 +205,15 @@ class Start:
                     if isinstance(report.longrepr, list):  # a skip's place and reason, which pytest has as a tuple
                         report.longrepr = tuple(report.longrepr)
 
-    def broken(self, item: pytest.Item) -> str:
+    def describe_crash(self, item: pytest.Item) -> str:
         """The job ended without a verdict on an item: say how, and let the next items have a new start."""
         status = self.job.process.wait()
         began = "while this test ran" if item.nodeid in self.started else "before this test began"
         # Where no test began the next start would fare no better: then all of this start's tests fail so.
-        self.over = bool(self.started)
-        return f"The {ranks_of(item)} ranks ended {began}, with status {status}.\n\n{self.remains()}"
+        self.needs_restart = bool(self.started)
+        return f"The {ranks_of(item)} ranks ended {began}, with status {status}.\n\n{self.diagnostics()}"
 
-    def ended_badly(self) -> str | None:
+    def check_exit(self) -> str | None:
         """After the last test the ranks must end, and end well; a test that has failed may be why they do not."""
         try:
             status: int | str = self.job.process.wait(START_LIMIT_S)
@@ -221,12 +221,12 @@ class Start:
             status = "none, and had to be killed"
         if status == 0 or any(report.failed for reports in self.verdicts.values() for report in reports):
             return None
-        return f"All tests had their verdict, but the ranks ended with status {status}.\n\n{self.remains()}"
+        return f"All tests had their verdict, but the ranks ended with status {status}.\n\n{self.diagnostics()}"
 
-    def remains(self) -> str:
+    def diagnostics(self) -> str:
         """What the ranks have left behind: failures not agreed on, stacks, output."""
         failures = "".join(file.read_text() for file in sorted(self.folder.glob("failed-*")))
-        output = (self.folder / "output").read_text(errors="replace")[-TAIL:]
+        output = (self.folder / "output").read_text(errors="replace")[-OUTPUT_TAIL:]
         return f"{failures}{all_stacks(self.folder)}Output of the ranks:\n{output}"
 
     def end(self) -> None:
@@ -246,19 +246,19 @@ def concurrent_jobs(config: pytest.Config) -> int:
     return int(text)
 
 
-def measured(config: pytest.Config) -> list[str]:
+def coverage_arguments(config: pytest.Config) -> list[str]:
     """How python is started so that coverage, where it measures this process, measures the ranks too."""
     module = sys.modules.get("coverage")
     measuring = module.Coverage.current() if module else None
     if measuring is None:
         return []
-    asked = {name: measuring.get_option(f"run:{name}") for name in ("source", "omit", "include", "data_file")}
+    settings = {name: measuring.get_option(f"run:{name}") for name in ("source", "omit", "include", "data_file")}
     words = ["-m", "coverage", "run", "--parallel-mode"]
     if measuring.get_option("run:branch"):
         words.append("--branch")
     if measuring.config.config_file:
         words.append(f"--rcfile={os.path.abspath(measuring.config.config_file)}")
-    for name, value in asked.items():
+    for name, value in settings.items():
         if value:
             words.append(f"--{name.replace('_', '-')}={value if isinstance(value, str) else ','.join(value)}")
     return words

@@ -10,14 +10,17 @@ import _pytest.python
 from _pytest.scope import Scope
 from _pytest.unittest import TestCaseFunction
 
-from hpcdl_pytest_marks import ASKED
+from hpcdl_pytest_marks import RANKS_PARAMETER
 
 
 def on_ranks(item: TestCaseFunction, count: int) -> TestCaseOnRanks:
     """Return an item that runs the same method on `count` ranks, named like a parametrized test: `test_x[np2]`."""
     names = vars(_pytest.python)
     callspec = (names.get("CallSpec") or names["CallSpec2"])(  # renamed in pytest 9
-        params={ASKED: count}, indices={ASKED: 0}, _arg2scope={ASKED: Scope.Function}, _idlist=[f"np{count}"]
+        params={RANKS_PARAMETER: count},
+        indices={RANKS_PARAMETER: 0},
+        _arg2scope={RANKS_PARAMETER: Scope.Function},
+        _idlist=[f"np{count}"],
     )
     name = f"{item.name}[{callspec.id}]"
     return TestCaseOnRanks.from_parent(

@@ -29,7 +29,7 @@ from hpcdl.sgd import Pace  # noqa: E402
 from hpcdl.survive.survivors import Lost  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.exact import ExactGradients, allot  # noqa: E402
-from hpcdl.torch.exact.audit import wrong  # noqa: E402
+from hpcdl.torch.exact.audit import faulty_ranks  # noqa: E402
 from hpcdl.torch.exact.sums import HostSums  # noqa: E402
 from hpcdl.train import Recipe  # noqa: E402
 
@@ -356,7 +356,7 @@ def test_where_a_rank_is_lost_the_others_come_to_the_bits_of_one(comm: MPI.Intra
     ],
 )
 def test_the_one_who_errs_has_not_what_most_have(two: Any, every: Any, found: Any) -> None:
-    assert wrong(two, every) == found
+    assert faulty_ranks(two, every) == found
 
 
 @pytest.mark.ranks(1)

@@ -29,7 +29,7 @@ from hpcdl.torch.ddp import parallel  # noqa: E402
 from hpcdl.torch.ddp.buckets import Caps, fill  # noqa: E402
 from hpcdl.torch.ddp.core import BucketReducer  # noqa: E402
 from hpcdl.torch.ddp.hooks import AllReduce  # noqa: E402
-from hpcdl.torch.ddp.points import Points  # noqa: E402
+from hpcdl.torch.ddp.points import ExtensionPoints  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -497,8 +497,10 @@ def test_modules_that_differ_are_refused_with_the_parameters_name_and_the_rank(c
 @pytest.mark.ranks(2)
 def test_the_core_averages_gradients_without_any_extension(comm: MPI.Intracomm) -> None:
     layer = nn.Linear(1, 1)
-    reducer = BucketReducer(AllReduce(comm, "auto", None, average=True), comm, Points(), compares=False)
-    reducer.use(fill(list(layer.named_parameters()), Caps(0), comm), None)
+    reducer = BucketReducer(
+        AllReduce(comm, "auto", None, average=True), comm, ExtensionPoints(), compare_parameters=False
+    )
+    reducer.set_buckets(fill(list(layer.named_parameters()), Caps(0), comm), None)
     layer(torch.tensor([1.0 + comm.rank])).sum().backward()
     assert (len(reducer.buckets), layer.weight.grad.item(), layer.bias.grad.item()) == (2, 1.5, 1)
 

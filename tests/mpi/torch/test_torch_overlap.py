@@ -50,13 +50,13 @@ def nodes(comm, monkeypatch):
 @pytest.fixture
 def all_in_backward(monkeypatch):
     """An optimiser sends ahead only from hooks that run after its roll call has completed: wait for that."""
-    arrived = Ahead.arrived
+    arrived = Ahead.on_gradient
 
     def arrive_and_wait(ahead, number):
         arrived(ahead, number)
         until(lambda: ahead._present is None or ahead._present.is_completed())
 
-    monkeypatch.setattr(Ahead, "arrived", arrive_and_wait)
+    monkeypatch.setattr(Ahead, "on_gradient", arrive_and_wait)
 
 
 def wide():
@@ -365,7 +365,7 @@ def test_a_pass_that_raised_leaves_zeros_also_in_a_bucket_that_was_not_full(node
     model[2].weight.requires_grad_(False)
     with pytest.raises(ZeroDivisionError):
         loss_of(ddp, data(1, nodes.rank).requires_grad_()).backward()
-    ddp.reducer.settle()
+    ddp.reducer.prepare_pass()
     assert not any(layer.bias.grad.any() for layer in model[1:])
 
 

@@ -20,7 +20,7 @@ from hpcdl.sgd.federated.rounds import FederatedAveraging, Work, change_of
 from hpcdl.sgd.models import whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.exact.among import Among, Everybody, try_gather
-from hpcdl.torch.exact.audit import picked, witnesses, wrong
+from hpcdl.torch.exact.audit import audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.binned import MOST_TERMS, BinnedSums
 from hpcdl.torch.private import version
 from hpcdl.torch.random_states import keeping_random_states, seed_all
@@ -72,7 +72,7 @@ class ExactFederatedAveraging(FederatedAveraging):
         """Deal out the clients that no member has trained, until the members' sums are complete."""
         among, sums = self._among or Everybody(self._ranks, self.algorithm), BinnedSums(changes)
         clients, owners = [*work.sizes], dict[int, int]()
-        audited = [clients[at] for at in picked(self.audit, len(clients), self.seed, work.number)]
+        audited = [clients[at] for at in audited_parts(self.audit, len(clients), self.seed, work.number)]
         mine, hashes = dict[int, tuple[float, ...]](), dict[int, list[int]]()
         if self.uploads:
             self.uploads.begin(clients)
@@ -172,12 +172,12 @@ class ExactFederatedAveraging(FederatedAveraging):
             told = try_gather(among, known)
             return None if told is None else {rank: row for rank, row in zip(members, told, strict=True) if row}
 
-        two = rows(members.index(among.rank) in witnesses(members.index(owner), len(members), work.number), own)
+        two = rows(members.index(among.rank) in auditors(members.index(owner), len(members), work.number), own)
         if two is None or len({*map(tuple, two.values())}) < 2:
             return two is not None
         if (every := rows(True, None)) is None:
             return False
-        found, error = wrong(two, every), None
+        found, error = faulty_ranks(two, every), None
         if among.rank in found:
             others = "" if len(found) < len(every) else ", or another one,"
             error = FaultyRankError(

@@ -20,15 +20,15 @@ from hpcdl.torch.private import version
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-SAMPLE = 1024
+SAMPLE_ELEMENTS = 1024
 """So many numbers of one parameter are compared in each step."""
 
-FRESH = 128
+NEW_GRADIENT = 128
 """A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
 
 
 @dataclass(slots=True)
-class Report:
+class Status:
     """What one rank brings to the exchange. All ranks learn the highest and the lowest of each field of type int."""
 
     raised: int = False
@@ -65,65 +65,74 @@ class Report:
 
 
 @dataclass(slots=True)
-class Verdict(Report):
+class GlobalStatus(Status):
     """The highest of all ranks' reports: a flag is set if any rank has set it."""
 
-    lowest: Report = field(kw_only=True)
+    lowest: Status = field(kw_only=True)
 
 
-NAMES = [each.name for each in fields(Report) if isinstance(each.default, int)]
-FLAGS = 2 * len(NAMES)
+FIELD_NAMES = [each.name for each in fields(Status) if isinstance(each.default, int)]
+FLAGS = 2 * len(FIELD_NAMES)
 
 
-class Agreement:
+class StatusExchange:
     """The exchange for some parameters; made on all ranks."""
 
     def __init__(self, named: Sequence[tuple[str, Tensor]], comm: MPI.Intracomm) -> None:
         self._named, self._comm, self._count = named, comm, 0
-        self._said = zeros(FLAGS + len(named), torch.int64, comm)
-        self._numbers = self._said.numpy()
+        self._message = zeros(FLAGS + len(named), torch.int64, comm)
+        self._values = self._message.numpy()
         self._version: int | None = None
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
 
-    def exchange(self, report: Report, fresh: set[int], *, compares: bool) -> Verdict:
-        """Return the verdict (a collective call). `fresh`: the parameters whose gradient is new.
+    def exchange(self, status: Status, new_gradients: set[int], *, compare_parameters: bool) -> GlobalStatus:
+        """Return the verdict (a collective call). `new_gradients`: the parameters whose gradient is new.
 
         MismatchError: backward raised on some ranks only, or the ranks' parameters differ.
         """
-        name = self._sample(report) if compares and self._named else ""
+        name = self._sample(status) if compare_parameters and self._named else ""
         self._count += 1
-        flags = [getattr(report, each) for each in NAMES]
-        usage = [code + FRESH if code and number in fresh else code for number, code in enumerate(report.usage)]
-        self._numbers[:] = [*flags, *(-each for each in flags), *usage]
-        hpcdl.allreduce(self._said, self._comm, op="max")
-        said = self._numbers.tolist()
-        verdict = Verdict(*said[: len(NAMES)], lowest=Report(*(-each for each in said[len(NAMES) : FLAGS])))
-        verdict.usage = said[FLAGS:]
-        if verdict.raised and verdict.completed:
+        flags = [getattr(status, each) for each in FIELD_NAMES]
+        usage = [
+            code + NEW_GRADIENT if code and index in new_gradients else code for index, code in enumerate(status.usage)
+        ]
+        self._values[:] = [*flags, *(-each for each in flags), *usage]
+        hpcdl.allreduce(self._message, self._comm, op="max")
+        message = self._values.tolist()
+        global_status = GlobalStatus(
+            *message[: len(FIELD_NAMES)], lowest=Status(*(-each for each in message[len(FIELD_NAMES) : FLAGS]))
+        )
+        global_status.usage = message[FLAGS:]
+        if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
-        if name and report.reduces and not verdict.changed and verdict.sample != verdict.lowest.sample:
-            raise in_step(MismatchError(_diverged(name, verdict.updated_by, verdict.kept_by)))
-        return verdict
+        if (
+            name
+            and status.reduces
+            and not global_status.changed
+            and global_status.sample != global_status.lowest.sample
+        ):
+            raise in_step(MismatchError(_diverged(name, global_status.updated_by, global_status.kept_by)))
+        return global_status
 
-    def _sample(self, report: Report) -> str:
+    def _sample(self, status: Status) -> str:
         """Report on the parameter whose turn it is, and return its name."""
         name, parameter = self._named[self._count % len(self._named)]
-        if report.reduces:
-            piece = parameter.detach().as_strided((min(SAMPLE, parameter.numel()),), (1,))
-            report.sample = crc32(lent(as_bytes(piece).cpu()).data)
+        if status.reduces:
+            piece = parameter.detach().as_strided((min(SAMPLE_ELEMENTS, parameter.numel()),), (1,))
+            status.sample = crc32(lent(as_bytes(piece).cpu()).data)
             if self._version == version(parameter):
-                report.kept_by = self._comm.rank
+                status.kept_by = self._comm.rank
             elif self._version is not None:
-                report.updated_by = self._comm.rank
+                status.updated_by = self._comm.rank
         self._version = version(self._named[(self._count + 1) % len(self._named)][1])
         return name
 
 
-def _diverged(name: str, ahead: int, behind: int) -> str:
+def _diverged(name: str, updated_by: int, kept_by: int) -> str:
     """Return the message for a parameter that differs.
 
-    Rank `ahead` has changed it since the last exchange, and rank `behind` has not; -1 if there is no such rank.
+    Rank `updated_by` has changed it since the last exchange, and rank `kept_by` has not; -1 if there is no such rank.
     """
     problem = (
         f"the ranks do not have the same parameters any more, as {name} shows, so they would train different models"
@@ -132,9 +141,9 @@ def _diverged(name: str, ahead: int, behind: int) -> str:
         "All ranks must run the same number of backward passes between two optimiser steps: put extra passes under "
         "no_sync(), use join() if ranks have different numbers of batches, and skip a step on all ranks or on none"
     )
-    if min(ahead, behind) >= 0:
+    if min(updated_by, kept_by) >= 0:
         return (
-            f"{problem}: rank {ahead} has updated it since the last backward pass, and rank {behind} has not. "
+            f"{problem}: rank {updated_by} has updated it since the last backward pass, and rank {kept_by} has not. "
             f"{passes}. After you set parameters on some ranks only, call broadcast_parameters"
         )
     return (

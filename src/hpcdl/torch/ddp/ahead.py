@@ -20,7 +20,7 @@ from torch import Tensor
 import hpcdl
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.hooks import AllReduce
-from hpcdl.torch.ddp.overlap import Overlap
+from hpcdl.torch.ddp.overlap import BucketScheduler
 from hpcdl.torch.memory import empty
 
 if TYPE_CHECKING:
@@ -40,28 +40,33 @@ COLUMNS = 509
 class Ahead:
     """The copies of some buckets in host memory; made on all ranks."""
 
-    def __init__(self, buckets: Sequence[Bucket], allreduce: AllReduce, comm: MPI.Comm, meeting: MPI.Comm) -> None:
-        self._buckets, self._meeting = buckets, meeting
+    def __init__(self, buckets: Sequence[Bucket], allreduce: AllReduce, comm: MPI.Comm, control_comm: MPI.Comm) -> None:
+        self._buckets, self._control_comm = buckets, control_comm
         self._copies = [Bucket(b.index, b.is_last, empty(len(b.flat), b.flat.dtype, comm), []) for b in buckets]
         self._allreduce = copy(allreduce)
         self._allreduce.bind(self._copies)
-        self._overlap = Overlap(buckets, between_nodes=True, eager=False)
+        self._scheduler = BucketScheduler(buckets, between_nodes=True, eager=False)
         self._checksums: dict[int, Tensor] = {}
         self._misses = [0] * len(buckets)
-        self._roll_call = hpcdl.plan_allreduce(np.zeros(1, np.uint8), comm, op="max", algorithm="doubling")
-        self._present: Work | None = None
+        self._barrier = hpcdl.plan_allreduce(np.zeros(1, np.uint8), comm, op="max", algorithm="doubling")
+        self._barrier_work: Work | None = None
         """This step's run of the roll call."""
         self._ready: list[Bucket] = []
 
-    def arrived(self, number: int) -> None:
+    def on_gradient(self, parameter_index: int) -> None:
         """Note a gradient. Send its bucket once all parameters have had as many as before the last step."""
         from hpcdl.comm.progress import engine, poll
 
-        self._overlap.count(number)
-        if self._present is None and self._overlap.counts[number] == self._overlap.expected[number]:
-            self._present, engine.unfinished[self] = self._roll_call.start(), self._at_exit
-        self._ready += [each for each in self._overlap.ready(self._allreduce) if self._misses[each.index] < MOST_MISSES]
-        while self._ready and self._present and (self._checksums or self._present.is_completed()):
+        self._scheduler.count_gradient(parameter_index)
+        if (
+            self._barrier_work is None
+            and self._scheduler.counts[parameter_index] == self._scheduler.expected[parameter_index]
+        ):
+            self._barrier_work, engine.unfinished[self] = self._barrier.start(), self._at_exit
+        self._ready += [
+            each for each in self._scheduler.ready_buckets(self._allreduce) if self._misses[each.index] < MOST_MISSES
+        ]
+        while self._ready and self._barrier_work and (self._checksums or self._barrier_work.is_completed()):
             bucket = self._start(self._ready.pop(0))
             self._checksums[bucket.index] = _checksums(bucket.flat)
         poll()
@@ -70,47 +75,47 @@ class Ahead:
         """MPI_Finalize may hang on a long message that is not matched."""
         deadline = time.monotonic() + EXIT_S
         with suppress(hpcdl.HpcdlError, RuntimeError):  # a rank has ended, or the communicator was freed
-            while self._present and time.monotonic() < deadline:
-                if self._present.is_completed():
-                    self._present.wait()
+            while self._barrier_work and time.monotonic() < deadline:
+                if self._barrier_work.is_completed():
+                    self._barrier_work.wait()
                     for bucket in self._buckets:
                         if bucket.index not in self._checksums:
                             self._start(bucket)
-                    return self._overlap.wait()
+                    return self._scheduler.wait()
                 time.sleep(1e-3)
         return None
 
     def _start(self, bucket: Bucket) -> Bucket:
         self._copies[bucket.index].flat.copy_(bucket.flat)
-        self._overlap.start(self._allreduce, self._copies[bucket.index])
+        self._scheduler.start(self._allreduce, self._copies[bucket.index])
         return bucket
 
     def finish(self, *, keep: bool = True) -> list[Bucket]:
         """Give the buckets the results that still hold, and return the other buckets (a collective call)."""
         from hpcdl.comm.progress import engine
 
-        said = np.zeros(len(self._buckets) + 1, np.uint8)
-        states, said[-1] = said[:-1], self._present is not None
+        message = np.zeros(len(self._buckets) + 1, np.uint8)
+        states, message[-1] = message[:-1], self._barrier_work is not None
         for index, before in self._checksums.items():
             is_same = keep and torch.equal(_checksums(self._buckets[index].flat), before)
             states[index] = STARTED if is_same else CHANGED
-            self._overlap.poll()
-        hpcdl.allreduce(said, self._meeting, op="max")
+            self._scheduler.poll()
+        hpcdl.allreduce(message, self._control_comm, op="max")
         engine.unfinished.pop(self, None)
-        if said[-1]:
-            (self._present or self._roll_call.start()).wait()
-        self._present, self._ready = None, []
+        if message[-1]:
+            (self._barrier_work or self._barrier.start()).wait()
+        self._barrier_work, self._ready = None, []
         for bucket, state in zip(self._buckets, states, strict=True):
             if state and bucket.index not in self._checksums:
                 self._start(bucket)
-        self._overlap.wait()
+        self._scheduler.wait()
         for index in states.nonzero()[0].tolist():
             self._misses[index] = 0 if states[index] == STARTED else self._misses[index] + 1
             if keep and states[index] == STARTED:
                 self._buckets[index].flat.copy_(self._copies[index].flat)
-        if any(self._overlap.counts):  # else it is a second reduction of the same gradients
-            self._overlap.expected = self._overlap.counts
-        self._overlap.reset()
+        if any(self._scheduler.counts):  # else it is a second reduction of the same gradients
+            self._scheduler.expected = self._scheduler.counts
+        self._scheduler.reset()
         self._checksums.clear()
         return [bucket for bucket, state in zip(self._buckets, states, strict=True) if state != STARTED]
 

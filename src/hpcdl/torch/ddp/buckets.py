@@ -30,7 +30,7 @@ LEAST_BYTES, PARTS = 1 * MIB, 8
 """Between nodes, a bucket takes at most this part of the gradients, unless it would be smaller than that. Each costs
 the core that computes about 0.5 ms."""
 
-SHORT_BYTES = 1 << 16
+SMALL_BYTES = 1 << 16
 """Up to this size the calls that copy a gradient take longer than the copy."""
 
 
@@ -64,7 +64,7 @@ class Slot(NamedTuple):
     view: Tensor
     """That piece of the bucket, in the parameter's shape."""
 
-    def take(self) -> None:
+    def store_gradient(self) -> None:
         """Have the parameter's gradient lie here; if it has none there are zeros."""
         gradient, view = self.parameter.grad, self.view
         if gradient is None:
@@ -83,14 +83,14 @@ class Slot(NamedTuple):
             )
         elif gradient.is_sparse or gradient.data_ptr() != view.data_ptr():
             view.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
-            self.show()
+            self.set_as_gradient()
 
     def holds_gradient(self) -> bool:
         """Return whether the parameter's gradient lies here."""
         gradient = self.parameter.grad
         return gradient is not None and not gradient.is_sparse and gradient.data_ptr() == self.view.data_ptr()
 
-    def show(self) -> None:
+    def set_as_gradient(self) -> None:
         """Have what lies here be the parameter's gradient."""
         # Another tensor of the same memory, as module.to() exchanges that of gradients.
         self.parameter.grad = self.view.detach()
@@ -106,7 +106,7 @@ class Bucket:
     flat: Tensor
     """All of it, with gaps of zeros between the gradients."""
     slots: list[Slot]
-    home: Tensor | None = None
+    plan_memory: Tensor | None = None
     """On the host: the memory that its plans use, under a storage that no gradient has."""
 
     @cached_property
@@ -115,74 +115,74 @@ class Bucket:
         return device_of(self.flat)
 
     @cached_property
-    def _places(self) -> list[tuple[Tensor, Tensor, int, Slot, Tensor]]:
-        """The last of each is what `Slot.show` makes. A new one in every step would take longer than the copy."""
+    def _slot_views(self) -> list[tuple[Tensor, Tensor, int, Slot, Tensor]]:
+        """The last of each is what `Slot.set_as_gradient` makes. A new one in every step would take longer than the copy."""
         return [(slot.parameter, slot.view, slot.view.data_ptr(), slot, slot.view.detach()) for slot in self.slots]
 
-    def return_home(self, *, copy: bool) -> None:
+    def restore_storage(self, *, copy: bool) -> None:
         """Undo a move of its storage: torch moves all of it when one gradient is sent to another process."""
-        if self.home is None or self.flat.data_ptr() == self.home.data_ptr():
+        if self.plan_memory is None or self.flat.data_ptr() == self.plan_memory.data_ptr():
             return
         if copy:
-            self.home.copy_(self.flat)
+            self.plan_memory.copy_(self.flat)
         held = [slot for slot in self.slots if slot.holds_gradient()]
-        self.flat.data = from_dlpack(self.home)
+        self.flat.data = from_dlpack(self.plan_memory)
         for _, _, view in self.slots:
             view.data = self.flat.as_strided(view.shape, view.stride(), view.storage_offset())
-        vars(self).pop("_places", None)
+        vars(self).pop("_slot_views", None)
         for slot in held:
-            slot.show()
+            slot.set_as_gradient()
 
-    def gather(self, take: Callable[[Slot, bool], object], *, is_due: bool) -> None:
-        """Move the ordinary gradients here in one copy, and pass the slots of all others to `take`.
+    def copy_gradients(self, store_gradient: Callable[[Slot, bool], object], *, will_reduce: bool) -> None:
+        """Move the ordinary gradients here in one copy, and pass the slots of all others to `store_gradient`.
 
-        Unless a reduction `is_due`, parameters without a gradient are left out.
+        Unless a reduction `will_reduce`, parameters without a gradient are left out.
         """
-        self.return_home(copy=True)
+        self.restore_storage(copy=True)
         dtype, places, gradients = self.flat.dtype, [], []
-        for place in self._places:
+        for place in self._slot_views:
             parameter, _, address, slot, _ = place
-            if (gradient := parameter.grad) is None and not is_due:
+            if (gradient := parameter.grad) is None and not will_reduce:
                 continue
             if gradient is None or gradient.is_sparse or gradient.requires_grad or gradient.dtype is not dtype:
-                take(slot, is_due)
+                store_gradient(slot, will_reduce)
             elif gradient.data_ptr() != address:
                 places.append(place)
                 gradients.append(gradient)
         if places:
             torch._foreach_copy_([place[1] for place in places], gradients)
-        for parameter, view, _, _, shown in places:  # the program may have changed what it was shown
-            parameter.grad = shown if shown.is_set_to(view) and not shown.requires_grad else view.detach()
+        for parameter, view, _, _, alias in places:  # the program may have changed what it was shown
+            parameter.grad = alias if alias.is_set_to(view) and not alias.requires_grad else view.detach()
 
 
-class ShortGradients:
-    """Learns from each parameter's first gradient whether its later ones may be left to `Bucket.gather`.
+class SmallGradients:
+    """Learns from each parameter's first gradient whether its later ones may be left to `Bucket.copy_gradients`.
 
     A long one should free its memory at once, one on a GPU must be copied on the stream that computed it, sparse ones
     would add up in another order, and those to which autograd gives the same memory must be separated before a write.
     """
 
     def __init__(self) -> None:
-        self.numbers: set[int] = set()
-        self.waiting: dict[int, int] = {}
+        self.deferrable: set[int] = set()
+        self.deferred: dict[int, int] = {}
         """The parameters whose gradients wait in this pass, by the address of their storage."""
         self._seen: set[int] = set()
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
 
-    def may_wait(self, number: int, gradient: Tensor | None) -> bool:
+    def defer_copy(self, index: int, gradient: Tensor | None) -> bool:
         """Return whether this gradient may. Which gradients share memory can change from pass to pass."""
-        if number not in self.numbers or gradient is None or gradient.is_sparse:
+        if index not in self.deferrable or gradient is None or gradient.is_sparse:
             return False
-        return self.waiting.setdefault(gradient.untyped_storage().data_ptr(), number) == number
+        return self.deferred.setdefault(gradient.untyped_storage().data_ptr(), index) == index
 
-    def learn(self, number: int, slot: Slot) -> None:
+    def learn(self, index: int, slot: Slot) -> None:
         """Look at a gradient that is about to be copied."""
-        if number in self._seen or (gradient := slot.parameter.grad) is None:
+        if index in self._seen or (gradient := slot.parameter.grad) is None:
             return
-        self._seen.add(number)
-        if gradient.is_cpu and not gradient.is_sparse and gradient.nbytes <= SHORT_BYTES:
-            owner = number if slot.holds_gradient() else self._owners.setdefault(gradient.untyped_storage(), number)
-            self.numbers.add(number) if owner == number else self.numbers.discard(owner)
+        self._seen.add(index)
+        if gradient.is_cpu and not gradient.is_sparse and gradient.nbytes <= SMALL_BYTES:
+            owner = index if slot.holds_gradient() else self._owners.setdefault(gradient.untyped_storage(), index)
+            self.deferrable.add(index) if owner == index else self.deferrable.discard(owner)
 
 
 def fill(
@@ -193,8 +193,8 @@ def fill(
 ) -> list[Bucket]:
     """Return the `kept` buckets, followed by new ones for the gradients of these parameters (a collective call)."""
     groups = group([parameter for _, parameter in named], caps.each, None if kept else caps.first, caps.last)
-    parts = [(each.flat, each.slots, each.home) for each in kept]
-    parts += [_allocate([named[number] for number in numbers], comm) for numbers in groups]
+    parts = [(each.flat, each.slots, each.plan_memory) for each in kept]
+    parts += [_allocate([named[index] for index in numbers], comm) for numbers in groups]
     return [Bucket(index, index == len(parts) - 1, *part) for index, part in enumerate(parts)]
 
 
@@ -207,38 +207,38 @@ def group(
     device each. A parameter longer than the cap has a bucket of its own. The sizes are those of `Caps`.
     """
     filled: list[list[int]] = []
-    open_: dict[object, tuple[list[int], int]] = {}
+    unfilled: dict[object, tuple[list[int], int]] = {}
     remaining = sum(_padded(each) * each.element_size() for each in parameters)
-    for number in reversed(range(len(parameters))):
-        parameter = parameters[number]
+    for index in reversed(range(len(parameters))):
+        parameter = parameters[index]
         nbytes, kind = _padded(parameter) * parameter.element_size(), (parameter.dtype, parameter.device)
-        members, length = open_.get(kind, ([], 0))
+        members, length = unfilled.get(kind, ([], 0))
         cap = cap_bytes if last_bytes is None else min(cap_bytes, max(last_bytes, (length + remaining) // 2))
         remaining -= nbytes
         if members and length + nbytes > (cap if filled or first_bytes is None else first_bytes):
             filled.append(members)
             members, length = [], 0
-        open_[kind] = [*members, number], length + nbytes
-    filled += [members for members, _ in open_.values()]
+        unfilled[kind] = [*members, index], length + nbytes
+    filled += [members for members, _ in unfilled.values()]
     # By the last one to come, which is what a bucket waits for.
     return sorted(filled, key=lambda members: -members[-1])
 
 
 def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Tensor, list[Slot], Tensor | None]:
-    first, home = members[0][1], None
+    first, plan_memory = members[0][1], None
     length = sum(_padded(parameter) for _, parameter in members)
     if first.is_cpu:
         flat = empty(length, first.dtype, comm)  # in the memory of the node: nothing is copied to reduce it
         if length:
-            home, flat = flat, from_dlpack(flat)
+            plan_memory, flat = flat, from_dlpack(flat)
     else:
         flat = torch.zeros(length, dtype=first.dtype, device=first.device)
         device_of(flat).synchronize()  # any stream may be the first to write a gradient there
     slots, start = list[Slot](), 0
     for name, parameter in members:
-        slots.append(Slot(name, parameter, _like(parameter, flat, start)))
+        slots.append(Slot(name, parameter, _view_like(parameter, flat, start)))
         start += _padded(parameter)
-    return flat, slots, home
+    return flat, slots, plan_memory
 
 
 def _padded(parameter: Tensor) -> int:
@@ -247,7 +247,7 @@ def _padded(parameter: Tensor) -> int:
     return -(-parameter.numel() // line) * line
 
 
-def _like(parameter: Tensor, flat: Tensor, start: int) -> Tensor:
+def _view_like(parameter: Tensor, flat: Tensor, start: int) -> Tensor:
     """A piece of a bucket in the parameter's shape and, where that is dense, with its strides.
 
     torch's fused optimisers take for granted that a gradient lies as its parameter does, as in channels_last.

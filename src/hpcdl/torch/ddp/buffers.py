@@ -36,9 +36,9 @@ class Buffers:
             self._are_plain = not any(map(tensor_problem, self._tensors))
         return self._checksum
 
-    def broadcast(self, *, alike: bool) -> None:
-        """Give all ranks the root's buffers (a collective call). `alike`: all ranks had the same `checksum`."""
-        tensors, self._tensors = self._tensors if alike and self._are_plain else self._common(), []
+    def broadcast(self, *, same_layout: bool) -> None:
+        """Give all ranks the root's buffers (a collective call). `same_layout`: all ranks had the same `checksum`."""
+        tensors, self._tensors = self._tensors if same_layout and self._are_plain else self._common(), []
         if tensors:
             with stream_ordered():
                 copy_from_root(tensors, self._comm, self.root)
@@ -51,11 +51,11 @@ class Buffers:
 
     def _common(self) -> list[Tensor]:
         """Return the buffers that are alike on all ranks. MismatchError if a persistent one is not."""
-        mine, saved = dict(self._wrapped.named_buffers()), self._wrapped.module.state_dict().keys()
-        everybody = watched(self._comm).allgather((self._kinds(), [name for name in mine if name in saved]))
-        kinds = [each for each, _ in everybody]
+        local, saved = dict(self._wrapped.named_buffers()), self._wrapped.module.state_dict().keys()
+        all_ranks = watched(self._comm).allgather((self._kinds(), [name for name in local if name in saved]))
+        kinds = [each for each, _ in all_ranks]
         differing = {name for each in kinds for name in each if len({other.get(name) for other in kinds}) > 1}
-        if refused := [name for _, persistent in everybody for name in persistent if name in differing]:
+        if refused := [name for _, persistent in all_ranks for name in persistent if name in differing]:
             name = refused[0]
             rank = next(rank for rank, each in enumerate(kinds) if each.get(name) != kinds[0].get(name))
             raise in_step(
@@ -65,4 +65,4 @@ class Buffers:
                     f"persistent=False, or pass ignore=[{name!r}] or broadcast_buffers=False"
                 )
             )
-        return [mine[name] for name in kinds[0] if name not in differing and not tensor_problem(mine[name])]
+        return [local[name] for name in kinds[0] if name not in differing and not tensor_problem(local[name])]

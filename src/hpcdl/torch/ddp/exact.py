@@ -13,7 +13,7 @@ from torch import nn
 
 import hpcdl
 from hpcdl.errors import in_step
-from hpcdl.torch.ddp.agreement import Report
+from hpcdl.torch.ddp.agreement import Status
 from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
@@ -47,13 +47,13 @@ class ExactReducer(Reducer):
         super().__init__((), comm, compare_parameters=False, **options)  # the guard compares buffers too
         # MPI's own all-reduce may not take device memory.
         make = HostSums if algorithm == "native" else sums_for
-        self._sums, self._parts = make(model, self.comm, inf, in_memory=algorithm == "auto"), 0
+        self._sums, self._micro_batches = make(model, self.comm, inf, in_memory=algorithm == "auto"), 0
         self._reduce = partial(hpcdl.allreduce, comm=self.comm, algorithm=algorithm)
         self._version: int | None = None
         self._guard, self._steps = StateGuard(model, compare=compare_parameters), 0
         self._replay = Replay(model)
-        self._watch(self._sums.named)
-        self.on.before_exchange.append(_report_all_used)
+        self._hook_parameters(self._sums.named)
+        self.extensions.before_exchange.append(_report_all_used)
         self._unstepped: dict[int, int] = {}
         """The parameters whose reduced gradient no step has used yet, with their versions."""
         self._carried: dict[int, torch.Tensor] = {}
@@ -72,13 +72,13 @@ class ExactReducer(Reducer):
             )
         )
 
-    def settle(self) -> None:
+    def prepare_pass(self) -> None:
         """Ahead of a forward or a backward pass."""
-        if self._unfinished:
-            self._parts, self._version, self._carried = 0, None, {}
-        super().settle()
-        self._open()
-        if self._guard.own.owners and not in_backward():
+        if self._reduction_pending:
+            self._micro_batches, self._version, self._carried = 0, None, {}
+        super().prepare_pass()
+        self._begin_step()
+        if self._guard.custom_buffers.owners and not in_backward():
             self._replay.record()
         self._clear_gradients(carry=in_backward())  # after forward, the loop may still clear them, or step
 
@@ -86,19 +86,19 @@ class ExactReducer(Reducer):
         """Drop the gradients that a step has used. With `carry`, set the others aside."""
         if self._unstepped:
             self._forget_manual_step()
-        for number, (_, parameter) in enumerate(self.named):
-            if number not in self._unstepped:
+        for index, (_, parameter) in enumerate(self.named):
+            if index not in self._unstepped:
                 parameter.grad = None
             elif carry and parameter.grad is not None:
-                self._carried[number] = parameter.grad.clone()  # the next sum reuses its memory
+                self._carried[index] = parameter.grad.clone()  # the next sum reuses its memory
                 parameter.grad = None
         if carry:
             self._unstepped = {}
 
     def _forget_manual_step(self) -> None:
         """Take it for a step without an optimiser if all parameters that have a gradient were changed in place."""
-        for number, before in self._unstepped.items():
-            parameter = self.named[number][1]
+        for index, before in self._unstepped.items():
+            parameter = self.named[index][1]
             if parameter.grad is not None and version(parameter) == before:
                 return
         self._unstepped = {}
@@ -106,93 +106,93 @@ class ExactReducer(Reducer):
     def run_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Callable[..., None]]:
         """Call the module. Return its outputs, and the hook for their gradients."""
         # What forward does to a parameter, such as a clamp, is no step.
-        unchanged = [number for number, old in self._unstepped.items() if version(self.named[number][1]) == old]
+        unchanged = [index for index, old in self._unstepped.items() if version(self.named[index][1]) == old]
         outputs = module(*args, **kwargs)
-        for number in unchanged:
-            if number in self._unstepped:
-                self._unstepped[number] = version(self.named[number][1])
+        for index in unchanged:
+            if index in self._unstepped:
+                self._unstepped[index] = version(self.named[index][1])
         # A forward pass for a metric must not end the step early, so a request counts only if backward reaches it.
         self.sync.requested = False
         if self.sync.enabled and self.sync.required:
-            return outputs, self._begin_requested
+            return outputs, self._begin_requested_backward
         self._had_local_forward |= torch.is_grad_enabled()
-        return outputs, self.begin
+        return outputs, self.begin_backward
 
-    def _begin_requested(self, *_: object) -> None:
+    def _begin_requested_backward(self, *_: object) -> None:
         self._reached_request = True
-        self.begin()
+        self.begin_backward()
 
     def _add_carried(self) -> None:
         while self._carried:
-            number, earlier = self._carried.popitem()
-            parameter = self.named[number][1]
+            index, earlier = self._carried.popitem()
+            parameter = self.named[index][1]
             if parameter.grad is not None:
                 parameter.grad = earlier + parameter.grad
             elif earlier.any():  # an unused parameter keeps None, also after zero_grad(set_to_none=False)
                 parameter.grad = earlier
-        self._unstepped = {number: version(each) for number, (_, each) in enumerate(self.named)}
+        self._unstepped = {index: version(each) for index, (_, each) in enumerate(self.named)}
 
     def before_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Note a step. Not every optimiser changes the parameters' versions."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                self._unstepped.pop(self.numbers.get(id(parameter), -1), None)
+                self._unstepped.pop(self.index_of.get(id(parameter), -1), None)
 
-    def first_arrived(self, parameter: torch.Tensor) -> None:
+    def _on_first_gradient(self, parameter: torch.Tensor) -> None:
         """Begin a pass that has bypassed the wrapper. Autograd has already added to this parameter's gradient."""
-        self._unstepped.pop(self.numbers.get(id(parameter), -1), None)
-        super().first_arrived(parameter)
+        self._unstepped.pop(self.index_of.get(id(parameter), -1), None)
+        super()._on_first_gradient(parameter)
 
-    def _open(self) -> None:
+    def _begin_step(self) -> None:
         """A step begins with its first pass, and anew if a checkpoint was loaded since."""
-        if not self._parts and self._version != (now := sum(version(each) for _, each in self.named)):
+        if not self._micro_batches and self._version != (now := sum(version(each) for _, each in self.named)):
             self._sums.begin()
             self._guard.begin(self._steps)
             self._version = now
 
-    def arrived(self, number: int) -> None:
+    def _store_gradient(self, index: int) -> None:
         """The gradient stays with its parameter until backward ends."""
 
-    def _ended(self, synchronises: bool) -> None:
+    def _end_backward(self, synchronises: bool) -> None:
         synchronises |= self.sync.enabled and self._reached_request and self._had_local_forward
         self._reached_request = False
-        arrived = [(number, each) for number, (_, each) in enumerate(self.named) if each.grad is not None]
-        for number, parameter in arrived:
-            self._sums.add(number, parameter.grad)  # type: ignore[arg-type]
+        arrived = [(index, each) for index, (_, each) in enumerate(self.named) if each.grad is not None]
+        for index, parameter in arrived:
+            self._sums.add(index, parameter.grad)  # type: ignore[arg-type]
             parameter.grad = None
         if arrived:  # else it was torch.autograd.grad, in the midst of a micro-batch
-            self._sums.add_changes(self._guard.own.take())
+            self._sums.add_changes(self._guard.custom_buffers.take())
             self._sums.end_part()
-            for _ in self._guard.own.examine():
+            for _ in self._guard.custom_buffers.examine():
                 self._replay.run()
                 self._sums.end_part(counts=False)
             self._replay.clear()
             self._guard.end_part()
-            self._parts += 1
-        elif not self._parts:
+            self._micro_batches += 1
+        elif not self._micro_batches:
             self._add_carried()
-        super()._ended(synchronises and bool(arrived))
+        super()._end_backward(synchronises and bool(arrived))
 
     def reduce(self) -> None:
         """Add up the micro-batches of all ranks; a collective call."""
-        self._open()
+        self._begin_step()
         self._clear_gradients(carry=True)
-        self.agree(Report(completed=True))
-        parts = int(self._reduce(torch.from_numpy(np.array([self._parts]))))
-        told = self._reduce(host_vector([*self._guard.summary(), *self._sums.largest()]), op="max").tolist()
-        self._parts, self._version = 0, None
+        self.exchange_status(Status(completed=True))
+        parts = int(self._reduce(torch.from_numpy(np.array([self._micro_batches]))))
+        maxima = self._reduce(host_vector([*self._guard.summary(), *self._sums.largest()]), op="max").tolist()
+        self._micro_batches, self._version = 0, None
         self._had_local_forward = False
         self._reset()  # first, so that all ranks are between steps if the check raises
         self._guard.check(
-            Summary(*told[: len(Summary._fields)]), parts, Everybody(self.comm).reduce, self.comm.rank, self.comm.size
+            Summary(*maxima[: len(Summary._fields)]), parts, Everybody(self.comm).reduce, self.comm.rank, self.comm.size
         )
         self._steps += 1
-        self._sums.fit(told[len(Summary._fields) :], parts)
+        self._sums.fit(maxima[len(Summary._fields) :], parts)
         self._sums.add_up(self._reduce, average=self.average)
         self._sums.hand_over()
         self._add_carried()
 
 
-def _report_all_used(_: Reducer, report: Report) -> None:
+def _report_all_used(_: Reducer, status: Status) -> None:
     """The sums hold the gradients, so `.grad` says nothing."""
-    report.usage = [1] * len(report.usage)
+    status.usage = [1] * len(status.usage)

@@ -40,20 +40,20 @@ class AllReduce:
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
     ) -> None:
         self.wire_dtype = wire_dtype if wire_dtype and spans_nodes(comm) else None
-        self.algorithm, self.asked_dtype = algorithm, wire_dtype
+        self.algorithm, self.requested_dtype = algorithm, wire_dtype
         self._comm, self._average, self.op = comm, average, "mean" if average else "sum"
 
     def bind(self, buckets: Sequence[Bucket]) -> None:
         """Plan the all-reduce of these buckets (a collective call)."""
         options: dict[str, Any] = {"algorithm": self.algorithm, "average": self._average}
         if self.wire_dtype:
-            self.stages, plans = short(buckets, self._comm, self.wire_dtype, **options)
+            self.stages, plans = half_precision_stages(buckets, self._comm, self.wire_dtype, **options)
         else:
-            self.stages, plans = plain(buckets, self._comm, **options)
+            self.stages, plans = allreduce_stages(buckets, self._comm, **options)
             self.algorithms = [plan.about.algorithm if plan.about else "" for plan in plans]
         # MPI matches its own collectives by their order, and so does a device's communication stream.
-        is_ours = all(plan.about and plan.about.algorithm != "native" for plan in plans)
-        self.any_order = is_ours and all(bucket.device.is_host for bucket in buckets)
+        uses_schedules = all(plan.about and plan.about.algorithm != "native" for plan in plans)
+        self.any_order = uses_schedules and all(bucket.device.is_host for bucket in buckets)
 
     def __call__(self, bucket: Bucket) -> None:
         with nullcontext() if bucket.device.is_host else stream_ordered():
@@ -120,16 +120,19 @@ def allreduce_hook(comm: MPI.Comm | None, bucket: GradBucket) -> Tensor:
     return buffer
 
 
-def plain(
+def allreduce_stages(
     buckets: Sequence[Bucket], comm: MPI.Intracomm, *, average: bool, algorithm: str | Callable[..., Any]
 ) -> tuple[Stages, list[Plan]]:
     """The all-reduce of each bucket, bound once, and all its plans."""
     op = "mean" if average else "sum"
-    plans = [_bound(bucket, hpcdl.plan_allreduce(bucket.flat, comm, op=op, algorithm=algorithm)) for bucket in buckets]
+    plans = [
+        _label_for_trace(bucket, hpcdl.plan_allreduce(bucket.flat, comm, op=op, algorithm=algorithm))
+        for bucket in buckets
+    ]
     return lambda bucket: iter([plans[bucket.index]]), plans
 
 
-def short(
+def half_precision_stages(
     buckets: Sequence[Bucket],
     comm: MPI.Intracomm,
     dtype: torch.dtype,
@@ -148,61 +151,68 @@ def short(
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.compile.relay import UNSCHEDULED, relayed
 
-    inside, between = lanes(comm)
-    relay, divisor = None, inside.size  # a sum might leave what 16 bits can hold
+    intra_node, inter_node = node_communicators(comm)
+    relay, divisor = None, intra_node.size  # a sum might leave what 16 bits can hold
     if algorithm not in UNSCHEDULED:
         outer, flat = resolve(algorithm) if isinstance(algorithm, str) else ("", "")
-        if outer == "by_node" and inside.size > 1:
+        if outer == "by_node" and intra_node.size > 1:
             algorithm = flat
         else:
-            inside, between = channel(comm).other("alone", lambda: cast("MPI.Intracomm", comm.Split(comm.rank))), comm
+            intra_node, inter_node = (
+                channel(comm).other("alone", lambda: cast("MPI.Intracomm", comm.Split(comm.rank))),
+                comm,
+            )
         relay, divisor = relayed(algorithm), comm.size
 
     def bind(bucket: Bucket) -> tuple[Tensor, Tensor, Plan, Plan, Plan]:
-        mine = (bucket.flat if bucket.home is None else bucket.home)[hpcdl.share(len(bucket.flat), inside)]
-        narrow = torch.empty_like(mine, dtype=dtype if mine.dtype in (torch.float32, torch.float64) else mine.dtype)
-        op, name = ("sum", relay) if relay else ("mean", of_raw_terms(narrow, between, algorithm))
+        shard = (bucket.flat if bucket.plan_memory is None else bucket.plan_memory)[
+            hpcdl.share(len(bucket.flat), intra_node)
+        ]
+        half_shard = torch.empty_like(
+            shard, dtype=dtype if shard.dtype in (torch.float32, torch.float64) else shard.dtype
+        )
+        op, name = ("sum", relay) if relay else ("mean", of_raw_terms(half_shard, inter_node, algorithm))
         return (
-            mine,
-            narrow,
-            _bound(bucket, hpcdl.plan_reduce_scatter(bucket.flat, inside)),
-            _bound(bucket, hpcdl.plan_allreduce(narrow, between, op=op, algorithm=name)),
-            _bound(bucket, hpcdl.plan_allgather(bucket.flat, inside)),
+            shard,
+            half_shard,
+            _label_for_trace(bucket, hpcdl.plan_reduce_scatter(bucket.flat, intra_node)),
+            _label_for_trace(bucket, hpcdl.plan_allreduce(half_shard, inter_node, op=op, algorithm=name)),
+            _label_for_trace(bucket, hpcdl.plan_allgather(bucket.flat, intra_node)),
         )
 
     bound = [bind(bucket) for bucket in buckets]
 
     def stages(bucket: Bucket) -> Iterator[Plan]:
-        mine, narrow, add_up, exchange, hand_out = bound[bucket.index]
-        yield add_up
-        narrow.copy_(mine.div_(divisor))
-        yield exchange
-        mine.copy_(narrow)
-        yield hand_out
+        shard, half_shard, reduce_scatter, allreduce, allgather = bound[bucket.index]
+        yield reduce_scatter
+        half_shard.copy_(shard.div_(divisor))
+        yield allreduce
+        shard.copy_(half_shard)
+        yield allgather
         if not average:
             bucket.flat.mul_(comm.size)
 
     return stages, [plan for each in bound for plan in each[2:]]
 
 
-def _bound(bucket: Bucket, plan: Plan) -> Plan:
+def _label_for_trace(bucket: Bucket, plan: Plan) -> Plan:
     """The plan, of which a trace tells the bucket."""
     assert plan.about is not None
     plan.about.bucket = bucket.index
     return plan
 
 
-def lanes(comm: Any) -> tuple[MPI.Intracomm, ...]:
+def node_communicators(comm: Any) -> tuple[MPI.Intracomm, ...]:
     """Who adds up inside a node, and who then speaks between the nodes; made once for a communicator.
 
     Where the nodes have unequal numbers of ranks, every rank is alone inside, and all speak with all.
     """
     from hpcdl.comm.channel import channel
 
-    own = channel(comm)
-    equal = len(set(map(len, own.nodes))) == 1
-    inside = own.other("lanes", lambda: comm.Split(own.node[0] if equal else comm.rank, comm.rank))
-    return inside, own.other("between lanes", lambda: comm.Split(inside.rank, comm.rank))
+    state = channel(comm)
+    same_size = len(set(map(len, state.nodes))) == 1
+    intra_node = state.other("lanes", lambda: comm.Split(state.node[0] if same_size else comm.rank, comm.rank))
+    return intra_node, state.other("between lanes", lambda: comm.Split(intra_node.rank, comm.rank))
 
 
 def spans_nodes(comm: MPI.Intracomm) -> bool:

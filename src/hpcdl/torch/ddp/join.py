@@ -38,7 +38,7 @@ class Join:
                 "join() does not support a module with SyncBatchNorm, whose forward pass needs all ranks: give all "
                 "ranks equally many batches (torch's DistributedSampler does), or use BatchNorm"
             )
-        self._wrapped, self._reducer, self._comm = wrapped, reducer, reducer.meeting
+        self._wrapped, self._reducer, self._comm = wrapped, reducer, reducer.control_comm
         self._among_active, self._throws = among_active, throws
         self._active = [*range(self._comm.size)]
         """The ranks that had data last."""
@@ -48,26 +48,28 @@ class Join:
     @contextmanager
     def block(self) -> Iterator[None]:
         """Run the caller's loop, then stand in until all ranks have finished, then make the ranks equal."""
-        reducer, scaler, on = self._reducer, self._reducer.scaler, self._reducer.on
+        reducer, scaler, extensions = self._reducer, self._reducer.scaler, self._reducer.extensions
         # A rank that has finished takes no more steps, so its parameters differ until the end.
-        compares, reducer.compares = reducer.compares, False
-        rescaling = replace(on, after_reduction=[*on.after_reduction, self._rescale])
-        reducer.on = replace(rescaling, before_exchange=[*on.before_exchange, lambda *_: self._meet(REDUCING)])
+        compare_parameters, reducer.compare_parameters = reducer.compare_parameters, False
+        rescaling = replace(extensions, after_reduction=[*extensions.after_reduction, self._rescale])
+        reducer.extensions = replace(
+            rescaling, before_exchange=[*extensions.before_exchange, lambda *_: self._announce(REDUCING)]
+        )
         try:
-            self._before_unscaling(lambda: self._meet(UNSCALING))
+            self._before_unscaling(lambda: self._announce(UNSCALING))
             try:
                 yield
-                reducer.settle()
+                reducer.prepare_pass()
             finally:
-                reducer.on = rescaling
+                reducer.extensions = rescaling
                 self._before_unscaling(lambda: None)
-            while (doing := self._meet(FINISHED)) != FINISHED:
-                if scaler is not None and doing == UNSCALING:
+            while (action := self._announce(FINISHED)) != FINISHED:
+                if scaler is not None and action == UNSCALING:
                     scaler.take_part()
                 else:
-                    reducer.stand_in()
+                    reducer.reduce_zeros()
         finally:
-            reducer.compares, reducer.on = compares, on
+            reducer.compare_parameters, reducer.extensions = compare_parameters, extensions
             if reducer.buffers:
                 reducer.buffers.root = 0
         self._copy_from(self._active[0])
@@ -76,21 +78,21 @@ class Join:
         if self._reducer.scaler is not None:
             self._reducer.scaler.announce = call
 
-    def _meet(self, doing: int) -> int:
+    def _announce(self, action: int) -> int:
         """Tell all ranks what this one does next. Return what those that have data do."""
-        said = np.zeros(self._comm.size, np.uint8)
-        said[self._comm.rank] = doing
-        everybody: list[int] = hpcdl.allreduce(said, self._comm, op="max").tolist()
-        if active := [rank for rank, theirs in enumerate(everybody) if theirs != FINISHED]:
+        message = np.zeros(self._comm.size, np.uint8)
+        message[self._comm.rank] = action
+        all_ranks: list[int] = hpcdl.allreduce(message, self._comm, op="max").tolist()
+        if active := [rank for rank, theirs in enumerate(all_ranks) if theirs != FINISHED]:
             self._active = active
             if self._reducer.buffers:
                 self._reducer.buffers.root = active[0]
-            if self._throws and FINISHED in everybody:
-                self._reducer.drain()
+            if self._throws and FINISHED in all_ranks:
+                self._reducer.abort_reduction()
                 self._reducer.drop_gradients()
-                ended = f"rank {everybody.index(FINISHED)} has exhausted its inputs"
+                ended = f"rank {all_ranks.index(FINISHED)} has exhausted its inputs"
                 raise in_step(RuntimeError(f"{ended}, and join(throw_on_early_termination=True) stops all ranks"))
-        return max(everybody)
+        return max(all_ranks)
 
     def _rescale(self, *_: object) -> None:
         if self._among_active and len(self._active) < self._comm.size:
@@ -101,7 +103,7 @@ class Join:
         copy_from_root([each for _, each in self._wrapped.named_parameters()], self._comm, root)
         buffers = Buffers(self._wrapped, self._comm)
         buffers.root = root
-        buffers.broadcast(alike=False)
+        buffers.broadcast(same_layout=False)
         if self._reducer.scaler is not None:
             self._reducer.scaler.follow(self._comm, root)
         if len(self._active) < self._comm.size:

@@ -10,67 +10,67 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.core import BucketReducer
 
 
-def guard(reducer: BucketReducer, bucket: Bucket) -> None:
+def divert_late_gradients(reducer: BucketReducer, bucket: Bucket) -> None:
     """Hook the parameters of a bucket that starts, so that such gradients stay out of it."""
-    if _is_watched(reducer):
+    if _can_divert(reducer):
         parameters = [slot.parameter for slot in bucket.slots]
-        reducer.parameter_hooks.add_before(parameters, partial(_keep_out, weakref.ref(reducer)))
+        reducer.parameter_hooks.add_before(parameters, partial(_divert, weakref.ref(reducer)))
 
 
-def _is_watched(reducer: BucketReducer) -> bool:
+def _can_divert(reducer: BucketReducer) -> bool:
     """Return whether the buckets overlap backward between nodes, and lie in host memory."""
-    overlap = reducer.in_flight
-    return bool(overlap and overlap.between_nodes) and all(each.device.is_host for each in reducer.buckets)
+    scheduler = reducer.scheduler
+    return bool(scheduler and scheduler.between_nodes) and all(each.device.is_host for each in reducer.buckets)
 
 
-def report(reducer: BucketReducer, report: Report) -> None:
+def report_late_gradients(reducer: BucketReducer, status: Status) -> None:
     """Report this rank's late gradients."""
-    for number in _late(reducer):
-        report.late = report.usage[number] = True
+    for index in _diverted_indices(reducer):
+        status.late = status.usage[index] = True
 
 
-def add(reducer: BucketReducer, verdict: Verdict) -> None:
+def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -> None:
     """End the guard. Reduce the gradients that any rank has kept out, and add them in (a collective call)."""
     reducer.parameter_hooks.remove_before()
-    if not verdict.late:
+    if not global_status.late:
         return
-    late, anywhere = _late(reducer), np.zeros(len(reducer.slots), np.uint8)
+    late, anywhere = _diverted_indices(reducer), np.zeros(len(reducer.slots), np.uint8)
     anywhere[[*late]] = 1
-    for number in hpcdl.allreduce(anywhere, reducer.meeting, op="max").nonzero()[0]:
-        slot = reducer.slots[number]
-        gradient = slot.parameter.grad if number in late else None
+    for index in hpcdl.allreduce(anywhere, reducer.control_comm, op="max").nonzero()[0]:
+        slot = reducer.slots[index]
+        gradient = slot.parameter.grad if index in late else None
         rest = torch.zeros_like(slot.view) if gradient is None else gradient.to_dense()
-        slot.view.add_(hpcdl.allreduce(rest, reducer.meeting, op=reducer.allreduce.op))
-        slot.show()
+        slot.view.add_(hpcdl.allreduce(rest, reducer.control_comm, op=reducer.allreduce.op))
+        slot.set_as_gradient()
 
 
 def clear_buckets(reducer: BucketReducer) -> None:
     """Zero the buckets of a failed pass: the program may have zeroed them in place while sums were arriving."""
-    if _is_watched(reducer) and (overlap := reducer.in_flight):
+    if _can_divert(reducer) and (scheduler := reducer.scheduler):
         for bucket in reducer.buckets:
             bucket.flat.zero_()
-        for number, slot in enumerate(reducer.slots):  # short gradients may not have been copied yet
-            if overlap.counts[number] and number not in overlap.kept_out and slot.parameter.grad is not None:
-                slot.show()
+        for index, slot in enumerate(reducer.slots):  # short gradients may not have been copied yet
+            if scheduler.counts[index] and index not in scheduler.diverted and slot.parameter.grad is not None:
+                slot.set_as_gradient()
 
 
-def _keep_out(me: weakref.ref[BucketReducer], identity: int, _: Tensor) -> None:
+def _divert(reference: weakref.ref[BucketReducer], parameter_id: int, _: Tensor) -> None:
     """Before autograd accumulates a gradient, make sure that it does not write to a bucket in flight."""
-    if (reducer := me()) is None or (number := reducer.numbers.get(identity)) is None:
+    if (reducer := reference()) is None or (index := reducer.index_of.get(parameter_id)) is None:
         return
-    if reducer.end() is None:
-        reducer.settle()
-    elif (overlap := reducer.in_flight) and overlap.has_started(number) and reducer.hook is reducer.allreduce:
-        if number in overlap.provisional | overlap.kept_out:
+    if reducer.final_callback() is None:
+        reducer.prepare_pass()
+    elif (scheduler := reducer.scheduler) and scheduler.has_started(index) and reducer.hook is reducer.allreduce:
+        if index in scheduler.provisional | scheduler.diverted:
             return
-        reducer.slots[number].parameter.grad = None
-        overlap.kept_out.add(number)
+        reducer.slots[index].parameter.grad = None
+        scheduler.diverted.add(index)
 
 
-def _late(reducer: BucketReducer) -> set[int]:
-    return reducer.in_flight.kept_out if reducer.in_flight else set()
+def _diverted_indices(reducer: BucketReducer) -> set[int]:
+    return reducer.scheduler.diverted if reducer.scheduler else set()

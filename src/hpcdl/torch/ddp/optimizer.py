@@ -92,11 +92,11 @@ def DistributedOptimizer(  # the name that people know
 
 def reducing(optimizer: Any, named_parameters: Iterable[tuple[str, Tensor]] | None, comm: Any, **options: Any) -> Any:
     """The same with any options of a `Synchronizer` and its `StepReducer`."""
-    own = optimizer._synchronizer = Synchronizer(optimizer, named_parameters or (), comm, **options)
-    optimizer.register_step_pre_hook(own.before_step)
-    optimizer.synchronize, optimizer.skip_synchronize = own.synchronize, own.skip_synchronize
-    if own.reducer.passes or own.reducer.sums_once or own.reducer.skips:
-        optimizer.zero_grad = own.zero_grad
+    synchronizer = optimizer._synchronizer = Synchronizer(optimizer, named_parameters or (), comm, **options)
+    optimizer.register_step_pre_hook(synchronizer.before_step)
+    optimizer.synchronize, optimizer.skip_synchronize = synchronizer.synchronize, synchronizer.skip_synchronize
+    if synchronizer.reducer.passes or synchronizer.reducer.sums_once or synchronizer.reducer.skips:
+        optimizer.zero_grad = synchronizer.zero_grad
     return optimizer
 
 
@@ -179,11 +179,11 @@ class Synchronizer:
 
     def _reduced(self, loss: Any) -> Any:
         """Return a closure's loss, reduced like the gradients. A rank whose closure returns None counts with 0."""
-        op, comm = self.reducer.allreduce.op, self.reducer.meeting
+        op, comm = self.reducer.allreduce.op, self.reducer.control_comm
         if isinstance(loss, Tensor) and loss.numel() != 1:
             return hpcdl.allreduce(loss.detach().clone(), comm, op=op)
-        mine = loss.item() if isinstance(loss, Tensor) else loss if isinstance(loss, int | float) else 0
-        total = hpcdl.allreduce(np.array([mine], np.float64), comm, op=op).item()
+        local = loss.item() if isinstance(loss, Tensor) else loss if isinstance(loss, int | float) else 0
+        total = hpcdl.allreduce(np.array([local], np.float64), comm, op=op).item()
         if isinstance(loss, Tensor):
             return torch.full_like(loss, total)
         return total if isinstance(loss, int | float) else loss

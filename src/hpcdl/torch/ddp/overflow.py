@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 import torch
 
-from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.changes import Source
 from hpcdl.torch.ddp.core import BucketReducer
@@ -22,23 +22,23 @@ class ScaledReducer(BucketReducer):
     """The loss scaler that sees this rank's gradients before they are reduced."""
 
 
-def look(reducer: ScaledReducer, bucket: Bucket) -> None:
+def check_bucket(reducer: ScaledReducer, bucket: Bucket) -> None:
     """Check a bucket that starts during backward."""
-    if reducer.scaler and reducer.in_flight:
-        reducer.in_flight.in_order.collect(bucket)
+    if reducer.scaler and reducer.scheduler:
+        reducer.scheduler.sequential.wait_for_writers(bucket)
         reducer.scaler.look(cast(Source, reducer), [bucket])
 
 
-def report(reducer: ScaledReducer, report: Report) -> None:
+def report_overflow(reducer: ScaledReducer, status: Status) -> None:
     """Check the other buckets, and report whether any gradient of this rank is not finite."""
-    if reducer.scaler is not None and report.reduces:
-        rest, waits = reducer.unstarted(), _can_guard_hook(reducer)
-        report.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), rest, [], waits=waits)
+    if reducer.scaler is not None and status.reduces:
+        rest, waits = reducer.unstarted_buckets(), _can_guard_hook(reducer)
+        status.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), rest, [], waits=waits)
 
 
-def skip_hook(reducer: BucketReducer, verdict: Verdict) -> bool:
+def skip_hook(reducer: BucketReducer, global_status: GlobalStatus) -> bool:
     """After an overflow, make all gradients nan and return True: a custom hook may keep state."""
-    if not (verdict.overflowed and _can_guard_hook(reducer)):
+    if not (global_status.overflowed and _can_guard_hook(reducer)):
         return False
     for slot in reducer.slots:
         slot.view.fill_(torch.nan)
@@ -47,4 +47,4 @@ def skip_hook(reducer: BucketReducer, verdict: Verdict) -> bool:
 
 def _can_guard_hook(reducer: BucketReducer) -> bool:
     """With overlap, the hook has run before the ranks know of an overflow."""
-    return reducer.hook is not reducer.allreduce and not reducer.in_flight
+    return reducer.hook is not reducer.allreduce and not reducer.scheduler

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hpcdl.runtime.chain import Chain
 
 
-class InOrder:
+class SequentialHooks:
     """Calls a hook on bucket after bucket, as jobs of the progress engine.
 
     On a GPU each runs after the kernels that fill the bucket, and before those that the waiting caller launches.
@@ -36,7 +36,7 @@ class InOrder:
         """Note that the current stream writes to the bucket. Autograd gives each gradient the stream of its forward."""
         self._writers.setdefault(bucket, set()).add(bucket.device.current_stream())
 
-    def collect(self, bucket: Bucket) -> None:
+    def wait_for_writers(self, bucket: Bucket) -> None:
         """Make the current stream wait for all that have written to the bucket."""
         for stream in self._writers.pop(bucket, ()):
             bucket.device.order(stream, bucket.device.current_stream())
@@ -45,7 +45,7 @@ class InOrder:
         """Start the hook on a bucket."""
         job = partial(hook, bucket)
         if not bucket.device.is_host:
-            self.collect(bucket)
+            self.wait_for_writers(bucket)
             self._handoffs.append(handoff := Handoff(bucket.flat))
             job = partial(handoff.run, job)
         self._futures.append(self._jobs.submit(job))
@@ -60,7 +60,7 @@ class InOrder:
             self._handoffs.pop().join()
 
 
-class Overlap:
+class BucketScheduler:
     """Starts each bucket as soon as it has its gradients.
 
     Between nodes the default all-reduce is a non-blocking call for each bucket, in any order, so a parameter that is
@@ -70,39 +70,39 @@ class Overlap:
     def __init__(self, buckets: Sequence[Bucket], *, between_nodes: bool, eager: bool) -> None:
         from hpcdl.comm.progress import poll  # starts MPI
 
-        self.in_order, self._poll = InOrder(eager=eager), poll
+        self.sequential, self._poll = SequentialHooks(eager=eager), poll
         self._buckets, self.between_nodes = buckets, between_nodes
-        self._places = [bucket.index for bucket in buckets for _ in bucket.slots]
+        self._bucket_of = [bucket.index for bucket in buckets for _ in bucket.slots]
         self._on_gpu = {bucket.index for bucket in buckets if not bucket.device.is_host}
-        self.expected = [0] * len(self._places)
+        self.expected = [0] * len(self._bucket_of)
         """How many gradients each parameter gets before its bucket starts: several under reentrant checkpoints."""
         self._calls: list[Chain] = []
         self.reset()
 
     def reset(self) -> None:
         """Count from zero."""
-        self.counts = [0] * len(self._places)
+        self.counts = [0] * len(self._bucket_of)
         self.started: set[int] = set()
-        self.kept_out: set[int] = set()
+        self.diverted: set[int] = set()
         """The parameters whose `.grad` was detached from a started bucket, so that more gradients can arrive."""
         self.provisional: set[int] = set()
         """Those whose bucket has started with a part of the gradient, which goes on accumulating in `.grad`."""
         self._missing = [len(bucket.slots) for bucket in self._buckets]
         self.full: list[Bucket] = []
-        """The buckets that have got their last gradient since `ready` was called."""
+        """The buckets that have got their last gradient since `ready_buckets` was called."""
 
-    def has_started(self, number: int) -> bool:
+    def has_started(self, index: int) -> bool:
         """Return whether the bucket of this parameter is on its way."""
-        return self._places[number] in self.started
+        return self._bucket_of[index] in self.started
 
-    def awaits_first(self, number: int) -> bool:
+    def awaits_first_gradient(self, index: int) -> bool:
         """Return whether this parameter has had gradients in earlier passes and none in this one, nor has started."""
-        return bool(self.expected[number]) and not (self.counts[number] or self.has_started(number))
+        return bool(self.expected[index]) and not (self.counts[index] or self.has_started(index))
 
-    def is_repeat(self, number: int) -> bool:
+    def is_late(self, index: int) -> bool:
         """Return whether a new gradient's bucket has started. RuntimeError if the gradient was written to it."""
-        if (has_started := self.has_started(number)) and number not in self.kept_out | self.provisional:
-            name = [slot.name for bucket in self._buckets for slot in bucket.slots][number]
+        if (has_started := self.has_started(index)) and index not in self.diverted | self.provisional:
+            name = [slot.name for bucket in self._buckets for slot in bucket.slots][index]
             raise RuntimeError(
                 f"{name} got another gradient in the same backward pass, more than in any pass before, when its "
                 "bucket was already being reduced: pass use_reentrant=False to checkpoints, or overlap=False here"
@@ -114,18 +114,18 @@ class Overlap:
         if self.counts != self.expected:
             self.expected = [*map(max, self.expected, self.counts)]
 
-    def count(self, number: int) -> bool:
+    def count_gradient(self, index: int) -> bool:
         """Note that a parameter has got a gradient. Return whether there may be a bucket to start or to advance."""
-        if (index := self._places[number]) in self._on_gpu:
-            self.in_order.note_stream(self._buckets[index])
-        self.counts[number] = count = self.counts[number] + 1
-        if count == self.expected[number]:
-            self._missing[index] = missing = self._missing[index] - 1
+        if (bucket_index := self._bucket_of[index]) in self._on_gpu:
+            self.sequential.note_stream(self._buckets[bucket_index])
+        self.counts[index] = count = self.counts[index] + 1
+        if count == self.expected[index]:
+            self._missing[bucket_index] = missing = self._missing[bucket_index] - 1
             if not missing:
-                self.full.append(self._buckets[index])
+                self.full.append(self._buckets[bucket_index])
         return bool(self.full or self._calls)
 
-    def ready(self, hook: Hook) -> Iterator[Bucket]:
+    def ready_buckets(self, hook: Hook) -> Iterator[Bucket]:
         """Yield the buckets that may start now. The caller starts each."""
         from hpcdl.comm.progress import has_threads
 
@@ -150,7 +150,7 @@ class Overlap:
         if self.is_non_blocking(hook):
             self._calls.append(Chain(hook.stages(bucket)))
         else:
-            self.in_order.reduce(hook, bucket)
+            self.sequential.reduce(hook, bucket)
 
     def poll(self) -> None:
         """Advance the calls in flight from a hook. Where hooks are far apart, the progress thread takes over."""
@@ -161,4 +161,4 @@ class Overlap:
         """Wait until all that have started are reduced."""
         while self._calls:
             self._calls.pop(0).wait()
-        self.in_order.wait()
+        self.sequential.wait()

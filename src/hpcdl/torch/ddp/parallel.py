@@ -21,7 +21,7 @@ from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp import arguments, attributes
-from hpcdl.torch.ddp.agreement import Report
+from hpcdl.torch.ddp.agreement import Status
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.exact import ExactReducer
@@ -199,14 +199,16 @@ class DistributedDataParallel(nn.Module):
         # Exact sums do not depend on a parameter's type or memory format.
         reducer.changes = Changes(self._wrapped, trainable, Tensor.size if options["same_result"] else layout)
         reducer.parameter_hooks.add_frozen(each for _, each in named if not each.requires_grad)
-        reducer.on_change = partial(_broadcast_new, WeakIdKeyDictionary({p: None for _, p in named}), reducer.meeting)
+        reducer.on_change = partial(
+            _broadcast_new, WeakIdKeyDictionary({p: None for _, p in named}), reducer.control_comm
+        )
         if options["broadcast_buffers"] and not options["same_result"]:
-            reducer.buffers = Buffers(self._wrapped, reducer.meeting)
+            reducer.buffers = Buffers(self._wrapped, reducer.control_comm)
         if options["find_unused_parameters"] and reducer.comm.rank == 0:
-            reducer.on.after_exchange.append(partial(_warn_of_unused, set()))
+            reducer.extensions.after_exchange.append(partial(_warn_of_unused, set()))
         reducer.sparse.on_first = listen
-        reducer.sparse.expect(module)
-        reducer.tied.expect(reducer, module)
+        reducer.sparse.add_module(module)
+        reducer.tied.add_module(reducer, module)
 
     def _synchronise_norms(self) -> None:
         """Synchronise the layers of torch's nn.SyncBatchNorm that would use each rank's batch alone."""
@@ -230,7 +232,7 @@ class DistributedDataParallel(nn.Module):
             if not self._has_trained and self.training:
                 self._before_first_training()
             if self._connecting_hooks is None:
-                self.reducer.settle()
+                self.reducer.prepare_pass()
                 # New parameters must be rank 0's before they are used. Other changes are found when backward begins.
                 if self.training and self.reducer.changes and self.reducer.changes.may_have_new():
                     self._synchronise_norms()
@@ -244,7 +246,7 @@ class DistributedDataParallel(nn.Module):
             outputs, begin = cast(ExactReducer, self.reducer).run_forward(self.module, args, kwargs)
         else:
             outputs = self.module(*args, **kwargs)
-            begin = self.reducer.begin
+            begin = self.reducer.begin_backward
         # A hook of a parameter could not tell when backward has ended: under reentrant checkpoints a small backward
         # pass of its own ends for every block. The outputs' gradients come ahead of all others, in the outermost one.
         tensors = [each for each in _tensors(outputs) if each.grad_fn is not None]
@@ -264,7 +266,7 @@ class DistributedDataParallel(nn.Module):
         """The hook on a copy's outputs. A pass that only differentiates by the inputs needs no other rank."""
         nodes = [get_gradient_edge(each).node for each in self._wrapped.parameters() if each.requires_grad]
         if self._needs_reducer() and any(map(will_accumulate, nodes)):
-            self.reducer.begin()
+            self.reducer.begin_backward()
 
     def _needs_reducer(self) -> bool:
         """Return whether a copy's backward pass does more than add to the local gradients."""
@@ -304,7 +306,7 @@ class DistributedDataParallel(nn.Module):
             self._refuse_same_result("a change of broadcast_buffers")
             self._options["broadcast_buffers"] = value
             if self._connecting_hooks is None:
-                self.reducer.buffers = Buffers(self._wrapped, self.reducer.meeting) if value else None
+                self.reducer.buffers = Buffers(self._wrapped, self.reducer.control_comm) if value else None
 
     forward_sync_buffers = broadcast_buffers
 
@@ -397,7 +399,7 @@ def _connect_on_gradient(reference: weakref.ref[DistributedDataParallel], parame
     """Connect a copy whose module was called directly, and have this backward pass end with a reduction."""
     wrapper = reference()
     if wrapper is not None and wrapper._needs_reducer():
-        wrapper.reducer.first_arrived(parameter)
+        wrapper.reducer._on_first_gradient(parameter)
 
 
 def _broadcast_to_copy(parameters: Named, buffers: Named, comm: MPI.Intracomm | None) -> None:
@@ -432,9 +434,9 @@ def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: Named) -> None:
     copy_from_root([each.data for each in new], comm, 0)  # through .data, as a graph may have saved them
 
 
-def _warn_of_unused(warned: set[str], reducer: Reducer, report: Report, _: object) -> None:
+def _warn_of_unused(warned: set[str], reducer: Reducer, status: Status, _: object) -> None:
     """Warn once for each parameter."""
-    if report.reduces and (names := [name for name in reducer.unused if name not in warned]):
+    if status.reduces and (names := [name for name in reducer.unused if name not in warned]):
         warned.update(names)
         warn(f"no rank used these parameters in this step: {', '.join(names)}")
 

@@ -44,25 +44,25 @@ class StepReducer(Reducer):
         super().__init__(named, comm, **options)
         self.skips = Skips() if compares_skips else None
         if self.skips:
-            self.on.before_exchange.append(self.skips.report)
-            self.on.after_reduction.append(self.skips.compare)
+            self.extensions.before_exchange.append(self.skips.report)
+            self.extensions.after_reduction.append(self.skips.compare)
 
-    def _fill(self, named: Named, kept: list[Bucket]) -> None:
+    def _build_buckets(self, named: Named, kept: list[Bucket]) -> None:
         if self._ahead:
             self._ahead.finish(keep=False)
-        super()._fill(named, kept)
+        super()._build_buckets(named, kept)
         sends_ahead = self._sends_ahead and self._between_nodes and self.allreduce.any_order
-        self._ahead = Ahead(self.buckets, self.allreduce, self.comm, self.meeting) if sends_ahead else None
+        self._ahead = Ahead(self.buckets, self.allreduce, self.comm, self.control_comm) if sends_ahead else None
 
-    def _sum(self, buckets: Sequence[Bucket]) -> None:
-        super()._sum(self._ahead.finish() if self._ahead and self.hook is self.allreduce else buckets)
+    def _sum_buckets(self, buckets: Sequence[Bucket]) -> None:
+        super()._sum_buckets(self._ahead.finish() if self._ahead and self.hook is self.allreduce else buckets)
 
-    def first_arrived(self, parameter: Tensor) -> None:
+    def _on_first_gradient(self, parameter: Tensor) -> None:
         """Backward is no collective call here, so no pass begins."""
 
-    def arrived(self, number: int) -> None:
+    def _store_gradient(self, index: int) -> None:
         """A parameter's gradient has been added up."""
-        slot = self.slots[number]
+        slot = self.slots[index]
         parameter, gradient = slot.parameter, slot.parameter.grad
         if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
             return  # a converted parameter gets its new place in the step
@@ -70,9 +70,9 @@ class StepReducer(Reducer):
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
         if self.skips and not gradient.is_sparse:
-            self.skips.arrived(slot)
+            self.skips.on_gradient(slot)
         if not (gradient.is_sparse and self._stays_sparse(parameter)):
-            self.on.take(slot, True)
+            self.extensions.store_gradient(slot, True)
         if self.passes:
             self._arrivals[id(parameter)] += 1
             if self._arrivals[id(parameter)] > self.passes:
@@ -81,7 +81,7 @@ class StepReducer(Reducer):
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
         if self._ahead and self.hook is self.allreduce:
-            self._ahead.arrived(number)
+            self._ahead.on_gradient(index)
 
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""
@@ -107,4 +107,4 @@ class StepReducer(Reducer):
 
     def any_rank_has_new_gradients(self) -> bool:
         """Return whether any rank has run a backward pass since the last reduction (a collective call)."""
-        return bool(hpcdl.allreduce(np.array([len(self._fresh)]), self.meeting, op="max")[0])
+        return bool(hpcdl.allreduce(np.array([len(self._new_gradients)]), self.control_comm, op="max")[0])

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Bucket, Slot
 
 R = TypeVar("R")
 
 
 @dataclass
-class Points(Generic[R]):
-    """The functions that a reducer calls, in the order of a step. Only `take` runs for single gradients.
+class ExtensionPoints(Generic[R]):
+    """The functions that a reducer calls, in the order of a step. Only `store_gradient` runs for single gradients.
 
     They get the reducer as an argument and must not keep it: a reducer in a reference cycle would go on reducing after
     its wrapper was dropped.
@@ -22,19 +22,19 @@ class Points(Generic[R]):
 
     before_pass: list[Callable[[R], object]] = field(default_factory=list)
     """A backward pass begins, or a reduction without one. The buckets may be replaced here."""
-    take: Callable[[Slot, bool], object] = field(default=lambda slot, _: slot.take())
+    store_gradient: Callable[[Slot, bool], object] = field(default=lambda slot, _: slot.store_gradient())
     """Moves a gradient into its slot. It may put that off while the second argument, "a reduction is due", is False."""
     before_start: list[Callable[[R, Bucket], object]] = field(default_factory=list)
     """A full bucket is about to start during backward."""
-    before_exchange: list[Callable[[R, Report], object]] = field(default_factory=list)
+    before_exchange: list[Callable[[R, Status], object]] = field(default_factory=list)
     """May add to what this rank reports to the others."""
-    after_exchange: list[Callable[[R, Report, Verdict], object]] = field(default_factory=list)
+    after_exchange: list[Callable[[R, Status, GlobalStatus], object]] = field(default_factory=list)
     """All ranks have the verdict, so an error raised here is raised on all."""
-    skips_sum: list[Callable[[R, Verdict], bool]] = field(default_factory=list)
+    skip_sum: list[Callable[[R, GlobalStatus], bool]] = field(default_factory=list)
     """Returns True, on all ranks, to leave the buckets unreduced."""
-    after_sum: list[Callable[[R, Verdict], object]] = field(default_factory=list)
+    after_sum: list[Callable[[R, GlobalStatus], object]] = field(default_factory=list)
     """The buckets hold the result. Parameters that only other ranks have used have no `.grad` yet."""
-    after_reduction: list[Callable[[R, Verdict], object]] = field(default_factory=list)
+    after_reduction: list[Callable[[R, GlobalStatus], object]] = field(default_factory=list)
     """The gradients are final, and the reducer is ready for the next pass."""
-    after_drain: list[Callable[[R], object]] = field(default_factory=list)
+    after_abort: list[Callable[[R], object]] = field(default_factory=list)
     """A reduction was given up, and its buckets are no longer in flight."""

@@ -1,6 +1,6 @@
 """The reducer that DistributedDataParallel and DistributedOptimizer share: core.py, with its extensions attached.
 
-Read core.py first. This file chooses the buckets' sizes and whether they overlap backward, and `_points` lists what
+Read core.py first. This file chooses the buckets' sizes and whether they overlap backward, and `_extension_points` lists what
 runs at each extension point. `join()`, `same_result` and `find_unused_parameters` append theirs when they are used.
 """
 
@@ -14,12 +14,12 @@ from torch import Tensor
 
 from hpcdl.comm.communicators import own_communicator as own_communicator
 from hpcdl.torch.ddp import late, overflow, rebuild, unused
-from hpcdl.torch.ddp.agreement import FRESH, Report, Verdict
+from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, default_caps, fill
 from hpcdl.torch.ddp.gpu_host import check_host
 from hpcdl.torch.ddp.hooks import AllReduce, CommHook, spans_nodes
-from hpcdl.torch.ddp.overlap import Overlap
-from hpcdl.torch.ddp.points import Points
+from hpcdl.torch.ddp.overlap import BucketScheduler
+from hpcdl.torch.ddp.points import ExtensionPoints
 from hpcdl.torch.ddp.sparse import SparseGradients
 from hpcdl.torch.ddp.tied import TiedEmbeddings
 from hpcdl.torch.local_shards import require_plain
@@ -50,7 +50,7 @@ class Reducer(overflow.ScaledReducer):
         wire_dtype: torch.dtype | None = None,
         compare_parameters: bool = True,
     ) -> None:
-        meeting, self.comm = own_communicator(comm), own_communicator(comm, "gradients")
+        control_comm, self.comm = own_communicator(comm), own_communicator(comm, "gradients")
         self.average, self.overlap = average, overlap
         self.bucket_cap_mb, self._first_bucket_mb = bucket_cap_mb, first_bucket_mb
         self._between_nodes, self._spare_core = spans_nodes(self.comm), spare_core
@@ -64,26 +64,32 @@ class Reducer(overflow.ScaledReducer):
         """Called with the parameters that were unfrozen, converted or added, once all ranks have the same."""
 
         allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
-        super().__init__(allreduce, meeting, self._points(), compares=compare_parameters)
-        self._fill([each for each in named if each[1].requires_grad], [])
+        super().__init__(allreduce, control_comm, self._extension_points(), compare_parameters=compare_parameters)
+        self._build_buckets([each for each in named if each[1].requires_grad], [])
 
-    def _points(self) -> Points[Reducer]:
+    def _extension_points(self) -> ExtensionPoints[Reducer]:
         """Return what runs at each extension point. Several are collective calls, so their order matters."""
-        return Points(
-            before_pass=[lambda reducer: reducer.refresh(), self.tied.find_output_layer],
-            take=self.sparse.take,
-            before_start=[overflow.look, self.tied.keep, late.guard],
-            before_exchange=[overflow.report, self.tied.compare, late.report, self.sparse.report, _report_buffers],
-            after_exchange=[rebuild.refuse_one_sided, self.tied.agree],
-            skips_sum=[overflow.skip_hook],
-            after_sum=[_return_buckets, self.tied.correct, late.add],
-            after_reduction=[unused.show_residuals, self.sparse.exchange, _broadcast_buffers],
-            after_drain=[late.clear_buckets, self.tied.show],
+        return ExtensionPoints(
+            before_pass=[lambda reducer: reducer.refresh(), self.tied.hook_output_layer],
+            store_gradient=self.sparse.store_gradient,
+            before_start=[overflow.check_bucket, self.tied.save_sent_gradient, late.divert_late_gradients],
+            before_exchange=[
+                overflow.report_overflow,
+                self.tied.find_changed_rows,
+                late.report_late_gradients,
+                self.sparse.report_sparse_dims,
+                _report_buffers,
+            ],
+            after_exchange=[rebuild.check_changed_on_all_ranks, self.tied.check_same_tables],
+            skip_sum=[overflow.skip_hook],
+            after_sum=[_restore_storage, self.tied.reduce_changed_rows, late.reduce_late_gradients],
+            after_reduction=[unused.expose_residuals, self.sparse.exchange_touched_rows, _broadcast_buffers],
+            after_abort=[late.clear_buckets, self.tied.set_gradients],
         )
 
     # ---- the buckets ---------------------------------------------------------------------------------------------
 
-    def _fill(self, named: Named, kept: list[Bucket]) -> None:
+    def _build_buckets(self, named: Named, kept: list[Bucket]) -> None:
         """Make buckets for these parameters, after the kept ones (a collective call)."""
         require_plain(named)
         buckets = fill(named, self._caps(named), self.comm, kept)
@@ -91,8 +97,10 @@ class Reducer(overflow.ScaledReducer):
             self.overlap |= self._overlaps_on_gpu
             check_host(self.comm, overlaps=self.overlap)
         eager = self._spare_core or on_gpu
-        self.use(buckets, Overlap(buckets, between_nodes=self._between_nodes, eager=eager) if self.overlap else None)
-        self.tied.watch(self)
+        self.set_buckets(
+            buckets, BucketScheduler(buckets, between_nodes=self._between_nodes, eager=eager) if self.overlap else None
+        )
+        self.tied.find_tables(self)
 
     def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
         from hpcdl.comm.channel import channel
@@ -107,7 +115,7 @@ class Reducer(overflow.ScaledReducer):
         before, self.bucket_cap_mb = self._caps(self.named), bucket_cap_mb
         if self._caps(self.named) != before:
             self.refresh()
-            self._fill(self.named_parameters(), [])
+            self._build_buckets(self.named_parameters(), [])
             if self.changes:
                 self.changes.cover(list(self.named))
 
@@ -121,7 +129,7 @@ class Reducer(overflow.ScaledReducer):
         if self.hook is not self.allreduce or self.allreduce.wire_dtype:
             raise RuntimeError("there is a communication hook (or wire_dtype) already: make a new wrapper for another")
         self.keep_state_by_bucket()
-        self.hook, self.overlap, self._overlaps_on_gpu, self.in_flight = hook, False, False, None
+        self.hook, self.overlap, self._overlaps_on_gpu, self.scheduler = hook, False, False, None
 
     # ---- what the wrappers ask of the extensions -----------------------------------------------------------------
 
@@ -147,15 +155,15 @@ class Reducer(overflow.ScaledReducer):
     @property
     def unused(self) -> list[str]:
         """The trainable parameters that no rank gave a gradient between the last two reductions."""
-        ids = {id(each) for (_, each), code in zip(self.named, self._usage, strict=False) if code < FRESH}
+        ids = {id(each) for (_, each), code in zip(self.named, self._usage, strict=False) if code < NEW_GRADIENT}
         return [name for name, each in self.named_parameters() if id(each) in ids]
 
-    def first_arrived(self, parameter: Tensor) -> None:
+    def _on_first_gradient(self, parameter: Tensor) -> None:
         """Begin the backward pass, also if it bypasses the wrapper and has reached a parameter unfrozen since."""
-        if id(parameter) in self.numbers or any(each is parameter for _, each in self.named_parameters()):
-            gradient = parameter.grad  # `settle` may drop it, or clear the bucket that it lies in
-            gradient = gradient.clone() if self._unfinished and gradient is not None else gradient
-            self.begin()
+        if id(parameter) in self.index_of or any(each is parameter for _, each in self.named_parameters()):
+            gradient = parameter.grad  # `prepare_pass` may drop it, or clear the bucket that it lies in
+            gradient = gradient.clone() if self._reduction_pending and gradient is not None else gradient
+            self.begin_backward()
             if parameter.grad is not gradient:
                 parameter.grad = gradient
 
@@ -163,20 +171,20 @@ class Reducer(overflow.ScaledReducer):
         """Take in parameters that were unfrozen, converted or added. Return whether any were: then it is collective."""
         if not (self.changes and (changed := self.changes.find())):
             return False
-        rebuild.announce(self, changed)
+        rebuild.check_same_changes(self, changed)
         self._rebuild(self.changes, changed)
         self.changes.cover(list(self.named))
         self.on_change(changed)
         return True
 
     def _rebuild(self, changes: Changes, changed: Named) -> None:
-        self._fill(*rebuild.divide(self, changes, changed))
+        self._build_buckets(*rebuild.plan_rebuild(self, changes, changed))
 
-    def stand_in(self) -> None:
+    def reduce_zeros(self) -> None:
         """Take part, with zeros, in what the other ranks do next (a collective call)."""
         if not self.refresh():
             self.drop_gradients()
-            self.finish(Report())
+            self.reduce_buckets(Status())
             self.drop_gradients()
 
     def drop_gradients(self) -> None:
@@ -185,17 +193,17 @@ class Reducer(overflow.ScaledReducer):
             parameter.grad = None
 
 
-def _return_buckets(reducer: Reducer, _: Verdict) -> None:
+def _restore_storage(reducer: Reducer, _: GlobalStatus) -> None:
     """A queue's thread may have moved a bucket's storage during the sum, whose result is where its plan left it."""
     for bucket in reducer.buckets if reducer.hook is reducer.allreduce else ():
-        bucket.return_home(copy=False)
+        bucket.restore_storage(copy=False)
 
 
-def _report_buffers(reducer: Reducer, report: Report) -> None:
-    if reducer.buffers and report.reduces:
-        report.buffers = reducer.buffers.checksum()
+def _report_buffers(reducer: Reducer, status: Status) -> None:
+    if reducer.buffers and status.reduces:
+        status.buffers = reducer.buffers.checksum()
 
 
-def _broadcast_buffers(reducer: Reducer, verdict: Verdict) -> None:
+def _broadcast_buffers(reducer: Reducer, global_status: GlobalStatus) -> None:
     if reducer.buffers:
-        reducer.buffers.broadcast(alike=verdict.buffers == verdict.lowest.buffers)
+        reducer.buffers.broadcast(same_layout=global_status.buffers == global_status.lowest.buffers)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Slot
 
 
@@ -18,21 +18,21 @@ class Skips:
         """Note the optimiser's `zero_grad`, which may zero in place."""
         self._is_cleared = bool(self._unreduced)
 
-    def arrived(self, slot: Slot) -> None:
+    def on_gradient(self, slot: Slot) -> None:
         """Note a gradient before it is moved to its slot. One that is no longer there was set to None."""
         if self._is_cleared or (id(slot.parameter) in self._unreduced and not slot.holds_gradient()):
             self._count, self._is_cleared, self._unreduced = self._count + 1, False, set()
         self._unreduced.add(id(slot.parameter))
 
-    def report(self, _: object, report: Report) -> None:
+    def report(self, _: object, status: Status) -> None:
         """Report the count, unless this rank has no gradients, as after `join`."""
-        if self._unreduced and not self._is_cleared and any(report.usage):
-            report.most_discards = report.fewest_discards = self._count
+        if self._unreduced and not self._is_cleared and any(status.usage):
+            status.most_discards = status.fewest_discards = self._count
 
-    def compare(self, _: object, verdict: Verdict) -> None:
+    def compare(self, _: object, global_status: GlobalStatus) -> None:
         """Raise MismatchError on all ranks if their counts differ, and count from zero."""
         self._count, self._is_cleared, self._unreduced = 0, False, set()
-        if (ahead := verdict.most_discards - verdict.lowest.fewest_discards) > 0:
+        if (ahead := global_status.most_discards - global_status.lowest.fewest_discards) > 0:
             raise in_step(
                 MismatchError(
                     f"a rank has skipped {ahead} optimiser step(s) that another has not, so it is at a later batch. "

@@ -10,7 +10,7 @@ from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.torch.ddp.agreement import FRESH, Report, Verdict
+from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.ddp.core import BucketReducer
 from hpcdl.torch.optim.joint import JointOptimizer
@@ -27,10 +27,10 @@ class SparseGradients:
         """The number of sparse dimensions, for each parameter that has had a sparse gradient on any rank."""
         self.on_first: Callable[[SparseGradients], object] = lambda _: None
         """Called when a parameter is first known to have sparse gradients."""
-        self._mine: dict[Tensor, Tensor] = {}
+        self._local_indices: dict[Tensor, Tensor] = {}
         self._touched: dict[Tensor, Tensor] = {}
 
-    def expect(self, module: nn.Module) -> None:
+    def add_module(self, module: nn.Module) -> None:
         """Take note of the module's sparse embeddings."""
         for part in module.modules():
             if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.is_leaf:
@@ -41,30 +41,30 @@ class SparseGradients:
             self.on_first(self)
         self.dimensions[parameter] = count
 
-    def take(self, slot: Slot, is_due: bool) -> None:
+    def store_gradient(self, slot: Slot, will_reduce: bool) -> None:
         """Move a gradient into its bucket. A sparse one stays out until a reduction is due, and its rows are kept."""
         if (gradient := slot.parameter.grad) is not None and gradient.is_sparse:
-            if not is_due:
+            if not will_reduce:
                 return
-            self._mine[slot.parameter] = gradient._indices()
-        slot.take()
+            self._local_indices[slot.parameter] = gradient._indices()
+        slot.store_gradient()
 
-    def report(self, reducer: BucketReducer, report: Report) -> None:
+    def report_sparse_dims(self, reducer: BucketReducer, status: Status) -> None:
         """Report the gradients that have become dense since the last reduction."""
-        for parameter, indices in self._mine.items():
-            if (number := reducer.numbers.get(id(parameter))) is not None and report.usage[number]:
-                report.usage[number] += len(indices)
+        for parameter, indices in self._local_indices.items():
+            if (index := reducer.index_of.get(id(parameter))) is not None and status.usage[index]:
+                status.usage[index] += len(indices)
 
-    def exchange(self, reducer: BucketReducer, verdict: Verdict) -> None:
+    def exchange_touched_rows(self, reducer: BucketReducer, global_status: GlobalStatus) -> None:
         """Collect the rows of the gradients that were sparse on any rank (a collective call)."""
-        mine, self._mine, self._touched = self._mine, {}, {}
-        for number in [number for number, code in enumerate(verdict.usage) if code % FRESH > 1]:
-            parameter, count = reducer.named[number][1], verdict.usage[number] % FRESH - 1
+        local_indices, self._local_indices, self._touched = self._local_indices, {}, {}
+        for index in [index for index, code in enumerate(global_status.usage) if code % NEW_GRADIENT > 1]:
+            parameter, count = reducer.named[index][1], global_status.usage[index] % NEW_GRADIENT - 1
             touched = torch.zeros(parameter.shape[:count], dtype=torch.uint8, device=parameter.device)
-            if len(mine.get(parameter, ())) == count:
-                touched[tuple(mine[parameter])] = 1
+            if len(local_indices.get(parameter, ())) == count:
+                touched[tuple(local_indices[parameter])] = 1
             self._add(parameter, count)
-            self._touched[parameter] = hpcdl.allreduce(touched, reducer.meeting, op="max").bool()
+            self._touched[parameter] = hpcdl.allreduce(touched, reducer.control_comm, op="max").bool()
 
     @torch.no_grad()
     def convert(self, optimizer: Optimizer, *, if_accepted: bool = False) -> None:

@@ -40,9 +40,9 @@ def _after_saving(_: nn.Module, state: dict[str, Any], prefix: str, __: object) 
 
 def _has_prefix(wrapper: Any, keys: Iterable[str]) -> bool:
     """Return whether the keys are as torch's wrapper writes them. The module's own may begin with "module." too."""
-    own, given = wrapper.module.state_dict().keys(), set(keys)
+    module_keys, given = wrapper.module.state_dict().keys(), set(keys)
     stripped = {key.removeprefix(INNER) for key in given}
-    return stripped != given and len(own & stripped) >= len(own & given)
+    return stripped != given and len(module_keys & stripped) >= len(module_keys & given)
 
 
 def _before_loading(wrapper: Any, state: dict[str, Any], prefix: str, *_: object) -> None:

@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 import hpcdl
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.torch.ddp.agreement import Report, Verdict
+from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.overflow import ScaledReducer
@@ -49,52 +49,59 @@ class TiedEmbeddings:
         self._tables: dict[int, Table] = {}
         """By the parameter's number."""
 
-    def expect(self, reducer: ScaledReducer, module: nn.Module) -> None:
+    def add_module(self, reducer: ScaledReducer, module: nn.Module) -> None:
         """Take note of the module's embeddings whose weight another layer has too."""
         for weight, is_tied in embeddings_of(module).items():
             if is_tied:
                 self._tied[weight] = None
-        self.watch(reducer)
+        self.find_tables(reducer)
 
-    def watch(self, reducer: ScaledReducer) -> None:
+    def find_tables(self, reducer: ScaledReducer) -> None:
         """Find them in new buckets."""
         self._tables = {}
         for bucket, algorithm in zip(reducer.buckets, reducer.allreduce.algorithms, strict=False):
             _, parameter, view = bucket.slots[0]
             is_table = len(bucket.slots) == 1 and parameter in self._tied and view.dtype.is_floating_point
-            if is_table and algorithm in ("stream", "by_node:stream") and self._overlaps(reducer):
-                self._tables[reducer.numbers[id(parameter)]] = Table(bucket, algorithm, torch.empty_like(view))
+            if is_table and algorithm in ("stream", "by_node:stream") and self._can_start_early(reducer):
+                self._tables[reducer.index_of[id(parameter)]] = Table(bucket, algorithm, torch.empty_like(view))
 
-    def _overlaps(self, reducer: ScaledReducer) -> bool:
+    def _can_start_early(self, reducer: ScaledReducer) -> bool:
         """Return whether a bucket may start with part of a gradient. A scaler must first see the whole of it."""
-        overlap, hook = reducer.in_flight, reducer.hook
-        return bool(overlap and hook is reducer.allreduce and overlap.is_non_blocking(hook) and not reducer.scaler)
+        scheduler, hook = reducer.scheduler, reducer.hook
+        return bool(scheduler and hook is reducer.allreduce and scheduler.is_non_blocking(hook) and not reducer.scaler)
 
-    def _active(self, reducer: ScaledReducer) -> dict[int, Table]:
-        if self._tables and not self._overlaps(reducer):
+    def _active_tables(self, reducer: ScaledReducer) -> dict[int, Table]:
+        if self._tables and not self._can_start_early(reducer):
             self._tables = {}
         return self._tables
 
-    def find_output_layer(self, reducer: ScaledReducer) -> None:
+    def hook_output_layer(self, reducer: ScaledReducer) -> None:
         """As backward begins, hook the node that will give each table its first part."""
-        wanted = {*self._active(reducer)} if reducer.sync.enabled else set()
-        for node, place, end in edges_to_leaves(running_node()) if wanted else ():
-            if (number := reducer.numbers.get(id(end.variable))) in wanted:
-                node.register_hook(partial(self._on_part, weakref.ref(reducer), end, place))
-                wanted.remove(number)
+        unhooked = {*self._active_tables(reducer)} if reducer.sync.enabled else set()
+        for node, output_index, accumulator in edges_to_leaves(running_node()) if unhooked else ():
+            if (index := reducer.index_of.get(id(accumulator.variable))) in unhooked:
+                node.register_hook(
+                    partial(self._on_output_layer_gradient, weakref.ref(reducer), accumulator, output_index)
+                )
+                unhooked.remove(index)
 
-    def _on_part(
-        self, me: weakref.ref[ScaledReducer], end: Any, place: int, parts: Sequence[Tensor | None], _: object
+    def _on_output_layer_gradient(
+        self,
+        reference: weakref.ref[ScaledReducer],
+        accumulator: Any,
+        output_index: int,
+        parts: Sequence[Tensor | None],
+        _: object,
     ) -> None:
-        reducer, part = me(), parts[place]
-        if reducer and reducer.is_reducing() and part is not None and will_accumulate(end):
-            self._start(reducer, reducer.numbers.get(id(end.variable), -1), part)
+        reducer, part = reference(), parts[output_index]
+        if reducer and reducer.is_reducing() and part is not None and will_accumulate(accumulator):
+            self._start_early(reducer, reducer.index_of.get(id(accumulator.variable), -1), part)
 
     @torch.no_grad()
-    def _start(self, reducer: ScaledReducer, number: int, part: Tensor) -> None:
+    def _start_early(self, reducer: ScaledReducer, index: int, part: Tensor) -> None:
         """Start the bucket with the gradient so far and this part, and let autograd accumulate outside it."""
-        overlap, table = reducer.in_flight, self._active(reducer).get(number)
-        if not (overlap and table and overlap.awaits_first(number)):
+        scheduler, table = reducer.scheduler, self._active_tables(reducer).get(index)
+        if not (scheduler and table and scheduler.awaits_first_gradient(index)):
             return
         (slot,) = table.bucket.slots
         if reducer.parameter_hooks.others_may_write(slot.parameter):
@@ -106,60 +113,60 @@ class TiedEmbeddings:
         if earlier is not None and slot.holds_gradient():
             slot.parameter.grad = earlier.clone()
         slot.view.copy_(table.sent)
-        overlap.provisional.add(number)
-        overlap.start(reducer.hook, table.bucket)
-        overlap.poll()
+        scheduler.provisional.add(index)
+        scheduler.start(reducer.hook, table.bucket)
+        scheduler.poll()
 
-    def keep(self, reducer: ScaledReducer, bucket: Bucket) -> None:
+    def save_sent_gradient(self, reducer: ScaledReducer, bucket: Bucket) -> None:
         """Keep the gradient of a bucket that starts as usual: other ranks may need some of its rows again."""
-        for table in self._active(reducer).values():
+        for table in self._active_tables(reducer).values():
             if table.bucket is bucket:
                 table.sent.copy_(bucket.slots[0].view.detach())
 
-    def compare(self, reducer: ScaledReducer, report: Report) -> None:
+    def find_changed_rows(self, reducer: ScaledReducer, status: Status) -> None:
         """Find this rank's changed rows, while the buckets are still in flight."""
-        report.tables = hash(tuple(self._active(reducer))) % 2**32
-        report.provisional = bool(reducer.in_flight and reducer.in_flight.provisional)
-        for number, table in self._tables.items() if report.reduces else ():
-            assert reducer.in_flight
-            if not reducer.in_flight.has_started(number):
-                self.keep(reducer, table.bucket)
-            table.changed = changed_rows(_local(reducer, number, table), table.sent)
+        status.tables = hash(tuple(self._active_tables(reducer))) % 2**32
+        status.provisional = bool(reducer.scheduler and reducer.scheduler.provisional)
+        for index, table in self._tables.items() if status.reduces else ():
+            assert reducer.scheduler
+            if not reducer.scheduler.has_started(index):
+                self.save_sent_gradient(reducer, table.bucket)
+            table.changed = changed_rows(_local_gradient(reducer, index, table), table.sent)
 
-    def agree(self, reducer: ScaledReducer, _: Report, verdict: Verdict) -> None:
+    def check_same_tables(self, reducer: ScaledReducer, _: Status, global_status: GlobalStatus) -> None:
         """Give up all tables unless every rank has the same ones. None starts early in the first pass."""
-        if verdict.tables != verdict.lowest.tables:
+        if global_status.tables != global_status.lowest.tables:
             self._tables = {}
-            if verdict.provisional:
-                reducer.drain()
+            if global_status.provisional:
+                reducer.abort_reduction()
                 problem = "some ranks have replaced `reducer.hook` or `reducer.scaler`: do so on all ranks"
                 raise in_step(MismatchError(problem))
 
-    def correct(self, reducer: ScaledReducer, _: Verdict) -> None:
+    def reduce_changed_rows(self, reducer: ScaledReducer, _: GlobalStatus) -> None:
         """Reduce the changed rows again (a collective call)."""
-        for number, table in [*self._active(reducer).items()]:
+        for index, table in [*self._active_tables(reducer).items()]:
             (slot,) = table.bucket.slots
-            rows = hpcdl.allreduce(table.changed, reducer.meeting, op="max").nonzero()[:, 0]
+            rows = hpcdl.allreduce(table.changed, reducer.control_comm, op="max").nonzero()[:, 0]
             table.misses = table.misses + 1 if len(rows) > MOST_ROWS * len(slot.view) else 0
             if len(rows):
                 rows = torch.cat([rows, rows[: padding(len(rows))]])
-                values = _local(reducer, number, table)[rows].contiguous()
+                values = _local_gradient(reducer, index, table)[rows].contiguous()
                 op = reducer.allreduce.op
-                slot.view[rows] = hpcdl.allreduce(values, reducer.meeting, op=op, algorithm=table.algorithm)
+                slot.view[rows] = hpcdl.allreduce(values, reducer.control_comm, op=op, algorithm=table.algorithm)
             if table.misses == MOST_MISSES:
-                del self._tables[number]
-        self.show(reducer)
+                del self._tables[index]
+        self.set_gradients(reducer)
 
-    def show(self, reducer: ScaledReducer) -> None:
+    def set_gradients(self, reducer: ScaledReducer) -> None:
         """Replace the gradients that were accumulated outside their buckets by what those hold."""
-        for number in reducer.in_flight.provisional if reducer.in_flight else ():
-            if reducer.slots[number].parameter.grad is not None:
-                reducer.slots[number].show()
+        for index in reducer.scheduler.provisional if reducer.scheduler else ():
+            if reducer.slots[index].parameter.grad is not None:
+                reducer.slots[index].set_as_gradient()
 
 
-def _local(reducer: ScaledReducer, number: int, table: Table) -> Tensor:
+def _local_gradient(reducer: ScaledReducer, index: int, table: Table) -> Tensor:
     """Return this rank's final gradient."""
-    if not (reducer.in_flight and number in reducer.in_flight.provisional):
+    if not (reducer.scheduler and index in reducer.scheduler.provisional):
         return table.sent
     gradient = table.bucket.slots[0].parameter.grad
     return torch.zeros_like(table.sent) if gradient is None else gradient.to_dense()

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from hpcdl.torch.checksums import read
-from hpcdl.torch.ddp.agreement import Verdict
+from hpcdl.torch.ddp.agreement import GlobalStatus
 from hpcdl.torch.ddp.core import BucketReducer
 
 
-def show_residuals(reducer: BucketReducer, _: Verdict) -> None:
+def expose_residuals(reducer: BucketReducer, _: GlobalStatus) -> None:
     """Give an unused parameter a gradient if a custom hook has sent a residual of earlier steps, which comes once."""
     if reducer.hook is reducer.allreduce:
         return
     unused = [slot for slot in reducer.slots if slot.parameter.grad is None and slot.parameter.requires_grad]
     for slot, has_residual in zip(unused, read([slot.view.any() for slot in unused]), strict=True):
         if has_residual:
-            slot.show()
+            slot.set_as_gradient()

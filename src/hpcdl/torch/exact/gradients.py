@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from hpcdl.errors import FaultyRankError, MismatchError, in_step
 from hpcdl.torch.exact.among import Among, Everybody, host_vector
-from hpcdl.torch.exact.audit import Row, picked, witnesses, wrong
+from hpcdl.torch.exact.audit import Row, audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
 from hpcdl.torch.exact.sums import HostSums, WholeSums, floats
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 Part = TypeVar("Part")
 
-FORGETTING = 0.98
+IDLE_DECAY = 0.98
 """What is left, a step later, of what a part took a rank that had none since."""
-NEWS = 0.2
+SMOOTHING = 0.2
 """The weight of the last step in a rank's speed: one slow step is mostly noise."""
 FIELDS = len(Summary._fields)
 SHORT = 4096
@@ -117,30 +117,32 @@ class ExactGradients:
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
         """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all."""
-        done, sums, audited = False, self._sums, picked(self.audit, len(given), self.seed, self.steps)
-        doubted: dict[int, dict[int, Row]] = {}
+        done, sums, audited = False, self._sums, audited_parts(self.audit, len(given), self.seed, self.steps)
+        disputed: dict[int, dict[int, Row]] = {}
         self._repeats = False
         self._guard.begin(self.steps)
-        with self._listening():
+        with self._collecting_gradients():
             while not done:
-                members, usual = self._among.members, min(self._seconds.values(), default=1.0)
-                who = allot(len(given), [self._seconds.get(member, usual) for member in members])
-                me = members.index(self._among.rank)
-                self.counted = [part for part, chosen in enumerate(who) if chosen == me]
-                checked = [n for n in audited if n in doubted or me in witnesses(who[n], len(members), self.steps)]
-                mine = sorted({*self.counted, *checked}) or [0] * self._repeats
-                hashes = {part: [0] * len(sums.named) for part in audited if part in mine}
+                members, default_s = self._among.members, min(self._seconds.values(), default=1.0)
+                owners = allot(len(given), [self._seconds.get(member, default_s) for member in members])
+                position = members.index(self._among.rank)
+                self.counted = [part for part, chosen in enumerate(owners) if chosen == position]
+                checked = [
+                    n for n in audited if n in disputed or position in auditors(owners[n], len(members), self.steps)
+                ]
+                local = sorted({*self.counted, *checked}) or [0] * self._repeats
+                hashes = {part: [0] * len(sums.named) for part in audited if part in local}
                 sums.begin(len(given))
                 busy_s = 0.0
-                for part in self.between(mine):
+                for part in self.between(local):
                     seed, began = self.seed_of(part), perf_counter()
                     seed_all(seed)
-                    self._hashes, self.again = hashes.get(part), who[part] != me
+                    self._hashes, self.again = hashes.get(part), owners[part] != position
                     yield given[part]
-                    changes = self._guard.own.take()
+                    changes = self._guard.custom_buffers.take()
                     sums.add_changes({} if self.again else changes)
                     sums.end_part(counts=not self.again)
-                    for _ in self._guard.own.examine():
+                    for _ in self._guard.custom_buffers.examine():
                         seed_all(seed)
                         self._hashes, self.again, paused = None, True, perf_counter()
                         yield given[part]
@@ -148,10 +150,10 @@ class ExactGradients:
                         began += perf_counter() - paused
                     self._guard.end_part()
                     busy_s += perf_counter() - began
-                seconds = busy_s / len(mine) if mine else 0.0
-                done = self._fit(len(given), seconds) and sums.add_up(partial(self._among.reduce, op="sum"))
+                seconds = busy_s / len(local) if local else 0.0
+                done = self._agree_on_scales(len(given), seconds) and sums.add_up(partial(self._among.reduce, op="sum"))
                 done = done and all(
-                    self._agree(part, members, who[part], hashes.get(part), doubted) for part in audited
+                    self._audit_part(part, members, owners[part], hashes.get(part), disputed) for part in audited
                 )
         sums.hand_over()
         self.weight = sums.weight()
@@ -190,17 +192,17 @@ class ExactGradients:
         return make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
 
     @contextmanager
-    def _listening(self) -> Iterator[None]:
+    def _collecting_gradients(self) -> Iterator[None]:
         """Inside, gradients go into the sums. Afterwards random numbers go on as if no part had drawn any."""
         with keeping_random_states(), ExitStack() as undo:
             for number, (_, parameter) in enumerate(self._sums.named):
                 parameter.grad = None
                 if parameter.requires_grad:
-                    arrived = partial(self._arrived, number)
+                    arrived = partial(self._on_gradient, number)
                     undo.enter_context(parameter.register_post_accumulate_grad_hook(arrived))  # type: ignore[no-untyped-call]
             yield
 
-    def _arrived(self, number: int, parameter: Tensor) -> None:
+    def _on_gradient(self, number: int, parameter: Tensor) -> None:
         """A parameter has got a gradient, which is still in the cache."""
         assert parameter.grad is not None
         if self._hashes is not None:
@@ -209,24 +211,26 @@ class ExactGradients:
             self._sums.add(number, parameter.grad)
         parameter.grad = None
 
-    def _fit(self, parts: int, seconds: float) -> bool:
+    def _agree_on_scales(self, parts: int, seconds: float) -> bool:
         """Tell each other the largest numbers, and what a part took. Are all there, on grids that suit?"""
         times = [seconds * (rank == self._among.rank) for rank in range(max(self._among.members) + 1)]
-        said = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
-        if not self._among.reduce(said, "max"):
+        message = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
+        if not self._among.reduce(message, "max"):
             return False
-        most, fewest, *told = said.tolist()
-        state, told = Summary(*told[:FIELDS]), told[FIELDS:]
+        most, fewest, *maxima = message.tolist()
+        state, maxima = Summary(*maxima[:FIELDS]), maxima[FIELDS:]
         if most != -fewest:
-            cut = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
-            raise in_step(MismatchError(f"{cut}: all must pass the whole batch, split identically"))
+            problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
+            raise in_step(MismatchError(f"{problem}: all must pass the whole batch, split identically"))
         if not parts:
             raise ValueError("a batch must have at least 1 part, got 0")
-        for rank, took in enumerate(told[: len(times)]):
-            if known := self._seconds.get(rank, took):
+        for rank, measured_s in enumerate(maxima[: len(times)]):
+            if estimate_s := self._seconds.get(rank, measured_s):
                 # Who had no part is tried again some time.
-                self._seconds[rank] = known * ((took / known) ** NEWS if took else FORGETTING)
-        return self._check_state(state, parts) and self._sums.fit(told[len(times) :], parts)
+                self._seconds[rank] = estimate_s * (
+                    (measured_s / estimate_s) ** SMOOTHING if measured_s else IDLE_DECAY
+                )
+        return self._check_state(state, parts) and self._sums.fit(maxima[len(times) :], parts)
 
     def _check_state(self, state: Summary, parts: int) -> bool:
         """Do all ranks hold the same model? False if they are to compute the parts again."""
@@ -240,29 +244,29 @@ class ExactGradients:
             if not self.audit or not error.outvoted:
                 raise
             fault = f"has silent data corruption: in step {self.steps + 1} its {error.tensor} differed"
-            mine = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
-            among.part(mine if among.rank in error.outvoted else None)
+            local = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
+            among.part(local if among.rank in error.outvoted else None)
             return False
 
-    def _agree(
-        self, part: int, members: Sequence[int], owner: int, mine: Row | None, doubted: dict[int, dict[int, Row]]
+    def _audit_part(
+        self, part: int, members: Sequence[int], owner: int, local: Row | None, disputed: dict[int, dict[int, Row]]
     ) -> bool:
         """Return whether the ranks that computed a part got the same gradients. If not, all must, to see who errs."""
         places = (
-            range(len(members)) if part in doubted else sorted({owner, *witnesses(owner, len(members), self.steps)})
+            range(len(members)) if part in disputed else sorted({owner, *auditors(owner, len(members), self.steps)})
         )
         ranks = [members[place] for place in places]
         table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
-        if mine is not None and self._among.rank in ranks:
-            table[ranks.index(self._among.rank)] = [1, *mine]
+        if local is not None and self._among.rank in ranks:
+            table[ranks.index(self._among.rank)] = [1, *local]
         if not self._among.reduce(torch.from_numpy(table), "sum"):
             return False
         rows: dict[int, Row] = {rank: row[1:] for rank, row in zip(ranks, table.tolist(), strict=True) if row[0]}
-        if part not in doubted:
+        if part not in disputed:
             if len(set(map(tuple, rows.values()))) > 1:
-                doubted[part] = rows
-            return part not in doubted
-        found = wrong(doubted.pop(part), rows)
+                disputed[part] = rows
+            return part not in disputed
+        found = faulty_ranks(disputed.pop(part), rows)
         error = None
         if (number := found.get(self._among.rank)) is not None:
             others = "" if len(found) < len(rows) else ", or another one,"

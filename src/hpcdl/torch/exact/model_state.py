@@ -101,7 +101,7 @@ def summable(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
 class StateGuard:
     """Watches a model during the micro-batches of a step, and compares it between the ranks.
 
-    Call `begin`; after each micro-batch the methods of `own` and then `end_part`; and at last `check` with the maximum
+    Call `begin`; after each micro-batch the methods of `custom_buffers` and then `end_part`; and at last `check` with the maximum
     of all ranks' `summary`.
     """
 
@@ -115,7 +115,7 @@ class StateGuard:
         owners = summable(model)
         buffers = self._tensors("_buffers")
         self._summable = {name: (module, buffers[name].numel()) for name, (module, _) in owners.items()}
-        self.own = OwnBuffers(model, {name: each for name, each in owners.items() if not is_averaged(*each)})
+        self.custom_buffers = OwnBuffers(model, {name: each for name, each in owners.items() if not is_averaged(*each)})
         self._watched = set[str]()
         """Parameters that a forward pass has written to."""
         self._saw_repetition = False
@@ -157,7 +157,7 @@ class StateGuard:
         }
         self._buffers = {name: self._snapshot(name, each) for name, each in buffers.items()}
         self._differences: list[tuple[str, Tensor]] = []
-        self.own.begin(self._averaged)
+        self.custom_buffers.begin(self._averaged)
         hashed = [name for name in self._parameters if self.is_first_step or name in self._watched]
         self._before = {name: checksum(self._parameters[name]) for name in hashed}
         self._after: dict[str, list[Tensor]] = {name: [] for name in hashed}
@@ -187,8 +187,10 @@ class StateGuard:
         for name, _ in self._differences:
             if next(rest):
                 self._refuse(name, "is changed in forward")
-        if self.own.unrepresentable:
-            self._refuse(self.own.unrepresentable, "is changed in forward, to values that are too large to be summed")
+        if self.custom_buffers.unrepresentable:
+            self._refuse(
+                self.custom_buffers.unrepresentable, "is changed in forward, to values that are too large to be summed"
+            )
         before, self._changed = {name: next(rest) for name in self._before}, list[str]()
         for name, hashes in self._after.items():
             after = {next(rest) for _ in hashes}
@@ -200,7 +202,7 @@ class StateGuard:
                 self._saw_repetition |= len(hashes) > 1
         is_due = self._compares and self._step % FULL_CHECK_STEPS == 0
         flags = self.is_first_step, bool(self._problem), bool(self._changed), self._saw_repetition, not self._parts
-        written = [inf if ACCUMULATES in each.values() else _digest(each) for each in self.own.written]
+        written = [inf if ACCUMULATES in each.values() else _digest(each) for each in self.custom_buffers.written]
         high, low = max(written, default=-inf), min(written, default=inf)
         return Summary(sample, -sample, is_due or self._created, *flags, high, inf if high == inf else -low)
 
@@ -219,7 +221,7 @@ class StateGuard:
                 return False
             raise in_step(HpcdlError(min(filter(None, problems.values()))))
         if parts > 1 and told.written + told.negated_written:
-            if (written := _gather(self.own.written, reduce, rank, ranks)) is None:
+            if (written := _gather(self.custom_buffers.written, reduce, rank, ranks)) is None:
                 return False
             self._refuse_written([each for tables in written.values() for each in tables])
             raise in_step(HpcdlError(self._problem))

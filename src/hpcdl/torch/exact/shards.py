@@ -137,14 +137,14 @@ class ShardGradients(ExactGradients):
     def take(self, name: str, gathered: Tensor) -> None:
         """Move the gradient of a parameter's gathered copy into the sums."""
         if name in self._numbers and self._sums.named[self._numbers[name]][1].requires_grad:
-            self._arrived(self._numbers[name], gathered)
+            self._on_gradient(self._numbers[name], gathered)
         gathered.grad = None
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Any, algorithm: Any) -> ShardSums:
         return ShardSums(model, comm)
 
-    def _fit(self, parts: int, seconds: float) -> bool:
+    def _agree_on_scales(self, parts: int, seconds: float) -> bool:
         self._hashes, self.again = None, True
         while self.begin_pass(has_part=False):
             self._idle()
-        return super()._fit(parts, 0.0)
+        return super()._agree_on_scales(parts, 0.0)

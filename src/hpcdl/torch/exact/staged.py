@@ -58,7 +58,7 @@ class StageGradients(ExactGradients):
             for key, each in module._buffers.items()
             if each in averaged
         }
-        with self._listening():
+        with self._collecting_gradients():
             done = False
             while not done:
                 sums.begin(count)
@@ -75,7 +75,7 @@ class StageGradients(ExactGradients):
         copies = {each: each.detach().clone() for each in self._buffers.values()}
         _install({place: copies[each] for place, each in self._buffers.items()})
         replay = Replay(self._stage)
-        if self._guard.own.owners:
+        if self._guard.custom_buffers.owners:
             replay.record()
         yield
         self._guard.end_part()
@@ -85,7 +85,7 @@ class StageGradients(ExactGradients):
     @contextmanager
     def backward(self, part: int) -> Iterator[None]:
         """Enclose its backward pass, and then add what the part has changed in its buffers."""
-        (buffers, replay), sums, own = self._under_way.pop(part), self._sums, self._guard.own
+        (buffers, replay), sums, own = self._under_way.pop(part), self._sums, self._guard.custom_buffers
         _install(buffers)
         yield
         changes = own.take()
@@ -97,9 +97,9 @@ class StageGradients(ExactGradients):
             sums.end_part(counts=False)
         replay.clear()
 
-    def _arrived(self, number: int, parameter: Tensor) -> None:
+    def _on_gradient(self, number: int, parameter: Tensor) -> None:
         if parameter not in self._passed_on:
-            super()._arrived(number, parameter)
+            super()._on_gradient(number, parameter)
 
     def _all_fit(self, count: int) -> bool:
         """As in the whole model, one tensor that does not suit its grid gives those of all stages new ones."""

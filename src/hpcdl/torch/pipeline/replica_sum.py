@@ -18,7 +18,7 @@ from hpcdl.arrays.device import HOST
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.ddp.buckets import Bucket, Slot, group
-from hpcdl.torch.ddp.overlap import InOrder
+from hpcdl.torch.ddp.overlap import SequentialHooks
 from hpcdl.torch.finite import is_finite
 
 _NONE, _SPARSE, _DENSE = range(3)
@@ -49,7 +49,7 @@ class ReplicaSum:
         self._stage, self._replicas, self._tied, self._compression = stage, replicas, set(tied), compression
         self._bucket_bytes, self._overlap = bucket_bytes, overlap
         self._wire: Wire | None = None
-        self._thread = InOrder() if overlap and compression else None
+        self._thread = SequentialHooks() if overlap and compression else None
         """Compresses beside backward. Plain sums are asynchronous calls of the process group."""
 
     @torch.no_grad()

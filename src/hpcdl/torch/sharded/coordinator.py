@@ -104,7 +104,7 @@ class Coordinator:
             if met.written:
                 self.parameters.accept_writes(met.written)
             if self.buffers:
-                self.buffers.broadcast(alike=met.are_buffers_alike)
+                self.buffers.broadcast(same_layout=met.are_buffers_alike)
             if self._trial:
                 self._trial.before_step(self.shards, [*met.used], options or {}, self.steps + 1)
             try:

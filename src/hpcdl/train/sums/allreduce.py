@@ -91,7 +91,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         *earlier, last = batch.micro_batches or [strategy.batches.filler()]
         seen = sum(each.samples for each in batch.micro_batches)
         # The task's functions get the model itself, so what the wrapper does before a forward pass is done here.
-        reducer.settle()
+        reducer.prepare_pass()
         if reducer.changes.may_have_new():
             reducer.refresh()
         losses, counted = [], 0.0
@@ -108,7 +108,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         """Start the reducer from the outermost backward pass: reentrant checkpoints run passes of their own."""
         if not value.requires_grad:
             raise TypeError("the loss does not depend on a trainable parameter: is it detached, or under no_grad()?")
-        value.register_hook(self.reducer.begin)  # type: ignore[no-untyped-call]
+        value.register_hook(self.reducer.begin_backward)  # type: ignore[no-untyped-call]
         return value
 
     def _weigh(self, samples: int, seen: int, counted: float, value: Tensor, count: float) -> Tensor:
@@ -159,4 +159,4 @@ class AllReduceSums(Sums[GlobalBatch]):
             made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
             made.bind(reducer.buckets)
             self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
-            reducer.tied.watch(reducer)
+            reducer.tied.find_tables(reducer)

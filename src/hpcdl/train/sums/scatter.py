@@ -71,7 +71,7 @@ class ScatterSums(Sums[GlobalBatch]):
         words[:, self.comm.rank] = counted, seen > 0, self._buffers.checksum()
         counts, have_seen, checksums = hpcdl.allreduce(words, self.comm)
         self._buffers.root = int(have_seen.argmax())
-        self._buffers.broadcast(alike=bool((checksums == checksums[0]).all()))
+        self._buffers.broadcast(same_layout=bool((checksums == checksums[0]).all()))
         return float(counts.sum())
 
     def settings(self) -> dict[str, Any]:
