@@ -3,10 +3,11 @@
 import ast
 import re
 
+import pytest
 from pages import ROOT
 
 FOLDER = ROOT / "src" / "hpcdl" / "torch" / "ddp"
-CORE = {"core", "points", "agreement", "buckets", "hooks", "overlap", "parameter_hooks", "sync"}
+CORE = {"core", "reduction", "points", "agreement", "buckets", "hooks", "overlap", "parameter_hooks", "sync"}
 """Every other module of the folder is an extension or a wrapper."""
 EXTENSIONS = (
     r"\b(join|stand in|sparse|change[ds]?|rebuild|refresh|(un)?frozen|scaler|culprit|overflow\w*|buffers?|late)\b"
@@ -26,11 +27,12 @@ def siblings(module: str) -> set[str]:
 
 
 def test_the_core_imports_no_extension_not_even_indirectly() -> None:
-    assert siblings("core") == CORE - {"core"}
+    assert siblings("core") | siblings("reduction") == CORE - {"core"}
     assert {module: siblings(module) - CORE for module in CORE} == {module: set() for module in CORE}
 
 
-def test_the_core_is_short_and_names_no_extension() -> None:
-    text = (FOLDER / "core.py").read_text()
+@pytest.mark.parametrize("half", ["core.py", "reduction.py"])
+def test_the_core_is_short_and_names_no_extension(half: str) -> None:
+    text = (FOLDER / half).read_text()
     assert len(text.splitlines()) <= 200
     assert not re.findall(EXTENSIONS, text.replace("_", " "), re.IGNORECASE)

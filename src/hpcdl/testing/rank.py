@@ -59,7 +59,8 @@ class Rank:
         self.terminal = terminal
         """What standard error was before pytest captured it."""
         self.world = MPI.COMM_WORLD
-        self.rank, self.size = self.world.rank, self.world.size
+        self.rank = self.world.rank
+        self.size = self.world.size
         self.verdicts = self.world.Dup()  # no message of a test can meet ours
 
         self.folder = Path(os.environ[FOLDER]) if FOLDER in os.environ else None
@@ -212,12 +213,17 @@ class Rank:
     ) -> tuple[list[pytest.TestReport], list[pytest.TestReport]]:
         """Run a test. Return its reports, and those that it has logged on the way, as subtests do."""
         # A failed subtest must not count towards --maxfail, or this rank would stop before the others.
-        option, failures = self.config.option, item.session.testsfailed
-        limit, option.maxfail, self.subtests = option.maxfail, 0, []
+        option = self.config.option
+        failures = item.session.testsfailed
+        limit = option.maxfail
+        option.maxfail = 0
+        self.subtests = []
         try:
             return runtestprotocol(item, nextitem=nextitem, log=False), self.subtests
         finally:
-            option.maxfail, item.session.testsfailed, self.subtests = limit, failures, None
+            option.maxfail = limit
+            item.session.testsfailed = failures
+            self.subtests = None
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
@@ -281,10 +287,13 @@ class Rank:
             text += f"{SKIP_RULE}:\n"
             text += "".join(f"  rank {rank} {words[outcome]}\n" for rank, (outcome, _, _) in enumerate(all_ranks))
         for report in reports:
-            report.outcome, report.longrepr, report.sections = "passed", None, []
+            report.outcome = "passed"
+            report.longrepr = None
+            report.sections = []
             vars(report).pop("wasxfail", None)
         blamed = reports[1] if len(reports) == 3 else reports[0]  # without a call only set-up and tear-down
-        blamed.outcome, blamed.longrepr = "failed", text
+        blamed.outcome = "failed"
+        blamed.longrepr = text
         return FAILED
 
     def describe_problem(self, report: pytest.TestReport, when: str) -> Problem:

@@ -103,7 +103,8 @@ class Starter:
 
     def run_ahead(self, current: pytest.Item) -> None:
         """Start the jobs of later numbers of ranks, as many as may run, while this process runs or reports a test."""
-        items, running = current.session.items, 0
+        items = current.session.items
+        running = 0
         for size in (size for size in self.sizes if size >= ranks_of(current)):
             if size not in self.rank_jobs:
                 self.rank_jobs[size] = RankJob(self.config, [item for item in items if ranks_of(item) == size])

@@ -23,8 +23,15 @@ if TYPE_CHECKING:
 SAMPLE_ELEMENTS = 1024
 """So many numbers of one parameter are compared in each step."""
 
+DENSE = 1
 NEW_GRADIENT = 128
-"""A parameter's usage is 0 without a gradient, else 1 + its sparse dimensions, + FRESH if the gradient is new."""
+"""`Status.usage` has a code for each parameter: 0 without a gradient, else DENSE plus the number of sparse
+dimensions, plus NEW_GRADIENT if the gradient has arrived since the last reduction."""
+
+
+def sparse_dims(usage: list[int]) -> dict[int, int]:
+    """Return, by index, the number of sparse dimensions of the parameters whose usage code has any."""
+    return {index: code % NEW_GRADIENT - DENSE for index, code in enumerate(usage) if code % NEW_GRADIENT > DENSE}
 
 
 @dataclass(slots=True)
@@ -79,7 +86,9 @@ class StatusExchange:
     """The exchange for some parameters; made on all ranks."""
 
     def __init__(self, named: Sequence[tuple[str, Tensor]], comm: MPI.Intracomm) -> None:
-        self._named, self._comm, self._count = named, comm, 0
+        self._named = named
+        self._comm = comm
+        self._count = 0
         self._message = zeros(FLAGS + len(named), torch.int64, comm)
         self._values = self._message.numpy()
         self._version: int | None = None
@@ -90,42 +99,40 @@ class StatusExchange:
 
         MismatchError: backward raised on some ranks only, or the ranks' parameters differ.
         """
-        name = self._sample(status) if compare_parameters and self._named else ""
+        sampled_name = self._sample(status) if compare_parameters and self._named else ""
         self._count += 1
-        flags = [getattr(status, each) for each in FIELD_NAMES]
+        # The maximum of the negated fields gives their minimum in the same all-reduce.
+        scalars = [getattr(status, name) for name in FIELD_NAMES]
         usage = [
             code + NEW_GRADIENT if code and index in new_gradients else code for index, code in enumerate(status.usage)
         ]
-        self._values[:] = [*flags, *(-each for each in flags), *usage]
+        self._values[:] = [*scalars, *(-each for each in scalars), *usage]
         hpcdl.allreduce(self._message, self._comm, op="max")
-        message = self._values.tolist()
-        global_status = GlobalStatus(
-            *message[: len(FIELD_NAMES)], lowest=Status(*(-each for each in message[len(FIELD_NAMES) : FLAGS]))
-        )
-        global_status.usage = message[FLAGS:]
+        maxima = self._values.tolist()
+        lowest = Status(*(-each for each in maxima[len(scalars) : FLAGS]))
+        global_status = GlobalStatus(*maxima[: len(scalars)], lowest=lowest)
+        global_status.usage = maxima[FLAGS:]
         if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
-        if (
-            name
-            and status.reduces
-            and not global_status.changed
-            and global_status.sample != global_status.lowest.sample
-        ):
-            raise in_step(MismatchError(_diverged(name, global_status.updated_by, global_status.kept_by)))
+        has_samples = sampled_name and status.reduces and not global_status.changed
+        if has_samples and global_status.sample != lowest.sample:
+            raise in_step(MismatchError(_diverged(sampled_name, global_status.updated_by, global_status.kept_by)))
         return global_status
 
     def _sample(self, status: Status) -> str:
         """Report on the parameter whose turn it is, and return its name."""
         name, parameter = self._named[self._count % len(self._named)]
         if status.reduces:
-            piece = parameter.detach().as_strided((min(SAMPLE_ELEMENTS, parameter.numel()),), (1,))
+            length = min(SAMPLE_ELEMENTS, parameter.numel())
+            piece = parameter.detach().as_strided(size=[length], stride=[1])
             status.sample = crc32(lent(as_bytes(piece).cpu()).data)
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:
                 status.updated_by = self._comm.rank
-        self._version = version(self._named[(self._count + 1) % len(self._named)][1])
+        _, next_parameter = self._named[(self._count + 1) % len(self._named)]
+        self._version = version(next_parameter)
         return name
 
 

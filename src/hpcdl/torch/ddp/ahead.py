@@ -28,11 +28,13 @@ if TYPE_CHECKING:
 
     from hpcdl.runtime.plan import Work
 
-STARTED, CHANGED = 1, 2
+STARTED = 1
+CHANGED = 2
 MOST_MISSES = 3
 """A bucket that has changed so many times in a row is no longer sent ahead."""
 EXIT_S = 2.0
 """How long a rank that ends after a backward pass without a step looks for the others to have run one too."""
+EXIT_POLL_S = 0.001
 COLUMNS = 509
 """A prime, so that no row or column of a weight matrix falls into one of them."""
 
@@ -41,7 +43,8 @@ class Ahead:
     """The copies of some buckets in host memory; made on all ranks."""
 
     def __init__(self, buckets: Sequence[Bucket], allreduce: AllReduce, comm: MPI.Comm, control_comm: MPI.Comm) -> None:
-        self._buckets, self._control_comm = buckets, control_comm
+        self._buckets = buckets
+        self._control_comm = control_comm
         self._copies = [Bucket(b.index, b.is_last, empty(len(b.flat), b.flat.dtype, comm), []) for b in buckets]
         self._allreduce = copy(allreduce)
         self._allreduce.bind(self._copies)
@@ -57,15 +60,15 @@ class Ahead:
         """Note a gradient. Send its bucket once all parameters have had as many as before the last step."""
         from hpcdl.comm.progress import engine, poll
 
-        self._scheduler.count_gradient(parameter_index)
-        if (
-            self._barrier_work is None
-            and self._scheduler.counts[parameter_index] == self._scheduler.expected[parameter_index]
-        ):
-            self._barrier_work, engine.unfinished[self] = self._barrier.start(), self._at_exit
-        self._ready += [
-            each for each in self._scheduler.ready_buckets(self._allreduce) if self._misses[each.index] < MOST_MISSES
-        ]
+        scheduler = self._scheduler
+        scheduler.count_gradient(parameter_index)
+        is_complete = scheduler.counts[parameter_index] == scheduler.expected[parameter_index]
+        if is_complete and self._barrier_work is None:
+            self._barrier_work = self._barrier.start()
+            engine.unfinished[self] = self._at_exit
+        for bucket in scheduler.ready_buckets(self._allreduce):
+            if self._misses[bucket.index] < MOST_MISSES:
+                self._ready.append(bucket)
         while self._ready and self._barrier_work and (self._checksums or self._barrier_work.is_completed()):
             bucket = self._start(self._ready.pop(0))
             self._checksums[bucket.index] = _checksums(bucket.flat)
@@ -82,7 +85,7 @@ class Ahead:
                         if bucket.index not in self._checksums:
                             self._start(bucket)
                     return self._scheduler.wait()
-                time.sleep(1e-3)
+                time.sleep(EXIT_POLL_S)
         return None
 
     def _start(self, bucket: Bucket) -> Bucket:
@@ -95,7 +98,8 @@ class Ahead:
         from hpcdl.comm.progress import engine
 
         message = np.zeros(len(self._buckets) + 1, np.uint8)
-        states, message[-1] = message[:-1], self._barrier_work is not None
+        states = message[:-1]
+        message[-1] = self._barrier_work is not None
         for index, before in self._checksums.items():
             is_same = keep and torch.equal(_checksums(self._buckets[index].flat), before)
             states[index] = STARTED if is_same else CHANGED
@@ -104,7 +108,8 @@ class Ahead:
         engine.unfinished.pop(self, None)
         if message[-1]:
             (self._barrier_work or self._barrier.start()).wait()
-        self._barrier_work, self._ready = None, []
+        self._barrier_work = None
+        self._ready = []
         for bucket, state in zip(self._buckets, states, strict=True):
             if state and bucket.index not in self._checksums:
                 self._start(bucket)
@@ -127,4 +132,4 @@ def _checksums(flat: Tensor) -> Tensor:
     """
     words = flat.view(torch.int64) if len(flat) else torch.zeros(0, dtype=torch.int64, device=flat.device)
     whole = len(words) - len(words) % COLUMNS
-    return torch.cat([words[:whole].view(-1, COLUMNS).sum(0), words[whole:]])
+    return torch.cat([words[:whole].view(-1, COLUMNS).sum(dim=0), words[whole:]])

@@ -85,7 +85,9 @@ def check_devices(module: nn.Module, options: Mapping[str, Any]) -> None:
             f"device_ids and output_device are for a module on one device, got one on "
             f"{', '.join(sorted(map(str, devices)))}: leave them out"
         )
-    for device in given if devices else ():
+    if not devices:
+        return
+    for device in given:
         named = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
         if not any(each.type == named.type and named.index in (None, each.index) for each in devices):
             raise ValueError(

@@ -26,7 +26,8 @@ FIXED_MB = 25.0
 FIXED_BYTES = int(FIXED_MB * MIB)
 """The size of buckets that do not overlap a wire, and whose hook may keep state by bucket."""
 
-LEAST_BYTES, PARTS = 1 * MIB, 8
+LEAST_BYTES = 1 * MIB
+PARTS = 8
 """Between nodes, a bucket takes at most this part of the gradients, unless it would be smaller than that. Each costs
 the core that computes about 0.5 ms."""
 
@@ -66,7 +67,8 @@ class Slot(NamedTuple):
 
     def store_gradient(self) -> None:
         """Have the parameter's gradient lie here; if it has none there are zeros."""
-        gradient, view = self.parameter.grad, self.view
+        gradient = self.parameter.grad
+        view = self.view
         if gradient is None:
             view.zero_()
         elif gradient.requires_grad:
@@ -96,6 +98,18 @@ class Slot(NamedTuple):
         self.parameter.grad = self.view.detach()
 
 
+class _CachedSlot(NamedTuple):
+    """What `Bucket.copy_gradients` needs of a slot in every step, computed once."""
+
+    slot: Slot
+    parameter: Tensor
+    view: Tensor
+    address: int
+    """`view.data_ptr()`."""
+    alias: Tensor
+    """`view.detach()`, which becomes `.grad`. Creating it in every step would take longer than the copy."""
+
+
 @dataclass(frozen=True, eq=False)
 class Bucket:
     """Gradients of one type, on one device, that are reduced together."""
@@ -115,9 +129,11 @@ class Bucket:
         return device_of(self.flat)
 
     @cached_property
-    def _slot_views(self) -> list[tuple[Tensor, Tensor, int, Slot, Tensor]]:
-        """The last of each is what `Slot.set_as_gradient` makes. A new one in every step would take longer than the copy."""
-        return [(slot.parameter, slot.view, slot.view.data_ptr(), slot, slot.view.detach()) for slot in self.slots]
+    def _cached_slots(self) -> list[_CachedSlot]:
+        return [
+            _CachedSlot(slot, slot.parameter, slot.view, slot.view.data_ptr(), slot.view.detach())
+            for slot in self.slots
+        ]
 
     def restore_storage(self, *, copy: bool) -> None:
         """Undo a move of its storage: torch moves all of it when one gradient is sent to another process."""
@@ -129,7 +145,7 @@ class Bucket:
         self.flat.data = from_dlpack(self.plan_memory)
         for _, _, view in self.slots:
             view.data = self.flat.as_strided(view.shape, view.stride(), view.storage_offset())
-        vars(self).pop("_slot_views", None)
+        vars(self).pop("_cached_slots", None)
         for slot in held:
             slot.set_as_gradient()
 
@@ -139,19 +155,22 @@ class Bucket:
         Unless a reduction `will_reduce`, parameters without a gradient are left out.
         """
         self.restore_storage(copy=True)
-        dtype, places, gradients = self.flat.dtype, [], []
-        for place in self._slot_views:
-            parameter, _, address, slot, _ = place
-            if (gradient := parameter.grad) is None and not will_reduce:
+        dtype = self.flat.dtype
+        targets: list[_CachedSlot] = []
+        gradients: list[Tensor] = []
+        for cached in self._cached_slots:
+            gradient = cached.parameter.grad
+            if gradient is None and not will_reduce:
                 continue
             if gradient is None or gradient.is_sparse or gradient.requires_grad or gradient.dtype is not dtype:
-                store_gradient(slot, will_reduce)
-            elif gradient.data_ptr() != address:
-                places.append(place)
+                store_gradient(cached.slot, will_reduce)
+            elif gradient.data_ptr() != cached.address:
+                targets.append(cached)
                 gradients.append(gradient)
-        if places:
-            torch._foreach_copy_([place[1] for place in places], gradients)
-        for parameter, view, _, _, alias in places:  # the program may have changed what it was shown
+        if targets:
+            torch._foreach_copy_([target.view for target in targets], gradients)
+        for _, parameter, view, _, alias in targets:
+            # The program may have modified the alias while it was the gradient of an earlier step.
             parameter.grad = alias if alias.is_set_to(view) and not alias.requires_grad else view.detach()
 
 
@@ -173,16 +192,21 @@ class SmallGradients:
         """Return whether this gradient may. Which gradients share memory can change from pass to pass."""
         if index not in self.deferrable or gradient is None or gradient.is_sparse:
             return False
-        return self.deferred.setdefault(gradient.untyped_storage().data_ptr(), index) == index
+        owner = self.deferred.setdefault(gradient.untyped_storage().data_ptr(), index)
+        return owner == index
 
-    def learn(self, index: int, slot: Slot) -> None:
+    def classify(self, index: int, slot: Slot) -> None:
         """Look at a gradient that is about to be copied."""
-        if index in self._seen or (gradient := slot.parameter.grad) is None:
+        gradient = slot.parameter.grad
+        if index in self._seen or gradient is None:
             return
         self._seen.add(index)
         if gradient.is_cpu and not gradient.is_sparse and gradient.nbytes <= SMALL_BYTES:
             owner = index if slot.holds_gradient() else self._owners.setdefault(gradient.untyped_storage(), index)
-            self.deferrable.add(index) if owner == index else self.deferrable.discard(owner)
+            if owner == index:
+                self.deferrable.add(index)
+            else:  # two parameters share this gradient's memory
+                self.deferrable.discard(owner)
 
 
 def fill(
@@ -211,13 +235,15 @@ def group(
     remaining = sum(_padded(each) * each.element_size() for each in parameters)
     for index in reversed(range(len(parameters))):
         parameter = parameters[index]
-        nbytes, kind = _padded(parameter) * parameter.element_size(), (parameter.dtype, parameter.device)
+        nbytes = _padded(parameter) * parameter.element_size()
+        kind = (parameter.dtype, parameter.device)
         members, length = unfilled.get(kind, ([], 0))
         cap = cap_bytes if last_bytes is None else min(cap_bytes, max(last_bytes, (length + remaining) // 2))
         remaining -= nbytes
         if members and length + nbytes > (cap if filled or first_bytes is None else first_bytes):
             filled.append(members)
-            members, length = [], 0
+            members = []
+            length = 0
         unfilled[kind] = [*members, index], length + nbytes
     filled += [members for members, _ in unfilled.values()]
     # By the last one to come, which is what a bucket waits for.
@@ -225,16 +251,19 @@ def group(
 
 
 def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Tensor, list[Slot], Tensor | None]:
-    first, plan_memory = members[0][1], None
+    first = members[0][1]
+    plan_memory = None
     length = sum(_padded(parameter) for _, parameter in members)
     if first.is_cpu:
         flat = empty(length, first.dtype, comm)  # in the memory of the node: nothing is copied to reduce it
         if length:
-            plan_memory, flat = flat, from_dlpack(flat)
+            plan_memory = flat
+            flat = from_dlpack(flat)
     else:
         flat = torch.zeros(length, dtype=first.dtype, device=first.device)
         device_of(flat).synchronize()  # any stream may be the first to write a gradient there
-    slots, start = list[Slot](), 0
+    slots = list[Slot]()
+    start = 0
     for name, parameter in members:
         slots.append(Slot(name, parameter, _view_like(parameter, flat, start)))
         start += _padded(parameter)

@@ -22,23 +22,27 @@ class Buffers:
 
     def __init__(self, wrapped: Wrapped, comm: MPI.Intracomm) -> None:
         self.root = 0
-        self._wrapped, self._comm = wrapped, comm
+        self._wrapped = wrapped
+        self._comm = comm
         self._tensors: list[Tensor] = []
         self._shapes: object = None
-        self._checksum, self._are_plain = 0, True
+        self._checksum = 0
+        self._are_plain = True
 
     def checksum(self) -> int:
         """Return a checksum of the buffers' names, shapes and types, for the ranks to compare before `broadcast`."""
         self._tensors = self._wrapped.buffers()
         if (shapes := [(each.shape, each.dtype) for each in self._tensors]) != self._shapes:
             kinds = self._kinds()
-            self._shapes, self._checksum = shapes, crc32(repr(kinds).encode())
+            self._shapes = shapes
+            self._checksum = crc32(repr(kinds).encode())
             self._are_plain = not any(map(tensor_problem, self._tensors))
         return self._checksum
 
     def broadcast(self, *, same_layout: bool) -> None:
         """Give all ranks the root's buffers (a collective call). `same_layout`: all ranks had the same `checksum`."""
-        tensors, self._tensors = self._tensors if same_layout and self._are_plain else self._common(), []
+        tensors = self._tensors if same_layout and self._are_plain else self._common()
+        self._tensors = []
         if tensors:
             with stream_ordered():
                 copy_from_root(tensors, self._comm, self.root)
@@ -51,7 +55,8 @@ class Buffers:
 
     def _common(self) -> list[Tensor]:
         """Return the buffers that are alike on all ranks. MismatchError if a persistent one is not."""
-        local, saved = dict(self._wrapped.named_buffers()), self._wrapped.module.state_dict().keys()
+        local = dict(self._wrapped.named_buffers())
+        saved = self._wrapped.module.state_dict().keys()
         all_ranks = watched(self._comm).allgather((self._kinds(), [name for name in local if name in saved]))
         kinds = [each for each, _ in all_ranks]
         differing = {name for each in kinds for name in each if len({other.get(name) for other in kinds}) > 1}

@@ -27,7 +27,9 @@ class Wrapped:
 
     def __init__(self, children: Mapping[str, Any], ignored: Collection[str]) -> None:
         # The wrapper's dict of children: it follows an assignment to `.module`, and does not keep the wrapper alive.
-        self._children, self._ignored, self._tree = children, ignored, Tree()
+        self._children = children
+        self._ignored = ignored
+        self._tree = Tree()
 
     @property
     def module(self) -> nn.Module:
@@ -65,7 +67,8 @@ class Changes:
     """
 
     def __init__(self, source: Source, covered: Named, describe: Callable[[Tensor], object] = layout) -> None:
-        self.source, self._describe = source, describe
+        self.source = source
+        self._describe = describe
         self.cover(covered)
 
     def cover(self, named: Named) -> None:

@@ -13,7 +13,7 @@ from torch import nn
 
 import hpcdl
 from hpcdl.errors import in_step
-from hpcdl.torch.ddp.agreement import Status
+from hpcdl.torch.ddp.agreement import DENSE, Status
 from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
@@ -27,6 +27,8 @@ from hpcdl.torch.private import in_backward, version
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+NO_INDEX = -1
 
 
 class ExactReducer(Reducer):
@@ -47,12 +49,14 @@ class ExactReducer(Reducer):
         super().__init__((), comm, compare_parameters=False, **options)  # the guard compares buffers too
         # MPI's own all-reduce may not take device memory.
         make = HostSums if algorithm == "native" else sums_for
-        self._sums, self._micro_batches = make(model, self.comm, inf, in_memory=algorithm == "auto"), 0
+        self._sums = make(model, self.comm, inf, in_memory=algorithm == "auto")
+        self._micro_batches = 0
         self._reduce = partial(hpcdl.allreduce, comm=self.comm, algorithm=algorithm)
         self._version: int | None = None
-        self._guard, self._steps = StateGuard(model, compare=compare_parameters), 0
+        self._guard = StateGuard(model, compare=compare_parameters)
+        self._steps = 0
         self._replay = Replay(model)
-        self._hook_parameters(self._sums.named)
+        self._set_parameters(self._sums.named)
         self.extensions.before_exchange.append(_report_all_used)
         self._unstepped: dict[int, int] = {}
         """The parameters whose reduced gradient no step has used yet, with their versions."""
@@ -75,7 +79,9 @@ class ExactReducer(Reducer):
     def prepare_pass(self) -> None:
         """Ahead of a forward or a backward pass."""
         if self._reduction_pending:
-            self._micro_batches, self._version, self._carried = 0, None, {}
+            self._micro_batches = 0
+            self._version = None
+            self._carried = {}
         super().prepare_pass()
         self._begin_step()
         if self._guard.custom_buffers.owners and not in_backward():
@@ -136,16 +142,19 @@ class ExactReducer(Reducer):
         """Note a step. Not every optimiser changes the parameters' versions."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                self._unstepped.pop(self.index_of.get(id(parameter), -1), None)
+                self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
 
     def _on_first_gradient(self, parameter: torch.Tensor) -> None:
         """Begin a pass that has bypassed the wrapper. Autograd has already added to this parameter's gradient."""
-        self._unstepped.pop(self.index_of.get(id(parameter), -1), None)
+        self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
         super()._on_first_gradient(parameter)
 
     def _begin_step(self) -> None:
         """A step begins with its first pass, and anew if a checkpoint was loaded since."""
-        if not self._micro_batches and self._version != (now := sum(version(each) for _, each in self.named)):
+        if self._micro_batches:
+            return
+        now = sum(version(each) for _, each in self.named)
+        if self._version != now:
             self._sums.begin()
             self._guard.begin(self._steps)
             self._version = now
@@ -153,8 +162,8 @@ class ExactReducer(Reducer):
     def _store_gradient(self, index: int) -> None:
         """The gradient stays with its parameter until backward ends."""
 
-    def _end_backward(self, synchronises: bool) -> None:
-        synchronises |= self.sync.enabled and self._reached_request and self._had_local_forward
+    def _end_backward(self, *, will_reduce: bool) -> None:
+        will_reduce |= self.sync.enabled and self._reached_request and self._had_local_forward
         self._reached_request = False
         arrived = [(index, each) for index, (_, each) in enumerate(self.named) if each.grad is not None]
         for index, parameter in arrived:
@@ -171,7 +180,7 @@ class ExactReducer(Reducer):
             self._micro_batches += 1
         elif not self._micro_batches:
             self._add_carried()
-        super()._end_backward(synchronises and bool(arrived))
+        super()._end_backward(will_reduce=will_reduce and bool(arrived))
 
     def reduce(self) -> None:
         """Add up the micro-batches of all ranks; a collective call."""
@@ -180,14 +189,15 @@ class ExactReducer(Reducer):
         self.exchange_status(Status(completed=True))
         parts = int(self._reduce(torch.from_numpy(np.array([self._micro_batches]))))
         maxima = self._reduce(host_vector([*self._guard.summary(), *self._sums.largest()]), op="max").tolist()
-        self._micro_batches, self._version = 0, None
+        self._micro_batches = 0
+        self._version = None
         self._had_local_forward = False
         self._reset()  # first, so that all ranks are between steps if the check raises
-        self._guard.check(
-            Summary(*maxima[: len(Summary._fields)]), parts, Everybody(self.comm).reduce, self.comm.rank, self.comm.size
-        )
+        summary = Summary(*maxima[: len(Summary._fields)])
+        magnitudes = maxima[len(Summary._fields) :]
+        self._guard.check(summary, parts, Everybody(self.comm).reduce, self.comm.rank, self.comm.size)
         self._steps += 1
-        self._sums.fit(maxima[len(Summary._fields) :], parts)
+        self._sums.fit(magnitudes, parts)
         self._sums.add_up(self._reduce, average=self.average)
         self._sums.hand_over()
         self._add_carried()
@@ -195,4 +205,4 @@ class ExactReducer(Reducer):
 
 def _report_all_used(_: Reducer, status: Status) -> None:
     """The sums hold the gradients, so `.grad` says nothing."""
-    status.usage = [1] * len(status.usage)
+    status.usage = [DENSE] * len(status.usage)

@@ -23,14 +23,10 @@ if TYPE_CHECKING:
 Hook: TypeAlias = Callable[[Bucket], object]
 """Replaces a bucket's gradients, in place, by their sum or mean over the ranks; called in the order of the buckets."""
 
-Stages: TypeAlias = "Callable[[Bucket], Iterator[Plan]]"
-"""Yields the plans that reduce a bucket; each must have run before the next is asked for."""
-
 
 class AllReduce:
     """The default hook. It stays the same object when the buckets change, so another hook may wrap it."""
 
-    stages: Stages
     any_order = False
     """Whether the ranks may start the buckets in different orders, and several at a time."""
     algorithms: Sequence[str] = ()
@@ -40,20 +36,37 @@ class AllReduce:
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
     ) -> None:
         self.wire_dtype = wire_dtype if wire_dtype and spans_nodes(comm) else None
-        self.algorithm, self.requested_dtype = algorithm, wire_dtype
-        self._comm, self._average, self.op = comm, average, "mean" if average else "sum"
+        self.algorithm = algorithm
+        self.requested_dtype = wire_dtype
+        self._comm = comm
+        self._average = average
+        self.op = "mean" if average else "sum"
 
     def bind(self, buckets: Sequence[Bucket]) -> None:
         """Plan the all-reduce of these buckets (a collective call)."""
-        options: dict[str, Any] = {"algorithm": self.algorithm, "average": self._average}
+        self._half_precision: list[HalfPrecisionAllReduce] = []
+        self._plans: list[Plan] = []
         if self.wire_dtype:
-            self.stages, plans = half_precision_stages(buckets, self._comm, self.wire_dtype, **options)
+            self._half_precision = [
+                HalfPrecisionAllReduce(bucket, self._comm, self.wire_dtype, self.algorithm, average=self._average)
+                for bucket in buckets
+            ]
+            plans = [plan for each in self._half_precision for plan in each.plans]
         else:
-            self.stages, plans = allreduce_stages(buckets, self._comm, **options)
+            for bucket in buckets:
+                plan = hpcdl.plan_allreduce(bucket.flat, self._comm, op=self.op, algorithm=self.algorithm)
+                self._plans.append(_label_for_trace(bucket, plan))
+            plans = self._plans
             self.algorithms = [plan.about.algorithm if plan.about else "" for plan in plans]
         # MPI matches its own collectives by their order, and so does a device's communication stream.
         uses_schedules = all(plan.about and plan.about.algorithm != "native" for plan in plans)
         self.any_order = uses_schedules and all(bucket.device.is_host for bucket in buckets)
+
+    def stages(self, bucket: Bucket) -> Iterator[Plan]:
+        """Return the persistent collectives that reduce a bucket. Run each to its end before taking the next."""
+        if self._half_precision:
+            return self._half_precision[bucket.index].stages()
+        return iter([self._plans[bucket.index]])
 
     def __call__(self, bucket: Bucket) -> None:
         with nullcontext() if bucket.device.is_host else stream_ordered():
@@ -100,7 +113,8 @@ class CommHook:
     """A hook in torch's form: `function(state, bucket)` returns the reduced tensor, or a future of it."""
 
     def __init__(self, state: Any, function: Callable[[Any, GradBucket], Any]) -> None:
-        self._state, self._function = state, function
+        self._state = state
+        self._function = function
 
     def __call__(self, bucket: Bucket) -> None:
         result = self._function(self._state, GradBucket(bucket))
@@ -120,79 +134,78 @@ def allreduce_hook(comm: MPI.Comm | None, bucket: GradBucket) -> Tensor:
     return buffer
 
 
-def allreduce_stages(
-    buckets: Sequence[Bucket], comm: MPI.Intracomm, *, average: bool, algorithm: str | Callable[..., Any]
-) -> tuple[Stages, list[Plan]]:
-    """The all-reduce of each bucket, bound once, and all its plans."""
-    op = "mean" if average else "sum"
-    plans = [
-        _label_for_trace(bucket, hpcdl.plan_allreduce(bucket.flat, comm, op=op, algorithm=algorithm))
-        for bucket in buckets
-    ]
-    return lambda bucket: iter([plans[bucket.index]]), plans
+class HalfPrecisionAllReduce:
+    """The all-reduce of one bucket that sends 32 or 64 bits as 16 bits between nodes, and adds them in float32.
 
-
-def half_precision_stages(
-    buckets: Sequence[Bucket],
-    comm: MPI.Intracomm,
-    dtype: torch.dtype,
-    *,
-    average: bool,
-    algorithm: str | Callable[..., Any] = "auto",
-) -> tuple[Stages, list[Plan]]:
-    """The all-reduce that sends 32 or 64 bits as 16 bits between nodes, and adds them in float32.
-
-    A node's ranks add up their gradients as they are. Each then rounds its share of that sum once, sends it to its
-    peers on the other nodes, and rounds the mean once. Where the nodes have unequal numbers of ranks, every rank rounds
-    its own gradients and sends them to all others.
+    A node's ranks reduce-scatter their gradients in full precision. Each rounds its shard, all-reduces it with its
+    peers on the other nodes, and rounds the mean once. An all-gather within the node completes the bucket. If the nodes
+    have unequal numbers of ranks, every rank rounds its whole bucket and all-reduces it with all others.
 
     A named schedule runs among all ranks, or with by_node between the nodes, and rounds each partial sum that it sends.
     """
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        comm: MPI.Intracomm,
+        dtype: torch.dtype,
+        algorithm: str | Callable[..., Any],
+        *,
+        average: bool,
+    ) -> None:
+        from hpcdl.runtime.compile.relay import UNSCHEDULED, relayed
+
+        intra_node, inter_node, algorithm = _two_levels(comm, algorithm)
+        memory = bucket.flat if bucket.plan_memory is None else bucket.plan_memory
+        self._flat = bucket.flat
+        self._shard = memory[hpcdl.share(len(memory), intra_node)]
+        is_wide = self._shard.dtype in (torch.float32, torch.float64)
+        self._half_shard = torch.empty_like(self._shard, dtype=dtype if is_wide else self._shard.dtype)
+        # The mean travels even if the sum is wanted, since a sum might overflow 16 bits.
+        self._factor = 1 if average else comm.size
+        if algorithm in UNSCHEDULED:
+            self._divisor = intra_node.size
+            op = "mean"
+            algorithm = of_raw_terms(self._half_shard, inter_node, algorithm)
+        else:
+            self._divisor = comm.size
+            op = "sum"
+            algorithm = relayed(algorithm)
+        plans = (
+            hpcdl.plan_reduce_scatter(bucket.flat, intra_node),
+            hpcdl.plan_allreduce(self._half_shard, inter_node, op=op, algorithm=algorithm),
+            hpcdl.plan_allgather(bucket.flat, intra_node),
+        )
+        self.plans = [_label_for_trace(bucket, plan) for plan in plans]
+
+    def stages(self) -> Iterator[Plan]:
+        """Yield the three collectives, and convert the shard between them."""
+        reduce_scatter, allreduce, allgather = self.plans
+        yield reduce_scatter
+        self._half_shard.copy_(self._shard.div_(self._divisor))
+        yield allreduce
+        self._shard.copy_(self._half_shard)
+        yield allgather
+        if self._factor != 1:
+            self._flat.mul_(self._factor)
+
+
+def _two_levels(
+    comm: MPI.Intracomm, algorithm: str | Callable[..., Any]
+) -> tuple[MPI.Intracomm, MPI.Intracomm, str | Callable[..., Any]]:
+    """Return the ranks that sum in full precision, those that then sum in 16 bits, and the latter's algorithm."""
     from hpcdl.comm.channel import channel
-    from hpcdl.runtime.compile.relay import UNSCHEDULED, relayed
+    from hpcdl.runtime.compile.relay import UNSCHEDULED
 
     intra_node, inter_node = node_communicators(comm)
-    relay, divisor = None, intra_node.size  # a sum might leave what 16 bits can hold
-    if algorithm not in UNSCHEDULED:
-        outer, flat = resolve(algorithm) if isinstance(algorithm, str) else ("", "")
+    if algorithm in UNSCHEDULED:
+        return intra_node, inter_node, algorithm
+    if isinstance(algorithm, str):
+        outer, between_nodes = resolve(algorithm)
         if outer == "by_node" and intra_node.size > 1:
-            algorithm = flat
-        else:
-            intra_node, inter_node = (
-                channel(comm).other("alone", lambda: cast("MPI.Intracomm", comm.Split(comm.rank))),
-                comm,
-            )
-        relay, divisor = relayed(algorithm), comm.size
-
-    def bind(bucket: Bucket) -> tuple[Tensor, Tensor, Plan, Plan, Plan]:
-        shard = (bucket.flat if bucket.plan_memory is None else bucket.plan_memory)[
-            hpcdl.share(len(bucket.flat), intra_node)
-        ]
-        half_shard = torch.empty_like(
-            shard, dtype=dtype if shard.dtype in (torch.float32, torch.float64) else shard.dtype
-        )
-        op, name = ("sum", relay) if relay else ("mean", of_raw_terms(half_shard, inter_node, algorithm))
-        return (
-            shard,
-            half_shard,
-            _label_for_trace(bucket, hpcdl.plan_reduce_scatter(bucket.flat, intra_node)),
-            _label_for_trace(bucket, hpcdl.plan_allreduce(half_shard, inter_node, op=op, algorithm=name)),
-            _label_for_trace(bucket, hpcdl.plan_allgather(bucket.flat, intra_node)),
-        )
-
-    bound = [bind(bucket) for bucket in buckets]
-
-    def stages(bucket: Bucket) -> Iterator[Plan]:
-        shard, half_shard, reduce_scatter, allreduce, allgather = bound[bucket.index]
-        yield reduce_scatter
-        half_shard.copy_(shard.div_(divisor))
-        yield allreduce
-        shard.copy_(half_shard)
-        yield allgather
-        if not average:
-            bucket.flat.mul_(comm.size)
-
-    return stages, [plan for each in bound for plan in each[2:]]
+            return intra_node, inter_node, between_nodes
+    single_rank = channel(comm).other("alone", lambda: cast("MPI.Intracomm", comm.Split(color=comm.rank)))
+    return single_rank, comm, algorithm
 
 
 def _label_for_trace(bucket: Bucket, plan: Plan) -> Plan:
@@ -210,9 +223,11 @@ def node_communicators(comm: Any) -> tuple[MPI.Intracomm, ...]:
     from hpcdl.comm.channel import channel
 
     state = channel(comm)
-    same_size = len(set(map(len, state.nodes))) == 1
-    intra_node = state.other("lanes", lambda: comm.Split(state.node[0] if same_size else comm.rank, comm.rank))
-    return intra_node, state.other("between lanes", lambda: comm.Split(intra_node.rank, comm.rank))
+    same_size = len({len(node) for node in state.nodes}) == 1
+    color = state.node[0] if same_size else comm.rank
+    intra_node = state.other("lanes", lambda: comm.Split(color, key=comm.rank))
+    inter_node = state.other("between lanes", lambda: comm.Split(intra_node.rank, key=comm.rank))
+    return intra_node, inter_node
 
 
 def spans_nodes(comm: MPI.Intracomm) -> bool:

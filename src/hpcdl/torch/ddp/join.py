@@ -38,8 +38,11 @@ class Join:
                 "join() does not support a module with SyncBatchNorm, whose forward pass needs all ranks: give all "
                 "ranks equally many batches (torch's DistributedSampler does), or use BatchNorm"
             )
-        self._wrapped, self._reducer, self._comm = wrapped, reducer, reducer.control_comm
-        self._among_active, self._throws = among_active, throws
+        self._wrapped = wrapped
+        self._reducer = reducer
+        self._comm = reducer.control_comm
+        self._among_active = among_active
+        self._throws = throws
         self._active = [*range(self._comm.size)]
         """The ranks that had data last."""
         self._states = states
@@ -48,9 +51,12 @@ class Join:
     @contextmanager
     def block(self) -> Iterator[None]:
         """Run the caller's loop, then stand in until all ranks have finished, then make the ranks equal."""
-        reducer, scaler, extensions = self._reducer, self._reducer.scaler, self._reducer.extensions
+        reducer = self._reducer
+        scaler = self._reducer.scaler
+        extensions = self._reducer.extensions
         # A rank that has finished takes no more steps, so its parameters differ until the end.
-        compare_parameters, reducer.compare_parameters = reducer.compare_parameters, False
+        compare_parameters = reducer.compare_parameters
+        reducer.compare_parameters = False
         rescaling = replace(extensions, after_reduction=[*extensions.after_reduction, self._rescale])
         reducer.extensions = replace(
             rescaling, before_exchange=[*extensions.before_exchange, lambda *_: self._announce(REDUCING)]
@@ -69,7 +75,8 @@ class Join:
                 else:
                     reducer.reduce_zeros()
         finally:
-            reducer.compare_parameters, reducer.extensions = compare_parameters, extensions
+            reducer.compare_parameters = compare_parameters
+            reducer.extensions = extensions
             if reducer.buffers:
                 reducer.buffers.root = 0
         self._copy_from(self._active[0])
@@ -122,7 +129,9 @@ class OptimizerStates:
     def before_update(self, optimizer: Optimizer) -> None:
         """Note the optimiser. On a rank that had no batch at all, its first step is the first that is known of it."""
         self._seen.add(optimizer)
-        for group in optimizer.param_groups if self._pending else ():
+        if not self._pending:
+            return
+        for group in optimizer.param_groups:
             for parameter in group["params"]:
                 state, expected = self._pending.pop((type(optimizer).__qualname__, parameter), ({}, None))
                 if expected == version(parameter):  # else a checkpoint was loaded since
@@ -131,7 +140,9 @@ class OptimizerStates:
 
     def copy_from(self, root: int, comm: Any) -> None:
         """Give all ranks the root's state of the module's parameters (a collective call)."""
-        named, seen, self._pending = dict(self._wrapped.named_parameters()), list(self._seen), {}
+        named = dict(self._wrapped.named_parameters())
+        seen = list(self._seen)
+        self._pending = {}
         mine = [
             (type(optimizer).__qualname__, name, optimizer.state[each])
             for optimizer in seen

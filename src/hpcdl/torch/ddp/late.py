@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.torch.ddp.agreement import GlobalStatus, Status
+from hpcdl.torch.ddp.agreement import DENSE, GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.core import BucketReducer
 
@@ -31,7 +31,8 @@ def _can_divert(reducer: BucketReducer) -> bool:
 def report_late_gradients(reducer: BucketReducer, status: Status) -> None:
     """Report this rank's late gradients."""
     for index in _diverted_indices(reducer):
-        status.late = status.usage[index] = True
+        status.late = True
+        status.usage[index] = DENSE
 
 
 def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -> None:
@@ -39,9 +40,11 @@ def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -
     reducer.parameter_hooks.remove_before()
     if not global_status.late:
         return
-    late, anywhere = _diverted_indices(reducer), np.zeros(len(reducer.slots), np.uint8)
-    anywhere[[*late]] = 1
-    for index in hpcdl.allreduce(anywhere, reducer.control_comm, op="max").nonzero()[0]:
+    late = _diverted_indices(reducer)
+    anywhere = np.zeros(len(reducer.slots), np.uint8)
+    anywhere[list(late)] = 1
+    hpcdl.allreduce(anywhere, reducer.control_comm, op="max")
+    for index in np.flatnonzero(anywhere):
         slot = reducer.slots[index]
         gradient = slot.parameter.grad if index in late else None
         rest = torch.zeros_like(slot.view) if gradient is None else gradient.to_dense()
@@ -51,7 +54,8 @@ def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -
 
 def clear_buckets(reducer: BucketReducer) -> None:
     """Zero the buckets of a failed pass: the program may have zeroed them in place while sums were arriving."""
-    if _can_divert(reducer) and (scheduler := reducer.scheduler):
+    scheduler = reducer.scheduler
+    if scheduler and _can_divert(reducer):
         for bucket in reducer.buckets:
             bucket.flat.zero_()
         for index, slot in enumerate(reducer.slots):  # short gradients may not have been copied yet
@@ -61,11 +65,14 @@ def clear_buckets(reducer: BucketReducer) -> None:
 
 def _divert(reference: weakref.ref[BucketReducer], parameter_id: int, _: Tensor) -> None:
     """Before autograd accumulates a gradient, make sure that it does not write to a bucket in flight."""
-    if (reducer := reference()) is None or (index := reducer.index_of.get(parameter_id)) is None:
+    reducer = reference()
+    if reducer is None or parameter_id not in reducer.index_of:
         return
-    if reducer.final_callback() is None:
+    index = reducer.index_of[parameter_id]
+    scheduler = reducer.scheduler
+    if reducer.final_callback() is None:  # the hook is left from a pass that raised
         reducer.prepare_pass()
-    elif (scheduler := reducer.scheduler) and scheduler.has_started(index) and reducer.hook is reducer.allreduce:
+    elif scheduler and scheduler.has_started(index) and reducer.hook is reducer.allreduce:
         if index in scheduler.provisional | scheduler.diverted:
             return
         reducer.slots[index].parameter.grad = None

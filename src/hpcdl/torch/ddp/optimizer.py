@@ -69,7 +69,8 @@ def DistributedOptimizer(  # the name that people know
     """
     from hpcdl.comm.channel import channel
 
-    wire, passes = channel(comm).wire, backward_passes_per_step
+    wire = channel(comm).wire
+    passes = backward_passes_per_step
     with raise_on_all_ranks(wire):
         if op not in ("mean", "sum"):
             raise ValueError(f"op must be 'mean' or 'sum', got {op!r}")
@@ -94,7 +95,8 @@ def reducing(optimizer: Any, named_parameters: Iterable[tuple[str, Tensor]] | No
     """The same with any options of a `Synchronizer` and its `StepReducer`."""
     synchronizer = optimizer._synchronizer = Synchronizer(optimizer, named_parameters or (), comm, **options)
     optimizer.register_step_pre_hook(synchronizer.before_step)
-    optimizer.synchronize, optimizer.skip_synchronize = synchronizer.synchronize, synchronizer.skip_synchronize
+    optimizer.synchronize = synchronizer.synchronize
+    optimizer.skip_synchronize = synchronizer.skip_synchronize
     if synchronizer.reducer.passes or synchronizer.reducer.sums_once or synchronizer.reducer.skips:
         optimizer.zero_grad = synchronizer.zero_grad
     return optimizer
@@ -130,11 +132,13 @@ class Synchronizer:
         from hpcdl.comm.channel import channel
 
         groups = Groups(optimizer, named_parameters)
-        self._optimizer, named = groups.optimizer, groups.named_parameters()
-        compare_kinds(channel(comm), kinds_of(named), 0)
+        self._optimizer = groups.optimizer
+        named = groups.named_parameters()
+        compare_kinds(channel(comm), kinds_of(named), root=0)
         self.reducer = StepReducer(named, comm, lambda each: needs_sparse(groups.optimizer(), each), **options)
         self.reducer.changes = Changes(groups, [each for each in named if each[1].requires_grad])
-        self._keeps_sparse, self._reduces_loss = keep_sparse, reduces_loss or isinstance(optimizer, LBFGS)
+        self._keeps_sparse = keep_sparse
+        self._reduces_loss = reduces_loss or isinstance(optimizer, LBFGS)
         self._skips = self._is_reduced = False
 
     def synchronize(self) -> None:
@@ -146,11 +150,13 @@ class Synchronizer:
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
         """Inside, `step()` takes the gradients as they are."""
-        before, self._skips = self._skips, True
+        before = self._skips
+        self._skips = True
         try:
             yield
         finally:
-            self._skips, self._is_reduced = before, False
+            self._skips = before
+            self._is_reduced = False
 
     def zero_grad(self, *args: Any, **kwargs: Any) -> None:
         """As the optimiser's own; backward passes are counted from here."""
@@ -179,7 +185,8 @@ class Synchronizer:
 
     def _reduced(self, loss: Any) -> Any:
         """Return a closure's loss, reduced like the gradients. A rank whose closure returns None counts with 0."""
-        op, comm = self.reducer.allreduce.op, self.reducer.control_comm
+        op = self.reducer.allreduce.op
+        comm = self.reducer.control_comm
         if isinstance(loss, Tensor) and loss.numel() != 1:
             return hpcdl.allreduce(loss.detach().clone(), comm, op=op)
         local = loss.item() if isinstance(loss, Tensor) else loss if isinstance(loss, int | float) else 0

@@ -32,8 +32,9 @@ def check_bucket(reducer: ScaledReducer, bucket: Bucket) -> None:
 def report_overflow(reducer: ScaledReducer, status: Status) -> None:
     """Check the other buckets, and report whether any gradient of this rank is not finite."""
     if reducer.scaler is not None and status.reduces:
-        rest, waits = reducer.unstarted_buckets(), _can_guard_hook(reducer)
-        status.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), rest, [], waits=waits)
+        rest = reducer.unstarted_buckets()
+        waits = _can_guard_hook(reducer)
+        status.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), rest, sparse=[], waits=waits)
 
 
 def skip_hook(reducer: BucketReducer, global_status: GlobalStatus) -> bool:

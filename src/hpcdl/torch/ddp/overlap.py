@@ -46,7 +46,8 @@ class SequentialHooks:
         job = partial(hook, bucket)
         if not bucket.device.is_host:
             self.wait_for_writers(bucket)
-            self._handoffs.append(handoff := Handoff(bucket.flat))
+            handoff = Handoff(bucket.flat)
+            self._handoffs.append(handoff)
             job = partial(handoff.run, job)
         self._futures.append(self._jobs.submit(job))
 
@@ -70,8 +71,10 @@ class BucketScheduler:
     def __init__(self, buckets: Sequence[Bucket], *, between_nodes: bool, eager: bool) -> None:
         from hpcdl.comm.progress import poll  # starts MPI
 
-        self.sequential, self._poll = SequentialHooks(eager=eager), poll
-        self._buckets, self.between_nodes = buckets, between_nodes
+        self.sequential = SequentialHooks(eager=eager)
+        self._poll = poll
+        self._buckets = buckets
+        self.between_nodes = between_nodes
         self._bucket_of = [bucket.index for bucket in buckets for _ in bucket.slots]
         self._on_gpu = {bucket.index for bucket in buckets if not bucket.device.is_host}
         self.expected = [0] * len(self._bucket_of)
@@ -101,7 +104,8 @@ class BucketScheduler:
 
     def is_late(self, index: int) -> bool:
         """Return whether a new gradient's bucket has started. RuntimeError if the gradient was written to it."""
-        if (has_started := self.has_started(index)) and index not in self.diverted | self.provisional:
+        has_started = self.has_started(index)
+        if has_started and index not in self.diverted | self.provisional:
             name = [slot.name for bucket in self._buckets for slot in bucket.slots][index]
             raise RuntimeError(
                 f"{name} got another gradient in the same backward pass, more than in any pass before, when its "
@@ -112,16 +116,17 @@ class BucketScheduler:
     def learn_counts(self) -> None:
         """From now on, expect at least as many gradients of each parameter as this pass had."""
         if self.counts != self.expected:
-            self.expected = [*map(max, self.expected, self.counts)]
+            self.expected = list(map(max, self.expected, self.counts))
 
     def count_gradient(self, index: int) -> bool:
         """Note that a parameter has got a gradient. Return whether there may be a bucket to start or to advance."""
-        if (bucket_index := self._bucket_of[index]) in self._on_gpu:
+        bucket_index = self._bucket_of[index]
+        if bucket_index in self._on_gpu:
             self.sequential.note_stream(self._buckets[bucket_index])
-        self.counts[index] = count = self.counts[index] + 1
-        if count == self.expected[index]:
-            self._missing[bucket_index] = missing = self._missing[bucket_index] - 1
-            if not missing:
+        self.counts[index] += 1
+        if self.counts[index] == self.expected[index]:
+            self._missing[bucket_index] -= 1
+            if not self._missing[bucket_index]:
                 self.full.append(self._buckets[bucket_index])
         return bool(self.full or self._calls)
 
@@ -129,26 +134,30 @@ class BucketScheduler:
         """Yield the buckets that may start now. The caller starts each."""
         from hpcdl.comm.progress import has_threads
 
-        full, self.full = self.full, []
+        full = self.full
+        self.full = []
         if self.is_non_blocking(hook):
             yield from full
         elif full and has_threads():
-            # The last has nothing to overlap but the ranks' agreement.
-            early = len(self._buckets) - (self.between_nodes and self._buckets[-1].device.is_host)
-            while len(self.started) < early and not self._missing[len(self.started)]:
+            # They start in order, so the next one's index is the number of those started.
+            limit = len(self._buckets)
+            if self.between_nodes and self._buckets[-1].device.is_host:
+                limit -= 1  # the last could overlap only the status exchange
+            while len(self.started) < limit and not self._missing[len(self.started)]:
                 yield self._buckets[len(self.started)]
 
     def is_non_blocking(self, hook: Hook) -> bool:
         """Return whether the hook runs as non-blocking calls."""
         return self.between_nodes and isinstance(hook, AllReduce) and hook.any_order
 
-    def start(self, hook: Any, bucket: Bucket) -> None:
+    def start(self, hook: Hook, bucket: Bucket) -> None:
         """Start the reduction of a bucket."""
         from hpcdl.runtime.chain import Chain
 
         self.started.add(bucket.index)
         if self.is_non_blocking(hook):
-            self._calls.append(Chain(hook.stages(bucket)))
+            allreduce: AllReduce = hook  # type: ignore[assignment]
+            self._calls.append(Chain(allreduce.stages(bucket)))
         else:
             self.sequential.reduce(hook, bucket)
 

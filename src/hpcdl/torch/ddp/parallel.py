@@ -146,7 +146,8 @@ class DistributedDataParallel(nn.Module):
         }
         if not self._is_copy:
             arguments.check(module, comm, self._options, unknown)
-        self.module, self._comm = module, comm
+        self.module = module
+        self._comm = comm
         self._ignored = arguments.ignored(module, self._options["ignore"])
         self._wrapped = Wrapped(self._modules, self._ignored)
         self._sync = SyncState()
@@ -173,7 +174,9 @@ class DistributedDataParallel(nn.Module):
 
     def _connect(self) -> None:
         """Give all ranks rank 0's parameters and buffers, and create the reducer (a collective call)."""
-        module, comm, options = self.module, self._comm, self._options
+        module = self.module
+        comm = self._comm
+        options = self._options
         if self._connecting_hooks:
             arguments.check(module, comm, options, {})
             self._connecting_hooks.remove()
@@ -431,7 +434,7 @@ def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: Named) -> None:
     """Give all ranks rank 0's values of the parameters that the module did not have before."""
     new = [each for _, each in changed if each not in known]
     known.update(dict.fromkeys(new))
-    copy_from_root([each.data for each in new], comm, 0)  # through .data, as a graph may have saved them
+    copy_from_root([each.data for each in new], comm, root=0)  # through .data, as a graph may have saved them
 
 
 def _warn_of_unused(warned: set[str], reducer: Reducer, status: Status, _: object) -> None:

@@ -67,7 +67,8 @@ class ParameterHooks:
 
     def others_may_write(self, parameter: Tensor) -> bool:
         """In the parameter's hook, return whether a later hook of it, or another reducer, may yet touch a bucket."""
-        handle = self._hooked[id(parameter)][1]
+        _, handle = self._hooked[id(parameter)]
         # Nested wrappers have several reducers of the same gradients.
         is_shared = any(other is not self and not self._trainable.isdisjoint(other._trainable) for other in list(_all))
-        return is_shared or next(reversed(handle.hooks_dict_ref())) != handle.id
+        last_hook_id = next(reversed(handle.hooks_dict_ref()))
+        return is_shared or last_hook_id != handle.id

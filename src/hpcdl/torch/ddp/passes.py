@@ -35,7 +35,9 @@ class StepReducer(Reducer):
         compares_skips: bool = False,
         **options: Any,
     ) -> None:
-        self.passes, self.sums_once, self._stays_sparse = passes, sums_once, stays_sparse
+        self.passes = passes
+        self.sums_once = sums_once
+        self._stays_sparse = stays_sparse
         self._arrivals = Counter[int]()
         self._summed: set[int] = set()
         """The ids of the parameters whose gradient contains a sum over the ranks."""
@@ -63,7 +65,8 @@ class StepReducer(Reducer):
     def _store_gradient(self, index: int) -> None:
         """A parameter's gradient has been added up."""
         slot = self.slots[index]
-        parameter, gradient = slot.parameter, slot.parameter.grad
+        parameter = slot.parameter
+        gradient = slot.parameter.grad
         if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
             return  # a converted parameter gets its new place in the step
         if (self.passes or self.sums_once) and not slot.holds_gradient():  # the old gradient was set to None
@@ -72,7 +75,8 @@ class StepReducer(Reducer):
         if self.skips and not gradient.is_sparse:
             self.skips.on_gradient(slot)
         if not (gradient.is_sparse and self._stays_sparse(parameter)):
-            self.extensions.store_gradient(slot, True)
+            will_reduce = True
+            self.extensions.store_gradient(slot, will_reduce)
         if self.passes:
             self._arrivals[id(parameter)] += 1
             if self._arrivals[id(parameter)] > self.passes:
@@ -85,9 +89,10 @@ class StepReducer(Reducer):
 
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""
-        if self._summed and (
-            again := [s.name for s in self.slots if id(s.parameter) in self._summed and s.holds_gradient()]
-        ):
+        again = []
+        if self._summed:
+            again = [slot.name for slot in self.slots if id(slot.parameter) in self._summed and slot.holds_gradient()]
+        if again:
             raise RuntimeError(
                 f"the gradient of {again[0]} is a sum over the ranks, and would be summed once more: call "
                 "optimizer.zero_grad() between steps, and after synchronize() call step() under "

@@ -17,14 +17,15 @@ def check_same_changes(reducer: BucketReducer, changed: Named) -> None:
     """Raise MismatchError unless the same parameters have changed on all ranks (a collective call)."""
     from hpcdl.comm.channel import channel
 
-    reducer.exchange_status(Status(completed=True, changed=True, changed_name=changed[0][0]))
-    compare_kinds(channel(reducer.control_comm), kinds_of(changed), 0)
+    first_name, _ = changed[0]
+    reducer.exchange_status(Status(completed=True, changed=True, changed_name=first_name))
+    compare_kinds(channel(reducer.control_comm), kinds_of(changed), root=0)
 
 
 def check_changed_on_all_ranks(reducer: BucketReducer, status: Status, global_status: GlobalStatus) -> None:
     """Raise MismatchError if some ranks announce a change while others reduce."""
     if global_status.changed != global_status.lowest.changed:
-        reducer.abort_reduction(global_status.started)
+        reducer.abort_reduction(any_started=bool(global_status.started))
         all_ranks = watched(reducer.control_comm).allgather(status.changed_name)
         rank, name = next(each for each in enumerate(all_ranks) if each[1])
         raise in_step(

@@ -50,13 +50,18 @@ class Reducer(overflow.ScaledReducer):
         wire_dtype: torch.dtype | None = None,
         compare_parameters: bool = True,
     ) -> None:
-        control_comm, self.comm = own_communicator(comm), own_communicator(comm, "gradients")
-        self.average, self.overlap = average, overlap
-        self.bucket_cap_mb, self._first_bucket_mb = bucket_cap_mb, first_bucket_mb
-        self._between_nodes, self._spare_core = spans_nodes(self.comm), spare_core
+        control_comm = own_communicator(comm)
+        self.comm = own_communicator(comm, "gradients")
+        self.average = average
+        self.overlap = overlap
+        self.bucket_cap_mb = bucket_cap_mb
+        self._first_bucket_mb = first_bucket_mb
+        self._between_nodes = spans_nodes(self.comm)
+        self._spare_core = spare_core
         self._overlaps_on_gpu = overlap_on_gpu
 
-        self.sparse, self.tied = SparseGradients(), TiedEmbeddings()
+        self.sparse = SparseGradients()
+        self.tied = TiedEmbeddings()
         # The wrappers set the rest.
         self.changes: Changes | None = None
         self.buffers: Buffers | None = None
@@ -65,7 +70,7 @@ class Reducer(overflow.ScaledReducer):
 
         allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
         super().__init__(allreduce, control_comm, self._extension_points(), compare_parameters=compare_parameters)
-        self._build_buckets([each for each in named if each[1].requires_grad], [])
+        self._build_buckets([(name, each) for name, each in named if each.requires_grad], kept=[])
 
     def _extension_points(self) -> ExtensionPoints[Reducer]:
         """Return what runs at each extension point. Several are collective calls, so their order matters."""
@@ -93,13 +98,14 @@ class Reducer(overflow.ScaledReducer):
         """Make buckets for these parameters, after the kept ones (a collective call)."""
         require_plain(named)
         buckets = fill(named, self._caps(named), self.comm, kept)
-        if on_gpu := not all(bucket.device.is_host for bucket in buckets):
+        on_gpu = not all(bucket.device.is_host for bucket in buckets)
+        if on_gpu:
             self.overlap |= self._overlaps_on_gpu
             check_host(self.comm, overlaps=self.overlap)
-        eager = self._spare_core or on_gpu
-        self.set_buckets(
-            buckets, BucketScheduler(buckets, between_nodes=self._between_nodes, eager=eager) if self.overlap else None
-        )
+        scheduler = None
+        if self.overlap:
+            scheduler = BucketScheduler(buckets, between_nodes=self._between_nodes, eager=self._spare_core or on_gpu)
+        self.set_buckets(buckets, scheduler)
         self.tied.find_tables(self)
 
     def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
@@ -112,10 +118,11 @@ class Reducer(overflow.ScaledReducer):
 
     def resize(self, bucket_cap_mb: float | None) -> None:
         """Make the buckets anew for another cap, between steps (a collective call). Gradients are kept."""
-        before, self.bucket_cap_mb = self._caps(self.named), bucket_cap_mb
+        before = self._caps(self.named)
+        self.bucket_cap_mb = bucket_cap_mb
         if self._caps(self.named) != before:
             self.refresh()
-            self._build_buckets(self.named_parameters(), [])
+            self._build_buckets(self.named_parameters(), kept=[])
             if self.changes:
                 self.changes.cover(list(self.named))
 
@@ -129,7 +136,10 @@ class Reducer(overflow.ScaledReducer):
         if self.hook is not self.allreduce or self.allreduce.wire_dtype:
             raise RuntimeError("there is a communication hook (or wire_dtype) already: make a new wrapper for another")
         self.keep_state_by_bucket()
-        self.hook, self.overlap, self._overlaps_on_gpu, self.scheduler = hook, False, False, None
+        self.hook = hook
+        self.overlap = False
+        self._overlaps_on_gpu = False
+        self.scheduler = None
 
     # ---- what the wrappers ask of the extensions -----------------------------------------------------------------
 
@@ -144,9 +154,9 @@ class Reducer(overflow.ScaledReducer):
 
     def named_parameters(self) -> Named:
         """Return the parameters whose gradients are reduced, in the module's or optimiser's order."""
-        return (
-            [each for each in self.changes.source.named_parameters() if each[1].requires_grad] if self.changes else []
-        )
+        if self.changes is None:
+            return []
+        return [(name, each) for name, each in self.changes.source.named_parameters() if each.requires_grad]
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters that have a place in the reduction, also those frozen since."""
@@ -162,14 +172,18 @@ class Reducer(overflow.ScaledReducer):
         """Begin the backward pass, also if it bypasses the wrapper and has reached a parameter unfrozen since."""
         if id(parameter) in self.index_of or any(each is parameter for _, each in self.named_parameters()):
             gradient = parameter.grad  # `prepare_pass` may drop it, or clear the bucket that it lies in
-            gradient = gradient.clone() if self._reduction_pending and gradient is not None else gradient
+            if self._reduction_pending and gradient is not None:
+                gradient = gradient.clone()
             self.begin_backward()
             if parameter.grad is not gradient:
                 parameter.grad = gradient
 
     def refresh(self) -> bool:
         """Take in parameters that were unfrozen, converted or added. Return whether any were: then it is collective."""
-        if not (self.changes and (changed := self.changes.find())):
+        if self.changes is None:
+            return False
+        changed = self.changes.find()
+        if not changed:
             return False
         rebuild.check_same_changes(self, changed)
         self._rebuild(self.changes, changed)
@@ -195,8 +209,9 @@ class Reducer(overflow.ScaledReducer):
 
 def _restore_storage(reducer: Reducer, _: GlobalStatus) -> None:
     """A queue's thread may have moved a bucket's storage during the sum, whose result is where its plan left it."""
-    for bucket in reducer.buckets if reducer.hook is reducer.allreduce else ():
-        bucket.restore_storage(copy=False)
+    if reducer.hook is reducer.allreduce:
+        for bucket in reducer.buckets:
+            bucket.restore_storage(copy=False)
 
 
 def _report_buffers(reducer: Reducer, status: Status) -> None:

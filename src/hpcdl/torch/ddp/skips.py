@@ -12,7 +12,8 @@ class Skips:
 
     def __init__(self) -> None:
         self._unreduced: set[int] = set()
-        self._count, self._is_cleared = 0, False
+        self._count = 0
+        self._is_cleared = False
 
     def cleared(self) -> None:
         """Note the optimiser's `zero_grad`, which may zero in place."""
@@ -21,7 +22,9 @@ class Skips:
     def on_gradient(self, slot: Slot) -> None:
         """Note a gradient before it is moved to its slot. One that is no longer there was set to None."""
         if self._is_cleared or (id(slot.parameter) in self._unreduced and not slot.holds_gradient()):
-            self._count, self._is_cleared, self._unreduced = self._count + 1, False, set()
+            self._count = self._count + 1
+            self._is_cleared = False
+            self._unreduced = set()
         self._unreduced.add(id(slot.parameter))
 
     def report(self, _: object, status: Status) -> None:
@@ -31,7 +34,9 @@ class Skips:
 
     def compare(self, _: object, global_status: GlobalStatus) -> None:
         """Raise MismatchError on all ranks if their counts differ, and count from zero."""
-        self._count, self._is_cleared, self._unreduced = 0, False, set()
+        self._count = 0
+        self._is_cleared = False
+        self._unreduced = set()
         if (ahead := global_status.most_discards - global_status.lowest.fewest_discards) > 0:
             raise in_step(
                 MismatchError(

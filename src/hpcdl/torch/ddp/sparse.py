@@ -10,7 +10,7 @@ from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status
+from hpcdl.torch.ddp.agreement import GlobalStatus, Status, sparse_dims
 from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.ddp.core import BucketReducer
 from hpcdl.torch.optim.joint import JointOptimizer
@@ -34,16 +34,17 @@ class SparseGradients:
         """Take note of the module's sparse embeddings."""
         for part in module.modules():
             if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.is_leaf:
-                self._add(part.weight, 1)
+                self._add(part.weight, dims=1)
 
-    def _add(self, parameter: Tensor, count: int) -> None:
+    def _add(self, parameter: Tensor, dims: int) -> None:
         if not self.dimensions:
             self.on_first(self)
-        self.dimensions[parameter] = count
+        self.dimensions[parameter] = dims
 
     def store_gradient(self, slot: Slot, will_reduce: bool) -> None:
         """Move a gradient into its bucket. A sparse one stays out until a reduction is due, and its rows are kept."""
-        if (gradient := slot.parameter.grad) is not None and gradient.is_sparse:
+        gradient = slot.parameter.grad
+        if gradient is not None and gradient.is_sparse:
             if not will_reduce:
                 return
             self._local_indices[slot.parameter] = gradient._indices()
@@ -52,24 +53,29 @@ class SparseGradients:
     def report_sparse_dims(self, reducer: BucketReducer, status: Status) -> None:
         """Report the gradients that have become dense since the last reduction."""
         for parameter, indices in self._local_indices.items():
-            if (index := reducer.index_of.get(id(parameter))) is not None and status.usage[index]:
-                status.usage[index] += len(indices)
+            index = reducer.index_of.get(id(parameter))
+            if index is not None and status.usage[index]:
+                status.usage[index] += len(indices)  # one row of indices for each sparse dimension
 
     def exchange_touched_rows(self, reducer: BucketReducer, global_status: GlobalStatus) -> None:
         """Collect the rows of the gradients that were sparse on any rank (a collective call)."""
-        local_indices, self._local_indices, self._touched = self._local_indices, {}, {}
-        for index in [index for index, code in enumerate(global_status.usage) if code % NEW_GRADIENT > 1]:
-            parameter, count = reducer.named[index][1], global_status.usage[index] % NEW_GRADIENT - 1
-            touched = torch.zeros(parameter.shape[:count], dtype=torch.uint8, device=parameter.device)
-            if len(local_indices.get(parameter, ())) == count:
+        local_indices = self._local_indices
+        self._local_indices = {}
+        self._touched = {}
+        for index, dims in sparse_dims(global_status.usage).items():
+            _, parameter = reducer.named[index]
+            touched = torch.zeros(parameter.shape[:dims], dtype=torch.uint8, device=parameter.device)
+            if len(local_indices.get(parameter, ())) == dims:
                 touched[tuple(local_indices[parameter])] = 1
-            self._add(parameter, count)
+            self._add(parameter, dims)
             self._touched[parameter] = hpcdl.allreduce(touched, reducer.control_comm, op="max").bool()
 
     @torch.no_grad()
     def convert(self, optimizer: Optimizer, *, if_accepted: bool = False) -> None:
         """Make gradients sparse again where the optimiser needs that, or, with `if_accepted`, where it accepts that."""
-        for group in optimizer.param_groups if self.dimensions else ():
+        if not self.dimensions:
+            return
+        for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter not in self.dimensions or (gradient := parameter.grad) is None or gradient.is_sparse:
                     continue

@@ -40,7 +40,8 @@ def _after_saving(_: nn.Module, state: dict[str, Any], prefix: str, __: object) 
 
 def _has_prefix(wrapper: Any, keys: Iterable[str]) -> bool:
     """Return whether the keys are as torch's wrapper writes them. The module's own may begin with "module." too."""
-    module_keys, given = wrapper.module.state_dict().keys(), set(keys)
+    module_keys = wrapper.module.state_dict().keys()
+    given = set(keys)
     stripped = {key.removeprefix(INNER) for key in given}
     return stripped != given and len(module_keys & stripped) >= len(module_keys & given)
 

@@ -67,7 +67,8 @@ class TiedEmbeddings:
 
     def _can_start_early(self, reducer: ScaledReducer) -> bool:
         """Return whether a bucket may start with part of a gradient. A scaler must first see the whole of it."""
-        scheduler, hook = reducer.scheduler, reducer.hook
+        scheduler = reducer.scheduler
+        hook = reducer.hook
         return bool(scheduler and hook is reducer.allreduce and scheduler.is_non_blocking(hook) and not reducer.scaler)
 
     def _active_tables(self, reducer: ScaledReducer) -> dict[int, Table]:
@@ -77,9 +78,12 @@ class TiedEmbeddings:
 
     def hook_output_layer(self, reducer: ScaledReducer) -> None:
         """As backward begins, hook the node that will give each table its first part."""
-        unhooked = {*self._active_tables(reducer)} if reducer.sync.enabled else set()
-        for node, output_index, accumulator in edges_to_leaves(running_node()) if unhooked else ():
-            if (index := reducer.index_of.get(id(accumulator.variable))) in unhooked:
+        if not reducer.sync.enabled or not self._active_tables(reducer):
+            return
+        unhooked = set(self._tables)
+        for node, output_index, accumulator in edges_to_leaves(running_node()):
+            index = reducer.index_of.get(id(accumulator.variable))
+            if index in unhooked:
                 node.register_hook(
                     partial(self._on_output_layer_gradient, weakref.ref(reducer), accumulator, output_index)
                 )
@@ -93,14 +97,18 @@ class TiedEmbeddings:
         parts: Sequence[Tensor | None],
         _: object,
     ) -> None:
-        reducer, part = reference(), parts[output_index]
+        reducer = reference()
+        part = parts[output_index]
         if reducer and reducer.is_reducing() and part is not None and will_accumulate(accumulator):
-            self._start_early(reducer, reducer.index_of.get(id(accumulator.variable), -1), part)
+            index = reducer.index_of.get(id(accumulator.variable))
+            if index is not None:
+                self._start_early(reducer, index, part)
 
     @torch.no_grad()
     def _start_early(self, reducer: ScaledReducer, index: int, part: Tensor) -> None:
         """Start the bucket with the gradient so far and this part, and let autograd accumulate outside it."""
-        scheduler, table = reducer.scheduler, self._active_tables(reducer).get(index)
+        scheduler = reducer.scheduler
+        table = self._active_tables(reducer).get(index)
         if not (scheduler and table and scheduler.awaits_first_gradient(index)):
             return
         (slot,) = table.bucket.slots
@@ -127,7 +135,9 @@ class TiedEmbeddings:
         """Find this rank's changed rows, while the buckets are still in flight."""
         status.tables = hash(tuple(self._active_tables(reducer))) % 2**32
         status.provisional = bool(reducer.scheduler and reducer.scheduler.provisional)
-        for index, table in self._tables.items() if status.reduces else ():
+        if not status.reduces:
+            return
+        for index, table in self._tables.items():
             assert reducer.scheduler
             if not reducer.scheduler.has_started(index):
                 self.save_sent_gradient(reducer, table.bucket)
@@ -144,7 +154,7 @@ class TiedEmbeddings:
 
     def reduce_changed_rows(self, reducer: ScaledReducer, _: GlobalStatus) -> None:
         """Reduce the changed rows again (a collective call)."""
-        for index, table in [*self._active_tables(reducer).items()]:
+        for index, table in list(self._active_tables(reducer).items()):
             (slot,) = table.bucket.slots
             rows = hpcdl.allreduce(table.changed, reducer.control_comm, op="max").nonzero()[:, 0]
             table.misses = table.misses + 1 if len(rows) > MOST_ROWS * len(slot.view) else 0
@@ -159,7 +169,9 @@ class TiedEmbeddings:
 
     def set_gradients(self, reducer: ScaledReducer) -> None:
         """Replace the gradients that were accumulated outside their buckets by what those hold."""
-        for index in reducer.scheduler.provisional if reducer.scheduler else ():
+        if reducer.scheduler is None:
+            return
+        for index in reducer.scheduler.provisional:
             if reducer.slots[index].parameter.grad is not None:
                 reducer.slots[index].set_as_gradient()
 

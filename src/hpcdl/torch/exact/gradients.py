@@ -97,7 +97,10 @@ class ExactGradients:
         comm = comm or MPI.COMM_WORLD
         if not 0 <= audit <= 1:
             raise ValueError(f"audit must be a fraction from 0 to 1, such as 0.01, got {audit}")
-        self.seed, self.audit, self.steps, self.again = seed, audit, 0, False
+        self.seed = seed
+        self.audit = audit
+        self.steps = 0
+        self.again = False
         self.counted: list[int] = []
         self.weight = 0.0
         """After a step: the sum of what all its parts have passed to `weigh`."""
@@ -117,34 +120,43 @@ class ExactGradients:
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
         """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all."""
-        done, sums, audited = False, self._sums, audited_parts(self.audit, len(given), self.seed, self.steps)
+        done = False
+        sums = self._sums
+        audited = audited_parts(self.audit, len(given), self.seed, self.steps)
         disputed: dict[int, dict[int, Row]] = {}
         self._repeats = False
         self._guard.begin(self.steps)
         with self._collecting_gradients():
             while not done:
-                members, default_s = self._among.members, min(self._seconds.values(), default=1.0)
+                members = self._among.members
+                default_s = min(self._seconds.values(), default=1.0)
                 owners = allot(len(given), [self._seconds.get(member, default_s) for member in members])
                 position = members.index(self._among.rank)
                 self.counted = [part for part, chosen in enumerate(owners) if chosen == position]
                 checked = [
                     n for n in audited if n in disputed or position in auditors(owners[n], len(members), self.steps)
                 ]
-                local = sorted({*self.counted, *checked}) or [0] * self._repeats
+                local = sorted({*self.counted, *checked})
+                if not local and self._repeats:
+                    local = [0]
                 hashes = {part: [0] * len(sums.named) for part in audited if part in local}
                 sums.begin(len(given))
                 busy_s = 0.0
                 for part in self.between(local):
-                    seed, began = self.seed_of(part), perf_counter()
+                    seed = self.seed_of(part)
+                    began = perf_counter()
                     seed_all(seed)
-                    self._hashes, self.again = hashes.get(part), owners[part] != position
+                    self._hashes = hashes.get(part)
+                    self.again = owners[part] != position
                     yield given[part]
                     changes = self._guard.custom_buffers.take()
                     sums.add_changes({} if self.again else changes)
                     sums.end_part(counts=not self.again)
                     for _ in self._guard.custom_buffers.examine():
                         seed_all(seed)
-                        self._hashes, self.again, paused = None, True, perf_counter()
+                        self._hashes = None
+                        self.again = True
+                        paused = perf_counter()
                         yield given[part]
                         sums.end_part(counts=False)
                         began += perf_counter() - paused
@@ -183,7 +195,9 @@ class ExactGradients:
                 f"the state of ExactGradients is of a model with {len(state['grids'])} trainable parameters and "
                 f"buffers, but this one has {len(self._sums.grids)}"
             )
-        self.steps, self._sums.grids, self._seconds = state["steps"], [*state["grids"]], {**state["seconds"]}
+        self.steps = state["steps"]
+        self._sums.grids = [*state["grids"]]
+        self._seconds = {**state["seconds"]}
         self._guard.is_first_step = True
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> WholeSums:
@@ -218,7 +232,8 @@ class ExactGradients:
         if not self._among.reduce(message, "max"):
             return False
         most, fewest, *maxima = message.tolist()
-        state, maxima = Summary(*maxima[:FIELDS]), maxima[FIELDS:]
+        state = Summary(*maxima[:FIELDS])
+        maxima = maxima[FIELDS:]
         if most != -fewest:
             problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
             raise in_step(MismatchError(f"{problem}: all must pass the whole batch, split identically"))

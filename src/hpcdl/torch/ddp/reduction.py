@@ -1,0 +1,162 @@
+"""The second half of a gradient's path: from the buckets through the collective, and back as `.grad`.
+
+core.py has the first half, and calls `reduce_buckets` when a backward pass ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status, StatusExchange
+from hpcdl.torch.ddp.buckets import Bucket, SmallGradients
+from hpcdl.torch.ddp.hooks import AllReduce, Hook
+from hpcdl.torch.ddp.overlap import BucketScheduler
+from hpcdl.torch.ddp.points import ExtensionPoints
+from hpcdl.torch.ddp.sync import SyncState
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+class BucketReduction:
+    """Reduces buckets of gradients over the ranks. `BucketReducer` adds the autograd hooks that fill them."""
+
+    def __init__(
+        self,
+        allreduce: AllReduce,
+        control_comm: MPI.Intracomm,
+        extensions: ExtensionPoints[Any],
+        *,
+        compare_parameters: bool,
+    ) -> None:
+        self.allreduce = allreduce
+        self.hook: Hook = allreduce
+        """Reduces one bucket in place. With overlap it may run on the progress thread."""
+        self.control_comm = control_comm
+        """For the main thread's collectives, which must not mix with those of the buckets in flight."""
+        self.extensions = extensions
+        self.compare_parameters = compare_parameters
+        """Whether each status exchange checks a sample of the parameters for drift between the ranks."""
+        self.sync = SyncState()
+
+    def set_buckets(self, buckets: list[Bucket], scheduler: BucketScheduler | None) -> None:
+        """Plan the all-reduce of these buckets (a collective call). With a scheduler they overlap backward."""
+        self.buckets = buckets
+        self.scheduler = scheduler
+        self._small_gradients = SmallGradients()
+        self.allreduce.bind(buckets)
+        self.slots = [slot for bucket in buckets for slot in bucket.slots]
+        self._set_parameters([(slot.name, slot.parameter) for slot in self.slots])
+        self._reset()
+
+    def _set_parameters(self, named: Sequence[tuple[str, Tensor]]) -> None:
+        """Set the parameters whose gradients are reduced. A parameter's index is its position in this list."""
+        self.named = named
+        self.index_of = {id(parameter): index for index, (_, parameter) in enumerate(named)}
+        self._status_exchange = StatusExchange(named, self.control_comm)
+        self._new_gradients = {index for index, (_, parameter) in enumerate(named) if parameter.grad is not None}
+        """The indices of the parameters that have received a gradient since the last reduction."""
+        self._usage: list[int] = []
+        """`GlobalStatus.usage` of the last reduction."""
+
+    def _reset(self) -> None:
+        """Clear the state of the current backward pass."""
+        self.final_callback: Callable[[], object] = lambda: None
+        """A weak reference to the callback that ends the running backward pass; it returns None outside a pass.
+
+        Only autograd holds the callback, so the reference also dies if backward raises.
+        """
+        self._small_gradients.deferred = {}
+        self._reduction_pending = False
+        """True from the start of a backward pass that reduces until its reduction ends or is aborted."""
+        if self.scheduler:
+            self.scheduler.reset()
+
+    def reduce(self) -> None:
+        """Reduce all gradients now, inside or outside a backward pass (a collective call)."""
+        if not self._reduction_pending:  # otherwise these have run when backward began
+            for extension in self.extensions.before_pass:
+                extension(self)
+        self.reduce_buckets(Status(completed=True))
+
+    @torch.no_grad()
+    def reduce_buckets(self, status: Status) -> None:
+        """Exchange the ranks' status, reduce the buckets that have not started, and wait for all (collective)."""
+        remaining = self.unstarted_buckets()
+        for bucket in remaining:
+            bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
+        global_status = self.exchange_status(status)
+        if global_status.raised:
+            self.abort_reduction(any_started=bool(global_status.started))
+            return
+        if not any(should_skip(self, global_status) for should_skip in self.extensions.skip_sum):
+            self._sum_buckets(remaining)
+        if self.scheduler:
+            self.scheduler.learn_counts()
+        for extension in self.extensions.after_sum:
+            extension(self, global_status)
+        # A parameter that no rank has used keeps None: an optimiser would decay a weight whose gradient is zeros.
+        for slot, used_here, used_anywhere in zip(self.slots, status.usage, global_status.usage, strict=True):
+            if used_anywhere and not used_here and slot.parameter.grad is None:
+                slot.set_as_gradient()
+        self._reset()
+        for extension in self.extensions.after_reduction:
+            extension(self, global_status)
+
+    def unstarted_buckets(self) -> list[Bucket]:
+        """Return the buckets whose reduction has not started in this pass."""
+        started = self.scheduler.started if self.scheduler else ()
+        return [bucket for bucket in self.buckets if bucket.index not in started]
+
+    def _sum_buckets(self, buckets: Sequence[Bucket]) -> None:
+        """Run `hook`, by default `AllReduce`, on these buckets. Also wait for those that started during backward."""
+        if self.scheduler:
+            for bucket in buckets:
+                self.scheduler.start(self.hook, bucket)
+            self.scheduler.wait()
+        else:
+            for bucket in buckets:
+                self.hook(bucket)
+
+    def exchange_status(self, status: Status) -> GlobalStatus:
+        """Fill in this rank's status, and return the maximum over all ranks (a collective call).
+
+        Raises MismatchError if the ranks have diverged.
+        """
+        status.started = bool(self.scheduler and self.scheduler.started)
+        status.usage = [parameter.grad is not None for _, parameter in self.named]
+        for extension in self.extensions.before_exchange:
+            extension(self, status)
+        global_status = self._status_exchange.exchange(
+            status, self._new_gradients, compare_parameters=self.compare_parameters
+        )
+        if status.reduces:
+            # A pass of torch.autograd.grad accumulates no gradient, so it leaves a request for a reduction open.
+            if self._new_gradients or max(global_status.usage, default=0) >= NEW_GRADIENT:
+                self.sync.requested = False
+            self._new_gradients = set()
+            self._usage = global_status.usage
+        for check in self.extensions.after_exchange:
+            check(self, status, global_status)
+        return global_status
+
+    def prepare_pass(self) -> None:
+        """Before a forward or backward pass, abort the reduction of an earlier backward pass that raised.
+
+        In that case it is a collective call: training can continue only if that pass raised on all ranks.
+        """
+        if self._reduction_pending:
+            global_status = self.exchange_status(Status(raised=True))
+            self.abort_reduction(any_started=bool(global_status.started))
+
+    def abort_reduction(self, *, any_started: bool = True) -> None:
+        """Abandon this reduction on all ranks. If any rank has started a bucket, all must still reduce all buckets."""
+        if self.scheduler and any_started:
+            self._sum_buckets(self.unstarted_buckets())
+            for extension in self.extensions.after_abort:
+                extension(self)
+        self._reset()
