@@ -1,6 +1,6 @@
-"""pytest's plugin: tests that run on several MPI ranks. It costs nothing until a test asks for them.
+"""The pytest plugin that runs tests on several MPI ranks. It imports hpcdl only once a test needs ranks.
 
-It stands outside the package, whose import would give every run of pytest NumPy and an excepthook.
+This module is outside the package, since importing that would load NumPy into every run of pytest.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
-"""In which launchers tell a rank who it is. Not SLURM_PROCID: a batch script has it too, where no rank runs yet."""
+"""The variables in which launchers pass a process its rank. Not SLURM_PROCID, which a batch script has too."""
 MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
 
 
@@ -48,7 +48,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests() -> None:
-    """Ranks can import what the pytest that has started them can."""
+    """In a rank, add the import path of the pytest process that has started it."""
     if FOLDER in os.environ:
         path = pickle.loads(Path(os.environ[FOLDER], "path").read_bytes())
         sys.path[:0] = [each for each in path if each not in sys.path]
@@ -56,7 +56,7 @@ def pytest_load_initial_conftests() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # other plugins and conftest files read the options when they are configured
 def pytest_configure(config: pytest.Config) -> None:
-    """Ranks take over the options of the pytest that has started them."""
+    """Register the marks. In a rank, adopt the options of the pytest process that has started it."""
     config.addinivalue_line("markers", MARK)
     if not config.pluginmanager.hasplugin("timeout"):
         config.addinivalue_line("markers", "timeout(seconds): how long the test may take")
@@ -67,7 +67,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Under a user's own mpiexec rank 0 speaks for all if a test asks for ranks: till then the others keep quiet."""
+    """Under the user's mpiexec, buffer the output of all ranks but 0 until it is known if any test uses ranks."""
     config = session.config
     if FOLDER in os.environ:
         role(config)
@@ -81,7 +81,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Make one item of a test for each number of ranks that it asks for."""
+    """Parametrize a test that has the mark `ranks` or the fixture `comm` with its numbers of ranks."""
     mark = ranks_mark(metafunc.definition)
     if mark or RANKS_PARAMETER in metafunc.fixturenames:
         counts = role(metafunc.config).counts(mark)
@@ -134,7 +134,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Where no test has asked for ranks each process goes on by itself, and says what it has kept to itself."""
+    """If no test uses ranks, each process runs independently: print its buffered output, and stop buffering."""
     if ROLE not in session.config.stash and (kept := session.config.stash.get(MUTED_OUTPUT, None)):
         del session.config.stash[MUTED_OUTPUT]
         writer, file, text = kept
@@ -144,12 +144,12 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """The controller of pytest-xdist collects nothing."""
+    """Print the buffered output of a process that has collected nothing, as the controller of pytest-xdist."""
     pytest_collection_finish(session)
 
 
 def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
-    """Does another plugin or a conftest.py define a fixture `comm`?"""
+    """Return whether another plugin or a conftest.py defines a fixture `comm`."""
     for plugin in plugins.get_plugins():
         if plugin is None or isinstance(plugin, Fixtures):
             continue
@@ -164,7 +164,7 @@ def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
 
 
 def may_use_ranks(collector: pytest.Collector) -> bool:
-    """Does a file that could not be imported, or a conftest.py above it, mention our mark or our fixture?"""
+    """Return whether a file that was not collected, or a conftest.py above it, mentions the mark or the fixture."""
     is_ours = not others_provide_comm(collector.config.pluginmanager)
     pattern = rb"mark\.ranks\b" + (rb"|def \w+\([^)]*\bcomm\b" if is_ours else b"")
     path = collector.path
@@ -173,15 +173,15 @@ def may_use_ranks(collector: pytest.Collector) -> bool:
 
 
 def is_rank() -> bool:
-    """Is this process one of several, as far as one can tell without starting MPI?"""
+    """Return whether a launcher has started this process as a rank, judged by the environment alone."""
     return FOLDER in os.environ or any(name in os.environ for name in RANK_VARIABLES)
 
 
 def role(config: pytest.Config) -> Any:
-    """What this process is in a run on ranks, from the first test on that asks for them: a rank, or who starts them."""
+    """Return the plugin for this process, a `Rank` or a `Starter`. The first call creates and registers it."""
     if ROLE not in config.stash:
         if is_rank():
-            # The others may never come: then even the import, which starts MPI, would wait for ever.
+            # The import starts MPI, which would hang if another rank never does the same.
             capture = config.pluginmanager.getplugin("capturemanager")
             with capture.global_and_fixture_disabled() if capture else nullcontext():
                 terminal = os.dup(2)
@@ -204,10 +204,10 @@ def hpcdl_ranks(request: pytest.FixtureRequest) -> int:
 
 
 class Fixtures:
-    """The fixture whose name other MPI plugins use too."""
+    """Holds the fixture `comm`, which is registered only if no other plugin has one of that name."""
 
     @pytest.fixture
     def comm(self, request: pytest.FixtureRequest, hpcdl_ranks: int) -> MPI.Intracomm:
-        """A communicator of all ranks that run this test, and that no other test uses."""
+        """A new communicator of all ranks that run this test."""
         communicator: MPI.Intracomm = role(request.config).communicator(request.node)
         return communicator

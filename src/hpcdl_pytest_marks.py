@@ -1,4 +1,4 @@
-"""What the pytest plugin and `hpcdl.testing` both need: how a test asks for ranks, and a few constants."""
+"""What the pytest plugin and `hpcdl.testing` both need: how a test requests ranks, and a few constants."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 RANKS_PARAMETER = "hpcdl_ranks"
-"""The parameter by which a test is known to run on ranks, and on how many."""
+"""The name of the parameter that holds a test's number of ranks."""
 FOLDER = "HPCDL_TEST_FOLDER"
-"""Where ranks that another pytest has started find what to run, and tell it what came of it."""
+"""The variable that names the folder through which a starter passes tests to its ranks, and receives the results."""
 NOT_FOR_RANKS = ("basetemp", "xmlpath", "usepdb", "trace", "numprocesses", "maxprocesses", "dist", "tx", "px")
 """Options of which each rank would make something of its own: folders, reports, further processes."""
 START_LIMIT_S = 120

@@ -1,4 +1,4 @@
-"""Horovod's start and end, its ranks and process sets, and what it says it was built with."""
+"""Horovod's initialisation and shutdown, ranks, process sets, and build flags."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def barrier(process_set: ProcessSet = WORLD) -> None:
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
-    """Write a trace from now on, as HPCDL_TRACE does; all ranks call it."""
+    """Start writing a trace to `file_path`, as HPCDL_TRACE does. Call it on all ranks."""
     from hpcdl.diagnostics.watch import watch
 
     watch().trace_to(str(file_path), barrier)

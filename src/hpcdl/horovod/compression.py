@@ -1,4 +1,4 @@
-"""Horovod's compressors: what a tensor is converted to for its way."""
+"""Horovod's compressors, which convert a tensor before it is sent."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ class Compressor:
 
     @staticmethod
     def compress(tensor: Tensor) -> tuple[Tensor, Any]:
-        """Return what is sent, and what `decompress` needs to know."""
+        """Return the tensor to send, and the context that `decompress` needs."""
         raise NotImplementedError("a Compressor must define compress(tensor)")
 
     @staticmethod
     def decompress(tensor: Tensor, ctx: Any) -> Tensor:
-        """Return the result, from what was received."""
+        """Return the received tensor in its original form."""
         raise NotImplementedError("a Compressor must define decompress(tensor, ctx)")
 
 
 class NoneCompressor(Compressor):
-    """Tensors travel as they are."""
+    """Sends tensors unchanged."""
 
     @staticmethod
     def compress(tensor: Tensor) -> tuple[Tensor, Any]:
@@ -34,7 +34,7 @@ class NoneCompressor(Compressor):
 
 
 class FP16Compressor(Compressor):
-    """Floating-point tensors travel as float16."""
+    """Sends floating-point tensors as float16."""
 
     @staticmethod
     def compress(tensor: Tensor) -> tuple[Tensor, Any]:

@@ -60,7 +60,7 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
 
 
 def broadcast_optimizer_state(optimizer: Any, root_rank: int, model: Any = None) -> None:
-    """Give all ranks the root's state and options."""
+    """Give all ranks the root's optimiser state and hyperparameters, in place."""
 
     def run(_: Any) -> Any:
         objects.broadcast_optimizer_state(optimizer, WORLD.comm, root=root_rank)

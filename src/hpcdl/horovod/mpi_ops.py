@@ -1,4 +1,4 @@
-"""Horovod's collectives in all their forms, with the other names that it has in its module of this name."""
+"""Horovod's collectives in all their variants, and the other names of `horovod.torch.mpi_ops`."""
 
 from __future__ import annotations
 

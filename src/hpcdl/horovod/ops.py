@@ -40,7 +40,7 @@ def _scaled(x: Tensor, factor: float) -> Tensor:
 
 
 def reduced(tensors: Tensors, op: str, comm: Any) -> Tensors:
-    """In place; the mean of integers is truncated."""
+    """All-reduce the tensors in place, and return them. The mean of integers is truncated."""
     whole = [not (each.is_floating_point() or each.is_complex()) for each in tensors]
     by = "sum" if op == "mean" and any(whole) else op
     hpcdl.allreduce(tensors[0], comm, op=by) if len(tensors) == 1 else grouped_allreduce(tensors, comm, op=by)
@@ -66,7 +66,7 @@ def with_gradients(optimizer: Any) -> list[Tensor | None]:
 
 
 def with_zeros(alike: Any) -> None:
-    """Take part in the others' all-reduce or reduce-scatter."""
+    """Contribute zeros to the other ranks' all-reduce or reduce-scatter, after this rank has joined."""
     op, kinds, _, collective = alike
     places = [torch.device(HOST.name if on == HOST.type else WORLD.device.name) for _, _, on in kinds]
 
@@ -111,7 +111,7 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: Any = WORLD,
 ) -> Started:
-    """The mean over the ranks, or what `op` says."""
+    """Start an all-reduce of the tensors: the mean over the ranks, unless `op` names another operation."""
     if op and average is not None:
         raise ValueError(f"op={op!r} and average={average} were both given: leave out average")
     op, factors = op or ("mean" if average is None or average else "sum"), (prescale_factor, postscale_factor)
@@ -122,7 +122,7 @@ def allreduce(
 def reducescatter(
     tensors: Tensors, name: str | None = None, op: str = "mean", process_set: Any = WORLD, *factors: float, **named: Any
 ) -> Started:
-    """This rank's rows of the mean or the sum; the first ranks get one more where they do not come out even."""
+    """Start a reduce-scatter of the tensors' rows. If they do not divide evenly, the first ranks get one more."""
     _kinds(tensors, rows=True)
     named |= zip(("prescale_factor", "postscale_factor"), factors, strict=False)
     handle, size = _reduction("reducescatter", tensors, name, op or "mean", process_set, **named), process_set.size()
@@ -131,7 +131,7 @@ def reducescatter(
 
 
 def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], comm: Any) -> Tensor:
-    """So many rows of x to each rank, or all to all; and so many from each."""
+    """Send `sent[r]` rows of x to rank r, or all rows to all ranks if it is None, and return the rows received."""
     out, row = x.new_empty(sum(received), *x.shape[1:]), x.shape[1:].numel() * x.element_size()
     if sent is None:
         hpcdl.allgatherv(as_bytes(x), comm, counts=[row * each for each in received], out=as_bytes(out))
@@ -141,7 +141,7 @@ def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], c
 
 
 def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORLD) -> Started:
-    """The rows of all ranks behind each other, however many each has."""
+    """Start concatenating all ranks' tensors along the first dimension, whose length may differ between ranks."""
     tensors, rows = [each.detach().reshape(each.shape or 1) for each in tensors], list[Any]()
 
     def run(lengths: list[Any]) -> Tensors:
@@ -156,7 +156,7 @@ def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORL
 
 
 def broadcast(tensors: Tensors, root_rank: int, name: str | None = None, process_set: Any = WORLD) -> Started:
-    """The root's tensor, whose rank is counted among all."""
+    """Start a broadcast from `root_rank`, which is a global rank, not an index in the process set."""
     work, mine = [*map(_copy, tensors)], WORLD.rank() == root_rank
 
     def run(_: Any) -> Tensors:
@@ -170,7 +170,7 @@ def broadcast(tensors: Tensors, root_rank: int, name: str | None = None, process
 
 
 def alltoall(tensors: Tensors, splits: Any = None, name: str | None = None, process_set: Any = WORLD) -> Started:
-    """Rows to each rank, evenly or by `splits`; with these it also gives how many came from each."""
+    """Start sending rows to each rank, evenly or by `splits`. With `splits` it also returns the received counts."""
     (x,), kinds, size, came = tensors, _kinds(tensors, rows=True), process_set.size(), list[int]()
     sent = [len(x) // size] * size if splits is None else torch.as_tensor(splits, device=HOST.name).tolist()
     if len(sent) != size or sum(sent) != len(x) or not all(type(each) is int and each >= 0 for each in sent):
@@ -198,7 +198,7 @@ class _Awaited(torch.autograd.Function):
 
 
 def forms(start: Callable[..., Started], *, grouped: bool = False) -> list[Callable[..., Any]]:
-    """A collective that waits, one that gives a handle, and both in place."""
+    """Return four variants of a collective: blocking, asynchronous, blocking in place, and asynchronous in place."""
 
     def call(waits: bool, in_place: bool, tensor: Any = None, *args: Any, **named: Any) -> Any:
         given = [*named.pop("tensors", tensor)] if grouped else [tensor]

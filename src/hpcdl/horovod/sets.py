@@ -16,7 +16,7 @@ from hpcdl.errors import MismatchError, in_step, shown
 
 
 class Handle(Future[Any]):
-    """A collective under way. All ranks must have `alike` alike; `run` is given what each has as `own`."""
+    """A collective in progress. `alike` must be equal on all ranks; `run` receives the list of all ranks' `own`."""
 
     def __init__(self, name: str, run: Callable[[list[Any]], Any], alike: Any, own: Any, tensors: Any = ()) -> None:
         """`run` is ordered after the caller's kernels on `tensors`, and returns the tensors that it has allocated."""
@@ -28,7 +28,7 @@ class Handle(Future[Any]):
 
     @cached_property
     def value(self) -> Any:
-        """The result, once `then` has put it where the caller wants it."""
+        """The result, after `then` has converted it or copied it into the caller's tensors."""
         self.awaited = True
         result = self.result()
         self.handoff.join(result)
@@ -37,7 +37,7 @@ class Handle(Future[Any]):
         return value
 
     def poll(self) -> bool:
-        """Is it over? Then a tensor that is changed in place has its result."""
+        """Return whether the collective has completed. If so, an in-place collective has written its result."""
         return self.done() and (bool(self.exception()) or self.value is not None)
 
     def __call__(self) -> Any:
@@ -65,7 +65,7 @@ class ProcessSet:
         """Where this rank's zeros lie, when it has joined and the others' tensors are on GPUs."""
 
     def size(self) -> int:
-        """Return the number of its ranks."""
+        """Return the number of ranks in the set."""
         return len(self.ranks)
 
     def rank(self) -> int:
@@ -77,13 +77,13 @@ class ProcessSet:
         return bool(self.comm)
 
     def open(self, comm: Any) -> None:
-        """Talk over this communicator, which is COMM_NULL on other ranks."""
+        """Start using this communicator, which is COMM_NULL on ranks outside the set."""
         from hpcdl.comm.jobs import Jobs  # starts MPI
 
         self.comm, self._jobs, self.optimizers = comm, Jobs(nap_s=0, never_inline=True), []
 
     def close(self) -> None:
-        """Finish what is under way."""
+        """Complete the pending collectives, and stop using the communicator."""
         for handle in [*self._pending]:
             handle()
         self._jobs.drain()
@@ -112,7 +112,7 @@ class ProcessSet:
                     handle.set_exception(error)
 
     def _round(self) -> None:
-        """Tell each other what was submitted, and run what all have who have not joined."""
+        """Exchange the names of the pending collectives, and run those that all active ranks have submitted."""
         hpcdl.barrier(self.comm)  # unlike MPI's own calls, it notices a rank that has ended or does not come
         waits, seen, mine = any(each.awaited for each in [*self._pending]), Counter[str](), {}
         for each in [*self._pending]:

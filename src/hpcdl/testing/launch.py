@@ -86,7 +86,7 @@ class Job:
         self.end()
 
     def end(self) -> None:
-        """Kill what is left of the job and remove what killed ranks leave in /dev/shm."""
+        """Kill the job's remaining processes, and remove the files that killed ranks leave in /dev/shm."""
         if self.process.poll() is None:
             self.process.terminate()  # mpiexec ends ranks on other hosts too
             with suppress(subprocess.TimeoutExpired):

@@ -1,4 +1,4 @@
-"""One rank of a test run: all ranks agree on every verdict, and no test runs for ever."""
+"""The pytest plugin inside one MPI rank: the ranks agree on each test's verdict, and every test has a time limit."""
 
 from __future__ import annotations
 
@@ -34,37 +34,37 @@ from hpcdl_pytest_marks import FOLDER, ROLE, START_LIMIT_S, ranks_mark, ranks_of
 END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too
 GRACE_S = 5  # how long a rank that has failed or skipped waits for the others
 PROBE_S = 0.5  # how often a rank that has skipped checks whether the others are still busy
-STACKS_S = 0.5  # for the others to write where they stand
+STACKS_S = 0.5  # for the other ranks to dump their stacks
 PASSED, SKIPPED, FAILED = range(3)
 SKIP_RULE = "A test must be skipped on all ranks or on none"
 
 
 class Problem(NamedTuple):
-    """What a person needs to know of a failure on one rank."""
+    """A failure or a skip on one rank, as it is shown to the user."""
 
     rank: int
     when: str
     place: str
-    """File and line: of ranks that fail at the same one the first is shown whole."""
+    """The file and line, by which equal failures of several ranks are grouped."""
     message: str
     text: str
     outcome: str = "failed"
 
 
 class Rank:
-    """What pytest is on one rank."""
+    """The plugin that a pytest process registers when it runs as an MPI rank."""
 
     def __init__(self, config: pytest.Config, terminal: int) -> None:
         self.config = config
         self.terminal = terminal
-        """What standard error was before pytest captured it."""
+        """The file descriptor of standard error from before pytest captured it."""
         self.world = MPI.COMM_WORLD
         self.rank = self.world.rank
         self.size = self.world.size
-        self.verdicts = self.world.Dup()  # no message of a test can meet ours
+        self.verdicts = self.world.Dup()  # separate from the tests' messages
 
         self.folder = Path(os.environ[FOLDER]) if FOLDER in os.environ else None
-        """What another pytest that has started us reads, and shows; under a user's own mpiexec we print."""
+        """Where the starter reads the results. None under the user's mpiexec, where rank 0 prints them."""
         self.stacks: Any = open(self.folder / f"stacks-{self.rank}", "w") if self.folder else terminal
         self.events = open(self.folder / "events", "a", buffering=1) if self.folder and self.rank == 0 else None
 
@@ -81,16 +81,16 @@ class Rank:
         self.probe = BusyProbe(set(node.allgather(os.getpid())))
         node.Free()
         self.seed = self.verdicts.bcast(secrets.randbits(32))
-        """Of hypothesis."""
+        """The seed for hypothesis, the same on all ranks."""
         self.subtests: list[pytest.TestReport] | None = None
-        """What the running test has reported so far."""
+        """The reports that the running test's subtests have logged so far."""
         self.nodeids: dict[pytest.Item, str] = {}
-        """What each test is called where it was collected."""
+        """Each test's id in the process that selected it."""
         self.errors: list[str] = []
         self.skipped_files: list[str] = []
 
     def mute_other_ranks(self) -> None:
-        """Leave to rank 0 what one rank must say or write, and to us what pytest-timeout cannot do inside MPI."""
+        """Let only rank 0 write the terminal and JUnit reports. Disable pytest-timeout, which cannot interrupt MPI."""
         plugins = self.config.pluginmanager
         if plugins.hasplugin("timeout"):
             plugins.unregister(name="timeout")
@@ -101,17 +101,17 @@ class Rank:
                 if type(plugin).__name__ == "LogXML":  # rank 0 writes the JUnit file
                     plugin.logfile = os.devnull
 
-    # What runs
+    # Collection
 
     def counts(self, mark: pytest.Mark | None) -> tuple[int, ...]:
-        """On how many ranks a test runs here: on those that there are."""
+        """Return the numbers of ranks to parametrize a test with: only the size of this job."""
         return (self.size,)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_collection_modifyitems(
         self, session: pytest.Session, items: list[pytest.Item]
     ) -> Generator[None, None, None]:
-        """Have all ranks run the same tests in the same order: those that the starter names, or rank 0's."""
+        """Make all ranks run the same tests in the same order: those that the starter has selected, or rank 0's."""
         if self.folder:
             session.testsfailed = 0  # a file that cannot be imported here fails only its own tests
         else:
@@ -140,7 +140,7 @@ class Rank:
         return None
 
     def reproduced(self, session: pytest.Session, cases: list[Case], items: list[pytest.Item]) -> list[pytest.Item]:
-        """Return an item for each case. If any rank has none, all get one that fails."""
+        """Return this rank's item for each case. If any rank lacks one, all get an item that fails with the reason."""
         found = reproduce(cases, items)
         errors = "".join(f"\n\n{error}" for error in (*self.errors, *self.skipped_files))
         reasons = {
@@ -157,7 +157,7 @@ class Rank:
         return chosen
 
     def unregister(self) -> None:
-        """The tests that were named are not ours, as where another MPI plugin has started these ranks."""
+        """Remove this plugin because no selected test uses it, as when another MPI plugin has started the ranks."""
         signal.setitimer(signal.ITIMER_REAL, 0)
         if self.timer:
             self.timer.cancel()
@@ -165,13 +165,14 @@ class Rank:
         del self.config.stash[ROLE]
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        """Remember collection errors and skipped files, to explain why a test is missing on this rank."""
         if report.failed:
             self.errors.append(str(report.longrepr))
         elif report.skipped:
             self.skipped_files.append(skip_text(report))
 
     def agree_on_errors(self) -> None:
-        """End on all ranks if the tests of one cannot be read: it would take part in none."""
+        """Raise UsageError on all ranks if collection failed on only some: the others would wait for them."""
         all_ranks = self.world.allgather(self.errors)
         if any(all_ranks) and not all(all_ranks):
             rank, error = next((rank, errors[0]) for rank, errors in enumerate(all_ranks) if errors)
@@ -181,7 +182,7 @@ class Rank:
             )
 
     def communicator(self, item: pytest.Item) -> MPI.Intracomm:
-        """A communicator for one test; freed once all ranks agree that the test is good."""
+        """Return a new communicator for one test. It is freed after the test, unless that failed."""
         comm = item.stash[COMM] = self.world.Dup()
         return comm
 
@@ -189,6 +190,7 @@ class Rank:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
+        """Run one test under its time limit, agree on the verdict with the other ranks, and report it."""
         self.write_event(case=self.nodeids[item])
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
         self.set_timeout(time_limit_s(item), item.nodeid)
@@ -258,13 +260,18 @@ class Rank:
         return is_good, {outcome for outcome, is_seen in zip(Outcome, seen, strict=True) if is_seen}
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Collect the reports that subtests log while a test is running."""
         if self.subtests is not None:
             self.subtests.append(report)
 
     def agree_on_verdict(
         self, item: pytest.Item, reports: list[pytest.TestReport], subtests: list[pytest.TestReport]
     ) -> int:
-        """Make my reports say what all ranks say together; the verdict is the same on all ranks."""
+        """Return the test's verdict, which is the same on all ranks (a collective call).
+
+        Unless all ranks have passed or all have skipped, `reports` are rewritten as one failure that describes the
+        problems of all ranks.
+        """
         local = severity(max([*(each for each in subtests if each.failed), *reports], key=severity))
         problems = [
             self.describe_problem(report, f"subtest {report.head_line}") for report in subtests if not report.passed
@@ -291,13 +298,13 @@ class Rank:
             report.longrepr = None
             report.sections = []
             vars(report).pop("wasxfail", None)
-        blamed = reports[1] if len(reports) == 3 else reports[0]  # without a call only set-up and tear-down
+        blamed = reports[1] if len(reports) == 3 else reports[0]  # the call, if setup reached it
         blamed.outcome = "failed"
         blamed.longrepr = text
         return FAILED
 
     def describe_problem(self, report: pytest.TestReport, when: str) -> Problem:
-        """What a person needs to know of a failure on this rank."""
+        """Summarise a failed or skipped report. `when` names the phase of the test."""
         if report.skipped:
             return Problem(self.rank, when, "", "", skip_text(report), report.outcome)
         sections = "".join(f"\n-- {title} --\n{text}" for title, text in report.sections)
@@ -305,7 +312,7 @@ class Rank:
         place, message = (f"{crash.path}:{crash.lineno}", crash.message.partition("\n")[0]) if crash else ("", "")
         return Problem(self.rank, when, place, message, f"{report.longreprtext}{sections}")
 
-    # When the ranks do not come together
+    # Hangs and timeouts
 
     def wait_for_all(self, request: MPI.Request, problems: list[Problem], nodeid: str) -> None:
         """Wait for the other ranks without spinning. After a failure or a skip, end the job if they do not come."""
@@ -329,7 +336,7 @@ class Rank:
             pause_s = min(2 * pause_s, 0.002)
 
     def abort_job(self, text: str) -> None:
-        """I failed and others wait for what I shall never send: show where they are, and end the job."""
+        """Report `text`, have this node's other ranks dump their stacks, and abort the job."""
         if self.folder:
             (self.folder / f"failed-{self.rank}").write_text(text)
         else:
@@ -340,7 +347,7 @@ class Rank:
         self.world.Abort(1)
 
     def set_timeout(self, seconds: float, what: str) -> None:
-        """From now on: after so many seconds my threads' stacks are written, and then this process ends."""
+        """Restart the timer: after `seconds`, this process reports its stack and exits. `what` names the activity."""
         if self.folder:
             faulthandler.dump_traceback_later(seconds, file=self.stacks)
         # Every rank has its stacks written before the first one ends, since mpiexec then kills the others.
@@ -353,7 +360,7 @@ class Rank:
             self.timer.start()
 
     def report_hang(self, seconds: float, what: str) -> None:
-        """Print where the main thread stands, past pytest's capture and in one piece."""
+        """Print the main thread's stack in a single write, bypassing pytest's capture."""
         frame = thread_frames()[threading.main_thread().ident or 0]
         stack = [each for each in traceback.extract_stack(frame) if not any(part in each.filename for part in PYTESTS)]
         text = f"\nRank {self.rank} of {self.size} is still at {what} after {seconds:g} s:\n"
@@ -361,27 +368,30 @@ class Rank:
         os.write(self.terminal, text.encode())
 
     def write_event(self, **fields: Any) -> None:
-        """Tell the starter."""
+        """Append an event to the file that the starter reads. Only rank 0 of a started job has that file."""
         if self.events:
             self.events.write(json.dumps(fields, default=str) + "\n")
 
-    # One rank after the other ends its session, and rank 0 last: it gathers the coverage that the others have saved.
+    # The ranks finish their sessions in descending order, so that rank 0 can combine the others' coverage data.
 
     @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_runtestloop(self) -> Generator[None, object, object]:
+        """After the last test, wait until the next higher rank has finished its session."""
         done = yield
-        self.finished = True  # else nobody waits for what pytest_sessionfinish sends
+        self.finished = True  # otherwise no rank receives the message of pytest_sessionfinish
         if self.rank < self.size - 1:
             self.verdicts.recv(source=self.rank + 1)
         return done
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
+        """Let the next lower rank finish its session."""
         if self.finished and self.rank > 0:
             keep_alive(self.verdicts.isend(None, self.rank - 1))
 
     @pytest.hookimpl(trylast=True)
     def pytest_unconfigure(self) -> None:
+        """Set a time limit for MPI_Finalize."""
         self.set_timeout(END_LIMIT_S, "the end of MPI")
 
 
@@ -389,7 +399,7 @@ COMM = pytest.StashKey[MPI.Intracomm]()
 
 
 def severity(report: pytest.TestReport) -> int:
-    """How bad an outcome is."""
+    """Return PASSED, SKIPPED or FAILED for a report. A higher value is worse."""
     return (PASSED, SKIPPED, FAILED)[("passed", "skipped", "failed").index(report.outcome)]
 
 
@@ -401,7 +411,7 @@ def skip_text(report: pytest.TestReport | pytest.CollectReport) -> str:
 
 
 def format_problems(problems: list[Problem], size: int) -> str:
-    """Each failure whole, once; of other ranks that failed at the same line, only what they say there."""
+    """Format the ranks' problems. Of those at the same line, show the first in full and the others' messages."""
     places: dict[tuple[str, str], list[Problem]] = {}
     for problem in problems:
         places.setdefault((problem.when, problem.place or problem.text), []).append(problem)

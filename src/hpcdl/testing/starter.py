@@ -1,4 +1,4 @@
-"""The pytest that a person starts: it shows every test once per number of ranks, and lets mpiexec run them."""
+"""The pytest plugin in the process that the user starts: it runs tests on ranks by mpiexec, and reports the results."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from hpcdl.testing.launch import Job, mpiexec
 from hpcdl.testing.options import command_line, refuse_plugin_objects, write_options
 from hpcdl_pytest_marks import FOLDER, ranks_of
 
-START_LIMIT_S = 180  # longer than the ranks' own, so that their stacks are seen
-OUTPUT_TAIL = 6000  # characters of a broken start's output to show
+START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
+OUTPUT_TAIL = 6000  # characters of a dead job's output to show
 
 
 class Starter:
-    """What pytest is where it is not itself under mpiexec."""
+    """The plugin that a pytest process registers when it does not run under mpiexec itself."""
 
     def __init__(self, config: pytest.Config) -> None:
         self.config = config
@@ -36,28 +36,28 @@ class Starter:
         self.jobs = 1
         self.sizes: list[int] = []
         """The numbers of ranks of the selected tests, in ascending order."""
-        # Where their output is shown as it comes it stands between that of the others; a worker of pytest-xdist learns
-        # only one by one what is its own.
+        # With -s the ranks' output would mix with that of other tests. A worker of pytest-xdist receives its tests
+        # one by one, so it cannot start them early.
         self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not self.is_worker()
 
     def counts(self, mark: pytest.Mark | None) -> tuple[int, ...]:
-        """On how many ranks a test runs."""
+        """Return the numbers of ranks to parametrize a test with."""
         return counts(self.config, mark)
 
     def communicator(self, item: pytest.Item) -> NoReturn:
-        """Only ranks have one."""
+        """Fail the test: it has requested `comm` too late to be run on ranks."""
         pytest.fail(
             f"{item.name} is not known to need ranks: name comm among its arguments, or mark it ranks(n)", False
         )
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        """What needs no MPI goes first; then one number of ranks after the other, so that each is started once."""
+        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec."""
         for item in items:
             if ranks_of(item):
                 refuse_plugin_objects(self.config, item)
                 item.stash[LIMIT_S] = time_limit_s(item)
-                item.add_marker(pytest.mark.timeout(0), append=False)  # the ranks keep the time
+                item.add_marker(pytest.mark.timeout(0), append=False)  # the ranks enforce the limit
         items.sort(key=ranks_of)
         self.jobs = concurrent_jobs(self.config)
         if items and ranks_of(items[-1]):
@@ -68,10 +68,12 @@ class Starter:
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_finish(self, session: pytest.Session) -> None:
+        """Record the numbers of ranks that the selected tests need."""
         self.sizes = sorted({*map(ranks_of, session.items)} - {0})
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+        """For a test on ranks, start its job if necessary and log the ranks' reports. Leave other tests to pytest."""
         if self.ahead:
             self.run_ahead(item)
         size = ranks_of(item)
@@ -98,11 +100,11 @@ class Starter:
                 item.session._setupstate.teardown_exact(None)
 
     def is_worker(self) -> bool:
-        """Is this one of several processes of pytest-xdist?"""
+        """Return whether this process is a worker of pytest-xdist."""
         return hasattr(self.config, "workerinput")
 
     def run_ahead(self, current: pytest.Item) -> None:
-        """Start the jobs of later numbers of ranks, as many as may run, while this process runs or reports a test."""
+        """Start the jobs of upcoming tests early, until `ranks_jobs` of them are running."""
         items = current.session.items
         running = 0
         for size in (size for size in self.sizes if size >= ranks_of(current)):
@@ -113,16 +115,17 @@ class Starter:
                 return
 
     def end(self, size: int) -> None:
-        """End the ranks of all starts up to that size."""
+        """End all jobs with up to `size` ranks."""
         for each in [each for each in self.rank_jobs if each <= size]:
             self.rank_jobs.pop(each).end()
 
     def pytest_sessionfinish(self) -> None:
+        """End the jobs that are still running."""
         self.end(max(self.rank_jobs, default=0))
 
 
 class RankJob:
-    """One mpiexec that runs the given items in order, and what it has told so far."""
+    """One mpiexec that runs the given tests in order, and the results that it has reported so far."""
 
     def __init__(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         self.config = config
@@ -130,7 +133,7 @@ class RankJob:
         self.started: set[str] = set()
         self.verdicts: dict[str, list[pytest.TestReport]] = {}
         self.events_offset = 0
-        self.needs_restart = False  # the cases still waiting need another start
+        self.needs_restart = False  # the job has died, and the remaining tests need a new one
 
         # In pytest's cache folder, since ranks on other hosts see the project but not this host's /tmp.
         parent = config.cache.mkdir("ranks") if hasattr(config, "cache") else None
@@ -144,7 +147,7 @@ class RankJob:
             *coverage_arguments(config),
             *("-m", "pytest", *command_line(config)),
             *dict.fromkeys(str(item.path) for item in items),
-            # Where nothing but ranks may start MPI, a person keeps mpi4py from it by this variable.
+            # Users may set MPI4PY_RC_INITIALIZE=0 to keep a login node from starting MPI. The ranks must start it.
             env={FOLDER: str(self.folder), "PYTEST_ADDOPTS": "", "MPI4PY_RC_INITIALIZE": "1"},
             cwd=config.invocation_params.dir,
             stdout=None if is_uncaptured else self.output,
@@ -152,11 +155,11 @@ class RankJob:
         )
 
     def covers(self, item: pytest.Item) -> bool:
-        """Will these ranks run the item?"""
+        """Return whether this job will run the test."""
         return not self.needs_restart and item.nodeid in self.waiting
 
     def reports(self, item: pytest.Item) -> list[pytest.TestReport]:
-        """Wait for the ranks' verdict on an item, and put it into pytest's words."""
+        """Wait for the ranks' verdict on a test, and return its reports. If the job has died, they are a failure."""
         self.wait(lambda: bool(self.started), START_LIMIT_S)
         self.wait(lambda: item.nodeid in self.verdicts, item.stash[LIMIT_S] + START_LIMIT_S)
         self.waiting.remove(item.nodeid)
@@ -167,7 +170,7 @@ class RankJob:
         return self.verdicts[item.nodeid]
 
     def failure_reports(self, item: pytest.Item, text: str) -> list[pytest.TestReport]:
-        """The reports of a test that has failed so."""
+        """Return the reports of a test whose call has failed with this text."""
         outcomes: dict[Any, Any] = {"setup": "passed", "call": "failed", "teardown": "passed"}
         return [
             pytest.TestReport(item.nodeid, item.location, {}, outcome, text if when == "call" else None, when)
@@ -175,19 +178,19 @@ class RankJob:
         ]
 
     def wait(self, condition: Callable[[], bool], limit_s: float) -> None:
-        """Take in what the ranks tell until it has happened or the job has ended."""
+        """Read events until the condition holds or the job has ended. After `limit_s` seconds, kill the job."""
         deadline = time.monotonic() + limit_s
         while True:
-            ended = self.job.process.poll() is not None  # asked first: what it told last must still be read
+            ended = self.job.process.poll() is not None  # checked first, so that its last events are read
             self.read_events()
             if condition() or ended:
                 return
             if time.monotonic() > deadline:
                 self.job.end()
-            time.sleep(0.05)  # the ranks go on meanwhile, and may need this core
+            time.sleep(0.05)  # the ranks may need this core
 
     def read_events(self) -> None:
-        """Read the new whole lines of the events; opened anew each time, for file systems over a network."""
+        """Read the new complete lines of the events file. It is reopened each time, for network file systems."""
         with suppress(FileNotFoundError), open(self.folder / "events", "rb") as file:
             file.seek(self.events_offset)
             for line in file:
@@ -203,19 +206,19 @@ class RankJob:
                     unpack(config=self.config, data=data | {"nodeid": event["verdict"]}) for data in event["reports"]
                 ]
                 for report in reports:
-                    if isinstance(report.longrepr, list):  # a skip's place and reason, which pytest has as a tuple
+                    if isinstance(report.longrepr, list):  # JSON has turned a skip's tuple into a list
                         report.longrepr = tuple(report.longrepr)
 
     def describe_crash(self, item: pytest.Item) -> str:
-        """The job ended without a verdict on an item: say how, and let the next items have a new start."""
+        """Describe how the job ended without a verdict on this test, and decide whether later tests get a new job."""
         status = self.job.process.wait()
         began = "while this test ran" if item.nodeid in self.started else "before this test began"
-        # Where no test began the next start would fare no better: then all of this start's tests fail so.
+        # If no test began, a new job would die too, so all tests of this job fail with the same text.
         self.needs_restart = bool(self.started)
         return f"The {ranks_of(item)} ranks ended {began}, with status {status}.\n\n{self.diagnostics()}"
 
     def check_exit(self) -> str | None:
-        """After the last test the ranks must end, and end well; a test that has failed may be why they do not."""
+        """Wait for the job to exit after its last test. Describe a bad exit, unless a failed test may explain it."""
         try:
             status: int | str = self.job.process.wait(START_LIMIT_S)
         except subprocess.TimeoutExpired:
@@ -225,13 +228,13 @@ class RankJob:
         return f"All tests had their verdict, but the ranks ended with status {status}.\n\n{self.diagnostics()}"
 
     def diagnostics(self) -> str:
-        """What the ranks have left behind: failures not agreed on, stacks, output."""
+        """Return the failures, stacks and output that the ranks have written before they died."""
         failures = "".join(file.read_text() for file in sorted(self.folder.glob("failed-*")))
         output = (self.folder / "output").read_text(errors="replace")[-OUTPUT_TAIL:]
         return f"{failures}{all_stacks(self.folder)}Output of the ranks:\n{output}"
 
     def end(self) -> None:
-        """End the ranks, and remove what they have told."""
+        """Kill the ranks that are still running, and remove the job's folder."""
         self.job.end()
         self.output.close()
         shutil.rmtree(self.folder, ignore_errors=True)
@@ -248,7 +251,7 @@ def concurrent_jobs(config: pytest.Config) -> int:
 
 
 def coverage_arguments(config: pytest.Config) -> list[str]:
-    """How python is started so that coverage, where it measures this process, measures the ranks too."""
+    """Return the arguments for python that make coverage measure the ranks too, if it measures this process."""
     module = sys.modules.get("coverage")
     measuring = module.Coverage.current() if module else None
     if measuring is None:

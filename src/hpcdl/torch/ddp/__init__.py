@@ -1,6 +1,6 @@
 """DistributedDataParallel and DistributedOptimizer: buckets, their reduction, and one file for each further feature.
 
-Start with core.py, the path from a gradient hook to a collective. reducer.py attaches the features to it.
+Start with core.py and reduction.py, the path from a gradient hook to a collective. reducer.py attaches the features.
 """
 
 from hpcdl.compat.imports import old_names

@@ -1,4 +1,4 @@
-"""The one small all-reduce per step in which the ranks tell each other all that they must know alike."""
+"""The status exchange: one small all-reduce per step, which gives all ranks the same view of the backward pass."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 SAMPLE_ELEMENTS = 1024
-"""So many numbers of one parameter are compared in each step."""
+"""The number of elements of one parameter that the ranks compare in each step."""
 
 DENSE = 1
 NEW_GRADIENT = 128
@@ -36,7 +36,7 @@ def sparse_dims(usage: list[int]) -> dict[int, int]:
 
 @dataclass(slots=True)
 class Status:
-    """What one rank brings to the exchange. All ranks learn the highest and the lowest of each field of type int."""
+    """One rank's contribution to the exchange. All ranks learn the maximum and the minimum of each int field."""
 
     raised: int = False
     completed: int = False
@@ -53,15 +53,15 @@ class Status:
     tables: int = 0
     """A checksum of the tied embeddings whose buckets may start early."""
     provisional: int = False
-    """Whether one of them has."""
+    """Whether one of those buckets has started early."""
     sample: int = 0
     """A checksum of a piece of one parameter."""
     updated_by: int = -1
     kept_by: int = -1
-    """The rank's number, if it has changed that parameter since the last exchange, and if it has not."""
+    """This rank, in the first field if it has changed that parameter since the last exchange, else in the second."""
     most_discards: int = 0
     fewest_discards: int = 1 << 30
-    """How often the rank has dropped gradients unreduced, in both fields. The defaults abstain."""
+    """Both hold how often the rank has discarded unreduced gradients. The defaults affect neither extreme."""
     usage: list[int] = field(default_factory=list)
     changed_name: str | None = None
 
@@ -73,17 +73,18 @@ class Status:
 
 @dataclass(slots=True)
 class GlobalStatus(Status):
-    """The highest of all ranks' reports: a flag is set if any rank has set it."""
+    """The maximum of all ranks' `Status`, so a flag is set if any rank has set it. `lowest` has the minimum."""
 
     lowest: Status = field(kw_only=True)
 
 
 FIELD_NAMES = [each.name for each in fields(Status) if isinstance(each.default, int)]
 FLAGS = 2 * len(FIELD_NAMES)
+"""The length of the message before the usage codes: each field, and its negation."""
 
 
 class StatusExchange:
-    """The exchange for some parameters; made on all ranks."""
+    """Exchanges the ranks' `Status` for a list of parameters. Create it on all ranks."""
 
     def __init__(self, named: Sequence[tuple[str, Tensor]], comm: MPI.Intracomm) -> None:
         self._named = named
@@ -95,9 +96,10 @@ class StatusExchange:
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
 
     def exchange(self, status: Status, new_gradients: set[int], *, compare_parameters: bool) -> GlobalStatus:
-        """Return the verdict (a collective call). `new_gradients`: the parameters whose gradient is new.
+        """All-reduce the status, and return the result (a collective call).
 
-        MismatchError: backward raised on some ranks only, or the ranks' parameters differ.
+        `new_gradients` holds the indices of the parameters that have received a gradient since the last reduction.
+        Raises MismatchError if backward raised on some ranks only, or if the ranks' parameters differ.
         """
         sampled_name = self._sample(status) if compare_parameters and self._named else ""
         self._count += 1
@@ -121,7 +123,7 @@ class StatusExchange:
         return global_status
 
     def _sample(self, status: Status) -> str:
-        """Report on the parameter whose turn it is, and return its name."""
+        """Put a checksum of one parameter into the status, and return its name. Each exchange takes the next one."""
         name, parameter = self._named[self._count % len(self._named)]
         if status.reduces:
             length = min(SAMPLE_ELEMENTS, parameter.numel())

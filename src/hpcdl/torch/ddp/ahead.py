@@ -1,8 +1,8 @@
-"""Overlap for an optimiser that reduces in its step: copies of the buckets travel during backward.
+"""Overlap for an optimiser that reduces in its step: copies of the buckets are reduced during backward.
 
-Until the step the gradients are the program's, which may clip them or run more backward passes. So the step takes a
-copy's result only if the bucket has not changed since, on any rank; else it reduces the bucket, with the same bits.
-Backward is no collective call either, so nothing is sent until all ranks are known to be in it.
+Until the step the program may still clip the gradients or run more backward passes. So the step takes a copy's result
+only if the bucket has not changed since, on any rank; otherwise it reduces the bucket, with the same bits. Backward is
+not a collective call either, so nothing is sent until a non-blocking barrier shows that all ranks have reached it.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 STARTED = 1
 CHANGED = 2
 MOST_MISSES = 3
-"""A bucket that has changed so many times in a row is no longer sent ahead."""
+"""A bucket that has changed after being sent in this many consecutive steps is no longer sent early."""
 EXIT_S = 2.0
-"""How long a rank that ends after a backward pass without a step looks for the others to have run one too."""
+"""How long a rank that ends after a backward pass without a step waits for the others to run one too."""
 EXIT_POLL_S = 0.001
 COLUMNS = 509
 """A prime, so that no row or column of a weight matrix falls into one of them."""
 
 
 class Ahead:
-    """The copies of some buckets in host memory; made on all ranks."""
+    """Reduces copies of buckets in host memory ahead of the optimiser's step. Create it on all ranks."""
 
     def __init__(self, buckets: Sequence[Bucket], allreduce: AllReduce, comm: MPI.Comm, control_comm: MPI.Comm) -> None:
         self._buckets = buckets
@@ -53,11 +53,11 @@ class Ahead:
         self._misses = [0] * len(buckets)
         self._barrier = hpcdl.plan_allreduce(np.zeros(1, np.uint8), comm, op="max", algorithm="doubling")
         self._barrier_work: Work | None = None
-        """This step's run of the roll call."""
+        """This step's barrier, once it has started."""
         self._ready: list[Bucket] = []
 
     def on_gradient(self, parameter_index: int) -> None:
-        """Note a gradient. Send its bucket once all parameters have had as many as before the last step."""
+        """Count a gradient, and send the buckets whose parameters have received as many as before the last step."""
         from hpcdl.comm.progress import engine, poll
 
         scheduler = self._scheduler
@@ -75,7 +75,7 @@ class Ahead:
         poll()
 
     def _at_exit(self) -> None:
-        """MPI_Finalize may hang on a long message that is not matched."""
+        """At exit, complete the copies in flight: MPI_Finalize may hang on a long message that is not matched."""
         deadline = time.monotonic() + EXIT_S
         with suppress(hpcdl.HpcdlError, RuntimeError):  # a rank has ended, or the communicator was freed
             while self._barrier_work and time.monotonic() < deadline:
@@ -89,12 +89,16 @@ class Ahead:
         return None
 
     def _start(self, bucket: Bucket) -> Bucket:
+        """Copy a bucket and start the all-reduce of the copy. Return the bucket."""
         self._copies[bucket.index].flat.copy_(bucket.flat)
         self._scheduler.start(self._allreduce, self._copies[bucket.index])
         return bucket
 
     def finish(self, *, keep: bool = True) -> list[Bucket]:
-        """Give the buckets the results that still hold, and return the other buckets (a collective call)."""
+        """Wait for the copies, and return the buckets that must still be reduced (a collective call).
+
+        A bucket that no rank has changed since it was copied gets the copy's result, unless `keep` is False.
+        """
         from hpcdl.comm.progress import engine
 
         message = np.zeros(len(self._buckets) + 1, np.uint8)

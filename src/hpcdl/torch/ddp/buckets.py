@@ -1,4 +1,4 @@
-"""Gradients side by side in a few long vectors: one all-reduce for many parameters (tensor fusion)."""
+"""Buckets: gradients stored side by side in a few flat tensors, so that one all-reduce serves many parameters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ALIGNED_BYTES = 64
 MIB = 1 << 20
 FIXED_MB = 25.0
 FIXED_BYTES = int(FIXED_MB * MIB)
-"""The size of buckets that do not overlap a wire, and whose hook may keep state by bucket."""
+"""The size of buckets within one node, and of those whose hook may keep state for each bucket."""
 
 LEAST_BYTES = 1 * MIB
 PARTS = 8
@@ -36,7 +36,7 @@ SMALL_BYTES = 1 << 16
 
 
 class Caps(NamedTuple):
-    """The most bytes of a bucket."""
+    """Upper limits for the size of buckets, in bytes."""
 
     each: int
     first: int | None = None
@@ -46,10 +46,10 @@ class Caps(NamedTuple):
 
 
 def default_caps(nbytes: int, nodes: int, parts: int = PARTS) -> Caps:
-    """Return the caps for so many bytes of gradients.
+    """Return the default bucket sizes for a model with `nbytes` of gradients.
 
-    Between nodes the wire should start early, and whatever is sent last cannot overlap backward. Each of a ring's
-    messages has 1 / nodes of a bucket, so the least size grows with the nodes.
+    Between nodes, communication should start early, and the last bucket cannot overlap backward, so buckets are
+    smaller. Each message of a ring holds 1 / nodes of a bucket, so the minimum size grows with the nodes.
     """
     if nodes == 1:
         return Caps(FIXED_BYTES)
@@ -66,7 +66,7 @@ class Slot(NamedTuple):
     """That piece of the bucket, in the parameter's shape."""
 
     def store_gradient(self) -> None:
-        """Have the parameter's gradient lie here; if it has none there are zeros."""
+        """Copy the parameter's gradient into this slot, and make `.grad` a view of it. Without one, write zeros."""
         gradient = self.parameter.grad
         view = self.view
         if gradient is None:
@@ -88,13 +88,13 @@ class Slot(NamedTuple):
             self.set_as_gradient()
 
     def holds_gradient(self) -> bool:
-        """Return whether the parameter's gradient lies here."""
+        """Return whether the parameter's `.grad` is a view of this slot."""
         gradient = self.parameter.grad
         return gradient is not None and not gradient.is_sparse and gradient.data_ptr() == self.view.data_ptr()
 
     def set_as_gradient(self) -> None:
-        """Have what lies here be the parameter's gradient."""
-        # Another tensor of the same memory, as module.to() exchanges that of gradients.
+        """Make the parameter's `.grad` a view of this slot."""
+        # An alias, not the view itself: module.to() replaces the data of each `.grad`.
         self.parameter.grad = self.view.detach()
 
 
@@ -118,14 +118,14 @@ class Bucket:
     """Its place in the order in which buckets are reduced, the same on all ranks."""
     is_last: bool
     flat: Tensor
-    """All of it, with gaps of zeros between the gradients."""
+    """All its gradients, with zeros as padding between them."""
     slots: list[Slot]
     plan_memory: Tensor | None = None
     """On the host: the memory that its plans use, under a storage that no gradient has."""
 
     @cached_property
     def device(self) -> Device:
-        """Where it lies."""
+        """The device that holds the bucket."""
         return device_of(self.flat)
 
     @cached_property
@@ -136,7 +136,10 @@ class Bucket:
         ]
 
     def restore_storage(self, *, copy: bool) -> None:
-        """Undo a move of its storage: torch moves all of it when one gradient is sent to another process."""
+        """Point the bucket at `plan_memory` again, if torch has moved its storage. With `copy`, keep its values.
+
+        torch moves the whole storage to shared memory when one gradient is sent to another process.
+        """
         if self.plan_memory is None or self.flat.data_ptr() == self.plan_memory.data_ptr():
             return
         if copy:
@@ -150,9 +153,10 @@ class Bucket:
             slot.set_as_gradient()
 
     def copy_gradients(self, store_gradient: Callable[[Slot, bool], object], *, will_reduce: bool) -> None:
-        """Move the ordinary gradients here in one copy, and pass the slots of all others to `store_gradient`.
+        """Move all gradients that are still outside the bucket into it, and make each `.grad` a view of its slot.
 
-        Unless a reduction `will_reduce`, parameters without a gradient are left out.
+        Dense gradients of the bucket's type take one fused copy; the slots of all others go to `store_gradient`.
+        Parameters without a gradient are skipped unless `will_reduce`, when their slots must be zeroed.
         """
         self.restore_storage(copy=True)
         dtype = self.flat.dtype
@@ -175,28 +179,32 @@ class Bucket:
 
 
 class SmallGradients:
-    """Learns from each parameter's first gradient whether its later ones may be left to `Bucket.copy_gradients`.
+    """Decides which gradients are not copied in their hook, but later and together by `Bucket.copy_gradients`.
 
-    A long one should free its memory at once, one on a GPU must be copied on the stream that computed it, sparse ones
-    would add up in another order, and those to which autograd gives the same memory must be separated before a write.
+    Only small, dense gradients on the host qualify. A large one should free its memory at once, one on a GPU must be
+    copied on the stream that computed it, and sparse ones would be summed in another order. Gradients to which autograd
+    gives the same memory must be separated before either is written to.
     """
 
     def __init__(self) -> None:
         self.deferrable: set[int] = set()
         self.deferred: dict[int, int] = {}
-        """The parameters whose gradients wait in this pass, by the address of their storage."""
+        """The parameter index of each gradient whose copy is deferred in this pass, by the address of its storage."""
         self._seen: set[int] = set()
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
 
     def defer_copy(self, index: int, gradient: Tensor | None) -> bool:
-        """Return whether this gradient may. Which gradients share memory can change from pass to pass."""
+        """Return whether the copy of this gradient can be deferred, and if so, record that it is.
+
+        It cannot if another deferred gradient has the same storage, which may differ from pass to pass.
+        """
         if index not in self.deferrable or gradient is None or gradient.is_sparse:
             return False
         owner = self.deferred.setdefault(gradient.untyped_storage().data_ptr(), index)
         return owner == index
 
     def classify(self, index: int, slot: Slot) -> None:
-        """Look at a gradient that is about to be copied."""
+        """Decide from a parameter's first gradient whether the copies of its later ones can be deferred."""
         gradient = slot.parameter.grad
         if index in self._seen or gradient is None:
             return
@@ -225,10 +233,10 @@ def fill(
 def group(
     parameters: Sequence[Tensor], cap_bytes: int, first_bytes: int | None = None, last_bytes: int | None = None
 ) -> list[list[int]]:
-    """Which parameters share a bucket, by their numbers; the buckets in the order in which they are reduced.
+    """Return the indices of the parameters of each bucket, with the buckets in the order of reduction.
 
-    Gradients arrive roughly in the reverse order of registration, so buckets are filled in that order, one type and
-    device each. A parameter longer than the cap has a bucket of its own. The sizes are those of `Caps`.
+    Gradients arrive roughly in the reverse order of registration, so buckets are filled in that order, each with one
+    type and device. A parameter larger than the cap gets a bucket to itself. The sizes are those of `Caps`.
     """
     filled: list[list[int]] = []
     unfilled: dict[object, tuple[list[int], int]] = {}
@@ -246,11 +254,12 @@ def group(
             length = 0
         unfilled[kind] = [*members, index], length + nbytes
     filled += [members for members, _ in unfilled.values()]
-    # By the last one to come, which is what a bucket waits for.
+    # A bucket is ready when the gradient of its last member arrives.
     return sorted(filled, key=lambda members: -members[-1])
 
 
 def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Tensor, list[Slot], Tensor | None]:
+    """Allocate a bucket for these parameters. Return its `flat`, `slots` and `plan_memory`."""
     first = members[0][1]
     plan_memory = None
     length = sum(_padded(parameter) for _, parameter in members)
@@ -271,15 +280,15 @@ def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Te
 
 
 def _padded(parameter: Tensor) -> int:
-    """The elements that a parameter takes, with the gap behind it."""
+    """Return the number of elements that a parameter takes in a bucket, including the padding after it."""
     line = max(1, ALIGNED_BYTES // parameter.element_size())
     return -(-parameter.numel() // line) * line
 
 
 def _view_like(parameter: Tensor, flat: Tensor, start: int) -> Tensor:
-    """A piece of a bucket in the parameter's shape and, where that is dense, with its strides.
+    """Return a view of `flat` from `start` with the parameter's shape and, if the parameter is dense, its strides.
 
-    torch's fused optimisers take for granted that a gradient lies as its parameter does, as in channels_last.
+    torch's fused optimisers assume that a gradient has the memory format of its parameter, such as channels_last.
     """
     strides = torch.empty_like(parameter, device="meta").stride()  # as autograd would lay it out
     return flat.detach().as_strided(parameter.shape, strides, flat.storage_offset() + start)

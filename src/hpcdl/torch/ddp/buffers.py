@@ -48,13 +48,14 @@ class Buffers:
                 copy_from_root(tensors, self._comm, self.root)
 
     def _kinds(self) -> dict[str, str]:
+        """Return a description of each buffer's shape and type, by name."""
         named = self._wrapped.named_buffers()
         return {
             name: tensor_problem(each) or kind for (name, kind), (_, each) in zip(kinds_of(named), named, strict=True)
         }
 
     def _common(self) -> list[Tensor]:
-        """Return the buffers that are alike on all ranks. MismatchError if a persistent one is not."""
+        """Return the buffers with the same shape and type on all ranks. MismatchError if a persistent one differs."""
         local = dict(self._wrapped.named_buffers())
         saved = self._wrapped.module.state_dict().keys()
         all_ranks = watched(self._comm).allgather((self._kinds(), [name for name in local if name in saved]))

@@ -34,7 +34,8 @@ NO_INDEX = -1
 class ExactReducer(Reducer):
     """Exact sums under DistributedDataParallel, where each backward pass is a micro-batch.
 
-    Nobody can be asked to compute one again here, so all wait as floats until the grids are known.
+    A micro-batch cannot be recomputed here, so all gradients are kept as floats until the ranks have agreed on their
+    fixed-point scales.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class ExactReducer(Reducer):
         listen(self)
 
     def _rebuild(self, changes: Changes, changed: Named) -> None:
+        """Refuse a changed layer: the sums have a fixed set of parameters."""
         raise in_step(
             RuntimeError(
                 f"{changed[0][0]} was unfrozen, added or replaced after the module was wrapped with "
@@ -77,7 +79,7 @@ class ExactReducer(Reducer):
         )
 
     def prepare_pass(self) -> None:
-        """Ahead of a forward or a backward pass."""
+        """Before a forward or a backward pass: begin the step if necessary, and clear `.grad` for the micro-batch."""
         if self._reduction_pending:
             self._micro_batches = 0
             self._version = None
@@ -102,7 +104,7 @@ class ExactReducer(Reducer):
             self._unstepped = {}
 
     def _forget_manual_step(self) -> None:
-        """Take it for a step without an optimiser if all parameters that have a gradient were changed in place."""
+        """Detect an update without an optimiser: all parameters that have a gradient were changed in place."""
         for index, before in self._unstepped.items():
             parameter = self.named[index][1]
             if parameter.grad is not None and version(parameter) == before:
@@ -125,10 +127,12 @@ class ExactReducer(Reducer):
         return outputs, self.begin_backward
 
     def _begin_requested_backward(self, *_: object) -> None:
+        """The output hook of a forward pass that ran with `require_backward_grad_sync` on."""
         self._reached_request = True
         self.begin_backward()
 
     def _add_carried(self) -> None:
+        """Add the gradients that were set aside to `.grad`, and mark all gradients as not yet used by a step."""
         while self._carried:
             index, earlier = self._carried.popitem()
             parameter = self.named[index][1]
@@ -139,7 +143,7 @@ class ExactReducer(Reducer):
         self._unstepped = {index: version(each) for index, (_, each) in enumerate(self.named)}
 
     def before_update(self, optimizer: torch.optim.Optimizer) -> None:
-        """Note a step. Not every optimiser changes the parameters' versions."""
+        """Mark the optimiser's gradients as used. Not every optimiser changes the parameters' version counters."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
@@ -150,7 +154,7 @@ class ExactReducer(Reducer):
         super()._on_first_gradient(parameter)
 
     def _begin_step(self) -> None:
-        """A step begins with its first pass, and anew if a checkpoint was loaded since."""
+        """Snapshot the model before a step's first micro-batch, and again if its parameters have changed since."""
         if self._micro_batches:
             return
         now = sum(version(each) for _, each in self.named)
@@ -160,9 +164,10 @@ class ExactReducer(Reducer):
             self._version = now
 
     def _store_gradient(self, index: int) -> None:
-        """The gradient stays with its parameter until backward ends."""
+        """Do nothing: the gradient stays in `.grad` until backward ends."""
 
     def _end_backward(self, *, will_reduce: bool) -> None:
+        """Move the micro-batch's gradients and buffer changes into the sums, and reduce if this was the last one."""
         will_reduce |= self.sync.enabled and self._reached_request and self._had_local_forward
         self._reached_request = False
         arrived = [(index, each) for index, (_, each) in enumerate(self.named) if each.grad is not None]
@@ -183,7 +188,7 @@ class ExactReducer(Reducer):
         super()._end_backward(will_reduce=will_reduce and bool(arrived))
 
     def reduce(self) -> None:
-        """Add up the micro-batches of all ranks; a collective call."""
+        """Sum the micro-batches of all ranks into `.grad` (a collective call)."""
         self._begin_step()
         self._clear_gradients(carry=True)
         self.exchange_status(Status(completed=True))
@@ -204,5 +209,5 @@ class ExactReducer(Reducer):
 
 
 def _report_all_used(_: Reducer, status: Status) -> None:
-    """The sums hold the gradients, so `.grad` says nothing."""
+    """Report every parameter as used: the sums hold the gradients, so `.grad` is None."""
     status.usage = [DENSE] * len(status.usage)

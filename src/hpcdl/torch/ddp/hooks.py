@@ -1,4 +1,4 @@
-"""How a bucket of gradients is added up over the ranks: a function, of which there are several, or one of your own."""
+"""The functions that reduce one bucket of gradients over the ranks: the default all-reduce, or a user's hook."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ Hook: TypeAlias = Callable[[Bucket], object]
 
 
 class AllReduce:
-    """The default hook. It stays the same object when the buckets change, so another hook may wrap it."""
+    """The default hook: a persistent all-reduce for each bucket.
+
+    It remains the same object when the buckets change, so another hook may wrap it.
+    """
 
     any_order = False
     """Whether the ranks may start the buckets in different orders, and several at a time."""
     algorithms: Sequence[str] = ()
-    """The one that runs for each bucket; empty with a `wire_dtype`."""
+    """The name of each bucket's algorithm; empty with a `wire_dtype`."""
 
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
@@ -69,31 +72,32 @@ class AllReduce:
         return iter([self._plans[bucket.index]])
 
     def __call__(self, bucket: Bucket) -> None:
+        """Reduce a bucket in place. On a GPU the result is valid on the current stream."""
         with nullcontext() if bucket.device.is_host else stream_ordered():
             for plan in self.stages(bucket):
                 plan()
 
 
 class GradBucket:
-    """A bucket as a hook of `register_comm_hook` sees it, with the methods of torch.distributed.GradBucket."""
+    """The bucket that a hook of `register_comm_hook` receives, with the methods of torch.distributed.GradBucket."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
 
     def index(self) -> int:
-        """Return its position in the order in which buckets are reduced, from 0."""
+        """Return the bucket's position in the order of reduction, counted from 0."""
         return self._bucket.index
 
     def is_last(self) -> bool:
-        """Return whether it is the last one of this backward pass."""
+        """Return whether this is the last bucket of the backward pass."""
         return self._bucket.is_last
 
     def buffer(self) -> Tensor:
-        """Return all its gradients as one flat tensor, with gaps of zeros between them."""
+        """Return the bucket's gradients as one flat tensor, with zeros as padding between them."""
         return self._bucket.flat
 
     def set_buffer(self, tensor: Tensor) -> None:
-        """Copy a tensor of the buffer's length into it."""
+        """Overwrite the buffer with a tensor that has the same number of elements."""
         self._bucket.flat.copy_(tensor.reshape(-1))
 
     def gradients(self) -> list[Tensor]:
@@ -101,25 +105,26 @@ class GradBucket:
         return [slot.view for slot in self._bucket.slots]
 
     def parameters(self) -> list[Tensor]:
-        """Return the parameters, in the same order."""
+        """Return the parameters, in the order of `gradients()`."""
         return [slot.parameter for slot in self._bucket.slots]
 
     def names(self) -> list[str]:
-        """Return their names, in the same order. Keep state by these, as buckets change when layers do."""
+        """Return the parameters' names. Use them as keys for a hook's state, since buckets change when layers do."""
         return [slot.name for slot in self._bucket.slots]
 
 
 class CommHook:
-    """A hook in torch's form: `function(state, bucket)` returns the reduced tensor, or a future of it."""
+    """Adapts a hook in torch's form: `function(state, bucket)` returns the reduced tensor, or a future of it."""
 
     def __init__(self, state: Any, function: Callable[[Any, GradBucket], Any]) -> None:
         self._state = state
         self._function = function
 
     def __call__(self, bucket: Bucket) -> None:
+        """Call the user's function, wait for its result, and copy that into the bucket."""
         result = self._function(self._state, GradBucket(bucket))
         result = result.wait() if hasattr(result, "wait") else result
-        if isinstance(result, list | tuple) and len(result) == 1:  # as the futures of torch's collectives give it
+        if isinstance(result, list | tuple) and len(result) == 1:  # the futures of torch's collectives hold a list
             (result,) = result
         if not isinstance(result, Tensor) or result.numel() != len(bucket.flat):
             got = f"one of {result.numel()}" if isinstance(result, Tensor) else type(result).__name__
@@ -129,7 +134,10 @@ class CommHook:
 
 
 def allreduce_hook(comm: MPI.Comm | None, bucket: GradBucket) -> Tensor:
-    """Average a bucket over the ranks: the plain hook for `register_comm_hook`, and a part of others."""
+    """Average a bucket over the ranks of `comm`, and return its buffer.
+
+    Pass it to `register_comm_hook` with a communicator as the state, or call it from a hook of your own.
+    """
     buffer: Tensor = hpcdl.allreduce(bucket.buffer(), comm, op="mean")
     return buffer
 
@@ -209,16 +217,17 @@ def _two_levels(
 
 
 def _label_for_trace(bucket: Bucket, plan: Plan) -> Plan:
-    """The plan, of which a trace tells the bucket."""
+    """Record the bucket's index in the plan, so that traces show it, and return the plan."""
     assert plan.about is not None
     plan.about.bucket = bucket.index
     return plan
 
 
 def node_communicators(comm: Any) -> tuple[MPI.Intracomm, ...]:
-    """Who adds up inside a node, and who then speaks between the nodes; made once for a communicator.
+    """Return a communicator of this node's ranks, and one of the ranks with the same local rank on all nodes.
 
-    Where the nodes have unequal numbers of ranks, every rank is alone inside, and all speak with all.
+    If the nodes have unequal numbers of ranks, the first holds only this rank and the second all ranks. The first call
+    for a `comm` is collective; the result is cached.
     """
     from hpcdl.comm.channel import channel
 
@@ -231,7 +240,7 @@ def node_communicators(comm: Any) -> tuple[MPI.Intracomm, ...]:
 
 
 def spans_nodes(comm: MPI.Intracomm) -> bool:
-    """Are there several nodes?"""
+    """Return whether the ranks of `comm` run on more than one node."""
     from hpcdl.comm.channel import channel
 
     return len(channel(comm).nodes) > 1

@@ -86,7 +86,7 @@ class Join:
             self._reducer.scaler.announce = call
 
     def _announce(self, action: int) -> int:
-        """Tell all ranks what this one does next. Return what those that have data do."""
+        """Announce this rank's next action to all, and return that of the ranks that still have data (collective)."""
         message = np.zeros(self._comm.size, np.uint8)
         message[self._comm.rank] = action
         all_ranks: list[int] = hpcdl.allreduce(message, self._comm, op="max").tolist()

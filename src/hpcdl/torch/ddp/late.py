@@ -1,4 +1,7 @@
-"""Gradients that arrive after their bucket has started: a reentrant checkpoint has run more often than ever before."""
+"""Late gradients, which arrive after their bucket has started: a reentrant checkpoint has run more often than before.
+
+They are diverted to a separate tensor, reduced after the buckets, and added to the result.
+"""
 
 from __future__ import annotations
 
@@ -16,27 +19,27 @@ from hpcdl.torch.ddp.core import BucketReducer
 
 
 def divert_late_gradients(reducer: BucketReducer, bucket: Bucket) -> None:
-    """Hook the parameters of a bucket that starts, so that such gradients stay out of it."""
+    """Hook the parameters of a bucket that is about to start, so that late gradients are not accumulated into it."""
     if _can_divert(reducer):
         parameters = [slot.parameter for slot in bucket.slots]
         reducer.parameter_hooks.add_before(parameters, partial(_divert, weakref.ref(reducer)))
 
 
 def _can_divert(reducer: BucketReducer) -> bool:
-    """Return whether the buckets overlap backward between nodes, and lie in host memory."""
+    """Return whether the buckets overlap backward between nodes, and are all in host memory."""
     scheduler = reducer.scheduler
     return bool(scheduler and scheduler.between_nodes) and all(each.device.is_host for each in reducer.buckets)
 
 
 def report_late_gradients(reducer: BucketReducer, status: Status) -> None:
-    """Report this rank's late gradients."""
+    """Record in the status that this rank has late gradients, and that their parameters were used."""
     for index in _diverted_indices(reducer):
         status.late = True
         status.usage[index] = DENSE
 
 
 def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -> None:
-    """End the guard. Reduce the gradients that any rank has kept out, and add them in (a collective call)."""
+    """Remove the hooks. If any rank has late gradients, reduce them and add them to their slots (collective)."""
     reducer.parameter_hooks.remove_before()
     if not global_status.late:
         return
@@ -80,4 +83,5 @@ def _divert(reference: weakref.ref[BucketReducer], parameter_id: int, _: Tensor)
 
 
 def _diverted_indices(reducer: BucketReducer) -> set[int]:
+    """Return the indices of the parameters that have a late gradient on this rank."""
     return reducer.scheduler.diverted if reducer.scheduler else set()

@@ -1,4 +1,4 @@
-"""An optimiser whose step first reduces the gradients of all ranks: Horovod's way to train."""
+"""An optimiser whose step first reduces the gradients of all ranks, as in Horovod."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from hpcdl.torch.optim.scaler import GradScaler
 
 
-def DistributedOptimizer(  # the name that people know
+def DistributedOptimizer(  # named like Horovod's
     optimizer: Optimizer,
     named_parameters: Iterable[tuple[str, Tensor]] | None = (),
     *,
@@ -57,7 +57,7 @@ def DistributedOptimizer(  # the name that people know
     - `named_parameters`: the names for messages, as `model.named_parameters()` gives them.
     - `op`: "mean" or "sum". Reducing a sum again, without `optimizer.zero_grad()` in between, is a RuntimeError.
     - `backward_passes_per_step`: more backward passes than this before a step are a RuntimeError. By default any number
-      may add up. Gradients are not divided by their number.
+      may accumulate. Gradients are not divided by their number.
     - `bucket_cap_mb`, `algorithm`, `compare_parameters`: as in DistributedDataParallel.
     - `overlap`: between nodes, send copies of the gradients in host memory during backward. The step takes their sum
       if no rank has changed its gradients since, so the result is the same. False saves the copies' memory.
@@ -92,7 +92,7 @@ def DistributedOptimizer(  # the name that people know
 
 
 def reducing(optimizer: Any, named_parameters: Iterable[tuple[str, Tensor]] | None, comm: Any, **options: Any) -> Any:
-    """The same with any options of a `Synchronizer` and its `StepReducer`."""
+    """Make the optimiser reduce in its step, with any options of `Synchronizer` and `StepReducer`. Return it."""
     synchronizer = optimizer._synchronizer = Synchronizer(optimizer, named_parameters or (), comm, **options)
     optimizer.register_step_pre_hook(synchronizer.before_step)
     optimizer.synchronize = synchronizer.synchronize
@@ -117,7 +117,7 @@ class Groups:
 
 
 class Synchronizer:
-    """When an optimiser's gradients are reduced."""
+    """Decides when an optimiser's gradients are reduced."""
 
     def __init__(
         self,
@@ -142,14 +142,14 @@ class Synchronizer:
         self._skips = self._is_reduced = False
 
     def synchronize(self) -> None:
-        """Reduce all gradients now (a collective call), to clip them or to look at them."""
+        """Reduce all gradients now (a collective call), so that they can be clipped or inspected before the step."""
         self.reducer.reduce()
         self.reducer.sparse.convert(self._optimizer())
         self._is_reduced = True
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Inside, `step()` takes the gradients as they are."""
+        """Inside this context, `step()` uses the gradients without reducing them."""
         before = self._skips
         self._skips = True
         try:
@@ -159,7 +159,7 @@ class Synchronizer:
             self._is_reduced = False
 
     def zero_grad(self, *args: Any, **kwargs: Any) -> None:
-        """As the optimiser's own; backward passes are counted from here."""
+        """Call the optimiser's `zero_grad`, and reset the count of backward passes."""
         optimizer = self._optimizer()
         type(optimizer).zero_grad(optimizer, *args, **kwargs)
         self.reducer.forget()

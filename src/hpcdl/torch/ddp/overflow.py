@@ -1,4 +1,4 @@
-"""Shows a loss scaler each rank's gradients before they are reduced, and keeps inf and nan away from a custom hook."""
+"""Lets a loss scaler check each rank's gradients before they are reduced, and keeps inf and nan from a custom hook."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class ScaledReducer(BucketReducer):
 
 
 def check_bucket(reducer: ScaledReducer, bucket: Bucket) -> None:
-    """Check a bucket that starts during backward."""
+    """Have the scaler check a bucket for inf and nan, just before it starts during backward."""
     if reducer.scaler and reducer.scheduler:
         reducer.scheduler.sequential.wait_for_writers(bucket)
         reducer.scaler.look(cast(Source, reducer), [bucket])
 
 
 def report_overflow(reducer: ScaledReducer, status: Status) -> None:
-    """Check the other buckets, and report whether any gradient of this rank is not finite."""
+    """Have the scaler check the remaining buckets, and record in the status whether it has found inf or nan."""
     if reducer.scaler is not None and status.reduces:
         rest = reducer.unstarted_buckets()
         waits = _can_guard_hook(reducer)
@@ -38,7 +38,7 @@ def report_overflow(reducer: ScaledReducer, status: Status) -> None:
 
 
 def skip_hook(reducer: BucketReducer, global_status: GlobalStatus) -> bool:
-    """After an overflow, make all gradients nan and return True: a custom hook may keep state."""
+    """Return whether to skip a custom hook, whose state an overflow would corrupt. If so, make all gradients nan."""
     if not (global_status.overflowed and _can_guard_hook(reducer)):
         return False
     for slot in reducer.slots:
@@ -47,5 +47,5 @@ def skip_hook(reducer: BucketReducer, global_status: GlobalStatus) -> bool:
 
 
 def _can_guard_hook(reducer: BucketReducer) -> bool:
-    """With overlap, the hook has run before the ranks know of an overflow."""
+    """Return whether there is a custom hook that runs after the status exchange. With overlap it runs before."""
     return reducer.hook is not reducer.allreduce and not reducer.scheduler

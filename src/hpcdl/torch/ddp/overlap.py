@@ -1,4 +1,4 @@
-"""Buckets on their way while backward goes on: when each may start, and who advances it."""
+"""Overlap of communication with backward: when each bucket's reduction may start, and what drives it."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 
 
 class SequentialHooks:
-    """Calls a hook on bucket after bucket, as jobs of the progress engine.
+    """Runs a hook on one bucket after the other, as jobs of the progress engine.
 
-    On a GPU each runs after the kernels that fill the bucket, and before those that the waiting caller launches.
+    On a GPU each job runs after the kernels that fill the bucket, and before those that the caller launches after
+    `wait`.
     """
 
     def __init__(self, *, eager: bool = False) -> None:
@@ -37,12 +38,12 @@ class SequentialHooks:
         self._writers.setdefault(bucket, set()).add(bucket.device.current_stream())
 
     def wait_for_writers(self, bucket: Bucket) -> None:
-        """Make the current stream wait for all that have written to the bucket."""
+        """Make the current stream wait for all streams that have written to the bucket."""
         for stream in self._writers.pop(bucket, ()):
             bucket.device.order(stream, bucket.device.current_stream())
 
     def reduce(self, hook: Hook, bucket: Bucket) -> None:
-        """Start the hook on a bucket."""
+        """Queue `hook(bucket)` after the earlier jobs, and return at once."""
         job = partial(hook, bucket)
         if not bucket.device.is_host:
             self.wait_for_writers(bucket)
@@ -62,10 +63,11 @@ class SequentialHooks:
 
 
 class BucketScheduler:
-    """Starts each bucket as soon as it has its gradients.
+    """Counts each bucket's gradients during backward, and starts its reduction as soon as all have arrived.
 
     Between nodes the default all-reduce is a non-blocking call for each bucket, in any order, so a parameter that is
-    unused or out of order holds up only its own. Other hooks, and buckets on a GPU or within a node, go in order.
+    unused or out of order delays only that bucket. Other hooks, and buckets on a GPU or within a node, run in order.
+    Methods identify a parameter by its index in the reducer.
     """
 
     def __init__(self, buckets: Sequence[Bucket], *, between_nodes: bool, eager: bool) -> None:
@@ -83,27 +85,30 @@ class BucketScheduler:
         self.reset()
 
     def reset(self) -> None:
-        """Count from zero."""
+        """Clear the counts and the started buckets for the next backward pass."""
         self.counts = [0] * len(self._bucket_of)
         self.started: set[int] = set()
         self.diverted: set[int] = set()
         """The parameters whose `.grad` was detached from a started bucket, so that more gradients can arrive."""
         self.provisional: set[int] = set()
-        """Those whose bucket has started with a part of the gradient, which goes on accumulating in `.grad`."""
+        """The parameters whose bucket has started with a partial gradient, while `.grad` continues to accumulate."""
         self._missing = [len(bucket.slots) for bucket in self._buckets]
         self.full: list[Bucket] = []
         """The buckets that have got their last gradient since `ready_buckets` was called."""
 
     def has_started(self, index: int) -> bool:
-        """Return whether the bucket of this parameter is on its way."""
+        """Return whether the reduction of this parameter's bucket has started."""
         return self._bucket_of[index] in self.started
 
     def awaits_first_gradient(self, index: int) -> bool:
-        """Return whether this parameter has had gradients in earlier passes and none in this one, nor has started."""
+        """Return whether this parameter is expected to get a gradient, has none yet, and its bucket has not started."""
         return bool(self.expected[index]) and not (self.counts[index] or self.has_started(index))
 
     def is_late(self, index: int) -> bool:
-        """Return whether a new gradient's bucket has started. RuntimeError if the gradient was written to it."""
+        """Return whether this parameter's new gradient arrived after its bucket had started.
+
+        Raises RuntimeError if autograd has accumulated it into that bucket, whose sum is then corrupt.
+        """
         has_started = self.has_started(index)
         if has_started and index not in self.diverted | self.provisional:
             name = [slot.name for bucket in self._buckets for slot in bucket.slots][index]
@@ -147,11 +152,11 @@ class BucketScheduler:
                 yield self._buckets[len(self.started)]
 
     def is_non_blocking(self, hook: Hook) -> bool:
-        """Return whether the hook runs as non-blocking calls."""
+        """Return whether the hook is an `AllReduce` whose buckets can run as non-blocking collectives, in any order."""
         return self.between_nodes and isinstance(hook, AllReduce) and hook.any_order
 
     def start(self, hook: Hook, bucket: Bucket) -> None:
-        """Start the reduction of a bucket."""
+        """Start reducing a bucket: as a chain of non-blocking collectives if possible, else as a queued job."""
         from hpcdl.runtime.chain import Chain
 
         self.started.add(bucket.index)
@@ -162,12 +167,12 @@ class BucketScheduler:
             self.sequential.reduce(hook, bucket)
 
     def poll(self) -> None:
-        """Advance the calls in flight from a hook. Where hooks are far apart, the progress thread takes over."""
+        """Advance the non-blocking collectives. If gradient hooks are far apart, the progress thread takes over."""
         if self._calls:
             self._poll()
 
     def wait(self) -> None:
-        """Wait until all that have started are reduced."""
+        """Wait until all started buckets are reduced."""
         while self._calls:
             self._calls.pop(0).wait()
         self.sequential.wait()

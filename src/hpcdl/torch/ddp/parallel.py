@@ -49,7 +49,7 @@ class DistributedDataParallel(nn.Module):
     but can be slower between hosts (benchmarks/results/steps.md).
 
     At the start the parameters and buffers of rank 0 are copied to all ranks. Gradients are stored in buckets (on one
-    node, in shared memory), which are all-reduced; when `backward` returns, all is done, and the
+    node, in shared memory), which are all-reduced; when `backward` returns, the reduction is complete, and the
     buffers (running statistics) are rank 0's again. So clipping acts on the averaged gradients, every optimiser works,
     and all ranks stay bitwise identical. The constructor and every synchronising `backward` are collective calls;
     `forward` is not, except the first one in training after a layer has changed.
@@ -66,16 +66,16 @@ class DistributedDataParallel(nn.Module):
     - `wire_dtype`: torch.bfloat16 or torch.float16: the communication dtype of 32-bit gradients between nodes; they are
       added in float32. It has no effect inside a node. With a schedule as `algorithm`, all its messages have 16 bits,
       so partial sums are rounded on the way.
-    - `compare_parameters`: False if the ranks' parameters may differ, as where processors of several kinds round a step
-      of the optimiser each in its own way. Else some elements of one parameter are compared in every step, another one
-      each time: where ranks have drifted apart all raise a `MismatchError`.
+    - `compare_parameters`: False if the ranks' parameters may differ, as when processors round the optimiser's step
+      differently. Otherwise each step compares a sample of one parameter, taking them in turn, and all ranks
+      raise a `MismatchError` if they have diverged.
     - `same_result`: bitwise reproducible on any number of ranks. Each `backward` is a micro-batch, all but a rank's
       last one under `no_sync()`; a rank with none calls `reducer.reduce()`. Gradients and running statistics become the
       mean over all micro-batches. A rank holds the gradient of each of its micro-batches until then, and `.grad` is
       None. The result is added to a gradient that was neither cleared nor used in a step. Changing all parameters in
       place, outside forward, counts as a step.
-    - `broadcast_buffers`: False leaves each rank its own buffers.
-    - `ignore`: the names of parameters and buffers that stay each rank's own.
+    - `broadcast_buffers`: False keeps the buffers local to each rank.
+    - `ignore`: the names of parameters and buffers that are neither broadcast nor reduced.
     - `scaler`: the `hpcdl.torch.GradScaler` in use. It checks each rank's gradients before they are reduced, to find
       its `culprit`. If one is not finite, a hook of `register_comm_hook` is not called, and all gradients are nan.
     - `find_unused_parameters`: rank 0 warns of parameters that no rank has used. They work without it too.
@@ -250,14 +250,15 @@ class DistributedDataParallel(nn.Module):
         else:
             outputs = self.module(*args, **kwargs)
             begin = self.reducer.begin_backward
-        # A hook of a parameter could not tell when backward has ended: under reentrant checkpoints a small backward
-        # pass of its own ends for every block. The outputs' gradients come ahead of all others, in the outermost one.
+        # A parameter's hook cannot find the end of backward, as a reentrant checkpoint runs a nested pass for each
+        # block. The outputs' gradients are computed first, and always in the outermost pass.
         tensors = [each for each in _tensors(outputs) if each.grad_fn is not None]
         if tensors:
             register_multi_grad_hook(tensors, begin, mode="any")
         return outputs
 
     def _before_first_training(self) -> None:
+        """Do what must wait for the first forward pass in training, since the module may change until then."""
         if not any(each.requires_grad for each in self._wrapped.parameters()):
             return  # a frozen copy, such as a moving average
         self._has_trained = True
@@ -350,7 +351,7 @@ class DistributedDataParallel(nn.Module):
 
         Gradients are averaged over all ranks, or with `divide_by_initial_world_size=False` over those that still have
         data. At the end all ranks get the parameters, buffers, optimiser state and `scaler` of a rank that had data
-        last; schedulers stay each rank's own. With `throw_on_early_termination` all ranks raise a RuntimeError instead,
+        last; schedulers are not synchronised. With `throw_on_early_termination` all ranks raise a RuntimeError instead,
         as soon as one has finished.
 
         A collective call. The loop must have no collectives of its own, except those of `scaler`. ValueError with
@@ -363,11 +364,12 @@ class DistributedDataParallel(nn.Module):
         return Join(self._wrapped, self.reducer, self._optimizer_states, **options).block()
 
     def _refuse_same_result(self, what: str) -> None:
+        """Raise ValueError if the wrapper uses exact sums, which do not support `what`."""
         if self._options["same_result"]:
             raise ValueError(f"same_result cannot be combined with {what}: leave one of them out")
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        """Load plain keys, or those that torch's own wrapper writes, which begin with "module."."""
+        """Load a state dict with the module's keys, or with the prefix "module." that torch's wrapper adds to them."""
         return super().load_state_dict(with_inner_versions(self, state_dict), *args, **kwargs)
 
     def __copy__(self) -> DistributedDataParallel:
@@ -391,6 +393,7 @@ class DistributedDataParallel(nn.Module):
 def _unpickled(  # pickles hold this name
     kind: type[DistributedDataParallel], module: nn.Module, options: dict[str, Any], training: bool, comm: Any = None
 ) -> DistributedDataParallel:
+    """Wrap the module without communicating. The wrapper connects when it first trains."""
     wrapper = kind.__new__(kind)
     vars(wrapper)["_is_copy"] = True
     kind.__init__(wrapper, module, comm, **options)
@@ -423,6 +426,7 @@ def _broadcast_to_copy(parameters: Named, buffers: Named, comm: MPI.Intracomm | 
 
 
 def _tensors(outputs: Any) -> Iterator[Tensor]:
+    """Yield the tensors in a module's outputs, also from containers and dataclasses."""
     for leaf in leaves_in(outputs):
         if isinstance(leaf, Tensor):
             yield leaf

@@ -61,12 +61,16 @@ class ParameterHooks:
         self._trainable.clear()
 
     def _hook(self, parameter: Tensor) -> None:
+        """Register the function on a parameter, unless it already has it."""
         if (known := self._hooked.get(id(parameter))) is None or known[0]() is not parameter:
             handle = parameter.register_post_accumulate_grad_hook(self._function)  # type: ignore[no-untyped-call]
             self._hooked[id(parameter)] = weakref.ref(parameter), handle
 
     def others_may_write(self, parameter: Tensor) -> bool:
-        """In the parameter's hook, return whether a later hook of it, or another reducer, may yet touch a bucket."""
+        """Return whether a later hook of this parameter, or another reducer, may still modify its gradient.
+
+        Call it from the parameter's hook. If it returns True, the parameter's bucket must not start yet.
+        """
         _, handle = self._hooked[id(parameter)]
         # Nested wrappers have several reducers of the same gradients.
         is_shared = any(other is not self and not self._trainable.isdisjoint(other._trainable) for other in list(_all))

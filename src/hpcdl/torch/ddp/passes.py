@@ -1,4 +1,4 @@
-"""The reducer of a DistributedOptimizer, whose backward passes only add up until the step."""
+"""The reducer of a DistributedOptimizer, whose backward passes only accumulate gradients until the step."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class StepReducer(Reducer):
-    """Reduces only when told to. It can limit the backward `passes` before that, and refuse to sum twice."""
+    """Reduces only when `reduce` is called. It can limit the backward `passes` before that, and refuse to sum twice."""
 
     def __init__(
         self,
@@ -50,6 +50,7 @@ class StepReducer(Reducer):
             self.extensions.after_reduction.append(self.skips.compare)
 
     def _build_buckets(self, named: Named, kept: list[Bucket]) -> None:
+        """Also create the copies that are sent during backward, if they can be."""
         if self._ahead:
             self._ahead.finish(keep=False)
         super()._build_buckets(named, kept)
@@ -57,13 +58,14 @@ class StepReducer(Reducer):
         self._ahead = Ahead(self.buckets, self.allreduce, self.comm, self.control_comm) if sends_ahead else None
 
     def _sum_buckets(self, buckets: Sequence[Bucket]) -> None:
+        """Take the sums of the copies that are still valid, and reduce the other buckets."""
         super()._sum_buckets(self._ahead.finish() if self._ahead and self.hook is self.allreduce else buckets)
 
     def _on_first_gradient(self, parameter: Tensor) -> None:
-        """Backward is no collective call here, so no pass begins."""
+        """Do nothing: backward is not a collective call here, so no reduction is queued."""
 
     def _store_gradient(self, index: int) -> None:
-        """A parameter's gradient has been added up."""
+        """Move a new gradient into its bucket, count the backward pass, and send a copy of the bucket if it is full."""
         slot = self.slots[index]
         parameter = slot.parameter
         gradient = slot.parameter.grad
@@ -104,7 +106,7 @@ class StepReducer(Reducer):
             self._summed = {id(slot.parameter) for slot in self.slots if slot.holds_gradient()}
 
     def forget(self) -> None:
-        """Count from zero."""
+        """Reset the count of backward passes, and the record of which gradients are already sums."""
         self._arrivals.clear()
         self._summed.clear()
         if self.skips:

@@ -1,4 +1,4 @@
-"""The extension points of core.py."""
+"""The extension points of core.py and reduction.py."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ R = TypeVar("R")
 
 @dataclass
 class ExtensionPoints(Generic[R]):
-    """The functions that a reducer calls, in the order of a step. Only `store_gradient` runs for single gradients.
+    """The functions that a reducer calls, in the order of a step. `Reducer._extension_points` lists the usual ones.
 
-    They get the reducer as an argument and must not keep it: a reducer in a reference cycle would go on reducing after
-    its wrapper was dropped.
+    Only `store_gradient` runs for each gradient. The others get the reducer as an argument and must not keep it: a
+    reducer in a reference cycle would continue to reduce after its wrapper was dropped.
     """
 
     before_pass: list[Callable[[R], object]] = field(default_factory=list)
     """A backward pass begins, or a reduction without one. The buckets may be replaced here."""
     store_gradient: Callable[[Slot, bool], object] = field(default=lambda slot, _: slot.store_gradient())
-    """Moves a gradient into its slot. It may put that off while the second argument, "a reduction is due", is False."""
+    """`(slot, will_reduce)`: moves a gradient into its slot. It may postpone that while `will_reduce` is False."""
     before_start: list[Callable[[R, Bucket], object]] = field(default_factory=list)
     """A full bucket is about to start during backward."""
     before_exchange: list[Callable[[R, Status], object]] = field(default_factory=list)
-    """May add to what this rank reports to the others."""
+    """May add to this rank's status."""
     after_exchange: list[Callable[[R, Status, GlobalStatus], object]] = field(default_factory=list)
-    """All ranks have the verdict, so an error raised here is raised on all."""
+    """All ranks have the same global status, so an error raised here is raised on all."""
     skip_sum: list[Callable[[R, GlobalStatus], bool]] = field(default_factory=list)
     """Returns True, on all ranks, to leave the buckets unreduced."""
     after_sum: list[Callable[[R, GlobalStatus], object]] = field(default_factory=list)
@@ -37,4 +37,4 @@ class ExtensionPoints(Generic[R]):
     after_reduction: list[Callable[[R, GlobalStatus], object]] = field(default_factory=list)
     """The gradients are final, and the reducer is ready for the next pass."""
     after_abort: list[Callable[[R], object]] = field(default_factory=list)
-    """A reduction was given up, and its buckets are no longer in flight."""
+    """A reduction was aborted, and its buckets are no longer in flight."""

@@ -23,7 +23,7 @@ def check_same_changes(reducer: BucketReducer, changed: Named) -> None:
 
 
 def check_changed_on_all_ranks(reducer: BucketReducer, status: Status, global_status: GlobalStatus) -> None:
-    """Raise MismatchError if some ranks announce a change while others reduce."""
+    """Raise MismatchError if some ranks have reported a changed layer while others are reducing."""
     if global_status.changed != global_status.lowest.changed:
         reducer.abort_reduction(any_started=bool(global_status.started))
         all_ranks = watched(reducer.control_comm).allgather(status.changed_name)

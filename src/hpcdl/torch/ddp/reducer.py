@@ -1,7 +1,7 @@
 """The reducer that DistributedDataParallel and DistributedOptimizer share: core.py, with its extensions attached.
 
-Read core.py first. This file chooses the buckets' sizes and whether they overlap backward, and `_extension_points` lists what
-runs at each extension point. `join()`, `same_result` and `find_unused_parameters` append theirs when they are used.
+Read core.py first. This file chooses the buckets' sizes and whether they overlap backward. `_extension_points` lists
+what runs at each extension point; `join()`, `same_result` and `find_unused_parameters` add to it when they are used.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class Reducer(overflow.ScaledReducer):
-    """The gradients of some parameters in buckets, and their reduction; made on all ranks."""
+    """Stores the gradients of the named parameters in buckets, and reduces them. Create it on all ranks."""
 
     def __init__(
         self,
@@ -109,6 +109,7 @@ class Reducer(overflow.ScaledReducer):
         self.tied.find_tables(self)
 
     def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
+        """Return the bucket sizes for these parameters: the user's, or else the defaults for this number of nodes."""
         from hpcdl.comm.channel import channel
 
         caps = default_caps(sum(each.nbytes for _, each in named), len(channel(self.comm).nodes))
@@ -117,7 +118,7 @@ class Reducer(overflow.ScaledReducer):
         return caps._replace(first=None if self._first_bucket_mb is None else int(self._first_bucket_mb * MIB))
 
     def resize(self, bucket_cap_mb: float | None) -> None:
-        """Make the buckets anew for another cap, between steps (a collective call). Gradients are kept."""
+        """Rebuild the buckets for another size limit, between steps (a collective call). Gradients are kept."""
         before = self._caps(self.named)
         self.bucket_cap_mb = bucket_cap_mb
         if self._caps(self.named) != before:
@@ -127,12 +128,15 @@ class Reducer(overflow.ScaledReducer):
                 self.changes.cover(list(self.named))
 
     def keep_state_by_bucket(self) -> None:
-        """Unless a size was given, make the buckets independent of the nodes (a collective call)."""
+        """Prepare for a hook with state: unless a size was given, use one that does not depend on the nodes.
+
+        A collective call.
+        """
         if self.bucket_cap_mb is None:
             self.resize(FIXED_MB)
 
     def use_comm_hook(self, hook: CommHook) -> None:
-        """Reduce by this hook, on the thread of backward: it may use any communicator."""
+        """Reduce with this hook, and turn overlap off: on the thread of backward it may use any communicator."""
         if self.hook is not self.allreduce or self.allreduce.wire_dtype:
             raise RuntimeError("there is a communication hook (or wire_dtype) already: make a new wrapper for another")
         self.keep_state_by_bucket()
@@ -141,7 +145,7 @@ class Reducer(overflow.ScaledReducer):
         self._overlaps_on_gpu = False
         self.scheduler = None
 
-    # ---- what the wrappers ask of the extensions -----------------------------------------------------------------
+    # ---- for the wrappers ----------------------------------------------------------------------------------------
 
     @property
     def synchronises(self) -> bool:
@@ -171,7 +175,7 @@ class Reducer(overflow.ScaledReducer):
     def _on_first_gradient(self, parameter: Tensor) -> None:
         """Begin the backward pass, also if it bypasses the wrapper and has reached a parameter unfrozen since."""
         if id(parameter) in self.index_of or any(each is parameter for _, each in self.named_parameters()):
-            gradient = parameter.grad  # `prepare_pass` may drop it, or clear the bucket that it lies in
+            gradient = parameter.grad  # `prepare_pass` may drop it, or clear the bucket that holds it
             if self._reduction_pending and gradient is not None:
                 gradient = gradient.clone()
             self.begin_backward()
@@ -179,7 +183,10 @@ class Reducer(overflow.ScaledReducer):
                 parameter.grad = gradient
 
     def refresh(self) -> bool:
-        """Take in parameters that were unfrozen, converted or added. Return whether any were: then it is collective."""
+        """Give buckets to parameters that were unfrozen, converted or added, and return whether there were any.
+
+        If there were, it is a collective call.
+        """
         if self.changes is None:
             return False
         changed = self.changes.find()
@@ -192,10 +199,11 @@ class Reducer(overflow.ScaledReducer):
         return True
 
     def _rebuild(self, changes: Changes, changed: Named) -> None:
+        """Replace the buckets that the `changed` parameters have made obsolete (a collective call)."""
         self._build_buckets(*rebuild.plan_rebuild(self, changes, changed))
 
     def reduce_zeros(self) -> None:
-        """Take part, with zeros, in what the other ranks do next (a collective call)."""
+        """Take part in the other ranks' next rebuild or reduction, with zeros as gradients (a collective call)."""
         if not self.refresh():
             self.drop_gradients()
             self.reduce_buckets(Status())
@@ -208,17 +216,22 @@ class Reducer(overflow.ScaledReducer):
 
 
 def _restore_storage(reducer: Reducer, _: GlobalStatus) -> None:
-    """A queue's thread may have moved a bucket's storage during the sum, whose result is where its plan left it."""
+    """After the sum, point each bucket at the memory in which its plan has left the result.
+
+    The thread of a multiprocessing queue may have moved the bucket's storage meanwhile.
+    """
     if reducer.hook is reducer.allreduce:
         for bucket in reducer.buckets:
             bucket.restore_storage(copy=False)
 
 
 def _report_buffers(reducer: Reducer, status: Status) -> None:
+    """Add a checksum of the buffers' names, shapes and types to the status."""
     if reducer.buffers and status.reduces:
         status.buffers = reducer.buffers.checksum()
 
 
 def _broadcast_buffers(reducer: Reducer, global_status: GlobalStatus) -> None:
+    """Give all ranks the root's buffers (a collective call)."""
     if reducer.buffers:
         reducer.buffers.broadcast(same_layout=global_status.buffers == global_status.lowest.buffers)

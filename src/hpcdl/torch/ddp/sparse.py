@@ -17,7 +17,7 @@ from hpcdl.torch.optim.joint import JointOptimizer
 
 
 class SparseGradients:
-    """Which parameters have sparse gradients, and which of their rows the ranks have touched.
+    """Tracks which parameters have sparse gradients, and which of their rows the ranks have touched.
 
     A touched row counts even if its gradient is zero: SparseAdam moves it by its momentum.
     """
@@ -31,18 +31,19 @@ class SparseGradients:
         self._touched: dict[Tensor, Tensor] = {}
 
     def add_module(self, module: nn.Module) -> None:
-        """Take note of the module's sparse embeddings."""
+        """Register the module's sparse embeddings."""
         for part in module.modules():
             if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.is_leaf:
                 self._add(part.weight, dims=1)
 
     def _add(self, parameter: Tensor, dims: int) -> None:
+        """Register a parameter whose gradients have `dims` sparse dimensions."""
         if not self.dimensions:
             self.on_first(self)
         self.dimensions[parameter] = dims
 
     def store_gradient(self, slot: Slot, will_reduce: bool) -> None:
-        """Move a gradient into its bucket. A sparse one stays out until a reduction is due, and its rows are kept."""
+        """Call `Slot.store_gradient`. For a sparse gradient, do so only if `will_reduce`, and save its indices."""
         gradient = slot.parameter.grad
         if gradient is not None and gradient.is_sparse:
             if not will_reduce:
@@ -51,14 +52,14 @@ class SparseGradients:
         slot.store_gradient()
 
     def report_sparse_dims(self, reducer: BucketReducer, status: Status) -> None:
-        """Report the gradients that have become dense since the last reduction."""
+        """Add to the usage codes the sparse dimensions of the gradients that were made dense for this reduction."""
         for parameter, indices in self._local_indices.items():
             index = reducer.index_of.get(id(parameter))
             if index is not None and status.usage[index]:
                 status.usage[index] += len(indices)  # one row of indices for each sparse dimension
 
     def exchange_touched_rows(self, reducer: BucketReducer, global_status: GlobalStatus) -> None:
-        """Collect the rows of the gradients that were sparse on any rank (a collective call)."""
+        """For each gradient that was sparse on any rank, find the rows that any rank has touched (collective)."""
         local_indices = self._local_indices
         self._local_indices = {}
         self._touched = {}
@@ -83,9 +84,11 @@ class SparseGradients:
                     parameter.grad = self._sparse(parameter, gradient)
 
     def before_update(self, optimizer: Optimizer) -> None:
+        """Before an optimiser's step, make the gradients sparse that it needs so."""
         self.convert(optimizer)
 
     def _sparse(self, parameter: Tensor, gradient: Tensor) -> Tensor:
+        """Return a reduced, dense gradient as a sparse one that has its touched and its non-zero rows."""
         # Rows that are not zero were touched in an earlier reduction, or come from a compressor's residual.
         rows = gradient.ne(0).unsqueeze(-1).flatten(self.dimensions[parameter]).any(-1)
         if (touched := self._touched.get(parameter)) is not None:

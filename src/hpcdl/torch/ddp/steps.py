@@ -1,4 +1,4 @@
-"""Calls before the steps of any optimiser: DistributedDataParallel is not told which one trains its module."""
+"""A hook before every optimiser's step: DistributedDataParallel does not know which one trains its module."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 
 class Listener(Protocol):
-    """What is told of the steps."""
+    """An object that is notified before each step."""
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Called when the gradients are there and the optimiser is about to use them."""
@@ -22,7 +22,7 @@ _listeners: WeakSet[Listener] = WeakSet()
 
 
 def listen(listener: Listener) -> None:
-    """Tell the listener of every optimiser's steps, for as long as it lives."""
+    """Notify the listener of every optimiser's steps, for as long as it lives."""
     _install()
     _listeners.add(listener)
 

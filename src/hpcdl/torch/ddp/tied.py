@@ -2,7 +2,7 @@
 
 The output layer's part of that gradient is dense, and comes first. The lookup's part changes only the rows of the
 batch's tokens. So the bucket starts with the first part, and the rows that have changed since, on any rank, are reduced
-again at the end. `stream` adds each element in the same order wherever it lies, so no bit changes.
+again at the end. The algorithm `stream` sums an element in the same order at any position, so no bit changes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from hpcdl.torch.private import running_node, will_accumulate
 
 @dataclass(eq=False)
 class Table:
-    """A tied embedding that has a bucket of its own."""
+    """A tied embedding table that is alone in its bucket."""
 
     bucket: Bucket
     algorithm: str
@@ -42,22 +42,22 @@ class Table:
 
 
 class TiedEmbeddings:
-    """Starts their buckets early, between nodes and in host memory. Each rank may do so or not, in each pass."""
+    """Starts the buckets of tied embeddings early, between nodes and in host memory. Each rank decides in each pass."""
 
     def __init__(self) -> None:
         self._tied: Any = WeakIdKeyDictionary()
         self._tables: dict[int, Table] = {}
-        """By the parameter's number."""
+        """By the parameter's index."""
 
     def add_module(self, reducer: ScaledReducer, module: nn.Module) -> None:
-        """Take note of the module's embeddings whose weight another layer has too."""
+        """Register the module's embeddings that share their weight with another layer."""
         for weight, is_tied in embeddings_of(module).items():
             if is_tied:
                 self._tied[weight] = None
         self.find_tables(reducer)
 
     def find_tables(self, reducer: ScaledReducer) -> None:
-        """Find them in new buckets."""
+        """Find the registered embeddings whose buckets can start early. Call it whenever the buckets change."""
         self._tables = {}
         for bucket, algorithm in zip(reducer.buckets, reducer.allreduce.algorithms, strict=False):
             _, parameter, view = bucket.slots[0]
@@ -72,12 +72,13 @@ class TiedEmbeddings:
         return bool(scheduler and hook is reducer.allreduce and scheduler.is_non_blocking(hook) and not reducer.scaler)
 
     def _active_tables(self, reducer: ScaledReducer) -> dict[int, Table]:
+        """Return the tables by parameter index, after dropping all if the reducer's hook or scaler now forbids them."""
         if self._tables and not self._can_start_early(reducer):
             self._tables = {}
         return self._tables
 
     def hook_output_layer(self, reducer: ScaledReducer) -> None:
-        """As backward begins, hook the node that will give each table its first part."""
+        """As backward begins, hook the autograd node that will compute the first part of each table's gradient."""
         if not reducer.sync.enabled or not self._active_tables(reducer):
             return
         unhooked = set(self._tables)
@@ -97,6 +98,7 @@ class TiedEmbeddings:
         parts: Sequence[Tensor | None],
         _: object,
     ) -> None:
+        """The hook of that node: start the table's bucket with the node's output `parts[output_index]`."""
         reducer = reference()
         part = parts[output_index]
         if reducer and reducer.is_reducing() and part is not None and will_accumulate(accumulator):
@@ -126,13 +128,13 @@ class TiedEmbeddings:
         scheduler.poll()
 
     def save_sent_gradient(self, reducer: ScaledReducer, bucket: Bucket) -> None:
-        """Keep the gradient of a bucket that starts as usual: other ranks may need some of its rows again."""
+        """Save a table's gradient before its bucket is reduced as usual: other ranks may need some rows again."""
         for table in self._active_tables(reducer).values():
             if table.bucket is bucket:
                 table.sent.copy_(bucket.slots[0].view.detach())
 
     def find_changed_rows(self, reducer: ScaledReducer, status: Status) -> None:
-        """Find this rank's changed rows, while the buckets are still in flight."""
+        """Find the rows that have changed on this rank since each table was sent, and add the tables to the status."""
         status.tables = hash(tuple(self._active_tables(reducer))) % 2**32
         status.provisional = bool(reducer.scheduler and reducer.scheduler.provisional)
         if not status.reduces:
@@ -144,7 +146,7 @@ class TiedEmbeddings:
             table.changed = changed_rows(_local_gradient(reducer, index, table), table.sent)
 
     def check_same_tables(self, reducer: ScaledReducer, _: Status, global_status: GlobalStatus) -> None:
-        """Give up all tables unless every rank has the same ones. None starts early in the first pass."""
+        """Drop all tables unless every rank has the same ones. Raises MismatchError if one has already started."""
         if global_status.tables != global_status.lowest.tables:
             self._tables = {}
             if global_status.provisional:
@@ -153,7 +155,7 @@ class TiedEmbeddings:
                 raise in_step(MismatchError(problem))
 
     def reduce_changed_rows(self, reducer: ScaledReducer, _: GlobalStatus) -> None:
-        """Reduce the changed rows again (a collective call)."""
+        """Reduce again the rows that have changed on any rank, and write them into the bucket (a collective call)."""
         for index, table in list(self._active_tables(reducer).items()):
             (slot,) = table.bucket.slots
             rows = hpcdl.allreduce(table.changed, reducer.control_comm, op="max").nonzero()[:, 0]
@@ -168,7 +170,7 @@ class TiedEmbeddings:
         self.set_gradients(reducer)
 
     def set_gradients(self, reducer: ScaledReducer) -> None:
-        """Replace the gradients that were accumulated outside their buckets by what those hold."""
+        """Make `.grad` of each table that started early a view of its bucket again."""
         if reducer.scheduler is None:
             return
         for index in reducer.scheduler.provisional:
@@ -177,7 +179,7 @@ class TiedEmbeddings:
 
 
 def _local_gradient(reducer: ScaledReducer, index: int, table: Table) -> Tensor:
-    """Return this rank's final gradient."""
+    """Return this rank's complete, unreduced gradient of a table."""
     if not (reducer.scheduler and index in reducer.scheduler.provisional):
         return table.sent
     gradient = table.bucket.slots[0].parameter.grad

@@ -8,7 +8,7 @@ from hpcdl.torch.ddp.core import BucketReducer
 
 
 def expose_residuals(reducer: BucketReducer, _: GlobalStatus) -> None:
-    """Give an unused parameter a gradient if a custom hook has sent a residual of earlier steps, which comes once."""
+    """Give an unused parameter a gradient if a compressing hook has put a residual of earlier steps into its slot."""
     if reducer.hook is reducer.allreduce:
         return
     unused = [slot for slot in reducer.slots if slot.parameter.grad is None and slot.parameter.requires_grad]

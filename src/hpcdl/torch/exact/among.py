@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 
 
 class Among(Protocol):
-    """Who takes part."""
+    """The ranks that take part in an exact sum, which may change when one fails."""
 
     rank: int
 
     @property
     def members(self) -> Sequence[int]:
-        """Who is there, the same on all of them."""
+        """The ranks that currently take part; the same list on all of them."""
 
     def reduce(self, x: Tensor, op: str) -> bool:
-        """All-reduce in place; False on all if somebody was lost over it."""
+        """All-reduce in place. Return False on all ranks if one failed during the call."""
 
     def part(self, error: HpcdlError | None) -> None:
-        """End with whoever has an error, or without him."""
+        """Raise any rank's error on all ranks, or exclude the ranks that pass one (a collective call)."""
 
 
 class Everybody:

@@ -1,4 +1,4 @@
-"""Who computes wrong numbers? Some parts of a batch are gone through by two ranks, and where they differ by all."""
+"""Detection of silent data corruption: two ranks compute some micro-batches, and all ranks do if those two disagree."""
 
 from __future__ import annotations
 
@@ -7,24 +7,31 @@ from collections.abc import Mapping, Sequence
 from random import Random
 
 Row = Sequence[int]
-"""A hash of each gradient of a part."""
+"""One hash for each parameter's gradient in a micro-batch."""
 
 
 def audited_parts(fraction: float, parts: int, seed: int, step: int) -> list[int]:
-    """Which parts of this step are gone through twice; in the mean over steps such a share of them."""
+    """Return the indices of this step's micro-batches that are computed twice: on average `fraction` of them.
+
+    All ranks draw the same ones.
+    """
     generator = Random(f"{seed} {step}")
     return generator.sample(range(parts), int(fraction * parts + generator.random()))
 
 
 def auditors(owner: int, ranks: int, step: int) -> set[int]:
-    """Who goes through it beside its owner; all come to be each other's."""
+    """Return the rank that recomputes a micro-batch of `owner`, as a set that is empty on one rank.
+
+    It rotates with the step, so every rank is eventually checked by every other.
+    """
     return {(owner + 1 + step % (ranks - 1)) % ranks} if ranks > 1 else set()
 
 
 def faulty_ranks(disputed: Mapping[int, Row], all_rows: Mapping[int, Row]) -> dict[int, int]:
-    """Who has differed from what most have, and in which gradient first; where there is no majority that is everybody.
+    """Return the ranks that disagree with the majority, each with the index of its first differing gradient.
 
-    `disputed` are the rows that differed, by rank, and `all_rows` those of all ranks, who then have gone through the same part.
+    `disputed` has the hashes of the two ranks that disagreed, and `all_rows` those of all ranks after they have
+    computed the same micro-batch. Without a majority all ranks are returned.
     """
     counts = Counter(map(tuple, all_rows.values())).most_common(2)
     majority = counts[0][0]
@@ -40,4 +47,5 @@ def faulty_ranks(disputed: Mapping[int, Row], all_rows: Mapping[int, Row]) -> di
 
 
 def _first_difference(one: Row, other: Row) -> int:
+    """Return the index of the first hash that differs."""
     return next(index for index, pair in enumerate(zip(one, other, strict=True)) if pair[0] != pair[1])

@@ -1,4 +1,4 @@
-"""Gradients that are the same bits whoever has computed which part of a batch: who computes what, and what again."""
+"""Bitwise reproducible gradients: assigns micro-batches (parts) to the ranks, and sums them in fixed point."""
 
 from __future__ import annotations
 
@@ -31,16 +31,19 @@ if TYPE_CHECKING:
 Part = TypeVar("Part")
 
 IDLE_DECAY = 0.98
-"""What is left, a step later, of what a part took a rank that had none since."""
+"""In each step that a rank is idle, its estimated time per part shrinks by this factor."""
 SMOOTHING = 0.2
 """The weight of the last step in a rank's speed: one slow step is mostly noise."""
 FIELDS = len(Summary._fields)
 SHORT = 4096
-"""Gradients of up to so many elements wait for this step's grid: they take little room, and their size jumps most."""
+"""Gradients of up to this many elements stay floats until this step's scale is known: their magnitude varies most."""
 
 
 def allot(parts: int, seconds: Sequence[float]) -> list[int]:
-    """Who computes each of so many parts, such that all are done as soon as can be; by what a part takes each rank."""
+    """Return the rank for each of `parts` micro-batches, in ascending order, so that the step ends soonest.
+
+    `seconds[rank]` is the time that one micro-batch takes on that rank.
+    """
     ready = [(each, rank) for rank, each in enumerate(seconds)]
     heapify(ready)
     chosen = []
@@ -55,28 +58,28 @@ class ExactGradients:
     """Assigns micro-batches to the ranks, and sums their gradients bitwise reproducibly on any number of ranks.
 
         exact = ExactGradients(model, comm)
-        for batch in batches:                            # whole ones, the same on all ranks
-            for part in exact.parts(batch.chunk(8)):     # of which each rank is given some
+        for batch in batches:                            # the global batch, the same on all ranks
+            for part in exact.parts(batch.chunk(8)):     # yields this rank's micro-batches
                 (loss(model, part) / 8).backward()
             optimizer.step()                             # each gradient is the sum over all parts, on all ranks
 
     The result depends on the parts and their number. Random numbers inside the loop (torch's, NumPy's and those of
-    `random`) follow from the seed, the step and the part. Running statistics become the mean of what each part makes of
-    them. A fast rank is given more parts. Where a gradient has grown or shrunk too much for its fixed-point scale, the
-    loop goes through the parts once more; `counted` holds the indices of those that this rank has added in the end.
+    `random`) follow from the seed, the step and the part. Running statistics become the mean of the parts' updates.
+    A fast rank is given more parts. If a gradient has grown or shrunk too much for its fixed-point scale, the loop
+    repeats the parts; afterwards `counted` holds the indices of those that this rank has contributed to the sum.
 
-    When a buffer of your own first changes, the part comes a few more times, with `again` true, to show how. Moving
+    When a custom buffer first changes, the part is repeated a few times with `again` true, to classify it. Moving
     averages and step counters are accepted. Other state, such as a sum or a queue, is an `HpcdlError` on all ranks that
     names the tensor, unless its module declares it: `exact_state = {"center": "mean", "cache": "local"}`. All ranks
     start with rank 0's parameters and buffers; if they drift apart, they get a `MismatchError`.
 
-    - `seed`: of random numbers.
+    - `seed`: the base of each part's random seed.
     - `audit`: the fraction of parts that a second rank recomputes, to detect silent data corruption; `FaultyRankError`
-      on all if their gradients differ, with the rank, the host and the parameter. `again` is true inside the loop where
-      a part comes for that.
+      on all if their gradients differ, with the rank, the host and the parameter. `again` is true inside the loop while
+      a part is recomputed.
     - `among`: the participating ranks, if they may change: when one fails, the others repeat all parts.
-    - `compare_parameters`: False if the ranks' models may differ, as where processors round differently.
-    - `algorithm`: the all-reduce of the integer sums, unless `among` has its own. It changes the time, and no bit.
+    - `compare_parameters`: False if the ranks' models may differ, as when processors round differently.
+    - `algorithm`: the all-reduce of the integer sums, unless `among` is given. It does not affect the result.
     """
 
     _guard_class = StateGuard
@@ -110,13 +113,13 @@ class ExactGradients:
             broadcast_parameters(self._guard.writable(), comm)
         self._sums = self._make_sums(model, comm, among, algorithm)
         self._seconds: dict[int, float] = {}
-        """What a part has taken each rank."""
+        """Each rank's estimated time per part."""
         self._hashes: list[int] | None = None
-        """Of each gradient of the part that is under way, if that is audited."""
+        """A hash of each gradient of the current part, if that is audited."""
         self._repeats = False
-        """Must every rank compute a part, because forward changes parameters?"""
+        """Whether every rank must compute a part, because forward changes parameters."""
         self.between: Callable[[list[int]], Iterable[int]] = iter
-        """Yields the parts that it is given, in each attempt on all ranks. It may raise, to abandon the step."""
+        """Iterates over this rank's part indices in each attempt. A replacement may raise to abandon the step."""
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
         """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all."""
@@ -172,7 +175,7 @@ class ExactGradients:
         self.steps += 1
 
     def seed_of(self, part: int) -> int:
-        """Return the seed of the random numbers of this step's part."""
+        """Return the random seed of the micro-batch with this index in the current step."""
         return crc32(f"{self.seed} {self.steps} {part}".encode())
 
     def weigh(self, count: float) -> None:
@@ -201,13 +204,14 @@ class ExactGradients:
         self._guard.is_first_step = True
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> WholeSums:
-        # Survivors reduce host memory only, and so may MPI's own all-reduce.
+        """Create the fixed-point accumulators, on the model's device if the all-reduce can use it."""
+        # The fault-tolerant all-reduce supports only host memory, and the native one may too.
         make = HostSums if among or algorithm == "native" else sums_for
         return make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
 
     @contextmanager
     def _collecting_gradients(self) -> Iterator[None]:
-        """Inside, gradients go into the sums. Afterwards random numbers go on as if no part had drawn any."""
+        """Inside, each gradient is moved into the sums. On exit the random states are restored."""
         with keeping_random_states(), ExitStack() as undo:
             for number, (_, parameter) in enumerate(self._sums.named):
                 parameter.grad = None
@@ -217,7 +221,7 @@ class ExactGradients:
             yield
 
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
-        """A parameter has got a gradient, which is still in the cache."""
+        """Move a new gradient into the sums while it is still in the CPU's cache, and hash it if it is audited."""
         assert parameter.grad is not None
         if self._hashes is not None:
             self._hashes[number] = crc32(floats(parameter.grad).data, self._hashes[number])
@@ -226,7 +230,11 @@ class ExactGradients:
         parameter.grad = None
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:
-        """Tell each other the largest numbers, and what a part took. Are all there, on grids that suit?"""
+        """Exchange the largest gradient magnitudes, the model checks and the time per micro-batch (collective).
+
+        Return False if the micro-batches must be computed again: a rank was lost, the model check needs it, or a
+        fixed-point scale does not fit the gradients.
+        """
         times = [seconds * (rank == self._among.rank) for rank in range(max(self._among.members) + 1)]
         message = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
         if not self._among.reduce(message, "max"):
@@ -241,14 +249,14 @@ class ExactGradients:
             raise ValueError("a batch must have at least 1 part, got 0")
         for rank, measured_s in enumerate(maxima[: len(times)]):
             if estimate_s := self._seconds.get(rank, measured_s):
-                # Who had no part is tried again some time.
+                # The decay ensures that an idle rank eventually gets a part again.
                 self._seconds[rank] = estimate_s * (
                     (measured_s / estimate_s) ** SMOOTHING if measured_s else IDLE_DECAY
                 )
         return self._check_state(state, parts) and self._sums.fit(maxima[len(times) :], parts)
 
     def _check_state(self, state: Summary, parts: int) -> bool:
-        """Do all ranks hold the same model? False if they are to compute the parts again."""
+        """Check that all ranks hold the same model. Return False if the micro-batches must be computed again."""
         among = self._among
         if self._guard.needs_repetition(state, parts) and not self._repeats:
             self._repeats = True
@@ -266,7 +274,12 @@ class ExactGradients:
     def _audit_part(
         self, part: int, members: Sequence[int], owner: int, local: Row | None, disputed: dict[int, dict[int, Row]]
     ) -> bool:
-        """Return whether the ranks that computed a part got the same gradients. If not, all must, to see who errs."""
+        """Return whether the ranks that computed a micro-batch got the same gradients (a collective call).
+
+        `owner` is a position in `members`, and `local` has this rank's hashes. After a disagreement the micro-batch
+        enters `disputed`, so that all ranks compute it in the next attempt, and the majority identifies the faulty
+        rank.
+        """
         places = (
             range(len(members)) if part in disputed else sorted({owner, *auditors(owner, len(members), self.steps)})
         )

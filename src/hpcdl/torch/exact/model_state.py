@@ -101,8 +101,8 @@ def summable(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
 class StateGuard:
     """Watches a model during the micro-batches of a step, and compares it between the ranks.
 
-    Call `begin`; after each micro-batch the methods of `custom_buffers` and then `end_part`; and at last `check` with the maximum
-    of all ranks' `summary`.
+    Call `begin`; after each micro-batch the methods of `custom_buffers` and then `end_part`; and finally `check` with
+    the maximum of all ranks' `summary`.
     """
 
     def __init__(self, model: nn.Module, *, compare: bool) -> None:
