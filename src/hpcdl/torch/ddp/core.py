@@ -86,7 +86,7 @@ class BucketReducer(BucketReduction):
             return
         self._new_gradients.add(index)
         scheduler = self.scheduler
-        if scheduler and scheduler.started and scheduler.is_late(index):
+        if scheduler and scheduler.started and scheduler.arrived_after_start(index):
             return
         if not self._small_gradients.defer_copy(index, parameter.grad):
             self._store_gradient(index)

@@ -104,7 +104,7 @@ class BucketScheduler:
         """Return whether this parameter is expected to get a gradient, has none yet, and its bucket has not started."""
         return bool(self.expected[index]) and not (self.counts[index] or self.has_started(index))
 
-    def is_late(self, index: int) -> bool:
+    def arrived_after_start(self, index: int) -> bool:
         """Return whether this parameter's new gradient arrived after its bucket had started.
 
         Raises RuntimeError if autograd has accumulated it into that bucket, whose sum is then corrupt.
