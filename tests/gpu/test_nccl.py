@@ -319,6 +319,15 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
     assert last_route() == "NCCL" and all(by_nccl.equal(each) for each in results)
 
 
+@pytest.mark.parametrize("others_idle", [True, False])
+def test_ranks_that_share_a_gpu_while_others_idle_get_the_missing_line(comm, library, nccl, fresh, others_idle):
+    with library.on(0 if others_idle else comm.rank), nccl.broken("shared"), lines_of_all(comm) as lines:
+        assert (read(hpcdl.allreduce(library.ones(N), comm)) == 2).all()
+    (line,) = lines
+    missing = "cupy.cuda.Device(hpcdl.local_rank()" if library.name == "cupy" else "set_device(hpcdl.local_rank()"
+    assert "share a GPU" in line and (missing in line) == others_idle
+
+
 @pytest.mark.parametrize("all_on_gpus", [True, False])
 def test_calls_that_first_exchange_their_lengths(comm, library, nccl, all_on_gpus):
     x, before = library.ones(2 + comm.rank) if all_on_gpus or comm.rank else np.ones(2, "float32"), nccl.counts()

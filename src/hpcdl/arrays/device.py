@@ -75,6 +75,8 @@ class Device:
     is_host = True
     is_rocm = False
     index = -1
+    how_to_choose = ""
+    """The line by which a program of this library gives each rank a GPU."""
 
     def __init__(self) -> None:
         self._streams: dict[str, Stream] = {}
@@ -83,6 +85,10 @@ class Device:
 
     def __repr__(self) -> str:
         return self.name
+
+    def count(self) -> int:
+        """Return how many GPUs this process sees."""
+        return 0
 
     def use(self) -> None:
         """Make it this thread's current device from here on."""
@@ -125,6 +131,14 @@ class Device:
     def empty(self, nbytes: int) -> Any:
         """Return an array of bytes on the device, for the current stream."""
         return np.empty(nbytes, np.uint8)
+
+    def scratch(self, nbytes: int) -> Any:
+        """Return an array of bytes for use on the communication stream.
+
+        CuPy and torch reuse freed memory in the order of the stream that allocated it, so that stream must be current.
+        """
+        with self.on(self.communication_stream()):
+            return self.empty(nbytes)
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:
@@ -199,6 +213,7 @@ class TorchDevice(Device):
     """A GPU as torch sees it."""
 
     type, is_host = "cuda", False
+    how_to_choose = "torch.cuda.set_device(hpcdl.local_rank() % torch.cuda.device_count())"
 
     def __init__(self, index: int) -> None:
         import torch
@@ -206,6 +221,9 @@ class TorchDevice(Device):
         super().__init__()
         self._torch: Any = torch
         self.index, self.name, self.is_rocm = index, f"cuda:{index}", torch.version.hip is not None
+
+    def count(self) -> int:
+        return int(self._torch.cuda.device_count())
 
     def use(self) -> None:
         self._torch.cuda.set_device(self.index)
@@ -281,6 +299,7 @@ class CupyDevice(Device):
     """A GPU as CuPy sees it. CuPy takes streams and events of the current device only."""
 
     type, is_host = "cuda", False
+    how_to_choose = "cupy.cuda.Device(hpcdl.local_rank() % cupy.cuda.runtime.getDeviceCount()).use()"
 
     def __init__(self, index: int) -> None:
         import cupy
@@ -291,6 +310,9 @@ class CupyDevice(Device):
         self._protected: set[tuple[int, int]] = set()
         self._freed: deque[tuple[Event, object]] = deque()
         """Protected memory whose array is gone, each until its event has passed."""
+
+    def count(self) -> int:
+        return int(self._cuda.runtime.getDeviceCount())
 
     def use(self) -> None:
         self._cuda.Device(self.index).use()
@@ -329,6 +351,10 @@ class CupyDevice(Device):
     def empty(self, nbytes: int) -> Any:
         with self._current():
             return sys.modules["cupy"].empty(nbytes, np.uint8)
+
+    def scratch(self, nbytes: int) -> Any:
+        with self._current(), self.communication_stream():
+            return sys.modules["cupy"].ndarray(nbytes, np.uint8)
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:

@@ -32,6 +32,7 @@ PATTERN_BYTES = 256 << 10
 """The length of a test pattern: enough for NCCL to use its protocol for long messages."""
 NAP_S = 2e-4
 SILENT = "NCCL did not answer"
+SHARED_GPU = "several ranks share a GPU, which NCCL refuses"
 HIDDEN_GPUS = "NCCL must see all GPUs of a node: use --gpus-per-node, or add --gpu-bind=none to --gpus-per-task"
 
 
@@ -144,7 +145,18 @@ class Connection:
                 outcome = yield from self._agree_on_trial(trial, 1 + zlib.crc32(bytes(id_bytes)))
                 if outcome.problem:
                     break
+        if SHARED_GPU in outcome.problem:
+            return outcome._replace(problem=outcome.problem + (yield from self._advice_on_idle_gpus()))
         return outcome
+
+    def _advice_on_idle_gpus(self) -> Generator[Any, None, str]:
+        """Return a sentence with the line that gives each rank a GPU, if some GPU idles while another is shared."""
+        channel = self._channel
+        indices = yield from texts_of_all(channel, SETUP_TAG, str(self.device.index))
+        used = {indices[rank] for rank in channel.node}
+        has_idle = len(used) < min(len(channel.node), self.device.count())
+        advice = f". Other GPUs are idle: before making any array, call {self.device.how_to_choose}"
+        return max((yield from texts_of_all(channel, SETUP_TAG, advice if has_idle else "")))
 
     def _agree_on_trial(self, trial: _Trial, token: int) -> Generator[Any, None, Outcome]:
         """Wait for a test connection of NCCL, and return its communicator, or the problem if any rank had one.
@@ -195,7 +207,7 @@ def _summary(problems: list[str]) -> str:
 def _diagnosis(error: str) -> str:
     """Return the problem that an error of NCCL's stands for, with the remedy if it is a known one."""
     if "duplicate gpu" in error.lower() or "same gpu" in error.lower():
-        return "several ranks share a GPU, which NCCL refuses"
+        return SHARED_GPU
     return nccl.failure("", error) + f". {HIDDEN_GPUS}" * ("invalid device ordinal" in error)
 
 
