@@ -56,7 +56,8 @@ API int nvrtcCompileProgram(void *handle, int count, const char **options) {
     Program &program = *static_cast<Program *>(handle);
     std::string &source = program.source;
     static const std::string include = INCLUDE;  // by run.sh
-    static const size_t version = std::hash<std::string>()(read(include + "/cuda_runtime.h") + read(include + "/cuda_fp16.h"));
+    static const size_t version = std::hash<std::string>()(
+        read(include + "/cuda_runtime.h") + read(include + "/cuda_fp16.h") + read(include + "/cuda_bf16.h"));
     if (source.empty()) {  // CuPy asks so for the compiler's version, to tell kept kernels apart
         program.binary = "// fakecuda " + std::to_string(version) + "\n";
         return ok;

@@ -1,15 +1,16 @@
 #!/bin/sh
 # Run a command in which CuPy has two emulated CUDA devices; see README.md.
 set -e
-here=$(cd "$(dirname "$0")" && pwd)
+here=$(cd "$(dirname "$0")" && pwd -P)
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakecuda  # git ignores it, and `make clean` removes it
 libraries=$built/$( (echo "$here"; cat "$here"/*.cpp "$here"/*.h) | cksum | cut -d' ' -f1)
 mkdir -p "$built"
 (
   flock 9
-  if [ ! -e "$built/python" ]; then  # not in the user's environment, where CuPy would wait for a real GPU
+  if [ ! -e "$built/python/ml_dtypes" ]; then  # not in the user's environment, where CuPy would wait for a real GPU
     "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
-      --target "$built/python.new" cupy-cuda12x cuda-pathfinder
+      --target "$built/python.new" cupy-cuda12x cuda-pathfinder ml-dtypes
+    rm -rf "$built/python"
     mv "$built/python.new" "$built/python"
   fi
   if [ ! -e "$libraries" ]; then

@@ -22,6 +22,7 @@ from hpcdl.arrays.device import device_of
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime import compiled
+from hpcdl.runtime.device.kernels import Kernels
 
 
 @pytest.mark.ranks(2, 3)
@@ -122,8 +123,8 @@ def test_out_must_lie_where_x_lies(comm: MPI.Intracomm, library: Library) -> Non
 class Foreign:
     """Another library's array in CUDA memory."""
 
-    def __init__(self, x: Any) -> None:
-        self.__cuda_array_interface__ = x.__cuda_array_interface__
+    def __init__(self, x: Any, *, read_only: bool = False) -> None:
+        self.__cuda_array_interface__ = x.__cuda_array_interface__ | {"data": (x.data.ptr, read_only)}
         self.memory = x
 
 
@@ -136,6 +137,45 @@ def test_an_array_of_another_library_is_reduced_in_its_own_memory(
     cupy.cuda.get_current_stream().synchronize()
     assert hpcdl.allreduce(foreign, comm) is foreign
     assert (read(foreign.memory) == comm.size).all()
+
+
+@pytest.mark.parametrize("n", [6, 70_000])
+def test_a_read_only_array_is_accepted_wherever_it_is_only_read(
+    comm: MPI.Intracomm, cupy: Any, transport: None, n: int
+) -> None:
+    """The oracle is the same call on a read-only NumPy array, also for what is refused."""
+
+    def outcome(x: Any, empty: Callable[..., Any], name: str, form: str, out_length: int, **options: Any) -> Any:
+        if out_length:
+            options["out"] = empty(out_length, "float32")
+        try:
+            result = call(name, form, x, comm, **options)
+        except hpcdl.UnsupportedArrayError as error:
+            return "read-only" in str(error)
+        result = getattr(result, "memory", result)
+        return None if result is None else read(result).tolist()
+
+    host = np.arange(n, dtype="float32") + comm.rank
+    host.flags.writeable = False
+    halves = [n // 2] * 2
+    lengths = {"allreduce": n, "reduce": n, "broadcast": n, "scan": n, "exscan": n, "alltoall": n}
+    lengths |= {"reduce_scatter": n // 2, "scatter": n // 2, "allgather": 2 * n, "gather": 2 * n}
+    calls = [(name, length, {}) for name, out_length in lengths.items() for length in (0, out_length)]
+    calls += [("allgatherv", 0, {}), ("gatherv", 0, {}), ("allreduce", n, {"algorithm": "native"})]
+    for number, (name, out_length, options) in enumerate(calls):
+        form = ("plain", "i", "plan")[number % 3]
+        strided = cupy.asarray(host.repeat(2))[::2]
+        for x in (Foreign(cupy.asarray(host), read_only=True), Foreign(strided, read_only=True)):
+            found = outcome(x, cupy.zeros, name, form, out_length, **options)
+            assert found == outcome(host, np.zeros, name, form, out_length, **options), (name, out_length)
+            assert np.array_equal(read(x.memory), host)
+    x = Foreign(cupy.asarray(host), read_only=True)
+    assert np.array_equal(read(hpcdl.alltoallv(x, halves, comm)[0]), hpcdl.alltoallv(host, halves, comm)[0])
+    assert np.array_equal(read(hpcdl.scatterv(x, halves, comm)), hpcdl.scatterv(host, halves, comm))
+    assert hpcdl.broadcast(mine := x if comm.rank == 0 else cupy.zeros(n, "float32"), comm) is mine
+    assert comm.rank == 0 or np.array_equal(read(mine), np.arange(n))
+    with pytest.raises(hpcdl.UnsupportedArrayError, match="read-only"):
+        hpcdl.allreduce(cupy.asarray(host), comm, out=x)
 
 
 def test_the_selftest_is_right_about_device_arrays(
@@ -208,7 +248,7 @@ def test_where_one_rank_lacks_the_memory_all_refuse_and_can_go_on(
     def full(nbytes: int) -> None:
         raise cupy.cuda.memory.OutOfMemoryError(nbytes, 0, 0)
 
-    x = cupy_library.ones(1000)
+    x = cupy_library.ones(100_003)  # a short staged array needs no scratch on the GPU
     for form in ("plain", "i", "plan"):
         with (
             cupy.cuda.using_allocator(full) if comm.rank == 1 else nullcontext(),
@@ -237,7 +277,7 @@ class Asked:
 def test_whoever_waits_its_kernels_run_on_the_communication_stream(
     comm: MPI.Intracomm, cupy_library: Library, cupy: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    added = Asked(monkeypatch, cupy, cupy, "add")
+    added = Asked(monkeypatch, cupy, Kernels, "launch")
     with cupy_library.stream():
         work = hpcdl.iallreduce(cupy_library.ones(100_003), comm, algorithm="ring")
     stream = device_of(work.result()).communication_stream()
@@ -281,7 +321,7 @@ def test_a_kept_plan_keeps_no_array(comm: MPI.Intracomm, cupy: Any) -> None:
 
 def test_a_large_array_is_added_by_few_kernels(comm: MPI.Intracomm, cupy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pieces of 1 MiB would suit a processor's cache."""
-    added, x = Asked(monkeypatch, cupy, cupy, "add"), cupy.ones(comm.size << 20, "float32")
+    added, x = Asked(monkeypatch, cupy, Kernels, "launch"), cupy.ones(comm.size << 20, "float32")
     hpcdl.allreduce(x, comm, algorithm="ring")
     assert len(added.calls) == comm.size - 1
 

@@ -17,7 +17,7 @@ from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.diagnostics.record import begin
 from hpcdl.runtime.device import lanes
-from hpcdl.runtime.device.by_mpi import OnDevice
+from hpcdl.runtime.device.kernels import Kernels
 from hpcdl.runtime.plan import NAMELESS, Work
 
 pytestmark = pytest.mark.usefixtures("by_mpi")
@@ -120,12 +120,17 @@ def test_a_closed_plans_packed_copy_is_not_reused_too_early(comm, library):
 
 def test_the_share_of_a_packed_array_is_not_reused_too_early(comm, library):
     x, kept = library.ones(33_332).reshape(2, -1).T, library.ones(33_332)[hpcdl.share(33_332, comm)]
-    share = hpcdl.reduce_scatter(x, comm)
+    library.synchronize()
+    device = device_of(x)
+    with library.stream():
+        maker, plan = device.current_stream(), hpcdl.plan_reduce_scatter(x, comm)
+    share = plan()
     library.work()
     kept += share
-    del share
-    device = device_of(x)
-    with device.on(device.communication_stream()):
+    plan.close()
+    del share, plan
+    gc.collect()
+    with device.on(maker):
         read([library.ones(33_332).__imul__(9) for _ in range(8)][-1])
     assert (read(kept) == 1 + comm.size).all()
 
@@ -227,7 +232,7 @@ def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
 def test_downloads_uploads_and_additions_have_a_stream_each(comm, library, staged, monkeypatch):
     x, streams = library.ones(LONG), {}
     memory, device = type(hpcdl.arrays.vector.Given(x).device), device_of(x)
-    for kind, name in ((memory, "download"), (memory, "upload"), (OnDevice, "_move")):
+    for kind, name in ((memory, "download"), (memory, "upload"), (Kernels, "launch")):
         function = getattr(kind, name)
 
         def spy(*arguments, function=function, name=name):
@@ -274,7 +279,7 @@ def test_segments_are_copied_and_added_while_others_travel(comm, library, staged
     memory = type(hpcdl.arrays.vector.Given(x).device)
     spy(memory, "download", lambda *_: "down")
     spy(memory, "upload", lambda *_: "up")
-    spy(hpcdl.runtime.device.by_mpi.OnDevice, "_move", lambda *_: "add")
+    spy(Kernels, "launch", lambda *_: "add")
     spy(lanes.MpiLane, "_start", lambda _, transfer, buffer: "send" if transfer.sends else "receive")
     hpcdl.reduce_scatter(x, comm, algorithm="ring")
     assert log.count("down") == log.count("add") == 4

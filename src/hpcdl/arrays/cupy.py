@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from hpcdl.arrays.host import Action, Array, DeviceMemory, Family, Layout
+from hpcdl.arrays.cupy_kernel import MAX_TERMS, reduction_kernel
+from hpcdl.arrays.host import Action, Array, DeviceMemory, Family, Layout, type_name
 from hpcdl.errors import UnsupportedArrayError
 
 
@@ -23,8 +24,18 @@ class Pointer:
         self.__cuda_array_interface__ = {"version": 3, "shape": (nbytes,), "typestr": "|u1", "data": (address, False)}
 
 
+@cache
+def _read_only_class() -> type:
+    """Return the subclass of CuPy's array that marks a view of read-only memory. CuPy itself has no such flag."""
+    import cupy
+
+    return type("ReadOnlyArray", (cupy.ndarray,), {})
+
+
 class CupyFamily(Family):
-    """CuPy arrays, for whoever has imported CuPy; and what others have in CUDA memory."""
+    """CuPy arrays, and other libraries' arrays in CUDA memory."""
+
+    fused_terms = MAX_TERMS
 
     def adopt(self, x: Array, kind: str) -> Array:
         """Another library's array as CuPy's, in the same memory."""
@@ -36,19 +47,21 @@ class CupyFamily(Family):
                 "cupy-cuda13x)"
             ) from None
         address, read_only = x.__cuda_array_interface__["data"]
-        if read_only:
-            raise UnsupportedArrayError(f"a read-only {kind} in CUDA memory; pass a copy")
         # cupy.asarray copies what is not on the current device, and the result would go into the copy.
         where = cupy.cuda.runtime.pointerGetAttributes(address).device if address else None
         with nullcontext() if where is None else cupy.cuda.Device(where):
-            return cupy.asarray(x)
+            array = cupy.asarray(x)
+        return array.view(type=_read_only_class()) if read_only else array
 
     def layout_of(self, x: Array) -> Layout:
-        return Layout(x.dtype.name, x.shape, x.strides, x.itemsize, x.data.ptr, False)
+        read_only = type(x) is _read_only_class()
+        return Layout(type_name(x.dtype), x.shape, x.strides, x.itemsize, x.data.ptr, read_only, x.flags.c_contiguous)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
+        if x.flags.c_contiguous:
+            return x.reshape(-1), False
         with x.device:
-            return (x.reshape(-1), False) if x.flags.c_contiguous else (x.flatten(), True)
+            return x.flatten(), True
 
     def empty(self, like: Array, size: int, dtype: str) -> Array:
         import cupy
@@ -68,10 +81,13 @@ class CupyFamily(Family):
     def copier(self, target: Array, source: Array) -> Action:
         return partial(target.__setitem__, ..., source)
 
-    def beside(self, x: Array, other: Array) -> Array:
-        copy = self.empty(other, x.size, x.dtype.name)
-        copy.data.copy_from_device_async(x.data, x.nbytes)  # a kernel would need peer access
-        return copy
+    def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
+        is_float32 = tuple(each.dtype == np.float32 for each in (*terms, target))
+        kernel = reduction_kernel(op, dtype, is_float32, divides=divisor != 1)
+        return partial(kernel, *terms, np.float32(divisor), target)
+
+    def copy_between_devices(self, target: Array, source: Array) -> None:
+        target.data.copy_from_device_async(source.data, source.nbytes)  # a kernel would need peer access
 
     def host(self, flat: Array) -> npt.NDArray[np.uint8] | None:
         return None
@@ -86,7 +102,8 @@ class CupyMemory:
     def __init__(self, flat: Any) -> None:
         import cupy
 
-        self._cupy, self._bytes, self.address = cupy, flat.view(np.uint8), int(flat.data.ptr)
+        self._cupy, self._bytes = cupy, flat.view(np.uint8)
+        self.address, self.nbytes = int(flat.data.ptr), int(flat.nbytes)
 
     def synchronize(self) -> None:
         self._cupy.cuda.get_current_stream().synchronize()

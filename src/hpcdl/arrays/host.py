@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from itertools import pairwise
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
@@ -34,6 +35,8 @@ class Layout(NamedTuple):
     itemsize: int
     address: int
     read_only: bool
+    contiguous: bool = False
+    """Whether the library knows that the elements follow each other in C order."""
 
     @property
     def size(self) -> int:
@@ -50,6 +53,8 @@ class Layout(NamedTuple):
 
     def overlaps_itself(self) -> bool:
         """Do two elements share memory, as in a broadcast or expanded array? (Errs on the side of yes.)"""
+        if self.contiguous:
+            return False
         extent = self.itemsize
         dimensions = sorted((abs(stride), length) for stride, length in zip(self.strides, self.shape, strict=True))
         for stride, length in dimensions:
@@ -59,9 +64,16 @@ class Layout(NamedTuple):
                 extent += stride * (length - 1)
         return False
 
+    def has_flat_view(self) -> bool:
+        """Return whether the elements in C order are evenly spaced, so that `reshape(-1)` need not copy them."""
+        axes = [(length, stride) for length, stride in zip(self.shape, self.strides, strict=True) if length > 1]
+        return all(outer == length * inner for (_, outer), (length, inner) in pairwise(axes))
+
 
 class DeviceMemory(Protocol):
     """The memory of a flat array on a GPU; lo and hi count bytes. Copies go to the current stream, and do not wait."""
+
+    nbytes: int
 
     @property
     def address(self) -> int: ...
@@ -82,6 +94,8 @@ class Family:
 
     device: Callable[[Array], DeviceMemory]
     """How to reach a flat array's memory where it is not host memory."""
+    fused_terms = 0
+    """The most terms that `reducer` combines in one GPU kernel; 0 if the library has only binary operations."""
 
     def shaped(self, flat: Array, shape: Sequence[int]) -> Array:
         """A flat array seen in a shape."""
@@ -95,9 +109,16 @@ class Family:
         """Return `put` for two flat arrays of the current device, bound."""
         return partial(self.put, target, source)
 
-    def beside(self, x: Array, other: Array) -> Array:
-        """Return x, or a copy that `put` can read on the other array's device, which is the current one."""
-        return x
+    def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
+        """Return a function that launches one kernel, which reduces the terms in order and divides the result.
+
+        The target may be one of the terms. If `dtype` is a 16-bit float, any of the arrays may be float32 instead.
+        """
+        raise NotImplementedError
+
+    def copy_between_devices(self, target: Array, source: Array) -> None:
+        """Copy a flat array from another GPU into a flat array of the same type on the current one."""
+        self.put(target, source)
 
     def divisor(self, x: Array, number: int) -> Any:
         """Return the number in the form by which the library divides x with NumPy's rounding."""
@@ -108,7 +129,8 @@ class Family:
 
 
 @cache
-def _name(dtype: np.dtype[Any]) -> str:
+def type_name(dtype: np.dtype[Any]) -> str:
+    """Return the name of a NumPy type."""
     return str(dtype.name)  # NumPy puts it together anew each time, for 5 us
 
 
@@ -122,7 +144,7 @@ class NumpyFamily(Family):
                 "a masked array is not supported, since a sum cannot honour the mask; pass x.data"
             )
         address = x.__array_interface__["data"][0]
-        return Layout(_name(x.dtype), x.shape, x.strides, x.itemsize, address, not x.flags.writeable)
+        return Layout(type_name(x.dtype), x.shape, x.strides, x.itemsize, address, not x.flags.writeable)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
         """The elements of x in C order as one dimension, and whether they are a copy."""

@@ -99,7 +99,8 @@ class TorchFamily(Family):
         dtype = _name(x.dtype)
         if x.device.type == "cuda" and dtype in ("uint16", "uint32", "uint64"):  # on a CPU NumPy adds them
             raise UnsupportedArrayError(f"a torch tensor of {dtype} on {x.device}, where torch cannot add {dtype}")
-        return Layout(dtype, tuple(x.shape), tuple(stride * item for stride in x.stride()), item, x.data_ptr(), False)
+        strides = tuple([stride * item for stride in x.stride()])
+        return Layout(dtype, tuple(x.shape), strides, item, x.data_ptr(), read_only=False, contiguous=x.is_contiguous())
 
     def writable(self, x: Array) -> Array:
         """What may be written to outside of `torch.inference_mode()`, in the same memory, also if x was made inside."""
@@ -177,6 +178,7 @@ class TorchMemory:
         import torch
 
         self._torch, self._bytes = torch, flat.view(torch.uint8)
+        self.nbytes: int = flat.nbytes
 
     @property
     def address(self) -> int:

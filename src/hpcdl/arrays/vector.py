@@ -59,8 +59,8 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
 class Vector:
     """A flat array of whatever library."""
 
-    def __init__(self, flat: Array, dtype: str) -> None:
-        self.family: AnyFamily = family(flat)[0]
+    def __init__(self, flat: Array, dtype: str, library: AnyFamily | None = None) -> None:
+        self.family: AnyFamily = library or family(flat)[0]
         self.flat, self.dtype = flat, dtype
         self.size: int = flat.shape[0]
         self.itemsize: int = flat.dtype.itemsize
@@ -108,7 +108,7 @@ class Given(Vector):
                 "so it cannot hold the result; pass a copy, or an out= array"
             )
         flat, self.packed = self.owner.flat(self.array)
-        super().__init__(flat, self.layout.dtype)
+        super().__init__(flat, self.layout.dtype, NUMPY if type(flat) is np.ndarray else self.owner)
         if self.packed:
             self._shaped = self.owner.shaped(self.flat, self.layout.shape)
 

@@ -25,7 +25,7 @@ class Awareness(NamedTuple):
 
 def mpi_reads_devices(rocm: bool = False) -> bool:
     """Return whether MPI gets pointers to CUDA memory, or to ROCm memory. Ranks may differ: the bytes sent do not."""
-    return awareness(rocm).aware
+    return _detected(rocm).aware if settings.CUDA_AWARE is None else settings.CUDA_AWARE
 
 
 def awareness(rocm: bool = False) -> Awareness:

@@ -120,7 +120,9 @@ def bind_later(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Callable[[], Bound]:
     """Capture the arrays now, on the caller's stream. Return a function that binds the call on the open channel."""
-    op, root = _check_options(collective, op, algorithm), checked_root(root)
+    op = _check_options(collective, op, algorithm)
+    if type(root) is not int:
+        root = checked_root(root)
     arrays = Arrays(channel, collective, x, out, root)
     return partial(_bind_arrays, channel, collective, arrays, op, algorithm, root, counts)
 
@@ -243,7 +245,7 @@ class Arrays:
             self._check_out(collective)
         if self.x.device is not None:
             device = device_of(self.x.flat)
-            if device_of(self.target.flat) is not device:
+            if self.target is not self.x and device_of(self.target.flat) is not device:
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
                 self.target = Given(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
             self.turn = Turn(device)
@@ -300,13 +302,15 @@ class Arrays:
         if self._result is not None:
             self.target.unpack()
         if self._share is not None:
-            self._delivered = self.x.array.reshape(-1)[self._share]
-            if self.x.packed:  # then it may be a copy
+            if self.x.layout.contiguous or self.x.layout.has_flat_view():
+                self._delivered = self.x.array.reshape(-1)[self._share]
+            else:  # reshape would allocate, and could fail on this rank alone
+                self._delivered = self.x.flat[self._share]
                 turn.device.protect(self._delivered, turn.caller)
         if self._out_on_other_gpu is not None:
             out, there = self._out_on_other_gpu
             turn.device.synchronize()
             with there.device.on(there.caller):
-                out.family.put(out.flat, out.family.beside(self.target.flat, out.flat))
+                out.family.copy_between_devices(out.flat, self.target.flat)
                 out.unpack()
                 there.device.synchronize()

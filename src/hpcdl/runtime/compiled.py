@@ -75,6 +75,8 @@ class Compiled:
         self.code = UNCHECKED if self._unchecked else code_of(self.about.call)
         self.is_whole = call.kind in HOST and self.writer is not Writer.NATIVE
         """Whether `work` is the whole call. If not, an `Execution` follows it."""
+        self.nccl_programs: dict[tuple[int, int], Any] = {}
+        """The script as NCCL's groups, by the offsets of x and out from an aligned address."""
         self.may_be_shared = nbytes > WHOLE_BYTES and _can_sum_in_place(code)
         """Whether it pays to find out if the array lies in node-shared memory."""
 

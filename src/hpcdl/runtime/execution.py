@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from hpcdl.collectives.entry import Writer
 from hpcdl.comm.channel import Channel
-from hpcdl.diagnostics.record import ABOUT, Operation
+from hpcdl.diagnostics.record import ABOUT, About, Operation
 from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
 from hpcdl.runtime.compile.script import MORE, OUT, X
@@ -46,7 +45,8 @@ class Execution:
         """Settle the route of device arrays and record it, once the ranks have compared their calls."""
         if self.device is not None:
             yield from self.device.prepare()
-            operation[ABOUT] = replace(operation[ABOUT], route=self.device.route)
+            old = operation[ABOUT]  # other calls share it
+            operation[ABOUT] = About(old.call, old.comm, old.nbytes, old.algorithm, old.bucket, self.device.route)
 
     def run(self, tag: int) -> Steps:
         """Return the steps of one run of the script, with this message tag. The script must not use shared memory."""

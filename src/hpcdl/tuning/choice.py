@@ -83,12 +83,13 @@ def _ruled(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, ta
 
 
 def _gpu_choice(collective: str, shape: Shape, kind: str) -> str | None:
-    """Return the algorithm for 3 or more GPUs of one node. They have links to each other, of which a ring uses one."""
-    return (
-        "direct"
-        if kind == "device" and len(shape.sizes) == 1 and shape.size > 2 and collective in COLLECTIVES
-        else None
-    )
+    """Return the algorithm for 3 or more GPUs of one node. They have links to each other, of which a ring uses one.
+
+    `stream` sends the messages of `direct`, but adds in rank order, so that no sum depends on the array's length.
+    """
+    if kind != "device" or len(shape.sizes) > 1 or shape.size <= 2 or collective not in COLLECTIVES:
+        return None
+    return "direct" if collective in ("allgather", "broadcast") else "stream"
 
 
 @lru_cache(maxsize=4096)

@@ -226,14 +226,17 @@ def _write_rounds(code: Code, vectors: Vectors) -> None:
 def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
     """Append the collective with all messages of a round started at once, as suits GPUs. Return whether it did.
 
-    It does so only if NCCL carries the messages, or if 3 to `PEERS` GPUs add 16-bit floats in float32.
+    It does so if NCCL carries the messages. Over MPI it does so for 3 to `PEERS` GPUs that add 16-bit floats in
+    float32, or that add in rank order on one node.
     """
     call, rank, size = code.call, code.position.rank, code.position.size
-    widens_on_gpus = call.kind == "device" and widens(call.dtype, call.op) and 2 < size <= messages.PEERS
-    if call.kind != "nccl" and not widens_on_gpus:
+    algorithm = _schedule_of(code)
+    adds_in_rank_order = algorithm.ordered and call.op is not None and len(code.position.nodes) == 1
+    by_mpi = call.kind == "device" and 2 < size <= messages.PEERS
+    if call.kind != "nccl" and not (by_mpi and (adds_in_rank_order or widens(call.dtype, call.op))):
         return False
-    longest, divisor = messages.MESSAGE_BYTES if widens_on_gpus else None, divisor_of(call, rank, size)
-    schedule, algorithm = _rank_schedule(code), _schedule_of(code)
+    longest = messages.MESSAGE_BYTES if by_mpi else None
+    schedule, divisor = _rank_schedule(code), divisor_of(call, rank, size)
     rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, code.position.node, longest)
     return True
 

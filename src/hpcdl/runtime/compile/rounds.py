@@ -17,9 +17,13 @@ from hpcdl.kernel.lines import Irecv, Isend, Post
 from hpcdl.runtime.compile import groups
 from hpcdl.runtime.compile.reduction import CutRound, ReductionWriter, Stripe
 from hpcdl.runtime.compile.script import Piece, Region, Script, Vectors
+from hpcdl.tuning.short import PIECES
 
 STRIPE_BYTES, MAX_STRIPES = 256 << 20, 8
 """A longer vector is reduced in stripes, one after the other, so that scratch and launches are both bounded."""
+
+STREAMED_MESSAGES = 2
+"""Over MPI, a stripe of `stream` has this many messages from each peer: one is copied while the other travels."""
 
 ALIGNMENT = 256
 """Of scratch, in bytes. NCCL and the libraries' kernels use their widest loads on aligned addresses only."""
@@ -65,6 +69,8 @@ def write(
             alignment,
         )
         stripes = min(MAX_STRIPES, -(-vectors.n * script.itemsize // STRIPE_BYTES))
+        if message_bytes and algorithm.ordered:
+            stripes = -(-vectors.n * script.itemsize // (size * STREAMED_MESSAGES * message_bytes))
         for number in range(stripes):
             stripe = Stripe(number, stripes, -(-vectors.n // (size * stripes)), max(1, longest // writer.itemsize))
             writer.write_stripe(schedule.reducing, finished, stripe)
@@ -206,16 +212,23 @@ class WholeRoundWriter(ReductionWriter[Region]):
         return _post(self._script, Isend, place, piece, peer, self._alignment)
 
     def _add(self, piece: Span, terms: Sequence[_Term]) -> None:
-        """Append the additions of the peers' data for a piece to this rank's, two operands at a time as on a GPU.
+        """Append the additions of the peers' data for a piece to this rank's.
 
-        A finished sum is divided and goes to the result. A partial one stays in the result array or in scratch, which
-        is float32 for 16-bit floats.
+        A finished sum is divided and goes to the result; in rank order that is one move of all terms. Otherwise each
+        move has two operands, and a partial sum stays in the result array or in scratch, as float32 for 16-bit floats.
         """
         script, ordered = self._script, self._ordered
         for run, mine, finishes in self._runs(piece, len(terms)):
             assert mine is not None
             chain = [(self._rank, mine), *((term.peer, term.region) for term in terms)]
-            (_, total), *others = sorted(chain, key=lambda each: each[0]) if ordered else chain
+            if ordered:
+                chain.sort(key=lambda each: each[0])
+            if ordered and finishes and len(chain) <= PIECES:
+                operands = tuple(region.at(run.lo) for _, region in chain)
+                script.move(self._final.at(run.lo), operands, run.size, self._divisor)
+                self._note_use(run, None, len(terms))
+                continue
+            (_, total), *others = chain
             taken = []
             for number, (peer, term) in enumerate(others, 1):
                 is_last = number == len(others)

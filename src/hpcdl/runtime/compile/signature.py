@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import accumulate
 from math import prod
 from typing import Any, NamedTuple
@@ -37,6 +38,7 @@ class Preferred(str):
     __slots__ = ()
 
 
+@lru_cache(maxsize=64)
 def writer_named(algorithm: Any) -> Writer | None:
     """Return the kind of code generator for "native", "nccl" and the other built-in names with no message schedule.
 

@@ -156,8 +156,8 @@ class StreamWriter:
     def _add(self, piece: Span, number: int) -> None:
         """Append the additions of all ranks' inputs for segment `number`, in rank order, into `piece` of the result.
 
-        A GPU accumulates in the target, which may alias this rank's input, so the lower ranks are first summed in
-        scratch. So are operands beyond the `PIECES` that one instruction takes.
+        The target may alias this rank's input, so the lower ranks are first summed in scratch, which spares torch an
+        accumulator on a GPU. So are operands beyond the `PIECES` that one instruction takes.
         """
         before = [self._slot(peer, number) for peer in self._senders if peer < self._rank]
         after = [self._slot(peer, number) for peer in self._senders if peer > self._rank]

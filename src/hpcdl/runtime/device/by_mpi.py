@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from hpcdl.arrays.device import Device
+from hpcdl.arrays.host import DeviceMemory
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.cuda import mpi_reads_devices
@@ -38,10 +39,16 @@ class OnDevice:
         self._script, self._channel, self._device, self._peers = script, channel, device, peers
         self._links: dict[int, IpcLink] = {}
         self.aware = mpi_reads_devices(device.is_rocm)
-        # CuPy and torch reuse freed memory in the order of the stream that allocated it, so allocate where it is used.
-        with device.on(device.communication_stream()):
-            self._vectors = x, out, x.empty(script.scratch_bytes, "uint8")
-            self._kernels = Kernels(script, *self._vectors)
+        self._x, self._out = x, out
+        self._is_short = bool(script.messages) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES
+        self.scratch_bytes = script.scratch_bytes
+        if not self._is_short or self.aware or peers is not None:  # else it runs on the host
+            self._kernels = Kernels(script, device, x, out, script.scratch_bytes, self._allocate)
+            self.scratch_bytes = self._kernels.scratch_bytes
+
+    def _allocate(self, nbytes: int) -> DeviceMemory:
+        """Return new scratch. Calls in flight together cannot share one, as their kernels interleave."""
+        return self._x.family.device(self._device.scratch(nbytes))
 
     def connect(self) -> Generator[Any, None, bool]:
         """Set up CUDA IPC if this is its first use. Return whether any message goes by it."""
@@ -56,16 +63,9 @@ class OnDevice:
         Short arrays whose messages would pass through host memory anyway are reduced there instead. The communication
         stream must be current whenever the generator is resumed.
         """
-        script, channel, device, links, (x, out, _) = (
-            self._script,
-            self._channel,
-            self._device,
-            self._links,
-            self._vectors,
-        )
-        aware = self.aware
-        if script.messages and not (aware or links) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES:
-            yield from on_host.run(script, channel, device, x, out, tag)
+        script, channel, device, links, aware = self._script, self._channel, self._device, self._links, self.aware
+        if self._is_short and not (aware or links):
+            yield from on_host.run(script, channel, device, self._x, self._out, tag)
             return
         if not aware:
             channel.pinned.reserve(device, _staged_bytes(script, links))
@@ -81,7 +81,7 @@ class OnDevice:
                 lanes.launched.more()
                 if isinstance(line, Move):
                     lanes.advance()  # start the posted messages before this kernel is queued
-                    self._move(line)
+                    self._kernels.launch(line)
                 elif isinstance(line, Wait):
                     for message in line.messages:
                         if not transfers[message].done:
@@ -90,11 +90,6 @@ class OnDevice:
         except BaseException as error:
             channel.interrupt(error, self, transfers, lanes)
             raise
-
-    def _move(self, move: Move) -> None:
-        """Launch the kernels of one copy or reduction."""
-        for launch in self._kernels.bind(move):
-            launch()
 
 
 class _Lanes:

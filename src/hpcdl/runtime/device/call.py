@@ -18,11 +18,12 @@ from hpcdl.comm.progress import until
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
+from hpcdl.runtime.compile.groups import MESSAGE_ALIGNMENT
 from hpcdl.runtime.compile.signature import writer_named
 from hpcdl.runtime.compiled import Compiled, of_kind
 from hpcdl.runtime.device import routes
 from hpcdl.runtime.device.by_mpi import OnDevice
-from hpcdl.runtime.device.nccl_launch import Launches, own_collective
+from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram, own_collective
 from hpcdl.runtime.device.nccl_order import Ticket
 from hpcdl.runtime.device.nccl_watch import WatchedCommunicator
 from hpcdl.runtime.device.turn import Turn
@@ -35,6 +36,8 @@ class DeviceCall:
     native: native.Reduction | None = None
     route = ""
     """How the data travels, as one of the names in routes.py. `prepare` sets it."""
+    scratch_bytes = 0
+    """The scratch that this route needs. `prepare` sets it."""
     _by_mpi: OnDevice | None = None
     _by_nccl: Launches | None = None
     _communicator: WatchedCommunicator | None = None
@@ -50,7 +53,7 @@ class DeviceCall:
         script, device, target = compiled.script, turn.device, arrays.target
         assert script is not None
         self._channel, self._arrays, self._turn, self._persistent = channel, arrays, turn, persistent
-        self._nbytes, self.scratch_bytes = compiled.about.nbytes, script.scratch_bytes
+        self._nbytes = compiled.about.nbytes
         peers, self._connection = (arrays.peers, arrays.nccl) if compiled.signature.kind == "device" else (None, None)
         if settings.NCCL_REQUIRED and arrays.nccl and compiled.signature.kind != "device":
             raise ValueError("HPCDL_NCCL=require, but not all ranks have their array on the GPU that uses NCCL")
@@ -95,6 +98,7 @@ class DeviceCall:
                 raise in_step(ValueError(f"HPCDL_NCCL=require, but NCCL cannot be used: {routes.remedy(problem)}"))
         assert self._by_mpi is not None
         self._by_nccl, by_ipc = None, (yield from self._by_mpi.connect())
+        self.scratch_bytes = self._by_mpi.scratch_bytes
         staged = self._host_copy is not None or not self._by_mpi.aware
         self.route = "" if channel.size == 1 else routes.IPC if by_ipc else routes.STAGED if staged else routes.POINTERS
         if self.route == routes.STAGED and self._nbytes >= routes.LONG_BYTES:
@@ -184,8 +188,14 @@ class DeviceCall:
 
 def _bind_launches(channel: Channel, compiled: Compiled, arrays: Arrays, turn: Turn) -> Launches:
     """Return an object that launches a compiled collective's NCCL calls and GPU kernels on these arrays."""
-    call = compiled.signature.in_bytes(channel.size)
-    is_builtin = compiled.writer is Writer.NCCL
-    collective = own_collective(call, compiled.n, channel.rank, channel.size) if is_builtin else []
-    assert compiled.script is not None
-    return Launches(compiled.script, collective, turn.device, arrays.x, arrays.target)
+    x, out = arrays.x, arrays.target
+    assert x.device is not None and out.device is not None
+    misalignment = x.device.address % MESSAGE_ALIGNMENT, out.device.address % MESSAGE_ALIGNMENT
+    if misalignment not in compiled.nccl_programs:
+        builtins = []
+        if compiled.writer is Writer.NCCL:
+            call = compiled.signature.in_bytes(channel.size)
+            builtins = own_collective(call, compiled.n, channel.rank, channel.size)
+        assert compiled.script is not None
+        compiled.nccl_programs[misalignment] = NcclProgram(compiled.script, builtins, misalignment)
+    return Launches(compiled.nccl_programs[misalignment], turn.device, x, out)

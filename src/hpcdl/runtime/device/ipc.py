@@ -53,9 +53,12 @@ def works(comm: MPI.Comm | None) -> bool:
 
 def offer(channel: Channel, device: Device) -> Peers | None:
     """Return the communicator's CUDA IPC links if this rank would use them for an array on this device, else None."""
-    if not isinstance(device, CupyDevice) or len(channel.nodes) == channel.size or settings.CUDA_IPC is False:
+    is_wanted = channel.ipc_switch
+    if is_wanted is None:
+        is_wanted = settings.CUDA_IPC or measured_faster(channel)
+    if not is_wanted or settings.CUDA_IPC is False:
         return None
-    if not (settings.CUDA_IPC or measured_faster(channel) if channel.ipc_switch is None else channel.ipc_switch):
+    if not isinstance(device, CupyDevice) or len(channel.nodes) == channel.size:
         return None
     with channel.lock:
         if channel.ipc is None:

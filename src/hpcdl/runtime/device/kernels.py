@@ -1,63 +1,151 @@
-"""The moves of a script as kernel launches of CuPy or torch."""
+"""The moves of a script as kernel launches of CuPy or torch. All their memory is allocated before the call starts."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
-from hpcdl.arrays.host import Action, Array
-from hpcdl.arrays.vector import Vector, widens
+from hpcdl.arrays.device import Device
+from hpcdl.arrays.host import ITEMSIZES, Action, Array, DeviceMemory
+from hpcdl.arrays.vector import AnyFamily, Vector, widens
 from hpcdl.kernel.arithmetic import UFUNCS
-from hpcdl.kernel.instructions import Move, Operand
+from hpcdl.kernel.instructions import SCRATCH, Move, Operand
+from hpcdl.runtime.compile.rounds import ALIGNMENT
 from hpcdl.runtime.compile.script import Script
 
 
+class _Needs(NamedTuple):
+    """What a library's kernels need for a script, besides the script's own buffers."""
+
+    accumulator_bytes: int
+    """The room for partial sums, where terms are combined two at a time."""
+    divisor: int
+    """The number by which a mean is divided; 1 if nothing is."""
+
+
+_needs: WeakKeyDictionary[Script, dict[AnyFamily, _Needs]] = WeakKeyDictionary()
+
+
 class Kernels:
-    """Turns a script's moves into kernel launches. Create and use it with the communication stream current."""
+    """Launches a script's copies and reductions on a call's GPU arrays.
 
-    _total: Array = None
-    """A float32 accumulator for sums of 16-bit floats whose target is not float32."""
+    CuPy takes one kernel for a reduction of any number of terms. torch takes one for each addition.
+    """
 
-    def __init__(self, script: Script, x: Vector, out: Vector, scratch: Vector) -> None:
-        """Prepare to run a collective's local copies and reductions as GPU kernels on its input, output and scratch.
-
-        A float32 accumulator is allocated if it adds 16-bit floats.
-        """
+    def __init__(
+        self,
+        script: Script,
+        device: Device,
+        x: Vector,
+        out: Vector,
+        scratch_bytes: int,
+        allocate: Callable[[int], DeviceMemory],
+    ) -> None:
+        """Bind the script to its input and output, and `allocate` its `scratch_bytes` and any accumulator."""
         self._script, self._family = script, x.family
-        self.memories: list[Any] = [x.device, out.device, scratch.device]
-        if widens(script.dtype, script.op):
-            moves = (line for line in script.lines if isinstance(line, Move))
-            longest = max((move.length for move in moves if not (_is_copy(move) or move.target[2])), default=0)
-            self._total = x.empty(longest, "float32").flat
+        needs = _needs_of(script, x.family)
+        self._accumulator_offset = -(-scratch_bytes // ALIGNMENT) * ALIGNMENT
+        self.scratch_bytes = scratch_bytes
+        if needs.accumulator_bytes:
+            self.scratch_bytes = self._accumulator_offset + needs.accumulator_bytes
+        self.memories: list[Any] = [x.device, out.device, allocate(self.scratch_bytes)]
+        """The call's buffers, by the numbers that the script uses."""
+        self._divisor = None
+        if needs.divisor != 1:
+            self._divisor = _divisor(device, x.family, _sum_type(script), needs.divisor)
+        self._launches: dict[Move, list[Action]] = {}
 
-    def bind(self, move: Move) -> list[Action]:
-        """Return the functions that launch the GPU kernels of one copy or reduction, in order.
+    def launch(self, move: Move) -> None:
+        """Launch the kernels of one copy or reduction. The communication stream must be current."""
+        # Bound only now: the GPU is already busy with the first messages.
+        if move not in self._launches:
+            self._launches[move] = self._bind(move)
+        for launch in self._launches[move]:
+            launch()
 
-        Sources are combined two at a time, and then divided. 16-bit floats are accumulated in float32.
-        """
-        family, launches = self._family, list[Action]()
-        target, first, *others = (self._view(each, move.length) for each in (move.target, *move.sources))
+    def _bind(self, move: Move) -> list[Action]:
+        """Return the functions that launch the kernels of one copy or reduction, in order."""
+        script, family = self._script, self._family
+        views: dict[tuple[int, bool], Array] = {}
+
+        def view(operand: Operand) -> Array:
+            """Return an operand as an array. CuPy would copy an input that is another view of the output's memory."""
+            buffer, offset, is_float32 = operand
+            memory = self.memories[buffer]
+            dtype = "float32" if is_float32 else script.dtype
+            array = memory.view(offset, offset + move.length * ITEMSIZES[dtype], dtype)
+            return views.setdefault((memory.address + offset, is_float32), array)
+
+        target = view(move.target)
+        terms = [view(source) for source in move.sources]
+        if _is_copy(move):
+            return [family.copier(target, terms[0])]
+        if len(terms) <= family.fused_terms:
+            return [family.reducer(str(script.op), script.dtype, target, terms, move.divisor)]
         total = target
-        if self._total is not None and not _is_copy(move):
-            total = target if move.target[2] else self._total[: move.length]
-            if not any(wide for _, _, wide in move.sources[:2]):  # the library would compute in 16 bits
-                launches.append(family.copier(total, first))
-                first = total
-        for other in others:
-            launches.append(partial(family.ufunc(UFUNCS[str(self._script.op)]), first, other, out=total))
-            first = total
-        if move.divisor != 1:
-            launches.append(partial(family.ufunc("true_divide"), first, family.divisor(first, move.divisor), out=total))
-            first = total
-        return launches if first is target else [*launches, family.copier(target, first)]
+        if _needs_accumulator(move, script):
+            total = view((SCRATCH, self._accumulator_offset, widens(script.dtype, script.op)))
+        return self._bind_pairwise(move, target, terms, total)
 
-    def _view(self, operand: Operand, length: int) -> Array:
-        """Return `length` elements at an operand's buffer and offset, as a CuPy array or a torch tensor."""
-        buffer, offset, wide = operand
-        dtype, itemsize = ("float32", 4) if wide else (self._script.dtype, self._script.itemsize)
-        return self.memories[buffer].view(offset, offset + length * itemsize, dtype)
+    def _bind_pairwise(self, move: Move, target: Array, terms: list[Array], total: Array) -> list[Action]:
+        """Return launches that combine the terms two at a time in `total`, divide, and leave the result in `target`."""
+        script, family = self._script, self._family
+        combine = family.ufunc(UFUNCS[str(script.op)])
+        steps = [(combine, term) for term in terms[1:]]
+        if move.divisor != 1:
+            steps.append((family.ufunc("true_divide"), self._divisor))
+        launches, current = [], terms[0]
+        if widens(script.dtype, script.op) and not any(is_float32 for _, _, is_float32 in move.sources[:2]):
+            launches.append(family.copier(total, current))  # the library would compute in 16 bits
+            current = total
+        for number, (function, operand) in enumerate(steps, 1):
+            result = target if number == len(steps) and target.dtype == total.dtype else total
+            launches.append(partial(function, current, operand, out=result))
+            current = result
+        if current is not target:
+            launches.append(family.copier(target, current))
+        return launches
+
+
+def _needs_of(script: Script, family: AnyFamily) -> _Needs:
+    """Return what a library needs for a script's moves. It is computed once, as a plain call would pay for it."""
+    try:
+        return _needs[script][family]
+    except KeyError:
+        pass
+    moves = [line for line in script.lines if isinstance(line, Move)]
+    pairwise = [move for move in moves if len(move.sources) > family.fused_terms]
+    longest = max((move.length for move in pairwise if _needs_accumulator(move, script)), default=0)
+    needs = _Needs(longest * ITEMSIZES[_sum_type(script)], max((move.divisor for move in moves), default=1))
+    _needs.setdefault(script, {})[family] = needs
+    return needs
+
+
+def _needs_accumulator(move: Move, script: Script) -> bool:
+    """Return whether a move's target cannot hold its partial sums: it is too narrow, or may be a later term."""
+    buffer, _, is_float32 = move.target
+    if _is_copy(move):
+        return False
+    if widens(script.dtype, script.op) and not is_float32:
+        return True
+    # In place, x and out are the same memory.
+    return any(term == move.target or SCRATCH not in (buffer, term[0]) for term in move.sources[2:])
 
 
 def _is_copy(move: Move) -> bool:
     """Return whether a move only copies or converts, without adding or dividing."""
     return len(move.sources) == move.divisor == 1
+
+
+def _sum_type(script: Script) -> str:
+    """Return the type in which the script's terms are combined."""
+    return "float32" if widens(script.dtype, script.op) else script.dtype
+
+
+@cache
+def _divisor(device: Device, family: AnyFamily, dtype: str, number: int) -> Any:
+    """Return the operand by which the library divides an array of this type. torch needs it in GPU memory."""
+    with device.on(device.communication_stream()):
+        return family.divisor(family.empty(device.empty(0), 0, dtype), number)

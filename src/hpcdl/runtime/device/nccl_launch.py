@@ -6,15 +6,17 @@ NCCL's built-in collectives.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from hpcdl.arrays.device import Device
-from hpcdl.arrays.host import ITEMSIZES, Action
+from hpcdl.arrays.host import ITEMSIZES, DeviceMemory
 from hpcdl.arrays.nccl import AFTER_FAILURE, BYTE, COMPLEX_PARTS, OPS, TYPES, Communicator, explained, failure
 from hpcdl.arrays.vector import Vector
 from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import HpcdlError
+from hpcdl.kernel.instructions import Move
 from hpcdl.kernel.lines import Isend, Post
 from hpcdl.runtime.compile.groups import groups_of, with_aligned_messages
 from hpcdl.runtime.compile.places import regions_of
@@ -22,7 +24,7 @@ from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.compile.signature import Signature
 from hpcdl.runtime.device.kernels import Kernels
 
-_scratch: WeakValueDictionary[Device, Vector] = WeakValueDictionary()
+_scratch: WeakValueDictionary[Device, DeviceMemory] = WeakValueDictionary()
 """A call launches all its work at once on one stream, so all calls and plans of a GPU can use the same scratch."""
 
 
@@ -36,30 +38,43 @@ class NcclCall(NamedTuple):
     """The integer arguments between the addresses and the communicator."""
 
 
-class Launches:
-    """The NCCL groups and the kernels of one call, bound to its arrays."""
+class Stage(NamedTuple):
+    """Some copies and reductions, and the NCCL group that follows them on the stream."""
 
-    def __init__(self, script: Script, collective: list[NcclCall], device: Device, x: Vector, out: Vector) -> None:
-        """Translate a rank's list of sends, receives and reductions (`script`) into NCCL groups and GPU kernels.
+    moves: list[Move]
+    group: list[NcclCall]
 
-        They work on x, out and a scratch buffer that all calls on this GPU share; nothing is launched yet. `collective`
-        holds calls of NCCL's built-in collectives, which join the last group.
+
+class NcclProgram:
+    """A script translated into NCCL groups. It serves all arrays whose addresses have the same alignment."""
+
+    def __init__(self, script: Script, builtins: list[NcclCall], addresses: Sequence[int]) -> None:
+        """Translate a script for an x and an out at these addresses.
+
+        `builtins` are calls of NCCL's built-in collectives, which join the last group.
         """
-        self._device, self._sent_bytes = device, script.sent_bytes
-        memories: list[Any] = [x.device, out.device]
-        addresses = [memory.address for memory in memories]
+        self.script = script
         groups, self.scratch_bytes = with_aligned_messages(groups_of(script), script, addresses)
-        self._stages: list[tuple[list[Action], list[NcclCall]]] = []
-        """Each stage is a list of kernels, and the NCCL group that follows them."""
-        with device.on(device.communication_stream()):
-            scratch = _scratch.get(device)
-            if scratch is None or scratch.nbytes < self.scratch_bytes:
-                scratch = _scratch[device] = x.empty(self.scratch_bytes, "uint8")
-            self._scratch, self._kernels = scratch, Kernels(script, x, out, scratch)
-            for moves, messages in groups:
-                kernels = [launch for move in moves for launch in self._kernels.bind(move)]
-                self._stages.append((kernels, [*map(_send_or_receive, messages)]))
-        self._stages[-1][1].extend(collective)
+        self.stages = [Stage(moves, [_send_or_receive(post) for post in posts]) for moves, posts in groups]
+        self.stages[-1].group.extend(builtins)
+
+
+class Launches:
+    """An `NcclProgram` bound to a call's arrays, and to the scratch that all calls on their GPU share."""
+
+    def __init__(self, program: NcclProgram, device: Device, x: Vector, out: Vector) -> None:
+        """Bind the arrays, and allocate a longer scratch if the program needs one. Nothing is launched yet."""
+        self._program, self._device = program, device
+        self._family = x.family
+        self._kernels = Kernels(program.script, device, x, out, program.scratch_bytes, self._shared_scratch)
+        self.scratch_bytes = self._kernels.scratch_bytes
+
+    def _shared_scratch(self, nbytes: int) -> DeviceMemory:
+        """Return the GPU's scratch, replaced by a new one if it is shorter than `nbytes`."""
+        scratch = _scratch.get(self._device)
+        if scratch is None or scratch.nbytes < nbytes:
+            scratch = _scratch[self._device] = self._family.device(self._device.scratch(nbytes))
+        return scratch
 
     def launch(self, communicator: Communicator, where: str = "") -> None:
         """Launch all kernels and groups. Raise HpcdlError if NCCL fails; `where` names the rank and the call in it."""
@@ -75,11 +90,11 @@ class Launches:
         api, device, stream = communicator.api, self._device, self._device.communication_stream()
         functions, last = vars(api), (communicator.handle, device.handle(stream))
         bases = [memory.address for memory in self._kernels.memories]  # a tensor's storage may have been replaced
-        traffic.sent_bytes += self._sent_bytes
+        traffic.sent_bytes += self._program.script.sent_bytes
         with device.on(stream):
-            for kernels, group in self._stages:
-                for kernel in kernels:
-                    kernel()
+            for moves, group in self._program.stages:
+                for move in moves:
+                    self._kernels.launch(move)
                 if not group:
                     continue
                 api.group_start()

@@ -16,7 +16,7 @@ from hpcdl.kernel.lines import Irecv, Isend
 from hpcdl.runtime.compile.messages import MESSAGE_BYTES
 from hpcdl.runtime.compile.script import NOT_WIDENED, OUT, Script, X
 from hpcdl.runtime.device.by_mpi import OnDevice
-from hpcdl.runtime.device.nccl_launch import Launches
+from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram
 from hpcdl.runtime.device.turn import on_communication_stream
 from hpcdl.runtime.plan import Steps
 
@@ -98,7 +98,8 @@ def _exchanges(
     script.post_all(Isend, [(peer, ((X, 0, NOT_WIDENED), TIMED_BYTES)) for peer in peers], MESSAGE_BYTES)
     script.wait(range(script.messages))
     script.sent_bytes = 0  # they are not the user's
-    launches, staged = Launches(script, [], device, x, out), OnDevice(script, channel, device, x, out, None)
+    launches = Launches(NcclProgram(script, [], addresses=(0, 0)), device, x, out)
+    staged = OnDevice(script, channel, device, x, out, None)
     staged.aware = False
 
     def by_nccl() -> Steps:

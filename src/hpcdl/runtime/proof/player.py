@@ -125,13 +125,13 @@ class Player:
     """One rank on its way through a listing. `buffers` are numbered as in its lines."""
 
     def __init__(
-        self, job: Job, position: Position, listing: Listing, buffers: Sequence[Buffer], *, checked: bool, on_gpu: bool
+        self, job: Job, position: Position, listing: Listing, buffers: Sequence[Buffer], *, checked: bool
     ) -> None:
         """Set up the simulation of one rank, which executes the instructions of `listing` on symbolic buffers.
 
         If the call is `checked`, the rank must not change an array until all ranks have compared their calls.
         """
-        self._job, self._position, self._listing, self._buffers, self._on_gpu = job, position, listing, buffers, on_gpu
+        self._job, self._position, self._listing, self._buffers = job, position, listing, buffers
         self._memory, self._all_ranks = RankMemory(job.memory, position.rank), (1 << position.size) - 1
         self._compared_ranks, self._memory.may_write_arrays = (
             1 << position.rank if checked else self._all_ranks,
@@ -276,15 +276,8 @@ class Player:
         self._memory.write(buffer, shifted(posted.partner.contents, line.lo - sent.lo, 0))
 
     def _move(self, move: Move) -> None:
-        """Simulate a local copy or elementwise sum.
-
-        On a GPU, which accumulates in the target, raise ProofError if the target is also the third or a later operand:
-        it would be overwritten before it is read.
-        """
+        """Simulate a local copy or elementwise sum."""
         self._job.check_arithmetic(move, self._listing)
-        has_accumulator = self._job.memory.rounds and not move.target[2]  # such a sum is formed in float32, elsewhere
-        if self._on_gpu and not has_accumulator and move.target in move.sources[2:]:
-            raise ProofError("a GPU would overwrite a term before it has added it")
         self._memory.move(self._locate(move.target), [*map(self._locate, move.sources)], move.length, move.divisor)
 
     def _locate(self, operand: Operand, first: int = 0) -> Location:

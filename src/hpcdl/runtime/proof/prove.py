@@ -32,7 +32,6 @@ class Form(NamedTuple):
     listings: Sequence[Listing]
     checked: bool = False
     """Whether the lines contain the consistency check."""
-    on_gpus: bool = False
     direct: bool = False
     """Whether two ranks copy straight between their arrays."""
 
@@ -83,9 +82,9 @@ def forms_of(codes: Sequence[Code]) -> Iterator[Form]:
         yield from _host_forms(codes)
     elif kind == "nccl":
         for name, address in (("NCCL's groups", 0), ("NCCL's groups on unaligned arrays", codes[0].script.itemsize)):
-            yield Form(name, [_as_groups(code.script, address) for code in codes], on_gpus=True)
+            yield Form(name, [_as_groups(code.script, address) for code in codes])
     else:  # "mixed" is for ranks with different kinds of arrays, so it must suit both
-        yield Form("a script on GPUs", [_listing(code.script, code.script.lines) for code in codes], on_gpus=True)
+        yield Form("a script on GPUs", [_listing(code.script, code.script.lines) for code in codes])
         if kind == "mixed":
             yield Form("a script on the host", [without_check(code.script) for code in codes])
 
@@ -150,7 +149,7 @@ def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequenc
     for code, listing, (x, out) in zip(codes, form.listings, arrays, strict=True):
         neighbours = [arrays[rank][0] for rank in code.position.node] if call.kind == "shared" else []
         buffers = [x, out, Buffer("the scratch", listing.scratch_bytes), *neighbours, *listed[code.position.rank]]
-        players.append(Player(job, code.position, listing, buffers, checked=form.checked, on_gpu=form.on_gpus))
+        players.append(Player(job, code.position, listing, buffers, checked=form.checked))
     job.play(players)
     for rank, ((x, out), pieces) in enumerate(zip(arrays, promised, strict=True)):
         inputs = listed[rank][: len(codes)] or [x] * (pieces is None or out is not x)

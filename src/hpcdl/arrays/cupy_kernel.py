@@ -1,0 +1,54 @@
+"""Generate the CuPy kernel that reduces any number of arrays in one pass.
+
+CuPy's ufuncs take two operands, and first copy one that overlaps the output. An `ElementwiseKernel` does neither.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from hpcdl.arrays.host import HALVES
+
+MAX_TERMS = 64
+"""A kernel's parameters may take 4 KiB, and each array takes 32 bytes."""
+
+_EXPRESSIONS = {
+    "sum": "total + term",
+    "mean": "total + term",
+    "prod": "total * term",
+    "min": "total < term ? total : term",
+    "max": "total > term ? total : term",
+    "band": "total & term",
+    "bor": "total | term",
+    "bxor": "total ^ term",
+    "land": "total && term",
+    "lor": "total || term",
+    "lxor": "!total != !term",
+}
+_IF_NAN = "(isnan(total) | isnan(term)) ? Total(__int_as_float(0x7fffffff))"
+"""The minimum and maximum are NaN if any term is. Of 0 and -0 they give the later one, as on the host."""
+
+
+@cache
+def reduction_kernel(op: str, dtype: str, is_float32: tuple[bool, ...], *, divides: bool) -> Any:
+    """Return `kernel(*terms, divisor, target)`, which combines the terms from left to right.
+
+    `is_float32` says for each term, and then for the target, whether it is float32 instead of `dtype`. 16-bit floats
+    are combined in float32, and rounded once. CuPy compiles the kernel at its first launch.
+    """
+    import cupy
+
+    *term_types, target_type = ("float32" if flag else "T" for flag in is_float32)
+    expression = _EXPRESSIONS[op]
+    if op in ("min", "max") and "float" in dtype:
+        expression = f"{_IF_NAN} : Total({expression})"
+    lines = [f"typedef {'float' if dtype in (*HALVES, 'float32') else 'T'} Total;", "Total total = Total(x0), term;"]
+    for number in range(1, len(term_types)):
+        lines.append(f"term = Total(x{number}); total = Total({expression});")
+    if divides:
+        lines.append("total = total / Total(divisor);")
+    lines.append("target = total;")
+    terms = ", ".join(f"{name} x{number}" for number, name in enumerate(term_types))
+    parameters = f"{terms}, float32 divisor", f"{target_type} target"
+    return cupy.ElementwiseKernel(*parameters, "\n".join(lines), f"hpcdl_{op}_of_{len(term_types)}")

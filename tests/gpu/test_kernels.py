@@ -1,0 +1,280 @@
+"""What a call costs on a GPU, in kernels, allocations and calls before its first launch; and the bits of its sums."""
+
+import random
+import sys
+import time
+from contextlib import contextmanager
+from itertools import product
+
+import numpy as np
+import pytest
+from cases import call
+
+import hpcdl
+from hpcdl import settings
+from hpcdl.arrays import nccl as binding
+from hpcdl.arrays.host import TYPES
+from hpcdl.arrays.vector import CUPY, Given, check_op
+from hpcdl.cli.selftest.cases import read
+from hpcdl.comm import agreement, meeting
+from hpcdl.comm.channel import channel
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.runtime.compile import messages, rounds
+from hpcdl.runtime.device import on_host
+from hpcdl.runtime.native import OPS
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
+
+
+@pytest.fixture(params=["nccl", "mpi", "ipc"])
+def route(request, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", request.param == "nccl")
+    monkeypatch.setattr(settings, "CUDA_IPC", request.param == "ipc")
+    return request.param
+
+
+def numpy_type(dtype):
+    return pytest.importorskip("ml_dtypes").bfloat16 if dtype == "bfloat16" else np.dtype(dtype)
+
+
+def on_gpu(library, values):
+    if library.name == "cupy":
+        return sys.modules["cupy"].asarray(values)
+    torch = sys.modules["torch"]
+    if values.dtype.name == "bfloat16":
+        return torch.from_numpy(values.view("int16")).view(torch.bfloat16).cuda()
+    return torch.from_numpy(values).cuda()
+
+
+# ---- allocations
+
+
+@contextmanager
+def allocations_after_the_check(library, comm):
+    """Give a list that gets an entry for each allocation on the GPU, once the communicator's next check has begun."""
+    found, before = [], channel(comm).begun
+
+    def note(what):
+        if channel(comm).begun != before:
+            found.append(what)
+
+    if library.name == "cupy":
+        cupy = sys.modules["cupy"]
+        allocate = cupy.cuda.get_allocator()
+        cupy.cuda.set_allocator(lambda nbytes: note(nbytes) or allocate(nbytes))  # for all threads
+        try:
+            yield found
+        finally:
+            cupy.cuda.set_allocator(allocate)
+        return
+
+    from torch.utils._python_dispatch import TorchDispatchMode
+
+    class Watch(TorchDispatchMode):
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            result = function(*args, **kwargs or {})
+            if getattr(result, "is_cuda", False) and not function._schema.returns[0].alias_info:
+                note(function)
+            return result
+
+    with Watch():
+        yield found
+
+
+def is_defined(library, op, dtype):
+    try:
+        check_op(op, dtype)
+    except TypeError:
+        return False
+    return library.name == "cupy" or dtype not in ("uint16", "uint32", "uint64")
+
+
+def loop_over_ranks(terms, op):
+    """Return what a plain loop gives, with 16-bit floats combined in float32 and rounded once."""
+    combine = getattr(np, hpcdl.kernel.arithmetic.UFUNCS[op])
+    wide = np.dtype("float32") if terms[0].dtype.name.endswith("float16") else terms[0].dtype
+    total = terms[0].astype(wide)
+    for term in terms[1:]:
+        total = combine(total, term.astype(wide)).astype(wide)
+    return (total / len(terms) if op == "mean" else total).astype(terms[0].dtype)
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("extent", ["sample", pytest.param("all", marks=pytest.mark.exhaustive)])
+@pytest.mark.thorough
+def test_nothing_is_allocated_after_the_check(comm, library, route, monkeypatch, extent):
+    """Every algorithm meets every collective. "all" has every type with every operation; each compiles a kernel."""
+    if route == "ipc" and library.name != "cupy":
+        pytest.skip("CUDA IPC is for CuPy")
+    monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
+    hpcdl.allreduce(library.ones(9), comm)  # the set-up allocates, and agrees on a failure
+    generator = random.Random(0)
+    arithmetic = [("mean", "float32"), ("mean", "bfloat16"), ("max", "float32"), ("lxor", "int32")]
+    if extent == "all":
+        arithmetic = [pair for pair in product(OPS, TYPES) if is_defined(library, *pair)]
+    calls = [("allreduce", "radix")]
+    for name in ("allreduce", "reduce_scatter", "reduce", "scan"):
+        calls += [(name, algorithm) for algorithm in ("auto", *hpcdl.collectives.names(comm.size, name))]
+    for number in range(max(len(calls), 2 * len(arithmetic))):
+        (name, algorithm), (op, dtype) = calls[number % len(calls)], arithmetic[number % len(arithmetic)]
+        terms = [np.random.default_rng(rank).integers(0, 4, (41, 6)).astype(numpy_type(dtype)) for rank in range(3)]
+        x, right = on_gpu(library, terms[comm.rank]), terms[: comm.rank + 1] if name == "scan" else terms
+        if generator.random() < 0.3:
+            x, right = x.T, [term.T for term in right]
+        form = generator.choice(("plain", "i", "plan"))
+        with allocations_after_the_check(library, comm) as found:
+            result = call(name, form, x, comm, op=op, algorithm=algorithm)
+        case = name, algorithm, op, dtype, form
+        assert not found, case
+        expected = loop_over_ranks(right, op).reshape(-1)
+        if name == "reduce_scatter":
+            expected = expected[hpcdl.share(expected.size, comm)]
+        if result is not None:  # a GPU divides complex numbers by another formula
+            assert np.allclose(read(result).astype(complex), expected.astype(complex), rtol=1e-6, atol=0), case
+
+
+@pytest.mark.parametrize("name", ["allgather", "broadcast", "gather", "scatter", "alltoall", "allreduce"])
+def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_check(comm, library, transport, name):
+    hpcdl.allreduce(library.ones(9), comm)
+    x, options = library.ones(70_001)[1:], {}
+    if name == "allreduce":
+        with library.on(library.devices - 1):
+            options["out"] = library.ones(70_000)
+    with allocations_after_the_check(library, comm) as found:
+        call(name, "plain", x, comm, **options)
+    assert not found
+
+
+# ---- kernels and calls
+
+
+@pytest.mark.ranks(4)
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("algorithm", "by_nccl", "kernels"),
+    [("ring", False, 6), ("halving", False, 6), ("binary_blocks", False, 6), ("auto", False, 2), ("auto", True, 1)],
+)
+def test_each_addition_is_one_kernel(comm, cupy, fakecuda, nccl, monkeypatch, algorithm, by_nccl, kernels):
+    """The messages are scaled: 400 KiB stand for 25 MiB."""
+    monkeypatch.setattr(settings, "NCCL", by_nccl)
+    monkeypatch.setattr(messages, "MESSAGE_BYTES", 64 << 10)
+    x = cupy.ones(100 << 10, "float32")
+    with hpcdl.plan_allreduce(x, comm, algorithm=algorithm) as plan:
+        for run in (plan, lambda: hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")):
+            before = fakecuda.counts()
+            run()
+            assert fakecuda.counts(before)["kernels"] == kernels
+    assert (read(x) == 4).all()
+
+
+def calls_before_the_first_launch(run, x, monkeypatch):
+    """Return the Python and C calls of `run` up to its first NCCL group or download, without those of failed polls."""
+    count, has_launched = 0, False
+
+    def profile(frame, event, _):
+        nonlocal count
+        count += event in ("call", "c_call") and not has_launched and frame.f_code.co_filename != __file__
+
+    def stopping(launch):
+        def stop(*arguments):
+            nonlocal has_launched
+            has_launched = True
+            return launch(*arguments)
+
+        return stop
+
+    def patient(test):
+        def poll(request, *arguments):
+            sys.setprofile(None)
+            while not test(request, *arguments):
+                time.sleep(1e-4)
+            sys.setprofile(profile)
+            return True
+
+        return poll
+
+    memory = type(Given(x).device)
+    with monkeypatch.context() as patch:
+        patch.setattr(binding.load(), "group_start", stopping(binding.load().group_start))
+        patch.setattr(memory, "download", stopping(memory.download))
+        patch.setattr(agreement._Requests, "Test", patient(agreement._Requests.Test))
+        patch.setattr(meeting.Queued, "Wait", patient(meeting.Queued.Test))
+        sys.setprofile(profile)
+        try:
+            run()
+        finally:
+            sys.setprofile(None)
+    return count
+
+
+@pytest.mark.ranks(4)
+@pytest.mark.thorough
+@pytest.mark.parametrize(("algorithm", "n"), [("auto", 1 << 14), ("ring", 1 << 16)])
+def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(comm, library, nccl, monkeypatch, algorithm, n):
+    if mpi_reads_devices() and algorithm == "ring":
+        pytest.skip("nothing is downloaded")
+    monkeypatch.setattr(settings, "NCCL", None)
+    plain, planned = [], []
+    with hpcdl.plan_allreduce(library.ones(n), comm, algorithm=algorithm) as plan:
+        for x in [library.ones(n) for _ in range(4)]:
+            planned.append(calls_before_the_first_launch(plan, x, monkeypatch))
+            run = lambda x=x: hpcdl.allreduce(x, comm, algorithm=algorithm)  # noqa: E731
+            plain.append(calls_before_the_first_launch(run, x, monkeypatch))
+    fewest_plain, fewest_planned = comm.allreduce(min(plain), min), comm.allreduce(min(planned), min)
+    if comm.rank == 0:  # for pytest -s
+        print(f"{library.name}, {algorithm}: {fewest_plain} calls, with a plan {fewest_planned}")
+    assert fewest_plain <= 1.5 * fewest_planned
+
+
+# ---- bits
+
+
+@pytest.mark.ranks(2, 4)
+@pytest.mark.thorough
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", pytest.param("float16", marks=pytest.mark.exhaustive)])
+def test_a_sum_by_auto_depends_on_neither_length_nor_place(comm, library, route, monkeypatch, dtype):
+    if route == "ipc" and library.name != "cupy":
+        pytest.skip("CUDA IPC is for CuPy")
+    monkeypatch.setattr(rounds, "STRIPE_BYTES", 100_000)
+    monkeypatch.setattr(messages, "MESSAGE_BYTES", 8192)
+    generator = random.Random(dtype)
+    terms = [np.random.default_rng(rank).standard_normal(80_000).astype(numpy_type(dtype)) for rank in range(comm.size)]
+    for n in (1, 3, generator.randrange(4, 9000), generator.randrange(70_000, 79_000)):
+        start, op = generator.randrange(1000), generator.choice(("sum", "mean"))
+        right = loop_over_ranks(terms, op)[start : start + n].astype("float32")
+        for name in ("allreduce", "reduce_scatter", "reduce"):
+            x = on_gpu(library, terms[comm.rank])[start : start + n]
+            result = call(name, generator.choice(("plain", "i", "plan")), x, comm, op=op)
+            mine = right[hpcdl.share(n, comm)] if name == "reduce_scatter" else right
+            assert result is None or read(result).astype("float32").tobytes() == mine.tobytes(), (name, n, op)
+
+
+@pytest.mark.ranks(3)
+def test_cupys_maximum_has_the_hosts_zeros_and_nans(comm, cupy, nccl, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", True)
+    values = np.array([each[comm.rank] for each in product((0.0, -0.0, -1.0, np.nan), repeat=3)], "float32")
+    found, right = hpcdl.allreduce(cupy.asarray(values), comm, op="max").get(), hpcdl.allreduce(values, comm, op="max")
+    assert np.array_equal(found, right, equal_nan=True) and np.array_equal(np.signbit(found), np.signbit(right))
+
+
+@pytest.mark.ranks(3)
+def test_more_terms_than_a_kernel_takes_are_added_in_the_same_order(comm, cupy, nccl, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", True)
+    monkeypatch.setattr(CUPY, "fused_terms", 2)
+    for dtype in ("float32", "float16"):
+        terms = [np.random.default_rng(rank).standard_normal(999).astype(dtype) for rank in range(3)]
+        x = hpcdl.allreduce(cupy.asarray(terms[comm.rank]), comm, op="mean")
+        assert x.get().tobytes() == loop_over_ranks(terms, "mean").tobytes()
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.thorough
+def test_cupys_bfloat16_is_rounded_once_and_moved_whole(comm, cupy, transport):
+    bfloat16 = numpy_type("bfloat16")
+    for n in (12, 120_000):  # eighths, whose float32 sums are exact in any order
+        terms = [(np.random.default_rng(rank).integers(-200, 200, n) / 8).astype(bfloat16) for rank in range(3)]
+        for algorithm, op in product(("auto", "ring", "binary_blocks"), ("sum", "max")):
+            x = hpcdl.allreduce(cupy.asarray(terms[comm.rank]), comm, algorithm=algorithm, op=op).get()
+            assert x.dtype == bfloat16 and x.tobytes() == loop_over_ranks(terms, op).tobytes(), (n, algorithm, op)
+        assert hpcdl.broadcast(cupy.asarray(terms[comm.rank]), comm).get().tobytes() == terms[0].tobytes()
+        assert hpcdl.allgatherv(cupy.asarray(terms[comm.rank]), comm).get().tobytes() == np.stack(terms).tobytes()
