@@ -8,6 +8,17 @@ from setuptools import Extension, find_packages, setup
 torch = ["torch>=2.9"]
 # hpcdl calls its low-level module, whose signatures have changed between minor versions.
 nccl = ["nccl4py>=0.7,<0.8"]
+# The libraries that CuPy needs where there is only a driver, with their major versions in CUDA 13. CuPy's own extra
+# "ctk" pins each to one release, which need not be the one that torch pins.
+cuda_libraries = {
+    "cuda-runtime": 13,
+    "cuda-nvrtc": 13,
+    "cublas": 13,
+    "cufft": 12,
+    "curand": 10,
+    "cusolver": 12,
+    "cusparse": 12,
+}
 plot = ["matplotlib>=3.7"]
 log = ["tensorboardX>=2.6"]
 # expecttest is what torch's own distributed tests import; selenium presses keys on the page of hpcdl draw.
@@ -79,10 +90,13 @@ setup(
         "torch": torch,
         "train": [*torch, "rich>=13.0", "safetensors>=0.4"],
         "finetune": [*torch, "rich>=13.0", "transformers>=5.0", "peft>=0.18", "datasets>=5.0"],
-        # With CUDA's own libraries: where there is only a driver, CuPy could not compile a kernel.
         # Without NCCL's library: its wheels for CUDA 12 and 13 own the same file, so one could overwrite torch's.
-        "cuda12": ["cupy-cuda12x[ctk]>=14.0", *nccl],
-        "cuda13": ["cupy-cuda13x[ctk]>=14.0", *nccl],
+        "cuda12": ["cupy-cuda12x>=14.0", *(f"nvidia-{name}-cu12" for name in cuda_libraries), *nccl],
+        "cuda13": [
+            "cupy-cuda13x>=14.0",
+            *(f"nvidia-{name}=={major}.*" for name, major in cuda_libraries.items()),
+            *nccl,
+        ],
         "nccl": nccl,  # for a CUDA build of torch, which brings the library
         "log": log,
         "plot": plot,
