@@ -35,7 +35,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run run-gpu check-extras test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -43,8 +43,9 @@ help: ## list the targets and variables
 	@sed -n 's/^\([a-z-]*\):.*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 18
 	@echo 'Variables:'
 	@printf '  %s\n' \
-	  'NP=4           ranks for run (as many as there are cores, 2 to 8)' \
+	  'NP=4           ranks for run (as many as there are cores, 2 to 8) and run-gpu (as there are GPUs)' \
 	  'ARGS=          more arguments, as in make run ARGS="--algorithm ring"' \
+	  'PROGRAM=my.py  what run-gpu runs in place of examples/gpu.py' \
 	  'TESTS=tests    what to test, as in make test TESTS=tests/mpi ARGS="-k np3"' \
 	  'NAME=speed     the study: the collectives against MPI; steps, training against gloo; a wrong name lists all' \
 	  'MPI=mpich      or openmpi, or impi (Intel MPI), each in an environment of its own' \
@@ -97,6 +98,19 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '      test the library, in about five minutes' \
 	  '  docs/tutorial/first-training.md' \
 	  '      the tutorial: from your own script to a first job'
+
+# An emulator stands in for two GPUs where there is none, and installs what it needs into build/.
+PROGRAM ?= examples/gpu.py
+GPUS     = $(if $(FAKECUDA_ORDER),0,$(shell nvidia-smi -L 2>/dev/null | grep -c '^GPU'))
+GPU_NP   = $(if $(filter file,$(origin NP)),$(if $(filter 0 1,$(GPUS)),2,$(GPUS)),$(NP))
+
+run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where there is none, on emulated ones
+	$(if $(and $(VENV),$(filter-out 0,$(GPUS))),PYTHON=$(PYTHON) tests/gpu/install.sh)
+	@PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh $(MPIEXEC) -n $(GPU_NP) $(PYTHON) $(PROGRAM) $(ARGS)
+
+# Ask pip whether the documented install lines for GPUs resolve, with and without torch; it installs nothing
+check-extras: $(READY)
+	$(PYTHON) tests/gpu/extras.py
 
 # Two jobs at once use the time in which ranks wait. Another launcher may have room for only one.
 test: $(READY) ## test the library on 2 and 3 ranks: about five minutes

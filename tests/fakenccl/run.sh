@@ -1,7 +1,7 @@
 #!/bin/sh
 # Run a command in which the real nccl4py finds a stand-in for NCCL; see README.md. It needs the emulators around it.
 set -e
-here=$(cd "$(dirname "$0")" && pwd)
+here=$(cd "$(dirname "$0")" && pwd -P)
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakenccl
 libraries=$built/$(cksum <"$here/nccl.cpp" | cut -d' ' -f1)
 mkdir -p "$built"

@@ -11,4 +11,7 @@ fi
 echo "No GPU: emulating two, order ${FAKECUDA_ORDER:=late}, CUDA-aware MPI ${FAKECUDA_AWARE:=0}"
 export FAKECUDA_ORDER FAKECUDA_AWARE
 tests=$(dirname "$0")/..
+if [ "$EMULATE" = cupy ]; then  # torch's emulator takes long to build
+  exec "$tests/fakecuda/run.sh" "$tests/fakenccl/run.sh" "$@"
+fi
 exec "$tests/fakecuda/run.sh" "$tests/torchdevice/run.sh" "$tests/fakenccl/run.sh" "$@"

@@ -4,7 +4,9 @@ import getpass
 import os
 import platform
 import re
+import shutil
 
+import pages
 import pytest
 from limits import HANG_S
 
@@ -44,6 +46,26 @@ def test_a_failed_link_ends_the_job_before_the_optimiser_steps(nccl, layer):
     done = run_ranks(2, "-c", LINK_FAILS, layer, env=DEFAULT_ROUTE, timeout_s=HANG_S)
     assert done.returncode and "has stepped" not in done.stdout
     assert re.search(r"NCCL has failed on rank \d in \S*allreduce .*has not matched", done.stderr), done.stderr
+
+
+WITH_CUPY = [each for page in pages.pages() for each in pages.blocks(page) if "tests/gpu runs it" in each.why_not]
+
+
+@pytest.mark.parametrize("block", WITH_CUPY, ids=str)
+def test_a_pages_program_with_cupy_runs(cupy, block, tmp_path):
+    ranks, name = block.start
+    (tmp_path / name).write_text(block.text)
+    done = run_ranks(ranks, name, cwd=tmp_path, env=DEFAULT_ROUTE, timeout_s=HANG_S)
+    assert done.returncode == 0 and "Warning" not in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(("ranks", "hidden"), [(3, "torch"), (2, "cupy")])
+def test_the_example_runs_with_either_library_alone_from_a_copied_jobs_folder(cupy, gpu, tmp_path, ranks, hidden):
+    file = shutil.copy(pages.ROOT / "jobs" / "gpu.py", tmp_path)
+    program = f"import runpy, sys; sys.modules[{hidden!r}] = None; runpy.run_path({file!r}, run_name='__main__')"
+    done = run_ranks(ranks, "-c", program, env=DEFAULT_ROUTE, timeout_s=HANG_S)
+    assert done.returncode == 0 and done.stdout.count(": right, route: ") == 4, done.stdout + done.stderr
+    assert ("GB/s" in done.stdout) == ("FAKECUDA_BUILT" not in os.environ)
 
 
 def test_the_doctor_writes_a_report_that_can_be_pasted(gpu, tmp_path):

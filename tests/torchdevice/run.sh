@@ -1,7 +1,7 @@
 #!/bin/sh
 # Run a command in which the CPU build of torch has two emulated CUDA devices; see README.md.
 set -e
-here=$(cd "$(dirname "$0")" && pwd)
+here=$(cd "$(dirname "$0")" && pwd -P)
 torch=$("${PYTHON:-python3}" -c 'from importlib.util import find_spec as f; print(*f("torch").submodule_search_locations if f("torch") else "")')
 if [ -z "$torch" ] || [ -e "$torch/lib/libtorch_cuda.so" ]; then
   echo "torch's devices are not emulated: that needs the CPU build of torch" >&2
