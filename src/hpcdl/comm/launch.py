@@ -1,6 +1,6 @@
-"""How this process was launched: the ranks that the launcher speaks of, the cores of the node.
+"""Detect this process's launcher from the environment, and count the cores that its node's ranks may use.
 
-Nothing here starts MPI but what is given a communicator. HPCDL_DETECT=0 has the environment left alone.
+Only the functions that take a communicator use MPI. With HPCDL_DETECT=0 the environment is ignored.
 """
 
 from __future__ import annotations
@@ -16,9 +16,8 @@ from hpcdl.switches import truth
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-# Set for every process of a job, by MPICH's mpiexec and SLURM's pmi2, by Open MPI, and by srun. SLURM_NTASKS
-# stands in a batch script too, where a forgotten mpiexec or srun is as wrong. Under an mpiexec inside SLURM it counts
-# the nodes: there it comes last.
+# The job's size according to MPICH's mpiexec or SLURM's pmi2, Open MPI, and srun. SLURM_NTASKS is also set in a batch
+# script, where it reveals a forgotten mpiexec or srun. It comes last because under mpiexec it counts the nodes.
 SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
 RANKS = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_STEP_ID")
 YIELD = "OMPI_MCA_mpi_yield_when_idle"
@@ -31,29 +30,29 @@ TORCHRUN, BATCH, SHELL, NOBODY = "torchrun", "a SLURM batch script", "a shell in
 UNKNOWN = "HPCDL_DETECT=0"
 
 NO_STEPS = range(0xFFFFFFF0, 1 << 32)
-"""Numbers that SLURM gives to what is no srun of a user's: the batch script, the shell of salloc."""
+"""The step IDs that SLURM reserves for the batch script and salloc's shell, which no srun has started."""
 
 
 class Launch(NamedTuple):
-    """Who has started this process, as far as the environment tells."""
+    """The launcher of this process, and the place that it has given to it, according to the environment."""
 
     by: str
     size: int | None = None
-    """How many processes; in a batch script or a shell, how many srun would start."""
+    """The number of processes; in a batch script or a shell, the number that srun would start."""
     rank: int | None = None
     pmi: str = ""
-    """What the processes find each other by: pmi1, pmi2, pmix; or nothing."""
+    """The process management interface: pmi1, pmi2, pmix, or empty for none."""
 
 
 def classify(environ: Mapping[str, str] = os.environ) -> Launch:
-    """Who has started this process. The name of a SLURM job says nothing: people call theirs bash or interactive."""
+    """Return this process's launcher. A SLURM job's name is not used, since users also name jobs bash."""
     if not _detect(environ):
         return Launch(UNKNOWN)
 
     def number(*names: str) -> int | None:
         return next((int(environ[name]) for name in names if environ.get(name, "").isdecimal()), None)
 
-    # First: what is around it, srun or mpiexec, has started torchrun itself.
+    # torchrun comes first: any variables of srun or mpiexec then describe torchrun's process, not this one.
     if environ.get("TORCHELASTIC_RUN_ID") not in (None, environ.get(OWN_RUN_ID)):
         return Launch(TORCHRUN, number("WORLD_SIZE"), number("RANK"))
     if "OMPI_COMM_WORLD_RANK" in environ:
@@ -67,7 +66,7 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
     step, size = number("SLURM_STEP_ID"), number("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
     if step is not None and step not in NO_STEPS:
         return Launch(SRUN, size, number("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
-    if "PMIX_RANK" in environ:  # PRRTE, which Open MPI's mpiexec is made of
+    if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
         return Launch(OPEN_MPI, None, number("PMIX_RANK"), "pmix")
     if "SLURM_JOB_ID" in environ:
         batch = "SLURM_TASK_PID" in environ and step not in NO_STEPS
@@ -76,12 +75,12 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
 
 
 def under_launcher(environ: Mapping[str, str] = os.environ) -> bool:
-    """Is this process one of an MPI job, as far as one can tell without starting MPI?"""
+    """Return whether mpiexec or srun has started this process, without starting MPI."""
     return classify(environ).by in LAUNCHERS
 
 
 def wrong_size(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
-    """A warning if MPI knows of this process alone where the launcher has started several, else None."""
+    """Return a warning if MPI's world has one rank although the launcher announces several, else None."""
     name = next((name for name in SIZES if environ.get(name, "").isdecimal()), None)
     if not _detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
         return None
@@ -99,7 +98,7 @@ def started_alone(size: int, environ: Mapping[str, str] = os.environ, vendor: st
 
 
 def right_launcher(vendor: str = "") -> str:
-    """What starts the ranks of an MPI library, named as in MPI.get_vendor()."""
+    """Return advice on how to start the ranks of an MPI library. `vendor` is its name in MPI.get_vendor()."""
     if vendor == "Open MPI":
         return (
             "Start the ranks by Open MPI's own mpiexec, or by srun --mpi=pmix where srun --mpi=list names it; "
@@ -114,7 +113,7 @@ def right_launcher(vendor: str = "") -> str:
 
 
 def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ) -> str | None:
-    """A warning if RANK and WORLD_SIZE, which torch goes by, say other than MPI does, else None."""
+    """Return a warning if RANK or WORLD_SIZE, which torch reads, differs from MPI's value, else None."""
     true = {"RANK": rank, "WORLD_SIZE": size}
     wrong = [
         f"{name}={environ[name]}" for name, value in true.items() if name in environ and environ[name] != str(value)
@@ -125,13 +124,13 @@ def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ)
 
 
 def cores_per_rank(comm: MPI.Comm) -> int:
-    """How many cores each rank of this node may use, whether the launcher binds the ranks to cores or not."""
+    """Return how many cores each rank of this node may use, with or without binding. A collective call."""
     ranks, cores, mine = _node(comm)
     return max(1, min(mine, cores // ranks))
 
 
 def crowding(comm: MPI.Comm) -> str | None:
-    """A hint if the ranks of some node outnumber its cores, else None; the same on all ranks."""
+    """Return a hint on all ranks if any node has more ranks than cores, else None. A collective call."""
     from mpi4py import MPI
 
     nodes = [(ranks, cores) for ranks, cores, _ in watched(comm).allgather(_node(comm))]
@@ -140,7 +139,7 @@ def crowding(comm: MPI.Comm) -> str | None:
 
 
 def crowded(ranks: int, cores: int, vendor: str, environ: Mapping[str, str] = os.environ) -> str | None:
-    """A hint if so many ranks outnumber the cores that they may use, else None."""
+    """Return a hint if `ranks` exceeds `cores`, else None."""
     if ranks <= cores:
         return None
     hint = f"{ranks} ranks share {cores} core{'s' if cores > 1 else ''} of a node, so they wait for each other"
@@ -154,7 +153,7 @@ def _detect(environ: Mapping[str, str]) -> bool:
 
 
 def _node(comm: MPI.Comm) -> tuple[int, int, int]:
-    """How many ranks this node has, how many cores they may use together, and how many this one."""
+    """Return this node's number of ranks, the cores that they may use together, and those of this rank alone."""
     from mpi4py import MPI
 
     mine, quota = allowed_cores(), cpu_quota()

@@ -1,4 +1,4 @@
-"""How far a rank has come on a communicator: the counts that the watchdog compares."""
+"""A rank's progress on a communicator, as counts that the watchdog compares between ranks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpcdl.diagnostics.server import Peer
 from hpcdl.errors import HpcdlError
 
 CLOSED_PLANS = 1000
-"""So many are remembered, the latest."""
+"""How many closed plans keep their number of runs; the oldest are dropped."""
 
 
 class Final(NamedTuple):
@@ -32,22 +32,22 @@ class Final(NamedTuple):
 
 
 class Counted:
-    """A communicator's operations, counted: what the watch asks of a channel."""
+    """The part of a channel that the watchdog uses: its peers, its counts of operations, and its error."""
 
     key: str
-    """The same on all ranks of the communicator, and on no other one."""
+    """Identifies the communicator: equal on all its ranks, and unique in the job."""
     rank: int
     peers: Sequence[Peer]
     interrupted = False
-    """Has this rank left a collective half-way?"""
+    """Whether this rank has left a collective half-way."""
     verdict: HpcdlError | None = None
-    """What this rank is to raise while it waits: why the ranks cannot go on together."""
+    """The error that the watchdog has set for this rank's waits to raise."""
     begun = 0
     """The number of the last operation: equal on all ranks, as they start their collectives in one order."""
     unfinished = 0
     """The number of an operation that this rank has given up, if any."""
     polls = False
-    """Whether its waits raise the verdict. A blocking call of MPI's cannot."""
+    """Whether its waits poll, and so can raise `verdict`. A blocking MPI call cannot."""
 
     def __init__(self) -> None:
         self.messages: weakref.WeakSet[Any] = weakref.WeakSet()  # of PendingMessage
@@ -62,7 +62,7 @@ class Counted:
             raise self.verdict
 
     def plan_runs(self) -> dict[int, int]:
-        """How often each plan was run, by the number of the operation that made it."""
+        """Return how often each plan has run, by the number of the operation that created it."""
         return self._closed | {plan.number: plan.runs for plan in copied(self.plans) if plan.about}
 
     def final(self, *, is_destroyed: bool = False) -> Final:
@@ -71,22 +71,25 @@ class Counted:
         return Final(last, self.plan_runs(), dict(self.sent), dict(self.received), is_destroyed)
 
     def order(self) -> dict[int, int]:
-        """How many operations have begun, at 0, and how often each plan was called: all ranks do so in one order.
+        """Return the counts that all ranks must advance in the same order: operations under 0, and each plan's runs.
 
-        Only a thread that reduces buckets does not mind when the others begin theirs.
+        Plans of gradient buckets are left out, because their thread may run them in any order with other calls.
         """
         plans = [plan for plan in copied(self.plans) if plan.about and plan.about.bucket is None]
         return {0: self.begun} | {plan.number: plan.runs for plan in plans}
 
     def remember(self, number: int, runs: int) -> None:
-        """A plan that has run so often is closed: if this rank ends, others must know that it runs no more."""
+        """Keep a closed plan's number of runs. If this rank exits, the others must learn that no further run comes."""
         self._closed[number] = runs
         if len(self._closed) > CLOSED_PLANS:
             del self._closed[next(iter(self._closed))]
 
 
 def steady_order(channel: Counted) -> dict[int, int]:
-    """Its numbers at one moment; none if they do not stand still, or this rank was interrupted: it says so itself."""
+    """Return a consistent snapshot of `channel.order()`.
+
+    It is empty if the counts keep changing, or if this rank was interrupted, which is reported separately.
+    """
     before = channel.order()
     for _ in range(10):
         if (order := channel.order()) == before:
@@ -96,13 +99,13 @@ def steady_order(channel: Counted) -> dict[int, int]:
 
 
 def cross(mine: dict[int, int], theirs: dict[str, int]) -> bool:
-    """Is each rank ahead of the other somewhere? Where all begin the same in one order, one is ahead everywhere."""
+    """Return whether each of two ranks leads in some count, which proves that they call in different orders."""
     pairs = [(count, theirs[str(key)]) for key, count in mine.items() if str(key) in theirs]
     return any(one > other for one, other in pairs) and any(one < other for one, other in pairs)
 
 
 def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
-    """Has a rank with these counts begun the operation, or that run of the plan?"""
+    """Return whether a rank with these counts has begun the operation, or that run of the plan."""
     return last >= number if run == 0 else runs is not None and runs >= run
 
 

@@ -1,6 +1,6 @@
-"""How a rank that raises ends the whole job: else the others would wait for it for ever.
+"""Abort the job when one rank raises an uncaught exception, since the others would wait for it for ever.
 
-Nothing here starts MPI: a rank that raises before it has is ended by its launcher.
+Nothing here starts MPI. If a rank raises before MPI is initialised, its launcher ends the job.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from typing import Any
 from hpcdl.errors import RankEndedError
 
 BEHIND_S = 0.5
+"""How long a rank that raises RankEndedError delays its report, so that the original error comes first."""
 READ_S, PASSED_ON_S = 2.0, 0.3
-"""How long the launcher's process on this node may take to read, and then to send it on."""
+"""How long the launcher's process on this node may take to read a rank's output, and then to forward it."""
 TOLD_S = 2 * (READ_S + PASSED_ON_S)
-"""So long a rank that has nothing else to tell waits for another one to end the job."""
+"""How long a rank waits for the abort when another rank is printing the same error."""
 
 
 _console: list[tuple[int, str]] = []
@@ -52,7 +53,7 @@ def report(text: str) -> None:
 
 
 def leave_ends_to_launcher() -> None:
-    """From now on raise errors and end no process, as gloo does. It is for ranks that no MPI launcher has started."""
+    """From now on raise errors and end no process, as gloo does. For ranks that no MPI launcher has started."""
     global _ends_job
     _ends_job = False
 
@@ -63,15 +64,15 @@ def ends_job() -> bool:
 
 
 def install_abort_hook() -> None:
-    """Have an exception that nobody catches end the job, if there is one by then."""
+    """Install an excepthook that aborts the job if MPI is running on several ranks when it is called."""
     if not isinstance(sys.excepthook, _Abort):
         sys.excepthook = _Abort(sys.excepthook)
 
 
 def wait_until_read(*others: int) -> None:
-    """Give the launcher time to pass on what this rank has printed: of a job that is aborted it drops the rest.
+    """Wait until the launcher has forwarded this rank's output. An abort would discard what it has not.
 
-    `others` are descriptors that it has printed to besides those of sys.stdout and sys.stderr.
+    `others` are file descriptors to wait for besides those of sys.stdout and sys.stderr.
     """
     end = time.monotonic() + READ_S
     descriptors = list(others)
@@ -87,16 +88,16 @@ def wait_until_read(*others: int) -> None:
 
 
 def _unread(descriptor: int) -> int:
-    """How many bytes stand in a pipe."""
+    """Return the number of unread bytes in a pipe."""
     count = array("i", [0])
     fcntl.ioctl(descriptor, termios.FIONREAD, count)
     return count[0]
 
 
 class _Abort:
-    """An excepthook that shows the error as the one before it does, and ends the job.
+    """An excepthook that prints the error through the previous hook, and aborts the job.
 
-    What several ranks raise alike, called from the same lines, one of them shows.
+    If several ranks have the same traceback, only one of them prints it.
     """
 
     def __init__(self, before: Any) -> None:
@@ -105,7 +106,7 @@ class _Abort:
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         MPI = sys.modules.get("mpi4py.MPI")
         runs = MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1
-        if not runs or not _ends_job or os.getpid() != self.process:  # a forked child is no rank
+        if not runs or not _ends_job or os.getpid() != self.process:  # a forked child is not a rank
             self.before(kind, error, trace)
             return
         assert MPI is not None
@@ -115,14 +116,14 @@ class _Abort:
             watch.flush()
         with suppress(OSError, ValueError):
             sys.stdout.flush()
-        if isinstance(error, RankEndedError):  # who has ended may be about to say why, and to end the job
+        if isinstance(error, RankEndedError):  # the rank that has ended may be about to print the cause
             time.sleep(BEHIND_S)
         with redirect_stderr(StringIO()) as text:
             self.before(kind, error, trace)
         if watch is not None and watch.told_elsewhere(text.getvalue()):
             time.sleep(TOLD_S)
         who = f"rank {world.rank} of {world.size} on {os.uname().nodename} raised, and ends the job:"
-        # torch's init_process_group puts a hook around this one that collects what is written, to show it afterwards.
+        # torch's init_process_group wraps this hook in one that buffers stderr, and the abort would lose that buffer.
         collected = isinstance(sys.stderr, StringIO) and sys.__stderr__ is not None
         with redirect_stderr(sys.__stderr__ if collected else sys.stderr):
             report(f"{who}\n{text.getvalue()}")

@@ -1,6 +1,6 @@
 """The flight recorder: the last 1,000 operations of this process, always on.
 
-One costs less than a microsecond, so what is written down is what is at hand; words are made when it is read.
+Recording one takes less than a microsecond, because only raw values are stored. They are formatted when they are read.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ LENGTH = 1000
 
 @dataclass(slots=True)
 class About:
-    """What an operation is; all runs of a plan share one."""
+    """The description of an operation. All runs of a plan share one."""
 
     call: str
-    """As the ranks agree on it, such as "allreduce sum of float32 1000 by auto"."""
+    """The text that the ranks compare, such as "allreduce sum of float32 1000 by auto"."""
     comm: str
-    """The same on all ranks of the communicator."""
+    """The communicator's key, which is equal on all its ranks."""
     nbytes: int = 0
     algorithm: str = ""
-    """What was taken in the end."""
+    """The algorithm that has run, with "auto" resolved."""
     bucket: int | None = None
     """The number of the gradient bucket, if it is one."""
     route: str = ""
@@ -42,11 +42,18 @@ class About:
 
 
 Operation: TypeAlias = list[Any]
-"""A list, which costs a tenth of what an object does:
+"""One recorded operation. It is a list, which takes a tenth of an object's time to create, with these indices:
 
-ABOUT, NUMBER the communicator's number of it, RUN of a plan (else 0), CODE and INSTRUCTION where it was called, THREAD,
-and in nanoseconds BEGAN, CHECKED when the check had ended, WAITS since somebody waits for it, and ENDED.
-One that runs while the rank computes also has NEEDED: when the rank stopped to wait for it, or 0.
+    ABOUT               its `About`
+    NUMBER              its sequence number on the communicator
+    RUN                 which run of a plan it is; 0 for a plain call
+    CODE, INSTRUCTION   the caller's code object and bytecode offset
+    THREAD              the calling thread
+    BEGAN               when it began, in nanoseconds like the rest; 0 means not yet
+    CHECKED             when the consistency check ended
+    WAITS               since when a thread has been waiting for it
+    ENDED               when it ended
+    NEEDED              only if it overlaps computation: when the rank stopped computing to wait for it
 """
 ABOUT, NUMBER, RUN, CODE, INSTRUCTION, THREAD, BEGAN, CHECKED, WAITS, ENDED, NEEDED = range(11)
 
@@ -56,7 +63,7 @@ now = perf_counter_ns
 
 @cache
 def boot() -> str:
-    """The same for all that runs on one machine since it was started; empty if it cannot be told."""
+    """Return the kernel's boot ID, which all processes and containers of a machine share; empty if it is unknown."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return file.read().strip()
@@ -65,7 +72,7 @@ def boot() -> str:
 
 
 class Traffic:
-    """What this process has sent since it began, besides what the kernel counts."""
+    """Counters of the bytes that this process has sent, except those that the C kernel counts."""
 
     sent_bytes = 0
     saved_bytes = 0
@@ -77,7 +84,7 @@ traffic = Traffic()
 operations: deque[Operation] = deque(maxlen=LENGTH)
 keep = operations.append
 readers: list[deque[Operation]] = []
-"""Who gets every operation as it begins."""
+"""Queues that receive every operation as it begins, such as the tracer's."""
 other_records: list[Callable[[], list[Operation]]] = []
 """Each returns operations that have ended and were recorded elsewhere: by the C kernel, while there are no readers."""
 
@@ -86,13 +93,14 @@ _LIBRARIES = (_PACKAGE, os.path.dirname(os.__file__) + os.sep, "<frozen")
 
 
 def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
-    """Write down that an operation begins, called by the frame so many above this function's caller.
+    """Record the start of an operation, and return its record.
 
-    With None the caller is looked for, which takes longer: the first frame that is no library's.
+    The call site is `depth` frames above this function's caller. With None it is the innermost frame outside any
+    library, which takes longer to find.
     """
     try:
         frame = sys._getframe(1) if depth is None else sys._getframe(depth + 1)
-    except ValueError:  # nobody's: an exit hook, say
+    except ValueError:  # the stack is not that deep, as in an exit hook
         frame = sys._getframe()
     if depth is None:
         frame = _user(frame)
@@ -109,7 +117,7 @@ def need(operation: Operation) -> None:
 
 
 def place(code: CodeType, instruction: int) -> str:
-    """Where in a program that is, such as train.py:17."""
+    """Return the file and line of a bytecode offset, such as train.py:17."""
     line = code.co_firstlineno
     for start, end, number in code.co_lines():
         if start <= instruction < end and number is not None:
@@ -118,7 +126,7 @@ def place(code: CodeType, instruction: int) -> str:
 
 
 def describe(operation: Operation) -> str:
-    """An operation in words, such as "operation 41, allreduce sum of float32 1000 by ring, called at train.py:17"."""
+    """Return a text such as "operation 41, allreduce sum of float32 1000 by ring, called at train.py:17"."""
     run = f", run {operation[RUN]} of the plan" if operation[RUN] else ""
     return (
         f"operation {operation[NUMBER]}, {operation[ABOUT].call}{run}, "
@@ -127,29 +135,29 @@ def describe(operation: Operation) -> str:
 
 
 def in_flight() -> Iterator[Operation]:
-    """What has begun and not ended, the oldest first."""
+    """Yield the operations that have begun and not ended, the oldest first."""
     for operation in copied(operations):
         if not operation[ENDED]:
             yield operation
 
 
 def snapshot() -> list[Operation]:
-    """All that is remembered, the oldest first."""
+    """Return all recorded operations, including the C kernel's, the oldest first."""
     others = [operation for read in other_records for operation in read()]
     return sorted(copied(operations) + others, key=lambda operation: operation[BEGAN])[-LENGTH:]
 
 
 def copied(things: Iterable[Thing]) -> list[Thing]:
-    """All that there are now, also while other threads add some."""
+    """Return a list of a collection's items, even while other threads add to it."""
     while True:
         try:
             return list(things)
-        except RuntimeError:  # one was added just now
+        except RuntimeError:  # its size has changed during the iteration
             continue
 
 
 def copy_to(other: deque[Operation]) -> None:
-    """Hand every operation to this one too, as it begins."""
+    """Append every new operation to this queue too, in place of any earlier one. A `maxlen` of 0 turns that off."""
     global keep
     remember, copy = operations.append, other.append
 
@@ -179,7 +187,7 @@ def thread_frames() -> dict[int, FrameType]:
 
 
 def whereabouts(frame: FrameType) -> str:
-    """What a thread does now, by its innermost frame and the first of the user's own around it."""
+    """Describe where a thread is: its innermost frame, and the nearest frame of the user's code."""
     inner, user = frame, _user(frame)
     text = f"in {inner.f_code.co_name} at {place(inner.f_code, inner.f_lasti)}"
     if user is not inner and not _is_library(user.f_code.co_filename):
@@ -188,7 +196,7 @@ def whereabouts(frame: FrameType) -> str:
 
 
 def _user(frame: FrameType) -> FrameType:
-    """The innermost frame that is no library's; if all are, the outermost."""
+    """Return the innermost frame outside any library, or the outermost frame if there is none."""
     while _is_library(frame.f_code.co_filename) and frame.f_back is not None:
         frame = frame.f_back
     return frame
@@ -196,7 +204,7 @@ def _user(frame: FrameType) -> FrameType:
 
 @cache
 def _is_library(file: str) -> bool:
-    """Is it ours, the standard library's or an installed package's, and so no place that a user would look at?"""
+    """Return whether a file belongs to hpcdl, the standard library or an installed package."""
     return file.startswith(_LIBRARIES) or "site-packages" in file or "dist-packages" in file
 
 

@@ -1,8 +1,8 @@
-"""The watchdog: finds out who is missing when a collective does not complete.
+"""The watchdog: finds out which rank is missing when a collective does not complete.
 
-Each process has two threads that mostly sleep: one answers the other ranks' questions, the other checks once a second
+Each process has two threads that mostly sleep: one answers the other ranks' queries, the other checks once a second
 what this rank waits for. They use sockets and no MPI, so they work while the ranks are stuck in MPI.
-The addresses travel with the first collective on a communicator.
+The ranks exchange their addresses in the first collective on a communicator.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ MOST_IN_TURN = 10
 MOST_INQUIRED = 8
 """A waiting rank checks its predecessors up to the next that waits too, but at most this many at a tick."""
 STUCK_S = 30.0
-"""For this long a blocking call of MPI's may outlast a lost rank. Only the end of the process interrupts one."""
+"""How long a rank may stay in an MPI call after losing a peer. Only ending the process interrupts that call."""
 NEVER = 1 << 62
 """The number of an operation that no rank ever enters."""
 
 
 class Watch:
-    """The watchdog of one process, which has this rank among `ranks`."""
+    """The watchdog of one process. `rank` is its rank in the job, and `ranks` the job's size."""
 
     def __init__(self, rank: int, ranks: int = 1) -> None:
         self.rank, self.pid, self.serial = rank, os.getpid(), 0
@@ -91,7 +91,7 @@ class Watch:
         threading.Thread(target=self._look, name="hpcdl watch", daemon=True).start()
 
     def card(self) -> str:
-        """Return what the other ranks must know to ask this one, for one more communicator."""
+        """Return this watchdog's address and token as JSON, with a new serial number for a new communicator."""
         self.serial += 1
         peer = Peer(self.rank, self.host, self.serial, self.server.port, self.server.token, self.addresses)
         return json.dumps(peer, separators=(",", ":"))
@@ -99,7 +99,7 @@ class Watch:
     def follow(self, channel: Counted) -> None:
         """Watch this communicator too."""
         if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
-            self.server.add(self.addresses)  # not every launcher says so, nor knows of containers
+            self.server.add(self.addresses)  # the launcher may not have announced other hosts or containers
         self.channels.add(channel)
         self.exits.follow(channel)
 
@@ -131,7 +131,7 @@ class Watch:
             case "survey" if channel := self._channel(question["operation"][0]):
                 return {"lines": self.surveys.shared(channel, tuple(question["operation"]), question["level"])}
             case "report":
-                # On another thread: a survey takes longer than the asker waits.
+                # On another thread, since a survey takes longer than the client's timeout.
                 self.server.try_thread(self._report, question["request"], question["level"])
             case "teller":
                 return {"rank": self._telling.setdefault(question["text"], question["for"])}
@@ -147,7 +147,7 @@ class Watch:
         return {}
 
     def _state(self, key: str, number: int, run: int) -> Answer:
-        """How far this rank has come in an operation, and what it does now."""
+        """Return whether this rank has entered and completed an operation, its last one, and where it is now."""
         channel = self._channel(key)
         came = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
         mine = [each for each in snapshot() if each[ABOUT].comm == key]
@@ -164,7 +164,7 @@ class Watch:
         return next((each for each in copied(self.channels) if each.key == key), None)
 
     def _peers(self) -> Iterator[Peer]:
-        """All that this rank has met."""
+        """Return the peers of all watched communicators, with repetitions."""
         return (peer for channel in copied(self.channels) for peer in channel.peers)
 
     # ---- checking this rank's operations -------------------------------------------------------------------------
@@ -191,7 +191,7 @@ class Watch:
                 if id(operation) not in of_messages:
                     collectives.setdefault(operation[ABOUT].comm, operation)
         self._waits_on = {*collectives}
-        # Stalls first: each of the other questions may take a time-out where a host is down.
+        # Report stalls first: if a host is down, each of the later queries may run into its timeout.
         for key, (operation, waited_s) in waiting.items():
             if waited_s >= settings.STALL_S > 0:
                 self._stalled(self._channel(key), operation)
@@ -210,7 +210,7 @@ class Watch:
                 message.check(channel, self.exits)
 
     def _find_the_lost(self, channel: Counted, operation: Operation) -> None:
-        """Raise the alarm if a rank that is waited for can never arrive."""
+        """Check whether an operation can never complete, because a rank has ended or is in a different collective."""
         number, run = operation[NUMBER], operation[RUN]
         if ended := self.exits.ended_before(channel, number, run):
             self._alarm(channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed)
@@ -229,7 +229,7 @@ class Watch:
             return
 
     def _alarm(self, channel: Counted, rank: int, what: str, operation: Operation, raises: bool = False) -> None:
-        """End the job. If that is its launcher's business, or with `raises`, have the waiting ranks raise instead."""
+        """End the job because of a lost rank. Without an MPI launcher, or with `raises`, the waiting ranks raise."""
         if raises or not ends_job():
             if channel.verdict is None and not operation[ENDED]:
                 text = f"{name_of(channel, rank)} {what} {describe(operation)}"
@@ -242,7 +242,7 @@ class Watch:
         # Many ranks may notice it. The first to print it ends the others.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
         if operation[ENDED]:
-            return  # the rank was lost after it
+            return  # the lost rank had done its part
         main = thread_frames().get(threading.main_thread().ident or 0)
         stack = "".join(traceback.format_stack(main)) if main else ""
         self._say(
@@ -252,7 +252,7 @@ class Watch:
         end_job()
 
     def _stalled(self, channel: Counted | None, operation: Operation) -> None:
-        """Have one rank report who is missing."""
+        """Request a report on the ranks that a stalled operation waits for. Only one rank prints it."""
         identity, what = (operation[ABOUT].comm, operation[NUMBER], operation[RUN]), describe(operation)
         if channel is not None:
             self._report({"operation": identity, "what": what, "waited_s": settings.STALL_S}, RANK)
@@ -272,7 +272,7 @@ class Watch:
         return is_new
 
     def _report(self, request: Answer, level: int) -> None:
-        """Pass a request for a stall report on to the next level, or at the last one print the report; once."""
+        """Forward a request for a stall report from rank to host to job, where it is printed. Ignore duplicates."""
         identity = tuple(request["operation"])
         channel = self._channel(identity[0])
         if channel is None or not self._is_new(level, identity):
@@ -291,13 +291,13 @@ class Watch:
             end_job()
 
     def survey(self, channel: Counted, identity: Identity) -> list[str]:
-        """Return how far all ranks have come in an operation, in lines. All may ask at once; it takes seconds."""
+        """Return lines on each rank's progress in an operation. All ranks may call it at once. It can take seconds."""
         if len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, identity)
         return self.surveys.of(channel, range(len(channel.peers)), identity)
 
     def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
-        """Return what these ranks do, or all others, where they are waited for outside a collective; takes seconds."""
+        """Return lines on what these ranks, or all others, are doing, for a wait outside a collective. Can be slow."""
         if ranks is None and len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, (channel.key, NEVER, 0))
         others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
@@ -308,7 +308,7 @@ class Watch:
         report(f"hpcdl: {text}\n")
 
     def teller(self, text: str) -> int:
-        """Which rank tells this error, that several may raise? The lowest one that answers keeps the list."""
+        """Return the rank that is to print a text that several may have: the first to claim it from the lowest rank."""
         question = {"text": crc32(text.encode(errors="replace")), "for": self.rank}
         peers = {peer.rank: peer for peer in self._peers()}
         until = time.monotonic() + client.ASK_S
@@ -321,7 +321,7 @@ class Watch:
         return int(self._answer({"ask": "teller", **question})["rank"])
 
     def trace_to(self, file: str, barrier: Callable[[], object]) -> None:
-        """End the trace, and begin another if a file is named; on all ranks."""
+        """End the trace, and begin another if a file is named. A collective call."""
         self.relay.flush(last=True)
         barrier()
         record.copy_to(deque(maxlen=0))
@@ -329,7 +329,7 @@ class Watch:
         barrier()
 
     def leave(self) -> None:
-        """The program ends: tell others how far it has come, while this process can still be asked."""
+        """At the program's exit, send this rank's final counts to the others, and then stop answering queries."""
         self._stop.set()
         for operation in () if ends_job() else in_flight():  # no MPI_Finalize will complete them
             if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
@@ -353,7 +353,7 @@ class Watch:
             finalizing.start(text, settings.STALL_S, peer.port, self.client.addresses_of(peer))
 
     def _forget(self) -> None:
-        """Answer no more questions. A forked child is not the process that they are meant for."""
+        """Stop answering queries: at exit, and in a forked child, which must not answer for its parent."""
         self.server.close()
         self.channels.clear()
 
@@ -362,7 +362,7 @@ _watch: Watch | None = None
 
 
 def watch() -> Watch:
-    """This process's watch, which the first communicator of several ranks starts."""
+    """Return this process's watchdog, and start it at the first call."""
     global _watch
     if _watch is None:
         _watch = Watch(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
@@ -370,7 +370,7 @@ def watch() -> Watch:
 
 
 def follow(channel: Counted) -> None:
-    """Look after what is waited for on this communicator, too."""
+    """Watch the waits on this communicator too, if the watchdog is running."""
     if _watch is not None:
         _watch.follow(channel)
 
@@ -382,26 +382,26 @@ def retire(channel: Counted, *, is_destroyed: bool = False) -> None:
 
 
 def flush() -> None:
-    """Bring the trace to its file before the job is ended."""
+    """Write the buffered trace to its file, before the job is aborted."""
     if _watch is not None:
         with suppress(Exception):
             _watch.relay.flush(last=True)
 
 
 def told_elsewhere(text: str) -> bool:
-    """Does another rank tell this error, and end the job? If in doubt, none does."""
+    """Return whether another rank prints this error and ends the job; False if that cannot be determined."""
     with suppress(Exception):
         return _watch is not None and _watch.teller(text) != _watch.rank
     return False
 
 
 def has_left(rank: int) -> bool:
-    """Has that rank of the job told this one that its program ends?"""
+    """Return whether that rank of the job has announced its exit to this one."""
     return _watch is not None and rank in _watch.exits.notices
 
 
 def leave() -> None:
-    """The program ends."""
+    """Announce this rank's exit, unless this is a forked child."""
     if _watch is not None and _watch.pid == os.getpid():
         _watch.leave()
 
@@ -410,7 +410,7 @@ def end_job(status: int = 1) -> None:
     """End all ranks, from any thread. Where no MPI launcher has started them, end only this one."""
     flush()
     wait_until_read()
-    # Should MPI not manage: the launcher ends the job of a process that ends so.
+    # In case MPI_Abort hangs: the launcher ends the job when a process exits without MPI_Finalize.
     with suppress(RuntimeError):  # no thread can be started
         threading.Timer(3, os._exit, [status]).start()
     if ends_job() and MPI.Query_thread() == MPI.THREAD_MULTIPLE and MPI.Is_initialized() and not MPI.Is_finalized():
@@ -419,7 +419,7 @@ def end_job(status: int = 1) -> None:
 
 
 def parse(text: str) -> Peer:
-    """A peer from its card."""
+    """Return the peer that a `Watch.card` describes."""
     return parse_all([text])[0]
 
 

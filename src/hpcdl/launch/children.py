@@ -1,6 +1,6 @@
 """Child processes of a rank that call init_process_group, such as workers started with multiprocessing.Process.
 
-They are no MPI ranks, so their groups are gloo's. If every copy of the program starts a whole group of them, only the
+They are not MPI ranks, so their groups are gloo's. If every copy of the program starts a whole group of them, only the
 parent's group runs (see node.py): the others would repeat its training, or join its rendezvous.
 """
 
@@ -52,7 +52,7 @@ def in_child() -> bool:
 
 
 def track(rank: int, node: Parent | Copy | None) -> None:
-    """Tell every multiprocessing child of this rank where it comes from."""
+    """Pass an `Origin` to every multiprocessing child of this rank."""
     global _origin
     _origin = Origin(os.getpid(), rank)
     copy = node if isinstance(node, Copy) and node.connected else None

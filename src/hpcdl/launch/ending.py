@@ -1,4 +1,4 @@
-"""How a rank of hpcdl run ends: a failure of one ends the job, since the others would wait for it."""
+"""End the job when a rank of hpcdl run fails, since the others would wait for it."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Ending(AbstractContextManager[None]):
         return os.getpid() == self._pid and not MPI.Is_finalized() and self.world.size > 1  # a fork is no rank
 
     def _all_exit(self, code: Any) -> bool:
-        """Do the others exit with a status too, and soon? Then none is aborted, whose files may be open."""
+        """Return whether all ranks exit with a status soon. Then no abort is needed, which could truncate files."""
         if not isinstance(code, int):
             return False
         request, until = self._leaving.Ibarrier(), time.monotonic() + (STOPPING_S if code == STOPPED else 1)

@@ -27,7 +27,7 @@ _reserved: list[socket.socket] = []
 
 
 def prepare(world: MPI.Intracomm, options: Options) -> None:
-    """Set the variables. A collective call."""
+    """Set torchrun's variables in this rank's environment. A collective call."""
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
@@ -63,7 +63,7 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
     if launcher != TORCHRUN:
         os.environ[OWN_RUN_ID] = run_id
     if "SLURM_JOB_ID" in os.environ and launcher != SRUN:
-        # Lightning and Ignite trust these, which under mpiexec tell of its daemons.
+        # Lightning and Ignite read these, but under mpiexec they describe its daemons.
         true = {"PROCID": world.rank, "NTASKS": world.size, "LOCALID": hpcdl.local_rank(), "NNODES": len(own.nodes)}
         true |= {"NTASKS_PER_NODE": hpcdl.local_size(), "NODEID": own.nodes.index(own.node)}
         os.environ.update({f"SLURM_{name}": str(value) for name, value in true.items()})
@@ -77,11 +77,14 @@ def rank_variables(world: MPI.Intracomm) -> dict[str, str]:
 
 
 def master(world: MPI.Intracomm) -> tuple[str, str]:
-    """Where rank 0 will listen: as the user has it on rank 0, else at a free port of an address that all can reach."""
+    """Return the address and port of torch's store on rank 0. A collective call.
+
+    They are rank 0's MASTER_ADDR and MASTER_PORT if set; otherwise an address that all hosts reach, and a free port.
+    """
     own = [os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT")]
     address, port = watched(world).bcast(own)
     if world.rank == 0 and not port:
-        # Bound, so that nobody else is given it, but not listening, so that torch's store may, once or several times.
+        # Binding reserves the port. This socket does not listen, so torch's store can, any number of times.
         _reserved.append(bind("", reuse=True))
         port = str(_reserved[-1].getsockname()[1])
     one_node = hpcdl.local_size(world) == world.size

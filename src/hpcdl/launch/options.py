@@ -387,7 +387,7 @@ def _python(words: list[str], options: Options) -> None:
 
 
 def disagreement(options: Options, nodes: Sequence[Sequence[int]], rank: int) -> str | None:
-    """Say how the options contradict the running ranks, which `nodes` lists by node. Return None if they agree."""
+    """Return an error message if the options contradict the running ranks, which `nodes` lists by node; else None."""
     size, node = sum(map(len, nodes)), next(index for index, ranks in enumerate(nodes) if rank in ranks)
     started = f"the launcher has started {size} on {len(nodes)} node{'s' * (len(nodes) > 1)}"
     if options.total not in (None, size):

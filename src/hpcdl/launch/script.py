@@ -22,7 +22,7 @@ _replaced: list[ModuleType] = []
 
 
 def missing(options: Options) -> str | None:
-    """Say that this host lacks the program's file, or return None."""
+    """Return an error message if this host lacks the program's file, else None."""
     host = os.uname().nodename
     if options.kind == "executable" and not shutil.which(options.program[0]):
         return f"{host} has no executable {options.program[0]}"

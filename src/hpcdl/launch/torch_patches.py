@@ -1,4 +1,4 @@
-"""hpcdl in gloo's seat: what hpcdl.run changes in torch, so that programs and frameworks need not know our name."""
+"""The functions of torch that hpcdl run wraps, so that programs written for gloo use hpcdl without naming it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hpcdl_backend import register
 
 
 class _Name(str):
-    """A name that is known again when a program hands it back."""
+    """A backend name that can be recognised by identity when a program passes it back."""
 
 
 GLOO = _Name("gloo")
@@ -25,7 +25,7 @@ GLOO = _Name("gloo")
 
 
 def take(backend: str, rank: int, node: Parent | Copy | None, obstacle: str = "") -> None:
-    """Have the groups that a program makes for CPU tensors be of this backend, and `node` run what it spawns.
+    """Patch torch so that process groups for CPU tensors use this backend, and spawned workers run on `node`.
 
     `obstacle` says why the backend hpcdl cannot run. The groups are then gloo's, unless the program names hpcdl.
     """

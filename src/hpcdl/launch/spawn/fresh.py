@@ -1,4 +1,4 @@
-"""Keep what one worker leaves in its rank from the next one, which under python would be a new process."""
+"""Reset the state that a worker leaves in its rank. Under plain python the next worker would be a new process."""
 
 from __future__ import annotations
 

@@ -137,7 +137,7 @@ class First:
 
 
 def follow(link: Link) -> int:
-    """Run MPI's daemon whenever the first launcher says so, pass signals on to that, and return the job's status."""
+    """Run MPI's daemon at the first launcher's request, forward signals to that launcher; return the job's status."""
     os.environ.pop(SECRET, None)
     signals, daemon = SimpleQueue[int](), None
 

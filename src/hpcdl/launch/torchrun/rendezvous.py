@@ -33,7 +33,7 @@ KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 9}
 
 
 class Node(NamedTuple):
-    """What a launcher says of itself."""
+    """A launcher's description of its node."""
 
     host: str
     ranks: int
@@ -87,7 +87,7 @@ class Member(NamedTuple):
 
 
 class Rendezvous:
-    """One launcher's way to the others. Each method raises UsageError if the job cannot start."""
+    """Connects one launcher to the others. Each method raises UsageError if the job cannot start."""
 
     def __init__(self, options: Options, node: Node) -> None:
         self._options, self._node = options, node
@@ -130,7 +130,7 @@ class Rendezvous:
         return bound
 
     def gather(self, listeners: list[socket.socket], count: range) -> list[Member]:
-        """Wait until so many nodes have come, and return the others in their order. Close the listeners."""
+        """Wait until enough nodes have joined, and return the others in order. Close the listeners."""
         members: list[Member] = []
         until, key = self._until, self._key()
         with ExitStack() as stack:
