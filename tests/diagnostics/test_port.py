@@ -22,7 +22,7 @@ INTERFACE = "127.0.0.2"
 def watches(monkeypatch, no_socket_timeouts):
     made = []
     monkeypatch.setattr(watch, "addresses", lambda: [INTERFACE])
-    monkeypatch.setattr(Watch, "_look", lambda self: None)
+    monkeypatch.setattr(Watch, "_check_regularly", lambda self: None)
     yield lambda *given: made.append(Watch(*given)) or made[-1]
     for each in made:
         each._forget()

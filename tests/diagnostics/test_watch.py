@@ -31,7 +31,7 @@ class Comm(watch.Counted):
         record.operations.remove(operation)  # nobody else shall find it
         operation[record.ENDED] = ended
         for _ in range(times):
-            self.watch._find_the_lost(self, operation)
+            self.watch._check_peers(self, operation)
 
 
 @pytest.fixture

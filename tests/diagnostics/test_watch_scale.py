@@ -41,7 +41,7 @@ class Job:
 
     def check(self, rank):
         for _ in range(3):
-            self.watches[rank]._find_the_lost(self.channels[rank], self.operation)
+            self.watches[rank]._check_peers(self.channels[rank], self.operation)
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def job(monkeypatch, no_socket_timeouts):
     monkeypatch.setattr(watch, "whereabouts", lambda frame: "in main")
     monkeypatch.setattr(watch, "end_job", lambda: None)
     monkeypatch.setattr(watch.finalizing, "start", lambda *_: None)
-    monkeypatch.setattr(Watch, "_look", lambda self: None)
+    monkeypatch.setattr(Watch, "_check_regularly", lambda self: None)
     monkeypatch.setattr(Watch, "_say", staticmethod(said.append))
     yield lambda size, per_host=1000: jobs.append(Job(size, per_host, said)) or jobs[-1]
     for each in jobs:

@@ -84,11 +84,11 @@ def wrong_size(size: int, environ: Mapping[str, str] = os.environ, vendor: str =
     name = next((name for name in SIZES if environ.get(name, "").isdecimal()), None)
     if not _detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
         return None
-    says = f"{name} says {environ[name]} processes, but MPI says this is rank 0 of 1"
+    conflict = f"{name} says {environ[name]} processes, but MPI says this is rank 0 of 1"
     by = classify(environ).by
     if by in (BATCH, SHELL):
-        return f"{says}: {by} is one process. {right_launcher(vendor)}"
-    return f"{says}: if they were started together, each now trains alone. {right_launcher(vendor)}"
+        return f"{conflict}: {by} is one process. {right_launcher(vendor)}"
+    return f"{conflict}: if they were started together, each now trains alone. {right_launcher(vendor)}"
 
 
 def started_alone(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
@@ -114,9 +114,9 @@ def right_launcher(vendor: str = "") -> str:
 
 def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ) -> str | None:
     """Return a warning if RANK or WORLD_SIZE, which torch reads, differs from MPI's value, else None."""
-    true = {"RANK": rank, "WORLD_SIZE": size}
+    expected = {"RANK": rank, "WORLD_SIZE": size}
     wrong = [
-        f"{name}={environ[name]}" for name, value in true.items() if name in environ and environ[name] != str(value)
+        f"{name}={environ[name]}" for name, value in expected.items() if name in environ and environ[name] != str(value)
     ]
     if not _detect(environ) or not wrong:
         return None
@@ -125,8 +125,8 @@ def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ)
 
 def cores_per_rank(comm: MPI.Comm) -> int:
     """Return how many cores each rank of this node may use, with or without binding. A collective call."""
-    ranks, cores, mine = _node(comm)
-    return max(1, min(mine, cores // ranks))
+    ranks, cores, allowed = _node(comm)
+    return max(1, min(allowed, cores // ranks))
 
 
 def crowding(comm: MPI.Comm) -> str | None:
@@ -156,12 +156,12 @@ def _node(comm: MPI.Comm) -> tuple[int, int, int]:
     """Return this node's number of ranks, the cores that they may use together, and those of this rank alone."""
     from mpi4py import MPI
 
-    mine, quota = allowed_cores(), cpu_quota()
+    allowed, quota = allowed_cores(), cpu_quota()
     node = watched(comm).Split_type(MPI.COMM_TYPE_SHARED)
-    every = node.allgather((mine, quota))
+    gathered = node.allgather((allowed, quota))
     node.Free()
-    cores = len(set[int]().union(*(cores for cores, _ in every)))
-    quotas = {quota for _, quota in every}  # ranks of one control group share one
+    cores = len(set[int]().union(*(cores for cores, _ in gathered)))
+    quotas = {quota for _, quota in gathered}  # ranks of one control group share one
     if None not in quotas:
         cores = min(cores, sum(each.cores for each in quotas))
-    return len(every), cores, min(len(mine), quota.cores) if quota else len(mine)
+    return len(gathered), cores, min(len(allowed), quota.cores) if quota else len(allowed)

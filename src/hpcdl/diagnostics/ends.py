@@ -18,11 +18,11 @@ from typing import Any
 
 from hpcdl.errors import RankEndedError
 
-BEHIND_S = 0.5
+CAUSE_FIRST_S = 0.5
 """How long a rank that raises RankEndedError delays its report, so that the original error comes first."""
-READ_S, PASSED_ON_S = 2.0, 0.3
+READ_S, FORWARD_S = 2.0, 0.3
 """How long the launcher's process on this node may take to read a rank's output, and then to forward it."""
-TOLD_S = 2 * (READ_S + PASSED_ON_S)
+OTHER_REPORT_S = 2 * (READ_S + FORWARD_S)
 """How long a rank waits for the abort when another rank is printing the same error."""
 
 
@@ -84,7 +84,7 @@ def wait_until_read(*others: int) -> None:
         with suppress(OSError):  # no pipe
             while time.monotonic() < end and _unread(descriptor):
                 time.sleep(0.01)
-    time.sleep(PASSED_ON_S)
+    time.sleep(FORWARD_S)
 
 
 def _unread(descriptor: int) -> int:
@@ -100,14 +100,14 @@ class _Abort:
     If several ranks have the same traceback, only one of them prints it.
     """
 
-    def __init__(self, before: Any) -> None:
-        self.before, self.process = before, os.getpid()
+    def __init__(self, previous_hook: Any) -> None:
+        self.previous_hook, self.process = previous_hook, os.getpid()
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         MPI = sys.modules.get("mpi4py.MPI")
-        runs = MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1
-        if not runs or not _ends_job or os.getpid() != self.process:  # a forked child is not a rank
-            self.before(kind, error, trace)
+        has_peers = MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1
+        if not has_peers or not _ends_job or os.getpid() != self.process:  # a forked child is not a rank
+            self.previous_hook(kind, error, trace)
             return
         assert MPI is not None
         world = MPI.COMM_WORLD
@@ -117,15 +117,15 @@ class _Abort:
         with suppress(OSError, ValueError):
             sys.stdout.flush()
         if isinstance(error, RankEndedError):  # the rank that has ended may be about to print the cause
-            time.sleep(BEHIND_S)
+            time.sleep(CAUSE_FIRST_S)
         with redirect_stderr(StringIO()) as text:
-            self.before(kind, error, trace)
-        if watch is not None and watch.told_elsewhere(text.getvalue()):
-            time.sleep(TOLD_S)
-        who = f"rank {world.rank} of {world.size} on {os.uname().nodename} raised, and ends the job:"
+            self.previous_hook(kind, error, trace)
+        if watch is not None and watch.is_reported_elsewhere(text.getvalue()):
+            time.sleep(OTHER_REPORT_S)
+        heading = f"rank {world.rank} of {world.size} on {os.uname().nodename} raised, and ends the job:"
         # torch's init_process_group wraps this hook in one that buffers stderr, and the abort would lose that buffer.
         collected = isinstance(sys.stderr, StringIO) and sys.__stderr__ is not None
         with redirect_stderr(sys.__stderr__ if collected else sys.stderr):
-            report(f"{who}\n{text.getvalue()}")
+            report(f"{heading}\n{text.getvalue()}")
             wait_until_read()
         world.Abort(130 if issubclass(kind, KeyboardInterrupt) else 1)

@@ -21,7 +21,7 @@ class Watch(Protocol):
     rank: int
     host: str
 
-    def teller(self, text: str) -> int: ...
+    def reporter(self, text: str) -> int: ...
 
     def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]: ...
 
@@ -50,7 +50,7 @@ def stalls(watch: Watch) -> list[str]:
         wait.is_reported, ranks = True, wait.ranks
         named = ", ".join(map(str, ranks[:MOST_NAMED])) + ", ..." * (len(ranks) > MOST_NAMED)
         whom = f"for rank{'s' * (len(ranks) > 1)} {named}, {wait.what}"
-        if watch.teller(f"{wait.counts.key} {whom}") == watch.rank or settings.STALL_ABORT:
+        if watch.reporter(f"{wait.counts.key} {whom}") == watch.rank or settings.STALL_ABORT:
             then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "it keeps waiting"
             lines = watch.doing(wait.counts, ranks[:MOST_NAMED]) if wait.counts.key else []
             first = f"rank {wait.counts.rank} ({watch.host}) has waited {settings.STALL_S:g} s {whom}; {then}"

@@ -77,10 +77,10 @@ class Watch:
         self.surveys = Surveys(self.client, self.exits.notices.__contains__)
         tracer = Tracer(settings.TRACE, rank, self.host) if settings.TRACE else None
         self.relay = Relay(self.client, self._peers, tracer, ranks)
-        self._waits_on: set[str] = set()
+        self._waiting_comms: set[str] = set()
         self._stuck_since: dict[str, float] = {}
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
-        self._telling: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
+        self._reporters: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop, self._reporting = threading.Event(), threading.Lock()
         listening = self.addresses if several else self.addresses[:1]
         lifelines = self.exits.lifelines
@@ -88,7 +88,7 @@ class Watch:
         os.register_at_fork(after_in_child=self._forget)
         os.register_at_fork(after_in_child=lifelines.close_in_child)
         # A daemon: a rank that ends must not wait for it.
-        threading.Thread(target=self._look, name="hpcdl watch", daemon=True).start()
+        threading.Thread(target=self._check_regularly, name="hpcdl watch", daemon=True).start()
 
     def card(self) -> str:
         """Return this watchdog's address and token as JSON, with a new serial number for a new communicator."""
@@ -122,7 +122,7 @@ class Watch:
                 final = self.exits.freed.get(question["comm"])
                 return {
                     "order": steady_order(channel) if channel else {},
-                    "waits": question["comm"] in self._waits_on,
+                    "waits": question["comm"] in self._waiting_comms,
                     "final": final if final and final.is_destroyed else None,
                 }
             case "fail" if channel := self._channel(question["comm"]):
@@ -133,8 +133,8 @@ class Watch:
             case "report":
                 # On another thread, since a survey takes longer than the client's timeout.
                 self.server.try_thread(self._report, question["request"], question["level"])
-            case "teller":
-                return {"rank": self._telling.setdefault(question["text"], question["for"])}
+            case "reporter":
+                return {"rank": self._reporters.setdefault(question["text"], question["for"])}
             case "exiting":
                 return {"is": self.exits.is_exiting}
             case "left":
@@ -149,14 +149,14 @@ class Watch:
     def _state(self, key: str, number: int, run: int) -> Answer:
         """Return whether this rank has entered and completed an operation, its last one, and where it is now."""
         channel = self._channel(key)
-        came = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
-        mine = [each for each in snapshot() if each[ABOUT].comm == key]
-        same = [each for each in mine if each[NUMBER] == number and each[RUN] == run]
+        entered = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
+        recorded = [each for each in snapshot() if each[ABOUT].comm == key]
+        same = [each for each in recorded if each[NUMBER] == number and each[RUN] == run]
         main = thread_frames().get(threading.main_thread().ident or 0)
         return {
-            "came": came,
-            "done": came and bool(same and same[-1][ENDED]),
-            "last": describe(mine[-1]) if mine else "",
+            "came": entered,
+            "done": entered and bool(same and same[-1][ENDED]),
+            "last": describe(recorded[-1]) if recorded else "",
             "now": whereabouts(main) if main and threading.main_thread().is_alive() else "",
         }
 
@@ -169,7 +169,7 @@ class Watch:
 
     # ---- checking this rank's operations -------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _check_regularly(self) -> None:
         try:
             while not self._stop.wait(SECOND_TRY_S if self.exits.suspects else TICK_S):
                 self.exits.suspects = False
@@ -190,7 +190,7 @@ class Watch:
                 waiting.setdefault(operation[ABOUT].comm, (operation, waited_s))
                 if id(operation) not in of_messages:
                     collectives.setdefault(operation[ABOUT].comm, operation)
-        self._waits_on = {*collectives}
+        self._waiting_comms = {*collectives}
         # Report stalls first: if a host is down, each of the later queries may run into its timeout.
         for key, (operation, waited_s) in waiting.items():
             if waited_s >= settings.STALL_S > 0:
@@ -204,24 +204,24 @@ class Watch:
             self.exits.greet(channel)
             deadlock.report_interruption(self.client, channel)
             if channel.key in collectives:
-                self._find_the_lost(channel, collectives[channel.key])
+                self._check_peers(channel, collectives[channel.key])
         for message, channel in messages:
             if 0 < message.operation[WAITS] < time_ns - TICK_S * 1e9 and not message.operation[ENDED]:
                 message.check(channel, self.exits)
 
-    def _find_the_lost(self, channel: Counted, operation: Operation) -> None:
+    def _check_peers(self, channel: Counted, operation: Operation) -> None:
         """Check whether an operation can never complete, because a rank has ended or is in a different collective."""
         number, run = operation[NUMBER], operation[RUN]
         if ended := self.exits.ended_before(channel, number, run):
             self._alarm(channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed)
             return
-        for before in self.exits.predecessors(channel)[:MOST_INQUIRED]:
-            answer = self.exits.inquire(channel, before)
-            final = self.exits.final_counts(channel, before, answer)
-            if self.exits.has_died(channel, before, answer):
-                self._alarm(channel, before, f"{DIED}, and is awaited in", operation)
+        for predecessor in self.exits.predecessors(channel)[:MOST_INQUIRED]:
+            answer = self.exits.inquire(channel, predecessor)
+            final = self.exits.final_counts(channel, predecessor, answer)
+            if self.exits.has_died(channel, predecessor, answer):
+                self._alarm(channel, predecessor, f"{DIED}, and is awaited in", operation)
             elif final and final.is_destroyed and final.misses(number, run):
-                self._alarm(channel, before, f"{DESTROYED}, and will not enter", operation, True)
+                self._alarm(channel, predecessor, f"{DESTROYED}, and will not enter", operation, True)
             elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
                 deadlock.report_crossed(self.client, channel, (channel.key, number, run))
             elif isinstance(answer, dict) and not answer["waits"]:
@@ -307,7 +307,7 @@ class Watch:
     def _say(text: str) -> None:
         report(f"hpcdl: {text}\n")
 
-    def teller(self, text: str) -> int:
+    def reporter(self, text: str) -> int:
         """Return the rank that is to print a text that several may have: the first to claim it from the lowest rank."""
         question = {"text": crc32(text.encode(errors="replace")), "for": self.rank}
         peers = {peer.rank: peer for peer in self._peers()}
@@ -315,10 +315,10 @@ class Watch:
         for rank in sorted(peers):
             if rank == self.rank or time.monotonic() > until:
                 break
-            answer = self.client.ask(peers[rank], "teller", **question)
+            answer = self.client.ask(peers[rank], "reporter", **question)
             if isinstance(answer, dict):
                 return int(answer["rank"])
-        return int(self._answer({"ask": "teller", **question})["rank"])
+        return int(self._answer({"ask": "reporter", **question})["rank"])
 
     def trace_to(self, file: str, barrier: Callable[[], object]) -> None:
         """End the trace, and begin another if a file is named. A collective call."""
@@ -388,10 +388,10 @@ def flush() -> None:
             _watch.relay.flush(last=True)
 
 
-def told_elsewhere(text: str) -> bool:
+def is_reported_elsewhere(text: str) -> bool:
     """Return whether another rank prints this error and ends the job; False if that cannot be determined."""
     with suppress(Exception):
-        return _watch is not None and _watch.teller(text) != _watch.rank
+        return _watch is not None and _watch.reporter(text) != _watch.rank
     return False
 
 

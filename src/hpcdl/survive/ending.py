@@ -45,7 +45,7 @@ def group_closed(group: object) -> None:
     """Unregister a group. Restore the previous excepthook if it was the last one and no rank has failed."""
     _open_groups.discard(group)
     if isinstance(sys.excepthook, _ExitOnlyThisRank) and not _open_groups and not _must_skip_finalize():
-        sys.excepthook = sys.excepthook.before
+        sys.excepthook = sys.excepthook.previous_hook
 
 
 def skip_finalize() -> None:
