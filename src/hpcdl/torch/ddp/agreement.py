@@ -108,10 +108,10 @@ class StatusExchange:
         usage = [
             code + NEW_GRADIENT if code and index in new_gradients else code for index, code in enumerate(status.usage)
         ]
-        self._values[:] = [*scalars, *(-each for each in scalars), *usage]
+        self._values[:] = [*scalars, *[-each for each in scalars], *usage]
         hpcdl.allreduce(self._message, self._comm, op="max")
         maxima = self._values.tolist()
-        lowest = Status(*(-each for each in maxima[len(scalars) : FLAGS]))
+        lowest = Status(*[-each for each in maxima[len(scalars) : FLAGS]])
         global_status = GlobalStatus(*maxima[: len(scalars)], lowest=lowest)
         global_status.usage = maxima[FLAGS:]
         if global_status.raised and global_status.completed:
