@@ -45,7 +45,7 @@ def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_pa
     cases, variables = TABLE[part]
     if variables and is_open_mpi():
         pytest.skip("a variable of MPICH")
-    env = environment() | variables | {"HOSTS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
+    env = environment() | variables | {"HOSTS": "1", "GLOO_SOCKET_IFNAME": "eth0", "OMPI_MCA_btl": "tcp,self"}
     with Hosts(3):
         command = [sys.executable, LEAVING, *cases]
         done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=HANG_S)

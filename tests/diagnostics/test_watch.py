@@ -56,6 +56,7 @@ def comms(no_socket_timeouts: None) -> Iterator[list[Comm]]:
 def alarms(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     said: list[str] = []
     monkeypatch.setattr(Watch, "_say", staticmethod(said.append))
+    monkeypatch.setattr("hpcdl.diagnostics.finalizing.start", lambda *_: None)
     monkeypatch.setattr(watch, "end_job", lambda: said.append("ended"))
     return said
 

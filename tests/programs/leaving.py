@@ -203,7 +203,8 @@ def work(folder, backend, event, call, size, when, rank):
             run()
         print("returned", file=notes)
     except RuntimeError as error:
-        print("raised" if backend == "gloo" or "rank 1 (" in str(error) else error, file=notes)
+        is_clear = backend == "gloo" or "rank 1 (" in str(error) or "MPI_ERR_PROC_FAILED" in str(error)
+        print("raised" if is_clear else error, file=notes)
         print(f"{backend} {event} {call} {when} raised after {time.monotonic() - began:.1f} s", file=sys.stderr)
     del run
     dist.destroy_process_group()

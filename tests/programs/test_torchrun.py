@@ -259,6 +259,7 @@ OTHERS += [f"killed:{call}:3" for call in ("new_group", "meeting", "creating", "
 
 
 BY_TCP = {"HPCDL_SHARED": "0", "MPIR_CVAR_NOLOCAL": "1", "UCX_TLS": "tcp,self", "UCX_LOG_FILE": "stderr"}
+BY_TCP |= {"OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"}
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import subprocess
 import sys
@@ -56,4 +57,14 @@ def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Mess
 
 def join(invitation: Message) -> None:
     """Initialise MPI as the rank that a placeholder was started for."""
-    process.initialize(invitation["name"], invitation["variables"])
+    variables = invitation["variables"]
+    if not _has_shared_memory(os.environ.get("OMPI_MCA_btl", "")):
+        # Without its fault tolerance, Open MPI aborts a rank as soon as a peer's TCP connection closes.
+        variables = {"OMPI_MCA_mpi_ft_enable": "1"} | variables
+    process.initialize(invitation["name"], variables)
+
+
+def _has_shared_memory(transports: str) -> bool:
+    """Return whether this list of transports allows shared memory. A leading ^ excludes those that follow."""
+    is_listed = bool({"sm", "vader"} & {*transports.lstrip("^").split(",")})
+    return not transports or is_listed != transports.startswith("^")
