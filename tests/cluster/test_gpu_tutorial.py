@@ -24,7 +24,8 @@ def test_a_first_sum_on_gpus_from_make_to_sbatch(tmp_path: Path) -> None:
     (clone / ".venv").mkdir(parents=True)
     for name in ("Makefile", "setup.py", "constraints.txt", "examples", "tests"):
         (clone / name).symlink_to(pages.ROOT / name)
-    (clone / ".venv" / "bin").symlink_to(Path(sys.prefix, "bin"))
+    for name in ("bin", "lib", "pyvenv.cfg"):  # as make venv would make it
+        (clone / ".venv" / name).symlink_to(Path(sys.prefix, name))
     (clone / ".venv" / ".ready").touch()
     emulators = [str(pages.ROOT / "tests" / name / "run.sh") for name in ("fakecuda", "fakenccl")]
     with Slurm(2, tmp_path / "slurm") as slurm:

@@ -4,6 +4,7 @@ import random
 import sys
 import time
 from contextlib import contextmanager
+from functools import partial
 from itertools import product
 
 import numpy as np
@@ -210,19 +211,18 @@ def calls_before_the_first_launch(run, x, monkeypatch):
 @pytest.mark.ranks(4)
 @pytest.mark.thorough
 @pytest.mark.parametrize(("algorithm", "n"), [("auto", 1 << 14), ("ring", 1 << 16)])
-def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(comm, library, nccl, monkeypatch, algorithm, n):
+def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(comm, cupy, nccl, monkeypatch, algorithm, n):
     if mpi_reads_devices() and algorithm == "ring":
         pytest.skip("nothing is downloaded")
     monkeypatch.setattr(settings, "NCCL", None)
-    plain, planned = [], []
-    with hpcdl.plan_allreduce(library.ones(n), comm, algorithm=algorithm) as plan:
-        for x in [library.ones(n) for _ in range(4)]:
-            planned.append(calls_before_the_first_launch(plan, x, monkeypatch))
-            run = lambda x=x: hpcdl.allreduce(x, comm, algorithm=algorithm)  # noqa: E731
-            plain.append(calls_before_the_first_launch(run, x, monkeypatch))
+    arrays = [cupy.ones(n, "float32") for _ in range(4)]
+    runs = [partial(hpcdl.allreduce, x, comm, algorithm=algorithm) for x in arrays]
+    plain = [calls_before_the_first_launch(run, arrays[0], monkeypatch) for run in runs]  # no plan keeps the scratch
+    with hpcdl.plan_allreduce(arrays[0], comm, algorithm=algorithm) as plan:
+        planned = [calls_before_the_first_launch(plan, arrays[0], monkeypatch) for _ in runs]
     fewest_plain, fewest_planned = comm.allreduce(min(plain), min), comm.allreduce(min(planned), min)
     if comm.rank == 0:  # for pytest -s
-        print(f"{library.name}, {algorithm}: {fewest_plain} calls, with a plan {fewest_planned}")
+        print(f"{algorithm}: {fewest_plain} calls, with a plan {fewest_planned}")
     assert fewest_plain <= 1.5 * fewest_planned
 
 

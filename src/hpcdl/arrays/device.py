@@ -353,7 +353,9 @@ class CupyDevice(Device):
             return sys.modules["cupy"].empty(nbytes, np.uint8)
 
     def scratch(self, nbytes: int) -> Any:
-        with self._current(), self.communication_stream():
+        if self._cuda.runtime.getDevice() != self.index:
+            return super().scratch(nbytes)
+        with self.communication_stream():  # every plain call comes here, and `on` costs several times as much
             return sys.modules["cupy"].ndarray(nbytes, np.uint8)
 
     @contextmanager
@@ -394,6 +396,7 @@ class CupyDevice(Device):
 _devices: dict[tuple[type, int], Device] = {}
 
 
+@cache
 def _the(kind: type[TorchDevice | CupyDevice], index: int) -> Device:
     return _devices.get((kind, index)) or _devices.setdefault((kind, index), kind(index))
 
