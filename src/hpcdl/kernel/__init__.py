@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from hpcdl import settings
 
@@ -52,6 +52,12 @@ create_and_free: Callable[..., object] | None = getattr(_chosen, "create_and_fre
 `entered()`, release the GIL, and create and free a communicator every 50 ms until the one byte of `stop` is set. It
 has no twin."""
 
+shortcut_for: Callable[..., Any] = getattr(_chosen, "shortcut_for", lambda *_: None)
+exchange_for: Callable[..., Any] = getattr(_chosen, "exchange_for", lambda *_: ...)
+"""`shortcut` of runtime/host/shortcut.py and `start_exchange` of runtime/counts/shortcut.py, as a step of an operation
+that the caller has recorded. That is their first argument, and gets the call's description and number. The second
+returns its `Exchange` even if that has ended. Without the C kernel they decline every call."""
+
 __all__ = [
     "NATIVE",
     "Port",
@@ -63,10 +69,12 @@ __all__ = [
     "address",
     "create_and_free",
     "describe",
+    "exchange_for",
     "fixed_point",
     "overlap",
     "pack",
     "sent_bytes",
+    "shortcut_for",
     "thread_sent_bytes",
     "unpack",
 ]

@@ -238,7 +238,7 @@ static PyObject *take_route(Exchange *self, Port *port, PyObject *route) {
 
 static bool is_tuple(PyObject *object, Py_ssize_t length) { return PyTuple_Check(object) && PyTuple_GET_SIZE(object) == length; }
 
-PyObject *start_exchange(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+static PyObject *try_exchange(PyObject *operation, PyObject *const *args, Py_ssize_t count) {
     if (count != ARGUMENTS || !tolist_name || !array_type || !is_tuple(args[GIVEN], FIELDS))
         return PyErr_Format(PyExc_TypeError, "start_exchange takes %d arguments, after configure_counts", ARGUMENTS);
     Py_ssize_t size = is_tuple(args[ROUTE], ROUTE_FIELDS) ? number_at(args[ROUTE], SIZE) : 0;
@@ -251,7 +251,8 @@ PyObject *start_exchange(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     if (buffers) {
         PyObject *const *description = PySequence_Fast_ITEMS(self->description);
         Call call = {(Port *)args[PORT], Py_None, PyTuple_GET_ITEM(args[ROUTE], PROGRAM), description[ABOUT], description[CODE], buffers,
-                     .cargo = &self->cargo, .patience_ns = PyLong_AsLongLong(args[PATIENCE]), .tag = PyObject_IsTrue(args[FORM]) ? BY_NUMBER : 0};
+                     .cargo = &self->cargo, .operation = operation, .patience_ns = PyLong_AsLongLong(args[PATIENCE]),
+                     .tag = PyObject_IsTrue(args[FORM]) ? BY_NUMBER : 0};
         self->begun = start_call(&call, &begun);
         Py_DECREF(buffers);
     } else if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_MemoryError))
@@ -262,6 +263,12 @@ PyObject *start_exchange(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
                                                        : NULL;
     Py_DECREF(self);
     return result;
+}
+
+PyObject *start_exchange(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) { return try_exchange(NULL, args, count); }
+
+PyObject *exchange_for(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    return try_exchange(count ? args[0] : NULL, args + 1, count - 1);
 }
 
 static PyObject *exchange_bytes(PyObject *object, void *Py_UNUSED(closure)) {

@@ -214,6 +214,7 @@ typedef struct {
     PyObject *plan, *work, *about, *code, *buffers;
     PyObject *mark, *marked; /* what to call on which array once that is written; NULL for nothing */
     Cargo *cargo;
+    PyObject *operation; /* the caller's entry in the flight recorder; NULL to make one */
     long long patience_ns, tag, number, run; /* the last two are a persistent plan's */
 } Call;
 
@@ -223,6 +224,7 @@ bool is_left_to_python(void); /* clears an error that an unusual argument has ca
 PyObject *configure_shortcut(PyObject *module, PyObject *args);
 PyObject *forget_shortcuts(PyObject *module, PyObject *args);
 PyObject *shortcut(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *shortcut_for(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *shortcut_check(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *shortcut_plan(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
@@ -231,3 +233,4 @@ PyObject *shortcut_plan(PyObject *module, PyObject *const *args, Py_ssize_t coun
 extern PyTypeObject ExchangeType;
 PyObject *configure_counts(PyObject *module, PyObject *args);
 PyObject *start_exchange(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *exchange_for(PyObject *module, PyObject *const *args, Py_ssize_t count);

@@ -147,8 +147,28 @@ static PyObject *start(const Call *call, PyObject **owned, bool *begun) {
     return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, call->plan, call->buffers, operation, started);
 }
 
+enum { OPERATION_ABOUT, OPERATION_NUMBER, OPERATION_CHECKED = 7 }; /* as in diagnostics/record.py */
+
+static bool set_field(PyObject *operation, Py_ssize_t field, PyObject *value) { return value && !PyList_SetItem(operation, field, value); }
+
+/* Like `start`, for a step of an operation that the caller has recorded, and will end. */
+static PyObject *start_step(const Call *call, PyObject **owned, bool *begun) {
+    *begun = true;
+    if (!set_field(call->operation, OPERATION_ABOUT, Py_NewRef(call->about)) ||
+        !set_field(call->operation, OPERATION_NUMBER, PyLong_FromUnsignedLongLong(call->port->started + 1)))
+        return NULL;
+    OWN(started, port_begin(call->port, call->code, call->work, call->buffers, call->cargo, call->tag, call->patience_ns));
+    Outcome outcome = outcome_of(started);
+    if (outcome.state != DONE || call->cargo) return PyTuple_Pack(4, call->plan, call->buffers, call->operation, started);
+    if (call->mark) {
+        OWN(targets, PyTuple_Pack(1, call->marked));
+        OWN(marked, PyObject_CallOneArg(call->mark, targets));
+    }
+    return set_field(call->operation, OPERATION_CHECKED, PyLong_FromLongLong(outcome.met_ns)) ? Py_NewRef(Py_True) : NULL;
+}
+
 PyObject *start_call(const Call *call, bool *begun) {
-    PyObject *owned[6] = {0}, *result = start(call, owned, begun);
+    PyObject *owned[6] = {0}, *result = call->operation ? start_step(call, owned, begun) : start(call, owned, begun);
     for (int i = 0; owned[i]; i++) Py_DECREF(owned[i]);
     return result;
 }
@@ -226,7 +246,7 @@ static PyObject *look_up(PyObject *const *args, const Seen *x, const Seen *out, 
     return PyTuple_Pack(6, compiled, entry, args[CACHE], signature, x->dtype, out->buffer ? out->dtype : Py_None);
 }
 
-static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObject **owned, bool *begun) {
+static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *x, Seen *out, PyObject **owned, bool *begun) {
     bool in_place = args[OUT] == Py_None;
     long long patience_ns = PyLong_AsLongLong(args[PATIENCE]);
     if (patience_ns < 0 || !Py_IS_TYPE(args[PORT], &PortType) || !see(args[X], x) || (!in_place && !see(args[OUT], out)))
@@ -252,8 +272,8 @@ static PyObject *start_cached(PyObject *const *args, Seen *x, Seen *out, PyObjec
     OWN(buffers, buffers_for((Port *)args[PORT], fields[WORK], x->buffer, target->buffer));
     Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), fields[WORK], form[0], form[1], buffers,
                  .mark = fields[WRITES] == Py_True ? target->mark : NULL, .marked = args[in_place ? X : OUT],
-                 .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
-    return start(&call, owned, begun);
+                 .operation = operation, .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
+    return operation ? start_step(&call, owned, begun) : start(&call, owned, begun);
 }
 
 /* Python explains an unusual argument. Other errors, such as a signal handler's, are passed on. */
@@ -270,7 +290,7 @@ static PyObject *conclude(PyObject *result, PyObject **owned, bool begun) {
     return result || begun || !is_left_to_python() ? result : Py_NewRef(Py_None);
 }
 
-PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+static PyObject *try_cached(PyObject *operation, PyObject *const *args, Py_ssize_t count) {
     if (count < COUNTS || count > ARGUMENTS || !get_frame)
         return PyErr_Format(PyExc_TypeError, "shortcut takes %d or %d arguments, after configure_shortcut", COUNTS, ARGUMENTS);
     PyObject *all[ARGUMENTS] = {[COUNTS] = Py_None};
@@ -278,10 +298,16 @@ PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_
     Seen x = {0}, out = {0};
     PyObject *owned[20] = {0};
     bool begun = false;
-    PyObject *result = start_cached(all, &x, &out, owned, &begun);
+    PyObject *result = start_cached(operation, all, &x, &out, owned, &begun);
     forget(&x);
     forget(&out);
     return conclude(result, owned, begun);
+}
+
+PyObject *shortcut(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) { return try_cached(NULL, args, count); }
+
+PyObject *shortcut_for(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    return try_cached(count ? args[0] : NULL, args + 1, count - 1);
 }
 
 PyObject *shortcut_check(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {

@@ -200,6 +200,22 @@ def is_observed() -> bool:
     return bool(is_profiled or torch._C._len_torch_dispatch_stack() or is_in_torch_dispatch_mode())
 
 
+def is_tracking_works() -> bool:
+    """Return whether `wait_tensor` is to wait for eager calls too: `allow_inflight_collective_as_graph_input_ctx`."""
+    return bool(torch._C._distributed_c10d._allow_inflight_collective_as_graph_input())
+
+
+def track_work(tensor: torch.Tensor, work: Any) -> None:
+    """Have `wait_tensor` on this tensor's storage wait for the work, which torch keeps until then."""
+    torch._C._distributed_c10d._register_work(tensor, work)
+
+
+def wait_for_tracked(tensor: torch.Tensor) -> None:
+    """Wait for the works that torch keeps for this tensor's storage, and release them."""
+    with outside_modes():
+        torch.ops._c10d_functional.wait_tensor(tensor)
+
+
 def in_make_fx() -> bool:
     """Return whether make_fx records this thread's operators."""
     if not is_in_torch_dispatch_mode():

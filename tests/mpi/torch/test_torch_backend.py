@@ -546,7 +546,7 @@ def test_an_all_to_all_may_work_in_place_and_a_wrong_length_is_every_ranks_error
         assert (x == torch.arange(comm.size)[:, None]).all()
 
 
-# ---- the fast path -------------------------------------------------------------------------------------------------
+# ---- the direct way ------------------------------------------------------------------------------------------------
 
 
 def short_calls(rank, size):
@@ -562,20 +562,134 @@ def short_calls(rank, size):
     ]
 
 
-def test_a_rank_on_the_fast_path_meets_ranks_that_are_not_or_are_late(world, comm, monkeypatch):
-    dist.all_reduce(torch.ones(1))  # the first tensor of a process takes the general path
-    monkeypatch.setattr(world, "_run", general := Mock(wraps=world._run))
-    for is_async, delay_s in product((False, comm.rank > 0), (0, 0.005 * comm.rank)):
-        for call, (output, *others), expected in short_calls(comm.rank, comm.size):
+def every_call(rank, size):
+    """The short calls, and those with lists or splits."""
+    mine, whole = values(rank, 6), torch.cat([values(each, 6) for each in range(size)])
+    sent, columns = (
+        values(rank, 6 * size),
+        torch.cat([values(each, 6 * size).view(size, 6)[rank] for each in range(size)]),
+    )
+    uneven, splits = torch.arange(size * (size + 1) // 2)[:, None].repeat(1, 2), [*range(1, size + 1)]
+    received = uneven.split(splits)[rank].repeat(size, 1)
+
+    def listed(call, **more):
+        return lambda output, x, async_op: call([*output.chunk(size)], x, async_op=async_op, **more)
+
+    def gather(output, x, async_op):
+        return dist.gather(x, None if rank else [*output.chunk(size)], 0, async_op=async_op)
+
+    return [
+        *short_calls(rank, size),
+        (listed(dist.all_gather), [torch.empty(6 * size), mine], whole),
+        (dist.all_to_all_single, [torch.empty(6 * size), sent], columns),
+        (dist.all_to_all_single, [torch.empty_like(received), uneven, [rank + 1] * size, splits], received),
+        (listed(dist.all_to_all), [torch.empty(6 * size), [*sent.chunk(size)]], columns),
+        (gather, [whole.clone() if rank else torch.empty(6 * size), mine], whole),
+        (dist.scatter, [torch.empty(6), None if rank else [*whole.chunk(size)], 0], mine),
+    ]
+
+
+class Subclass(torch.Tensor):
+    """The kernel declines it."""
+
+
+@pytest.mark.parametrize("nodes", ["", "1+2"])
+@pytest.mark.ranks(3)
+def test_ranks_meet_whether_or_not_they_are_direct_blocking_or_late(begin, comm, monkeypatch, nodes):
+    monkeypatch.setattr(settings, "NODES", nodes)
+    begin()
+    for is_async, is_general, delay_s in product(
+        (False, comm.rank > 0), (False, comm.rank == 1), (0, 0.002 * comm.rank)
+    ):
+        for call, (output, *others), expected in every_call(comm.rank, comm.size):
             time.sleep(delay_s)
-            before, line = output._version, sys._getframe().f_lineno + 1
+            output = output.as_subclass(Subclass) if is_general else output
             work = call(output, *others, async_op=is_async)
             assert not is_async or work.wait()
-            assert same(output, expected) and (output._version > before or call in (dist.reduce, dist.broadcast))
-            assert general.called == is_async
-            general.reset_mock()
-            last = record.operations[-1]
-            assert last[record.ENDED] and record.describe(last).endswith(f"test_torch_backend.py:{line}")
+            assert same(output.as_subclass(torch.Tensor), expected)
+
+
+@pytest.mark.ranks(2)
+def test_plain_tensors_go_straight_to_the_kernel_as_one_recorded_call(world, comm, monkeypatch):
+    if not world.channel.all_native or not hasattr(torch.Tensor, "__dlpack_c_exchange_api__"):
+        pytest.skip("the C kernel cannot read tensors")
+    for call, arguments, _ in every_call(comm.rank, comm.size):  # compiles the plans
+        call(*arguments, async_op=False)
+    monkeypatch.setattr("hpcdl.runtime.call.start_check", Mock(side_effect=AssertionError("not direct")))
+    for is_async, delay_s in product((False, True), (0, 0.002 * comm.rank)):
+        for call, (output, *others), expected in every_call(comm.rank, comm.size):
+            time.sleep(delay_s)
+            version, number, line = output._version, world.channel.begun, sys._getframe().f_lineno + 1
+            work = call(output, *others, async_op=is_async)
+            assert not is_async or work.wait()
+            is_written = call not in (dist.reduce, dist.broadcast) and call.__name__ != "gather"
+            assert same(output, expected) and (output._version > version or not is_written)
+            last = record.snapshot()[-1]
+            assert last[record.ENDED] and last[record.NUMBER] == world.channel.begun == number + 1
+            assert call.__module__ == __name__ or record.describe(last).endswith(f"test_torch_backend.py:{line}")
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("nodes", ["", "1+2"])
+def test_a_sparse_sum_is_one_call_and_equals_the_dense_sum(begin, comm, monkeypatch, nodes):
+    def term(rank, shape, axes, rows, dtype):
+        generator = torch.Generator().manual_seed(rank)
+        rows *= rank != 1
+        indices = torch.stack([torch.randint(length, (rows,), generator=generator) for length in shape[:axes]])
+        numbers = torch.randint(-3, 4, (rows, *shape[axes:]), generator=generator)
+        return torch.sparse_coo_tensor(indices, numbers.to(dtype), shape, check_invariants=True)
+
+    monkeypatch.setattr(settings, "NODES", nodes)
+    world = begin()
+    cases = [((9,), 1, 7, dtype) for dtype in (torch.bfloat16, torch.float16, torch.int8, torch.bool)]
+    cases += [((5, 4, 3), 2, 9, torch.float64), ((7, 0), 1, 3, torch.float32), ((9000, 64), 1, 4000, torch.float32)]
+    for case, is_general in product(cases, (False, comm.rank == 2)):
+        with torch.inference_mode(is_general):  # the kernel allocates no inference tensor
+            mine, number = term(comm.rank, *case), world.channel.begun
+            dist.all_reduce(mine)
+        terms = [term(rank, *case).to_dense() for rank in range(comm.size)]
+        assert mine.is_coalesced() and torch.equal(mine.to_dense(), terms[0] + terms[1] + terms[2])
+        assert mine.indices().tolist() == mine.clone()._coalesced_(False).coalesce().indices().tolist()
+        if case is cases[0] and not comm.allreduce(is_general) and world.channel.all_native:
+            assert world.channel.begun == number + 1
+    with pytest.raises(RuntimeError, match=r"(?s)sparse float32 9.*sparse float32 10"):
+        dist.all_reduce(term(0, (9 + comm.rank,), 1, 3, torch.float32))
+
+
+@pytest.mark.ranks(2)
+def test_the_caller_drives_ddps_buckets_at_the_end_of_backward(world, comm, monkeypatch):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1, bias=False))
+    monkeypatch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
+    for _ in range(3):
+        model.zero_grad()
+        time.sleep(0.005 * comm.rank)
+        model(torch.full((2,), 2.0 * comm.rank)).sum().backward()
+        assert model.module.weight.grad.tolist() == [[1, 1]]
+
+
+@pytest.mark.ranks(2)
+def test_wait_tensor_waits_for_a_tracked_call_and_nothing_stays_registered(world, comm):
+    native, whole = torch._C._distributed_c10d, torch.ones(6)
+    before = native._get_work_registry_size()
+    native._set_allow_inflight_collective_as_graph_input(True)
+    try:
+        for wait in ("wait_tensor", "work"):
+            if comm.rank:
+                comm.Barrier()
+            first, second = (dist.all_reduce(half, async_op=True) for half in whole.fill_(1).chunk(2))
+            message = (dist.irecv if comm.rank == 0 else dist.isend)(note := torch.tensor([comm.rank]), 1 - comm.rank)
+            if comm.rank == 0:
+                assert not first.is_completed()
+                comm.Barrier()
+            if wait == "work":
+                assert first.wait() and second.wait() and message.wait()
+            else:
+                torch.ops._c10d_functional.wait_tensor(whole)
+                torch.ops._c10d_functional.wait_tensor(note)
+            assert whole.tolist() == [2] * 6 and note == 1
+            assert native._get_work_registry_size() == before and not backend.work._tracked
+    finally:
+        native._set_allow_inflight_collective_as_graph_input(False)
 
 
 def test_a_blocking_call_runs_after_a_work_that_gives_it_its_input(world, comm):
@@ -588,13 +702,14 @@ def test_a_blocking_call_runs_after_a_work_that_gives_it_its_input(world, comm):
 
 
 @pytest.mark.ranks(2)
-def test_a_call_from_another_thread_waits_for_one_on_the_fast_path(world, comm, monkeypatch):
+def test_a_call_from_another_thread_waits_for_one_that_is_starting(world, comm, monkeypatch):
     from hpcdl.torch.backend import direct
 
-    mine, works, start = torch.ones(2), [], direct.start
+    mine, works, start = torch.ones(2), [], direct.shortcut_for
     dist.all_reduce(torch.ones(2))
 
     def start_while_another_thread_calls(*arguments):
+        monkeypatch.undo()
         thread = Thread(target=lambda: works.append(dist.broadcast(mine, 0, async_op=True)))
         thread.start()
         thread.join()
@@ -603,7 +718,7 @@ def test_a_call_from_another_thread_waits_for_one_on_the_fast_path(world, comm, 
         return begun
 
     if comm.rank == 0:
-        monkeypatch.setattr(direct, "start", start_while_another_thread_calls)
+        monkeypatch.setattr(direct, "shortcut_for", start_while_another_thread_calls)
         dist.all_reduce(mine)
         works[0].wait()
     else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from conditions import stop_clock, until
@@ -14,6 +15,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 import torch.distributed as dist  # noqa: E402
 
 from hpcdl.diagnostics import record  # noqa: E402
+from hpcdl.torch.backend import messages  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -112,3 +114,22 @@ def test_a_message_that_comes_at_once_is_received_by_a_group_that_is_being_destr
     (dist.irecv if comm.rank else dist.isend)(note, 1 - comm.rank)
     dist.destroy_process_group()
     assert note == 7
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_long_message_keeps_a_rank_awake_from_when_its_peer_has_come(world, comm, monkeypatch, late):
+    """The data is held back, as MPI might move it in one poll."""
+    notes, is_held, signalled = [], True, messages.Signalled
+    gate = lambda request: SimpleNamespace(Test=lambda: not is_held and request.Test())  # noqa: E731
+    monkeypatch.setattr(messages, "note_transfer", lambda: notes.append(True))
+    monkeypatch.setattr(messages, "Signalled", lambda request, signal: signalled(gate(request), signal))
+    x = torch.full((LONG,), comm.rank)
+    if comm.rank == late:
+        comm.Barrier()
+    work = (dist.isend if comm.rank else dist.irecv)(x, 1 - comm.rank)
+    if comm.rank != late:
+        assert not any(work.is_completed() for _ in range(20)) and not notes
+        comm.Barrier()
+    until(lambda: work.is_completed() or notes)
+    is_held = False
+    assert work.wait() and x.all()

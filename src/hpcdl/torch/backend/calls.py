@@ -15,11 +15,10 @@ from torch.distributed import ReduceOp
 from hpcdl.arrays.host import TYPES
 from hpcdl.diagnostics.record import Operation
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.runtime.call import CallRequest, steps
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend import moves
+from hpcdl.torch.backend import direct, moves
 from hpcdl.torch.backend.buckets import mover
-from hpcdl.torch.backend.flat import Flat, put
+from hpcdl.torch.backend.flat import Flat, put, put_pieces
 from hpcdl.torch.backend.moves import kind_of
 from hpcdl.torch.backend.named import NamedGroup
 
@@ -60,21 +59,20 @@ def numbers(tensor: Tensor, op: str) -> Tensor:
     return torch.view_as_real(tensor)
 
 
-def run(group: NamedGroup, operation: Operation, collective: str, x: Any, op: str | None = None, **more: Any) -> Steps:
-    """The steps of one of hpcdl's own collectives, by the group's algorithm for it."""
-    asked = CallRequest(collective, x, op, group.algorithm(collective), **more)
+def _reduced(group: NamedGroup, operation: Operation, collective: str, x: Tensor, op: str, **more: Any) -> Steps:
+    """Return the steps of a collective that combines the ranks' tensors."""
     if op == "mean" and "int" in kind_of(x):
-        return _truncated_mean(group, operation, asked)
-    return steps(group.channel, operation, asked)
+        return _truncated_mean(group, operation, collective, x, more.get("root", 0))
+    return direct.run(group, operation, collective, x, op, **more)
 
 
-def _truncated_mean(group: NamedGroup, operation: Operation, asked: CallRequest) -> Steps:
+def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x: Tensor, root: int) -> Steps:
     """Return the steps of a mean of integers, rounded towards zero as by NCCL and Horovod."""
-    yield from moves.agreed(group, operation, f"{asked.collective} mean of {kind_of(asked.x)} {asked.x.numel()}")
-    total = asked.x.to(torch.int64, copy=True)
-    yield from steps(group.channel, operation, asked._replace(x=total, op="sum"))
-    if asked.collective != "reduce" or group.channel.rank == asked.root:
-        put(asked.x, total.div(group.channel.size, rounding_mode="trunc"))
+    yield from moves.agreed(group, operation, f"{collective} mean of {kind_of(x)} {x.numel()}")
+    total = x.to(torch.int64, copy=True)
+    yield from direct.run(group, operation, collective, total, "sum", root=root)
+    if collective != "reduce" or group.channel.rank == root:
+        put(x, total.div(group.channel.size, rounding_mode="trunc"))
 
 
 def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation, *, bucket: bool = False) -> Steps:
@@ -82,9 +80,9 @@ def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation,
     name, factor = op_of(op)
     target = numbers(tensor, name)
     work = target if factor is None else scaled(target, factor)
-    adds_in_place = group.algorithm("allreduce").startswith(("auto", "shared", "by_node"))
-    move = mover(group.channel, work) if bucket and work is tensor and adds_in_place else None
-    yield from run(group, operation, "allreduce", work, name, move=move)
+    may_move = bucket and work is tensor and group.algorithm("allreduce").startswith(("auto", "shared", "by_node"))
+    move = mover(group.channel, work) if may_move else None
+    yield from _reduced(group, operation, "allreduce", work, name, move=move)
     if work is not target:
         put(target, work)
 
@@ -97,8 +95,7 @@ def all_reduce_together(group: NamedGroup, tensors: Sequence[Tensor], op: Any, o
     for members in alike.values():
         flat = torch.cat([each.detach().reshape(-1) for each in members])
         yield from all_reduce(group, flat, op, operation)
-        for each, piece in zip(members, torch.split(flat, [one.numel() for one in members]), strict=True):
-            put(each, piece)
+        put_pieces(members, flat)
 
 
 def reduce(group: NamedGroup, tensor: Tensor, op: Any, root: int, operation: Operation) -> Steps:
@@ -106,7 +103,7 @@ def reduce(group: NamedGroup, tensor: Tensor, op: Any, root: int, operation: Ope
     name, factor = op_of(op)
     target = numbers(tensor, name)
     work = target if factor is None else scaled(target, factor)
-    yield from run(group, operation, "reduce", work, name, root=root)
+    yield from _reduced(group, operation, "reduce", work, name, root=root)
     if work is not target and group.channel.rank == root:
         put(target, work)
 
@@ -120,10 +117,10 @@ def _has_type(tensor: Tensor) -> bool:
 def broadcast(group: NamedGroup, tensor: Tensor, root: int, operation: Operation) -> Steps:
     """Give all ranks the root's tensor."""
     if _has_type(tensor):
-        yield from run(group, operation, "broadcast", tensor, root=root)
+        yield from direct.run(group, operation, "broadcast", tensor, root=root)
         return
     flat = Flat(tensor)
-    yield from run(group, operation, "broadcast", flat.bytes, root=root)
+    yield from direct.run(group, operation, "broadcast", flat.data, root=root)
     flat.hand_back()
 
 
@@ -136,24 +133,19 @@ def all_gather(group: NamedGroup, outputs: Tensor | Sequence[Tensor], mine: Tens
             return
         whole = torch.empty(size * mine.numel(), dtype=mine.dtype, device=mine.device)
         yield from all_gather(group, whole, mine, operation)
-        for output, piece in zip(outputs, whole.view(size, mine.numel()).unbind(), strict=True):
-            put(output, piece)
+        put_pieces(outputs, whole)
         return
-    given, handed_back = mine.detach(), outputs.detach()
-    if not _has_type(mine):
-        given, flat = (
-            Flat(given.clone() if share_storage(given, outputs) else given).data,
-            Flat(handed_back, read=False),
-        )
-        yield from run(group, operation, "allgather", given, out=flat.data)
-        flat.hand_back()
+    is_shared = share_storage(mine, outputs)
+    if is_shared and _has_type(mine) and is_part(mine, outputs, group.channel.rank, size):  # as in sharded training
+        yield from direct.run(group, operation, "allgather", outputs)
         return
-    if share_storage(given, outputs):
-        if is_part(given, outputs, group.channel.rank, size):  # as in sharded training
-            yield from run(group, operation, "allgather", outputs)
-            return
-        given = given.clone()
-    yield from run(group, operation, "allgather", given, out=outputs)
+    given = mine.detach().clone() if is_shared else mine
+    if _has_type(mine):
+        yield from direct.run(group, operation, "allgather", given, out=outputs)
+        return
+    flat = Flat(outputs, read=False)
+    yield from direct.run(group, operation, "allgather", Flat(given).data, out=flat.data)
+    flat.hand_back()
 
 
 def reduce_scatter(
@@ -165,7 +157,7 @@ def reduce_scatter(
     target = numbers(output, name)
     if isinstance(inputs, Tensor):
         parts = [target.numel()] * size
-        work = numbers(inputs, name).detach().resolve_conj().reshape(-1)
+        work = numbers(inputs, name).detach().resolve_conj().flatten()
     else:
         moves.check_count(inputs, size, "input_list")
         parts = [numbers(each, name).numel() for each in inputs]
@@ -179,14 +171,14 @@ def reduce_scatter(
     if len(set(parts)) == 1:
         integer_mean = name == "mean" and "int" in kind_of(work)
         if work.device == target.device and not integer_mean and not share_storage(work, target):
-            yield from run(group, operation, "reduce_scatter", work, name, out=target)
+            yield from _reduced(group, operation, "reduce_scatter", work, name, out=target)
             return
         work = work.clone()
-        yield from run(group, operation, "reduce_scatter", work, name)
+        yield from _reduced(group, operation, "reduce_scatter", work, name)
         put(target, work[me * parts[me] : (me + 1) * parts[me]])
         return
     for root, part in enumerate(torch.split(work, parts)):
-        yield from run(group, operation, "reduce", part, name, root=root)
+        yield from _reduced(group, operation, "reduce", part, name, root=root)
         if root == me:
             put(target, part)
 

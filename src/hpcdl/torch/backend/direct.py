@@ -1,51 +1,119 @@
-"""The fast path of blocking collectives on contiguous CPU tensors. It needs a task only if another rank is late.
+"""How every collective reaches hpcdl's runtime: plain CPU tensors go straight into the C kernel, blocking or not.
 
-Each rank decides for itself whether to take it, so it makes exactly the calls that calls.py would.
+The kernel declines other tensors, and calls that it has no plan for. Those take the runtime's general steps, which
+begin with the same check, so each rank decides for itself. Each function gives the steps of an operation.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator
+from functools import lru_cache
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
-from hpcdl.diagnostics.record import Operation
-from hpcdl.runtime.call import try_blocking
+from hpcdl.comm.meeting import IN_NODE, PRIVATE, code_of
+from hpcdl.diagnostics.record import ABOUT, CHECKED, About, Operation, readers
+from hpcdl.kernel import exchange_for, shortcut_for
+from hpcdl.kernel.instructions import DONE, PENDING
+from hpcdl.runtime.arguments import storage_of
+from hpcdl.runtime.call import CallRequest, rejoin, steps
+from hpcdl.runtime.counts.shortcut import Description, route_of
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.calls import op_of, share_storage
 from hpcdl.torch.backend.named import NamedGroup
 
+MOST_ROUTES = 256
 
-def start(
-    group: NamedGroup, collective: str, given: Any, x: Tensor, out: Tensor | None
-) -> tuple[Operation, Steps | None] | None:
-    """Start a collective with torch's options `given`. Return its operation, and its remaining steps if it has any.
 
-    Return None, having done nothing, if its arguments need a conversion or are invalid.
-    """
+def run(
+    group: NamedGroup,
+    operation: Operation,
+    collective: str,
+    x: Tensor,
+    op: str | None = None,
+    out: Tensor | None = None,
+    root: int = 0,
+    move: Callable[[], Steps] | None = None,
+) -> Steps:
+    """Run one of hpcdl's compiled collectives, by the group's algorithm for it."""
+    channel, algorithm, begun, held = group.channel, group.algorithm(collective), None, (x, out)
     try:
-        if not _is_plain(x) or (out is not None and (not _is_plain(out) or share_storage(x, out))):
-            return None
-    except RuntimeError:  # a tensor without storage, as under vmap
-        return None
-    op = None
-    if collective not in ("broadcast", "allgather"):
-        try:
-            op, factor = op_of(given.reduceOp)
-        except ValueError:
-            return None
-        if factor is not None or (op == "mean" and not x.is_floating_point()):
-            return None
-    if collective == "reduce_scatter":
-        if out is None or x.numel() != group.channel.size * out.numel():
-            return None
-        x = x if x.dim() == 1 else x.detach().view(-1)
-    root = given.rootRank if collective in ("broadcast", "reduce") else 0
-    return try_blocking(group.channel, collective, x, op, group.algorithm(collective), out, root)
+        if move is None:
+            port, cache = channel.port, channel.cache
+            begun = shortcut_for(operation, port, cache, collective, x, op, algorithm, out, root, group.patience_ns)
+        if begun is True:
+            return
+        if begun is not None:
+            held, (compiled, buffers, _, check) = (storage_of(x), storage_of(out)), begun
+            result = None if collective == "reduce" and channel.rank != root else x if out is None else out
+            yield from rejoin(channel, operation, "", (compiled, buffers, PRIVATE, result, None), check)
+            return
+    except BaseException as error:
+        channel.interrupt(error, held)
+        raise
+    yield from steps(channel, operation, CallRequest(collective, x, op, algorithm, out, root, None, move))
 
 
-def _is_plain(x: Tensor) -> bool:
-    is_dense = type(x) in PLAIN_TENSORS and x.layout is torch.strided and not x.is_nested
-    return is_dense and x.is_cpu and x.dtype in TORCH_NAMES and x.is_contiguous()
+def exchange(
+    group: NamedGroup,
+    operation: Operation,
+    call: str,
+    collective: str,
+    x: Any,
+    out: Any = None,
+    counts: Any = None,
+    out_counts: Any = None,
+) -> Generator[Any, None, Any]:
+    """Run an alltoallv, alltoallw or allgatherv whose lengths travel with the check. The ranks compare `call`.
+
+    Return None if the kernel declines, and else its `Exchange`. If that has not `succeeded`, it has moved nothing, and
+    the general steps must go on from its check.
+    """
+    channel, held = group.channel, None
+    if (route := group.routes.get(call, ...)) is ...:
+        route = _add_route(group, call)
+    try:
+        arguments = collective, x, counts, None, out, out_counts, None, 0, "auto"
+        begun = exchange_for(operation, channel.port, route, "", arguments, group.patience_ns)
+        if begun is ...:
+            return None
+        check = check_of(begun)
+        if check.state == PENDING:
+            held = [*map(storage_of, (*x, *out) if collective == "alltoallw" else (x, out))]
+            yield channel.waiting(channel.port, check)
+    except BaseException as error:
+        channel.interrupt(error, x, out, held)
+        raise
+    operation[CHECKED] = check.met_ns
+    if check.state == DONE:
+        begun.result()  # raises the outputs' versions
+        if readers:
+            operation[ABOUT] = About(call, channel.key, begun.nbytes, operation[ABOUT].algorithm)
+    return begun
+
+
+def check_of(begun: Any) -> Any:
+    """Return the kernel's call of an `Exchange`, or None without one."""
+    return begun and begun.begun[3]
+
+
+def succeeded(begun: Any) -> bool:
+    """Return whether an `Exchange` has moved the data."""
+    return begun is not None and begun.begun[3].state == DONE
+
+
+def _add_route(group: NamedGroup, call: str) -> Any:
+    """Return the channel's route with this call's name in place of the types and shapes, or None if it has none."""
+    channel, common = group.channel, route_of(group.channel)
+
+    @lru_cache(maxsize=16)
+    def describe(form: str, collective: str, *_: object) -> Description:
+        assert common is not None
+        usual = common.describe(form, collective, None, (), 0, "auto", False)
+        assert usual is not None
+        return usual._replace(about=About(call, channel.key, 0, usual.about.algorithm), code=code_of(call) | IN_NODE)
+
+    if len(group.routes) >= MOST_ROUTES:
+        group.routes.clear()
+    route = group.routes[call] = common and common._replace(describe=describe)
+    return route

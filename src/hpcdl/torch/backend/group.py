@@ -19,17 +19,18 @@ from torch import distributed as dist
 
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.cores import allowed_cores
+from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import give_way
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend import calls, direct, messages, monitored, moves, sparse
+from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.named import NO_WAIT_NS, NamedGroup
 from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.progress import SUCCEEDED, Health, Lane, MessageTask, Task
-from hpcdl.torch.backend.steps import Start, together
+from hpcdl.torch.backend.steps import Start, any_gpu_in_use, together
 from hpcdl.torch.backend.work import NO_LIMIT, GroupWork, ReceiveWork, Together
 from hpcdl.torch.private import (
     allgather_options,
@@ -37,12 +38,15 @@ from hpcdl.torch.private import (
     in_backward,
     in_make_fx,
     is_observed,
+    is_tracking_works,
     never_compiled,
     profiled,
 )
-from hpcdl.tuning.model import WHOLE_BYTES
 
 CLOSED = "this process group was destroyed"
+
+SHORT_BYTES = 60 << 10
+"""Between nodes a longer call needs many polls, so the progress thread takes it over at once."""
 
 LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
@@ -56,6 +60,8 @@ class ProcessGroupHpcdl(NamedGroup):
         super().__init__(comm, algorithm, timeout_s, store)
         self._health = Health(self.channel)
         self._lane = Lane(self._health)
+        self._between_nodes = len(self.channel.nodes) > 1
+        self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)
         self._messages: set[Lane] = set()
         self._coalesced: list[GroupWork] | None = None
         self.monitored = 0
@@ -75,53 +81,69 @@ class ProcessGroupHpcdl(NamedGroup):
     ) -> GroupWork:
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
         operation = begin(About(name, self.channel.key), 0, 0, None)
-        task = Task(together(self, operation, start), operation, self._limit(given), self._missing, outputs, inputs)
-        work = GroupWork(self._lane, task, outputs)
-        if is_async := given.asyncOp:
-            operation[WAITS] = 0  # nobody does yet
-            if in_backward() and not task.devices and self._needs_its_cores():
+        lane, steps, is_async = self._lane, together(self, operation, start), given.asyncOp
+        if not (any_gpu_in_use() or is_observed()) and lane.reserve():
+            task = self._begin(steps, operation, given, is_async)
+        else:
+            task = Task(steps, operation, self._limit(given), self._missing, outputs, inputs)
+            if is_async:
+                operation[WAITS] = 0  # nobody does yet
+            with profiled(name, inputs or outputs):
+                self._put(lane, task)
+                if not is_async:
+                    lane.wait(task)
+                elif not (task.done or task.devices) and len(lane.tasks) == 1:
+                    lane.advance()
+        work = GroupWork(lane, task, outputs)
+        if is_async:
+            if self._between_nodes and in_backward() and not task.devices and self._needs_its_cores():
                 give_way()
-        with profiled(name, inputs or outputs):
-            self._put(self._lane, task)
-            if not is_async:
-                work.wait()
-            elif not task.devices and self._is_short(inputs or outputs):
-                self._lane.start_short(task)
-            else:
-                self._lane.start()
+            self._leave_running(lane, task, work, inputs or outputs)
+        elif task is not SUCCEEDED:
+            work.wait()
         if self._coalesced is not None:
             self._coalesced.append(work)
         return work
 
-    def _run_directly(self, collective: str, given: Any, x: Tensor, out: Tensor | None = None) -> GroupWork | None:
-        """Run a blocking collective by direct.py, if that can serve it and nothing is ahead of it. Else return None."""
-        lane, task = self._lane, SUCCEEDED
-        if given.asyncOp or self._coalesced is not None or is_observed() or self.absent() or not lane.reserve():
-            return None
+    def _begin(self, steps: Steps, operation: Operation, given: Any, is_async: bool) -> Task:
+        """Take the first step in the reserved lane, and release that. Most calls end here, and need no task."""
+        awaited = error = None
         try:
-            if (begun := direct.start(self, collective, given, x, out)) is None:
-                return None
-            operation, rest = begun
-            if rest is not None:  # ahead of what other threads have called meanwhile
-                lane.tasks.appendleft(task := Task(rest, operation, self._limit(given), self._missing))
-        except BaseException as error:
-            self._health.fail(error)
+            self.patience_ns = NO_WAIT_NS if is_async else KERNEL_WAIT_NS
+            try:
+                if (awaited := next(steps, None)) is None:
+                    operation[ENDED] = now()
+                    return SUCCEEDED
+            except BaseException as raised:
+                error = raised
+            task = Task(steps, operation, self._limit(given), self._missing)
+            task.go_on_from(awaited, error)
+            self._lane.tasks.appendleft(task)  # ahead of what other threads have called meanwhile
+        except BaseException as interrupt:
+            self._health.fail(interrupt)
             raise
         finally:
-            lane.release()
-        work = GroupWork(lane, task, (x if out is None else out,))
-        work.wait()
-        return work
+            self.patience_ns = NO_WAIT_NS
+            self._lane.release()
+        if error is not None:
+            self._lane.advance()
+            if not isinstance(error, Exception):
+                raise error  # the user's Ctrl-C
+        return task
 
-    def _is_short(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether these tensors pass through the node's shared memory in one step."""
-        nbytes = sum([each.numel() * each.element_size() for each in tensors])
-        return self.channel.board is not None and nbytes <= WHOLE_BYTES
+    def _leave_running(self, lane: Lane, task: Task, work: GroupWork, tensors: Sequence[Tensor]) -> None:
+        """Leave an asynchronous operation on these tensors to whoever waits for it, or else to the progress thread."""
+        if not task.done:
+            is_long = (
+                self._between_nodes and sum([each.numel() * each.element_size() for each in tensors]) > SHORT_BYTES
+            )
+            lane.start(at_once=is_long or bool(task.devices))
+        if is_tracking_works():
+            work.track()
 
     def _needs_its_cores(self) -> bool:
         """Return whether messages between nodes would be moved on a core that computes."""
-        own = self.channel
-        return len(own.nodes) > 1 and len(own.node) * torch.get_num_threads() >= len(allowed_cores())
+        return len(self.channel.node) * torch.get_num_threads() >= len(allowed_cores())
 
     def _put(self, lane: Lane, task: Task) -> None:
         try:
@@ -151,8 +173,8 @@ class ProcessGroupHpcdl(NamedGroup):
             peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
             task.pending = PendingMessage(operation, self.channel, peers, is_send=name.startswith("send"))
             self._messages = {other for other in self._messages if other.tasks} | {lane}
-            lane.start()
         result = work(lane, task)
+        self._leave_running(lane, task, result, outputs)
         if self._coalesced is not None:
             self._coalesced.append(result)
         return result
@@ -178,8 +200,6 @@ class ProcessGroupHpcdl(NamedGroup):
         """Combine all ranks' tensors, in place."""
         given = options_of(dist.AllreduceOptions, opts, timeout, reduceOp=op)
         tensor = one(tensors)
-        if work := self._run_directly("allreduce", given, tensor):
-            return work
         if tensor.layout != torch.strided:
             return self._run(
                 "all_reduce", lambda to: sparse.all_reduce(self, tensor, given.reduceOp, to), [tensor], given
@@ -207,8 +227,6 @@ class ProcessGroupHpcdl(NamedGroup):
         """Give all ranks the root's tensor."""
         given = options_of(dist.BroadcastOptions, opts, timeout, rootRank=root)
         tensor = one(tensors)
-        if work := self._run_directly("broadcast", given, tensor):
-            return work
         target = destination(tensor, given, written=given.rootRank != self.channel.rank)
         return self._run("broadcast", lambda to: calls.broadcast(self, target, given.rootRank, to), [tensor], given)
 
@@ -220,8 +238,6 @@ class ProcessGroupHpcdl(NamedGroup):
         if op is not None:
             given.reduceOp = op
         tensor = one(tensors)
-        if work := self._run_directly("reduce", given, tensor):
-            return work
         target = destination(tensor, given, written=given.rootRank == self.channel.rank)
 
         def start(to: Operation) -> Steps:
@@ -239,8 +255,6 @@ class ProcessGroupHpcdl(NamedGroup):
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in `output`."""
         given = options_of(allgather_options(), opts)
-        if work := self._run_directly("allgather", given, mine, output):
-            return work
         target = destination(output, given)
         return self._run(
             "all_gather_single", lambda to: calls.all_gather(self, target, mine, to), [output], given, [mine]
@@ -278,8 +292,6 @@ class ProcessGroupHpcdl(NamedGroup):
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> GroupWork:
         """Combine all ranks' tensors; rank r gets part r."""
         given = options_of(dist.ReduceScatterOptions, opts)
-        if work := self._run_directly("reduce_scatter", given, whole, output):
-            return work
         target = destination(output, given)
 
         def start(to: Operation) -> Steps:
@@ -435,9 +447,8 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def _check_message(self, rank: int, tag: int) -> None:
         moves.check_root(rank, self.channel.size)
-        largest = int(self.comm.Get_attr(MPI.TAG_UB) or 32767)
-        if not 0 <= tag <= largest:
-            raise ValueError(f"tag must be between 0 and {largest} with this MPI, got {tag}")
+        if not 0 <= tag <= self._largest_tag:
+            raise ValueError(f"tag must be between 0 and {self._largest_tag} with this MPI, got {tag}")
 
     def _start_coalescing(self, device: object) -> None:
         self._coalesced = []

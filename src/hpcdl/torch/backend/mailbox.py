@@ -6,12 +6,14 @@ from collections.abc import Iterable
 from typing import Any
 
 from mpi4py import MPI
+from torch import Tensor
 
 from hpcdl.arrays.pinned import SLAB_BYTES, Pool
 from hpcdl.arrays.vector import TORCH
 from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.runtime.arguments import written
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.flat import Flat
+from hpcdl.torch.backend.flat import Flat, is_plain
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.steps import caught_up
 
@@ -21,14 +23,21 @@ messages, and those for which the pool has no room, take pinned memory from torc
 
 
 class Mailbox:
-    """A tensor's own memory on the host. The methods that return something give the steps to take at that point."""
+    """A plain tensor's own memory. The methods that return something give the steps to take at that point."""
 
-    def __init__(self, flat: Flat) -> None:
-        self._flat, self._host = flat, flat.bytes
+    _host: Any
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._tensor, self._memory, self.nbytes = tensor, tensor.data, tensor.nbytes
+        self._host = MPI.buffer.fromaddress(tensor.data_ptr(), self.nbytes)
 
     def buffer(self, piece: slice) -> list[Any]:
         """Return some of the bytes as MPI takes them."""
         return [self._host[piece], piece.stop - piece.start, MPI.BYTE]
+
+    def hand_back(self) -> None:
+        """Let the tensor have the bytes that were received."""
+        written(self._tensor)
 
     def before_send(self) -> Iterable[Any]:
         return ()
@@ -43,7 +52,17 @@ class Mailbox:
         """Neither MPI nor a device uses it any more."""
 
 
-class OnDevice(Mailbox):
+class Packed(Mailbox):
+    """The bytes of any other tensor, which may be a copy."""
+
+    def __init__(self, flat: Flat) -> None:
+        self._flat, self._host, self.nbytes = flat, flat.bytes, len(flat.data)
+
+    def hand_back(self) -> None:
+        self._flat.hand_back()
+
+
+class OnDevice(Packed):
     """A tensor's own memory on a GPU, for an MPI that reads it, and knows nothing of streams."""
 
     def buffer(self, piece: slice) -> list[Any]:
@@ -56,23 +75,24 @@ class OnDevice(Mailbox):
         yield from caught_up(self._flat.device)  # kernels may still read or write it
 
 
-class Staged(Mailbox):
+class Staged(Packed):
     """Pinned memory. A send is only downloaded and a receive only uploaded."""
 
     def __init__(self, pool: Pool, flat: Flat) -> None:
-        self._flat, self._pool, self._memory = flat, pool, TORCH.device(TORCH.writable(flat.data))
-        nbytes, self._piece = len(flat.data), None
+        super().__init__(flat)
+        self._pool, self._on_device = pool, TORCH.device(TORCH.writable(flat.data))
+        nbytes, self._piece = self.nbytes, None
         if nbytes <= POOLED_BYTES:
             pool.reserve(flat.device, nbytes)
             self._piece = pool.take(nbytes, urgent=False)
         self._host = flat.device.pinned(nbytes) if self._piece is None else self._piece.host
 
     def before_send(self) -> Steps:
-        self._memory.download(0, len(self._host), self._host)
+        self._on_device.download(0, len(self._host), self._host)
         yield from caught_up(self._flat.device)  # MPI would send what was there before
 
     def after_receive(self) -> Steps:
-        self._memory.upload(0, len(self._host), self._host)
+        self._on_device.upload(0, len(self._host), self._host)
         yield from caught_up(self._flat.device)  # the pinned memory goes to another message next
 
     def release(self) -> None:
@@ -80,8 +100,11 @@ class Staged(Mailbox):
             self._pool.give(self._piece)
 
 
-def mailbox_of(group: NamedGroup, flat: Flat) -> Mailbox:
-    """Return the one for these bytes."""
+def mailbox_of(group: NamedGroup, tensor: Tensor, *, read: bool) -> Mailbox:
+    """Return the mailbox of a tensor. Without `read` all its bytes are going to be overwritten."""
+    if is_plain(tensor):
+        return Mailbox(tensor)
+    flat = Flat(tensor, read=read)
     if flat.device.is_host:
-        return Mailbox(flat)
+        return Packed(flat)
     return OnDevice(flat) if mpi_reads_devices(flat.device.is_rocm) else Staged(group.channel.pinned, flat)

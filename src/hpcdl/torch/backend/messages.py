@@ -11,16 +11,19 @@ from mpi4py import MPI
 from torch import Tensor
 from torch.distributed import DistBackendError
 
-from hpcdl.comm.channel import held
+from hpcdl.comm.backoff import note_transfer
+from hpcdl.comm.channel import PLAIN, held
 from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.flat import Flat
-from hpcdl.torch.backend.mailbox import mailbox_of
+from hpcdl.torch.backend.mailbox import Mailbox, mailbox_of
 from hpcdl.torch.backend.named import NamedGroup
 
 MESSAGE_BYTES = 1 << 30
 """Longer ones are cut: MPI counts may be C ints."""
+SIGNALLED_BYTES, SIGNAL_TAG = 256 << 10, PLAIN + 7
+"""A longer message may need many polls of both ranks, and MPI does not say when it begins to move. So both also post an
+empty synchronous message, on hpcdl's private communicator. Once that completes, the peer is there."""
 
 
 class Receive:
@@ -68,54 +71,77 @@ def messages(size: int) -> Sequence[slice]:
     return [slice(lo, min(lo + MESSAGE_BYTES, size)) for lo in range(0, size + 1, MESSAGE_BYTES)]
 
 
-def awaited(requests: list[Any]) -> Steps:
-    """Wait for the requests. They own their buffers, so they are kept if the waiting is given up."""
+class Signalled:
+    """A request of a long message. From the peer's signal on, testing it keeps this process awake."""
+
+    def __init__(self, request: Any, signal: MPI.Request) -> None:
+        self._request, self._signal = request, signal
+
+    def Test(self) -> bool:
+        """Return whether the request is complete."""
+        if self._request.Test():
+            return True
+        if self._signal.Test():
+            note_transfer()
+        return False
+
+
+def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = None) -> Steps:
+    """Wait for the requests. They and their memory are kept if the waiting is given up."""
     try:
-        yield from requests
+        yield from requests if signal is None else [Signalled(request, signal) for request in requests]
     except BaseException:
-        held.append(requests)
+        held.append((requests, mailbox, signal))
         for request in requests:
             if isinstance(request, Receive):
                 request.cancel()
+        if signal and isinstance(requests[0], Receive) and not MPI.Is_finalized():
+            signal.Cancel()
+            signal.Test()
         raise
+    if signal and not signal.Test():
+        signal.Free()  # signals match by rank alone, so it may belong to another message
 
 
 def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
     """Return the steps of a send."""
-    flat = Flat(tensor)
-    mailbox, nbytes = mailbox_of(group, flat), len(flat.bytes)
+    mailbox = mailbox_of(group, tensor, read=True)
+    nbytes = mailbox.nbytes
     yield from mailbox.before_send()
     if not turn.Test():
         yield turn
     if absent := group.absent(rank):
         raise RankEndedError(f"{absent}, so {name} cannot complete")
+    signal = group.channel.wire.Issend(b"", rank, SIGNAL_TAG) if nbytes > SIGNALLED_BYTES else None
     requests = [group.comm.Isend(mailbox.buffer(piece), rank, tag) for piece in messages(nbytes)]
     turn.leave()
     traffic.sent_bytes += nbytes
-    yield from awaited(requests)
+    yield from awaited(requests, mailbox, signal)
     group.channel.sent[rank] += 1
     mailbox.release()
 
 
 def receive(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
     """Return the steps of a receive from a rank, or from MPI.ANY_SOURCE. They append the sender to `source`."""
-    flat = Flat(tensor, read=False)
-    mailbox, pieces = mailbox_of(group, flat), messages(len(flat.bytes))
+    mailbox = mailbox_of(group, tensor, read=False)
+    pieces = messages(mailbox.nbytes)
     # All pieces are posted at once, or a later receive would get one; but they must come from the rank of the first.
     known = 1 if rank == MPI.ANY_SOURCE else len(pieces)
     yield from mailbox.before_receive()
     if not turn.Test():
         yield turn
+    signal = group.channel.wire.Irecv(bytearray(), rank, SIGNAL_TAG) if mailbox.nbytes > SIGNALLED_BYTES else None
     receives = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[:known]]
     turn.leave()
-    yield from awaited(receives)
+    yield from awaited(receives, mailbox, signal)
     rank = receives[0].source
     if known < len(pieces):
-        yield from awaited([Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[known:]])
+        others = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[known:]]
+        yield from awaited(others, mailbox, MPI.Request())  # a null request is complete
     group.channel.received[rank] += 1
     yield from mailbox.after_receive()
     mailbox.release()
-    flat.hand_back()
+    mailbox.hand_back()
     source.append(rank)
 
 

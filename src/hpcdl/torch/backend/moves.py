@@ -7,7 +7,8 @@ all-to-all of unequal lengths, checked on all ranks.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,16 +18,39 @@ from hpcdl.diagnostics.record import ABOUT, About, Operation
 from hpcdl.kernel import overlap
 from hpcdl.runtime.counts import uneven
 from hpcdl.runtime.plan import Steps
+from hpcdl.torch.backend import direct
 from hpcdl.torch.backend.flat import Flat, adjoining, put
 from hpcdl.torch.backend.named import NamedGroup
 
 
 def exchange(
-    group: NamedGroup, operation: Operation, call: str, sends: dict[int, Flat], receives: dict[int, Flat]
+    group: NamedGroup, operation: Operation, call: str, sends: dict[int, Tensor], receives: dict[int, Tensor]
 ) -> Steps:
     """Send a tensor to each of some ranks, and receive one from each of some."""
     ranks = range(group.channel.size)
-    sent, received = ([flats[rank].bytes if rank in flats else b"" for rank in ranks] for flats in (sends, receives))
+    x, out = [*map(sends.get, ranks)], [*map(receives.get, ranks)]
+    begun = yield from direct.exchange(group, operation, call, "alltoallw", x, out)
+    if not direct.succeeded(begun):
+        yield from _as_bytes(group, operation, call, sends, receives, direct.check_of(begun))
+
+
+def _as_bytes(
+    group: NamedGroup,
+    operation: Operation,
+    call: str,
+    inputs: dict[int, Tensor],
+    outputs: dict[int, Tensor],
+    check: Any,
+) -> Steps:
+    """Exchange tensors of any layout and device: first their lengths, then their bytes.
+
+    `check` is that of the kernel's exchange, if this rank has begun one.
+    """
+    ranks = range(group.channel.size)
+    flats = {key: Flat(tensor) for key, tensor in {id(each): each for each in inputs.values()}.items()}
+    sends = {rank: flats[id(tensor)] for rank, tensor in inputs.items()}
+    receives = {rank: Flat(tensor, read=False) for rank, tensor in outputs.items()}
+    sent, received = ([side[rank].bytes if rank in side else b"" for rank in ranks] for side in (sends, receives))
     if gpus := [flat.data.device for flat in (*sends.values(), *receives.values()) if not flat.device.is_host]:
         start = partial(uneven.exchange, group.channel, operation, call, sent, received)
         yield from _joined(start, [*sends.values()], [*receives.values()], gpus[0])
@@ -35,7 +59,7 @@ def exchange(
         for rank, flat in sends.items():
             if flat.storage in storages and any(overlap(flat.bytes, other) for other in received):
                 sent[rank] = flat.bytes.copy()  # an all-to-all in place would write over what is still to be sent
-        yield from uneven.exchange(group.channel, operation, call, sent, received)
+        yield from uneven.exchange(group.channel, operation, call, sent, received, check=check)
     for flat in receives.values():
         flat.hand_back()
 
@@ -54,10 +78,6 @@ def _joined(start: Callable[..., Steps], sends: Sequence[Flat], receives: Sequen
         put(flat.data, out[place : (place := place + len(flat.data))])
 
 
-def _outputs(tensors: Sequence[Tensor]) -> dict[int, Flat]:
-    return {rank: Flat(tensor, read=False) for rank, tensor in enumerate(tensors)}
-
-
 def agreed(group: NamedGroup, operation: Operation, call: str) -> Steps:
     """Go on once all ranks have come to the same call. What one has raised ahead of it all raise: `steps.together`."""
     operation[ABOUT] = About(call, group.channel.key)
@@ -66,7 +86,12 @@ def agreed(group: NamedGroup, operation: Operation, call: str) -> Steps:
 
 def kind_of(tensor: Tensor) -> str:
     """The type of a tensor, as the ranks compare it."""
-    return str(tensor.dtype).removeprefix("torch.")
+    return _type_name(tensor.dtype)
+
+
+@cache
+def _type_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
 
 
 def name_of(tensor: Tensor) -> str:
@@ -85,7 +110,7 @@ def gather(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, root: int
     if me == root:
         check_count(outputs, size, "gather_list on the root")
         check_equal(outputs[me], mine)
-    sends, receives = {root: Flat(mine)}, _outputs(outputs if me == root else ())
+    sends, receives = {root: mine}, dict(enumerate(outputs if me == root else ()))
     yield from exchange(group, operation, f"gather of {kind_of(mine)} to {root}", sends, receives)
 
 
@@ -97,10 +122,7 @@ def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: i
     if me == root:
         check_count(inputs, size, "scatter_list on the root")
         check_equal(output, inputs[me])
-    sends, receives = (
-        {rank: Flat(one) for rank, one in enumerate(inputs) if me == root},
-        {root: Flat(output, read=False)},
-    )
+    sends, receives = dict(enumerate(inputs if me == root else ())), {root: output}
     yield from exchange(group, operation, f"scatter of {kind_of(output)} from {root}", sends, receives)
 
 
@@ -111,7 +133,7 @@ def all_to_all(group: NamedGroup, outputs: Sequence[Tensor], inputs: Sequence[Te
     check_count(outputs, size, "the list of outputs")
     check_count(inputs, size, "the list of inputs")
     check_equal(outputs[me], inputs[me])
-    sends, receives = dict(enumerate(map(Flat, inputs))), _outputs(outputs)
+    sends, receives = dict(enumerate(inputs)), dict(enumerate(outputs))
     yield from exchange(group, operation, f"all_to_all of {kind_of(inputs[0])}", sends, receives)
 
 
@@ -125,14 +147,20 @@ def all_to_all_single(
 ) -> Steps:
     """The same with one tensor on either side, cut along its first dimension: evenly, or as the splits say."""
     size, me = group.channel.size, group.channel.rank
-    # Rows lie behind each other only in a contiguous tensor.
+    call, begun = f"all_to_all_single of {kind_of(given)}", None
+    if given.dim() and output.dim() and given.shape[1:] == output.shape[1:]:
+        sent, received = input_splits or [len(given) // size] * size, output_splits or [len(output) // size] * size
+        begun = yield from direct.exchange(group, operation, call, "alltoallv", given, output, sent, received)
+        if direct.succeeded(begun):
+            return
+    # Rows lie one after the other only in a contiguous tensor.
     result = output if output.is_contiguous() else torch.empty_like(output, memory_format=torch.contiguous_format)
-
     pieces = cut(given.detach(), input_splits, size, "input")
     places = cut(result.detach(), output_splits, size, "output")
     check_equal(places[me], pieces[me])
-    sends, receives = dict(enumerate(map(Flat, pieces))), _outputs(places)
-    yield from exchange(group, operation, f"all_to_all_single of {kind_of(given)}", sends, receives)
+    yield from _as_bytes(
+        group, operation, call, dict(enumerate(pieces)), dict(enumerate(places)), direct.check_of(begun)
+    )
     if result is not output:
         put(output, result)
 
@@ -143,7 +171,7 @@ def all_gather_uneven(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor
 
     check_count(outputs, size, "the list of outputs")
     check_equal(outputs[me], mine)
-    sends, receives = dict.fromkeys(range(size), Flat(mine)), _outputs(outputs)
+    sends, receives = dict.fromkeys(range(size), mine), dict(enumerate(outputs))
     lengths = "+".join(str(each.numel()) for each in outputs)
     yield from exchange(group, operation, f"all_gather of {kind_of(mine)}, {lengths} elements", sends, receives)
 

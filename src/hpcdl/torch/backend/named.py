@@ -12,6 +12,7 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl import collectives
+from hpcdl.arrays.vector import TORCH
 from hpcdl.comm.channel import Channel, channel
 from hpcdl.diagnostics import watch
 from hpcdl.torch.private import never_compiled
@@ -26,6 +27,9 @@ else:
     Base = dist.ProcessGroup
 
 
+NO_WAIT_NS = 1
+"""The kernel goes as far as it can without waiting. With 0 it would make the `i` form of the call."""
+
 OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
 """The collectives besides all-reduce that algorithms serve."""
 
@@ -33,6 +37,9 @@ OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
 @never_compiled
 class NamedGroup(Base):
     """A process group of this backend that has no operations yet."""
+
+    patience_ns = NO_WAIT_NS
+    """For how long the kernel may wait for other ranks when a collective starts."""
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
         super().__init__(comm.rank, comm.size)
@@ -43,6 +50,9 @@ class NamedGroup(Base):
         self.set_algorithm(algorithm)
         self.timeout_s, self._store = timeout_s, store
         self._name, self._desc = "", "undefined"
+        self.routes: dict[str, Any] = {}
+        """How the kernel's exchanges travel, by the name of the call."""
+        TORCH.layout_of(torch.empty(0, device="cpu"))  # the kernel knows torch's tensors from the first one on
         self.unposted_sends, self.unposted_receives = deque[object](), deque[object]()
         """The messages that MPI has yet to get, in the order of their calls."""
 

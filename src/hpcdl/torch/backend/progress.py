@@ -21,7 +21,7 @@ from torch.distributed import DistBackendError
 from hpcdl.arrays.device import Device
 from hpcdl.comm.backoff import Backoff
 from hpcdl.comm.meeting import KERNEL_WAIT_NS, Awaited, Queued
-from hpcdl.comm.progress import drive_all, engine, in_flight
+from hpcdl.comm.progress import NEGLECTED_NS, drive_all, engine, in_flight
 from hpcdl.diagnostics.counts import Counted
 from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NEEDED, NUMBER, WAITS, Operation, need, now
@@ -97,15 +97,21 @@ class Task:
 
     def begin(self) -> None:
         """Take the steps up to the first that has to wait, ahead of `ended`, which raises their error."""
-        self.started()
         try:
             with without_dispatch_modes():
-                self._awaited = next(self._steps, None)
-        except Exception as error:
-            self._first_error = error
-        except BaseException as error:  # the user's Ctrl-C
-            self._first_error = DistBackendError(f"interrupted by {error!r}")
-            raise
+                self.go_on_from(next(self._steps, None), None)
+        except BaseException as error:
+            self.go_on_from(None, error)
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+
+    def go_on_from(self, awaited: Awaited | None, error: BaseException | None) -> None:
+        """Take over steps that were begun without a task, and wait for a request or have raised."""
+        self.started()
+        self._awaited = awaited
+        self._first_error = (
+            error if isinstance(error, Exception | None) else DistBackendError(f"interrupted by {error!r}")
+        )
 
     def ended(self, lane: Lane, patience_ns: int) -> bool:
         """Go on until a request is pending, or the kernel has waited for `patience_ns`. Return whether it has ended."""
@@ -197,7 +203,7 @@ _abandoned: list[Task] = []
 _NO_STEPS: Steps = (each for each in range(0))
 
 SUCCEEDED = Task(_NO_STEPS, [0] * NEEDED, 0.0, lambda _: [])
-"""Stands for every operation that has ended without needing a task."""
+"""Stands for every operation that has ended at its call."""
 SUCCEEDED.finish()
 
 
@@ -212,7 +218,7 @@ class Lane:
         self.waiting = 0
         """The number of threads that wait for its tasks, and drive them."""
         self._lock = threading.RLock()
-        self._owner = 0
+        self._owner = self._neglected_ns = 0
 
     def put(self, task: Task) -> None:
         """Queue a task after the earlier ones."""
@@ -299,53 +305,45 @@ class Lane:
 
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
         """Drive the lane until the task is complete. Return False if `limit_s` passes first."""
-        backoff = Backoff()
         need(task.operation)
-        until = None if limit_s is None else time.monotonic() + limit_s
+        until, backoff = math.inf if limit_s is None else time.monotonic() + limit_s, None
         self.waiting += 1
         try:
             while not task.done:
                 before = self.moves
                 # A turn in Python takes as long as a short call. The engine's thread has other lanes to drive.
-                self.advance(0 if engine.is_current() or backoff.is_long else KERNEL_WAIT_NS)
+                self.advance(0 if (backoff and backoff.is_long) or engine.is_current() else KERNEL_WAIT_NS)
                 if task.done:
                     break
-                if until is not None and time.monotonic() > until:
+                if time.monotonic() > until:
                     return False
-                # In a callback on the engine's thread, nothing else drives the other lanes.
-                backoff.pause((engine.is_current() and drive_all(self)) or self.moves != before)
+                backoff = backoff or Backoff()
+                # Another rank may wait for something else of this one's first.
+                backoff.pause(self.moves != before or (len(in_flight) > (self in in_flight) and drive_all(self)))
         finally:
             self.waiting -= 1
             self._leave_if_empty()
         return True
 
-    def start(self) -> None:
-        """Have the progress engine drive the lane while no thread waits for it."""
-        if self._owner != get_ident():  # a callback's own has been done, and the rest comes behind it
-            in_flight[self] = None
+    def start(self, *, at_once: bool) -> None:
+        """Have the progress engine drive the lane while no thread waits for it: at once, or if none comes soon."""
+        if self._owner == get_ident():  # a callback's own has been done, and the rest comes after it
+            return
+        if at_once or self not in in_flight:
+            self._neglected_ns = 0 if at_once else now() + NEGLECTED_NS
+        in_flight[self] = None
+        if at_once:
             engine.alert()
-
-    def start_short(self, task: Task) -> None:
-        """Like `start`, for a task whose first step gives the other ranks all that they need.
-
-        The caller takes that step, which costs less than waking the engine's thread.
-        """
-        if self._lock.acquire(blocking=False):
-            try:
-                if not (self._owner or task.has_begun or task.done) and self.tasks[0] is task:
-                    task.begin()
-                    in_flight[self] = None
-                    if engine.idle:
-                        engine.wake()
-                    return
-            finally:
-                self._lock.release()
-        self.start()
+        elif engine.idle:
+            engine.wake()
 
     def hurry(self) -> None:
-        """The rank may be blocked on a future of this lane from now on, which drives nothing."""
+        """The rank may block on a future of this lane next, which drives nothing. The engine gets what is not quick."""
         for task in self.tasks.copy():
             need(task.operation)
+        if self.tasks and not self._owner:
+            self.advance(KERNEL_WAIT_NS)
+            self._leave_if_empty()
         if self.tasks:
             engine.hurry(self)
 
@@ -367,8 +365,8 @@ class Lane:
             engine.alert()
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether nobody waits for it. Its tasks do not begin until somebody drives it."""
-        return not self.waiting
+        """Return whether nobody waits for it. The lane keeps its own time."""
+        return not self.waiting and now() > self._neglected_ns
 
     def abort(self, why: str) -> None:
         """Fail all tasks of the lane."""

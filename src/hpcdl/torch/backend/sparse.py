@@ -1,53 +1,105 @@
-"""Sparse tensors all-reduced: every rank gets the elements of all, and adds them up."""
+"""The all-reduce of sparse tensors: one exchange gives every rank the sorted rows of all, and it merges them."""
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterator
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from hpcdl.diagnostics.record import Operation
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.runtime.counts.uneven import allgatherv
+from hpcdl.runtime.counts import exchanged
+from hpcdl.runtime.counts.uneven import Allgatherv
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.calls import op_of, run, scaled
-from hpcdl.torch.backend.flat import Flat
-from hpcdl.torch.backend.moves import agreed, name_of
+from hpcdl.torch.backend import direct
+from hpcdl.torch.backend.calls import op_of, scaled
+from hpcdl.torch.backend.moves import name_of
 from hpcdl.torch.backend.named import NamedGroup
+
+ALIGNMENT = 16
+"""Of the parts of a message: torch cannot view unaligned bytes as another type."""
+WIDENED = {torch.float16: torch.float32, torch.bool: torch.int32}
+"""The types of which torch cannot add sparse tensors on a CPU, and those in which they are added."""
 
 
 def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation) -> Steps:
-    """The sum or the mean of all ranks' sparse tensors, in place, coalesced."""
-    size, me = group.channel.size, group.channel.rank
-
+    """Replace a sparse tensor by the coalesced sum or mean of all ranks' tensors."""
     name, factor = op_of(op)
     if name not in ("sum", "mean") or tensor.layout != torch.sparse_coo:
         raise UnsupportedArrayError(
             f"{name} of a tensor of layout {tensor.layout}: of sparse tensors only the sum and mean of "
             "torch.sparse_coo are supported; make the others dense"
         )
-    ours = tensor.detach().coalesce()
+    mine = tensor.detach().coalesce()
     if factor is not None:
-        ours = scaled(ours, factor).coalesce()
+        mine = scaled(mine, factor).coalesce()
     call = f"all_reduce of sparse {name_of(tensor)}, {tensor.sparse_dim()} dimensions sparse"
-    yield from agreed(group, operation, call)
-
-    counts = np.zeros(size, np.int64)
-    counts[me] = ours._nnz()
-    yield from run(group, operation, "allreduce", counts, "sum")
-    every = counts.tolist()
-    parts = []
-    for mine in (ours.indices().t().contiguous(), ours.values().contiguous()):  # a row for each element
-        parts.append(mine.new_empty((sum(every), *mine.shape[1:])))
-        whole, row_bytes = Flat(parts[-1]), mine.shape[1:].numel() * mine.element_size()
-        lengths = [count * row_bytes for count in every]
-        yield from allgatherv(group.channel, operation, Flat(mine).bytes, lengths, "auto", whole.bytes)
-        whole.hand_back()
-    indices, values = parts
-    if name == "mean":
-        values = values / size
+    messages = yield from _gathered(group, operation, call, _packed(mine))
     with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        total = torch.sparse_coo_tensor(indices.t(), values, tensor.shape, device=tensor.device, check_invariants=False)
-        tensor.copy_(total.coalesce())
+        terms = [*_unpacked(messages, mine, group.channel.size, is_mean=name == "mean")]
+        # Adding coalesced tensors merges them. By pairs, no row is copied more than log2(size) times.
+        while len(terms) > 2:
+            terms = [sum(terms[at + 1 : at + 2], terms[at]) for at in range(0, len(terms), 2)]
+        if len(terms) == 2 and terms[0].dtype == tensor.dtype:
+            torch.add(terms[0], terms[1], out=tensor)
+        else:
+            tensor.copy_(sum(terms[1:], terms[0]))
+        if not tensor.is_coalesced():
+            tensor.copy_(tensor.coalesce())
+
+
+def _padded(nbytes: int) -> int:
+    return -(-nbytes // ALIGNMENT) * ALIGNMENT
+
+
+def _packed(mine: Tensor) -> Tensor:
+    """Return a coalesced tensor as bytes: the number of its rows, its indices and its values."""
+    indices = mine.indices()
+    parts = []
+    for part in (indices.new_full((1,), indices.shape[1]), indices, mine.values().resolve_conj()):
+        data = part.contiguous().as_strided((part.numel(),), (1,)).view(torch.uint8)
+        parts += [data, data.new_zeros(_padded(len(data)) - len(data))]
+    return torch.cat(parts)
+
+
+def _unpacked(messages: Tensor, like: Tensor, count: int, *, is_mean: bool) -> Iterator[Tensor]:
+    """Yield the tensors of `count` packed messages, each divided by `count` for a mean."""
+    start, axes = 0, like.sparse_dim()
+
+    def take(dtype: torch.dtype, *shape: int) -> Tensor:
+        nonlocal start
+        nbytes = torch.Size(shape).numel() * dtype.itemsize
+        part = messages[start : start + nbytes].view(dtype).view(shape)
+        start += _padded(nbytes)
+        return part
+
+    for _ in range(count):
+        rows = int(take(torch.int64, 1))
+        indices, values = take(torch.int64, axes, rows), take(like.dtype, rows, *like.shape[axes:])
+        values = values / count if is_mean else values
+        values = values.to(WIDENED.get(values.dtype, values.dtype))
+        yield torch.sparse_coo_tensor(
+            indices, values, like.shape, device=like.device, check_invariants=False, is_coalesced=True
+        )
+
+
+def _gathered(group: NamedGroup, operation: Operation, call: str, mine: Tensor) -> Generator[Any, None, Tensor]:
+    """Return all ranks' bytes, one after the other. The ranks compare `call`."""
+    begun = yield from direct.exchange(group, operation, call, "allgatherv", mine)
+    if direct.succeeded(begun):
+        return begun.result()  # type: ignore[no-any-return]
+
+    class Named(Allgatherv):
+        def name(self, *_: Any, **__: Any) -> str:
+            return call
+
+    given = exchanged.Arguments("allgatherv", mine, None, None, None, None, None, 0, "auto")
+    if begun is None:
+        steps = exchanged.steps(group.channel, operation, Named, given)
+    elif begun.is_too_long:
+        steps = exchanged.transfer(operation, Named(group.channel, "", given._replace(out_counts=begun.counts)))
+    else:
+        steps = exchanged.resume(operation, Named(group.channel, "", given), direct.check_of(begun))
+    return (yield from steps)  # type: ignore[no-any-return]

@@ -6,28 +6,62 @@ torch's own works made from futures would lose it: wait() returns True, and DDP 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.distributed import DistBackendError, Work
 from torch.futures import Future
 
 from hpcdl.torch.backend.progress import Lane, Task
-from hpcdl.torch.private import at_the_end_of_backward, in_backward, never_compiled
+from hpcdl.torch.private import (
+    at_the_end_of_backward,
+    called_by_ddp,
+    in_backward,
+    never_compiled,
+    running_node,
+    tensors_in,
+    track_work,
+    wait_for_tracked,
+)
 
 NO_LIMIT = timedelta(0)
+
+_tracked: dict[int, list[Task]] = {}
+"""By the address of a storage, the tasks that torch has been given for `wait_tensor` on it."""
 
 
 @never_compiled
 class GroupWork(Work):
     """A task of a lane, as torch sees it."""
 
+    _future: Future[Any] | None = None
+    _tracked: Sequence[tuple[int, Tensor]] = ()
+
     def __init__(self, lane: Lane, task: Task, outputs: Sequence[Any]) -> None:
         super().__init__()
-        self._lane, self._task, self._outputs = lane, task, list(outputs)
-        self._future: Future[Any] | None = None
+        self._lane, self._task, self._outputs = lane, task, outputs
+
+    def track(self) -> None:
+        """Let torch's `wait_tensor` on an output wait for this work. torch does that only for its backends in C++."""
+        dense = [each for each in tensors_in(self._outputs) if each.layout is torch.strided]
+        self._tracked = [(each.untyped_storage().data_ptr(), each) for each in dense]
+        for address, tensor in self._tracked:
+            _tracked.setdefault(address, []).append(self._task)
+            track_work(tensor, self)
+
+    def _untrack(self) -> None:
+        """Make torch release this work. It can only release all works of a storage, so the last of them does that."""
+        tracked, self._tracked = self._tracked, ()
+        for address, tensor in tracked:
+            if address in _tracked and all(task.done for task in _tracked[address]):
+                del _tracked[address]
+                with suppress(Exception):  # an error is for whoever waits for the work that has failed
+                    wait_for_tracked(tensor)
 
     def is_completed(self) -> bool:
         """Is it over, with success or not? Does not wait."""
@@ -54,6 +88,8 @@ class GroupWork(Work):
             if not self._lane.wait(self._task, limit_s):
                 self._task.left()
                 raise DistBackendError(f"not complete after {limit_s:g} s, and still running: {self._task.waits_for()}")
+        if self._tracked:
+            self._untrack()
         if self._task.error is not None:
             raise self._task.error
         return True
@@ -74,7 +110,7 @@ class GroupWork(Work):
     def get_future(self) -> Future[Any]:
         """A future of the tensors with the result; it raises what went wrong, in C++ too."""
         if self._future is None:
-            self._future = _future_of([self], self._value)
+            self._future = _future_of([self], self._value, is_ddps=called_by_ddp())
         return self._future
 
     def _value(self) -> list[Any]:
@@ -128,8 +164,8 @@ class Together(Work):
         return _future_of(works, lambda: [each for work in works for each in work._value()])
 
 
-def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]]) -> Future[Any]:
-    """Return a future of what `value` returns or raises, once all works are over."""
+def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is_ddps: bool = False) -> Future[Any]:
+    """Return a future of what `value` returns or raises once all works have ended. DDP waits for one that `is_ddps`."""
     tasks = [work._task for work in works]
     # With devices torch runs callbacks on streams of their own, and orders whoever waits for their results after them.
     devices = {device.name for task in tasks for device in task.devices}
@@ -142,9 +178,22 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]]) -> Fu
         if not task.done:
             task.awaited(None)
         task.when_done(lambda: over.set_result(None) if next(ended) == len(tasks) else None)
-    for lane in {work._lane for work in works}:
+    for work in works:
         # DDP waits for its futures only when backward has ended; until then the core is backward's.
-        at_the_end_of_backward(lane.hurry) if in_backward() else lane.hurry()
+        if work._task.done:
+            continue
+        if in_backward():
+            at_the_end_of_backward(partial(_complete, work) if is_ddps else work._lane.hurry)
+        else:
+            work._lane.hurry()
     if not tasks:
         over.set_result(None)
     return future
+
+
+def _complete(work: GroupWork) -> None:
+    """Drive one of DDP's works to its end, just before DDP would block on its future."""
+    if running_node() is None:
+        work._lane.wait(work._task)
+    else:  # only the inner pass of a reentrant checkpoint has ended
+        work._lane.hurry()
