@@ -6,10 +6,11 @@ through pybind11. torch 2.13 has renamed several, so they are there under both n
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
@@ -20,18 +21,19 @@ from torch import distributed as dist
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.meeting import KERNEL_WAIT_NS
-from hpcdl.comm.progress import give_way
+from hpcdl.comm.progress import give_way, in_flight
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.messages import PendingMessage
-from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.diagnostics.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
 from hpcdl.torch.backend.named import NO_WAIT_NS, NamedGroup
 from hpcdl.torch.backend.outputs import destination
+from hpcdl.torch.backend.posted import MessageWork
 from hpcdl.torch.backend.progress import SUCCEEDED, Health, Lane, MessageTask, Task
 from hpcdl.torch.backend.steps import Start, any_gpu_in_use, together
-from hpcdl.torch.backend.work import NO_LIMIT, GroupWork, ReceiveWork, Together
+from hpcdl.torch.backend.work import NO_LIMIT, GroupWork, Together
 from hpcdl.torch.private import (
     allgather_options,
     called_by_ddp,
@@ -52,6 +54,14 @@ LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
 
 
+@lru_cache(maxsize=256)
+def _about_message(key: str, is_send: bool, dtype: torch.dtype, shape: torch.Size, rank: int, tag: int) -> About:
+    """Return the description of a message for the flight recorder."""
+    verb, direction = ("send", "to") if is_send else ("recv", "from")
+    peer = "any rank" if rank == MPI.ANY_SOURCE else f"rank {rank}"
+    return About(f"{verb} of {moves.described(dtype, shape)} {direction} {peer}, tag {tag}", key)
+
+
 @never_compiled
 class ProcessGroupHpcdl(NamedGroup):
     """Ranks of one MPI communicator, which is the group's own and is freed with it."""
@@ -63,6 +73,7 @@ class ProcessGroupHpcdl(NamedGroup):
         self._between_nodes = len(self.channel.nodes) > 1
         self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)
         self._messages: set[Lane] = set()
+        self._messages_lock = threading.Lock()
         self._coalesced: list[GroupWork] | None = None
         self.monitored = 0
         """The number of the last monitored barrier."""
@@ -80,6 +91,7 @@ class ProcessGroupHpcdl(NamedGroup):
         self, name: str, start: Start, outputs: Sequence[Any], given: Any, inputs: Sequence[Any] = ()
     ) -> GroupWork:
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
+        self._refuse_if_unusable(name)
         operation = begin(About(name, self.channel.key), 0, 0, None)
         lane, steps, is_async = self._lane, together(self, operation, start), given.asyncOp
         if not (any_gpu_in_use() or is_observed()) and lane.reserve():
@@ -89,7 +101,7 @@ class ProcessGroupHpcdl(NamedGroup):
             if is_async:
                 operation[WAITS] = 0  # nobody does yet
             with profiled(name, inputs or outputs):
-                self._put(lane, task)
+                lane.put(task)
                 if not is_async:
                     lane.wait(task)
                 elif not (task.done or task.devices) and len(lane.tasks) == 1:
@@ -98,7 +110,10 @@ class ProcessGroupHpcdl(NamedGroup):
         if is_async:
             if self._between_nodes and in_backward() and not task.devices and self._needs_its_cores():
                 give_way()
-            self._leave_running(lane, task, work, inputs or outputs)
+            if not task.done:
+                lane.start(at_once=bool(task.devices) or self._is_long(inputs or outputs))
+            if is_tracking_works():
+                work.track()
         elif task is not SUCCEEDED:
             work.wait()
         if self._coalesced is not None:
@@ -131,53 +146,23 @@ class ProcessGroupHpcdl(NamedGroup):
                 raise error  # the user's Ctrl-C
         return task
 
-    def _leave_running(self, lane: Lane, task: Task, work: GroupWork, tensors: Sequence[Tensor]) -> None:
-        """Leave an asynchronous operation on these tensors to whoever waits for it, or else to the progress thread."""
-        if not task.done:
-            is_long = (
-                self._between_nodes and sum([each.numel() * each.element_size() for each in tensors]) > SHORT_BYTES
-            )
-            lane.start(at_once=is_long or bool(task.devices))
-        if is_tracking_works():
-            work.track()
+    def _is_long(self, tensors: Sequence[Tensor]) -> bool:
+        """Return whether a call on these tensors needs the progress thread at once, to overlap with computation."""
+        return self._between_nodes and sum([each.numel() * each.element_size() for each in tensors]) > SHORT_BYTES
 
     def _needs_its_cores(self) -> bool:
         """Return whether messages between nodes would be moved on a core that computes."""
         return len(self.channel.node) * torch.get_num_threads() >= len(allowed_cores())
 
-    def _put(self, lane: Lane, task: Task) -> None:
-        try:
-            if in_make_fx():  # torch's dispatcher does not see the calls of a group in Python
-                raise RuntimeError(
-                    f"make_fx cannot trace {task.operation[ABOUT].call} of the backend hpcdl: use the functional "
-                    "collectives, torch.compile or torch.export"
-                )
-            lane.put(task)
-        except BaseException:
-            task.operation[ENDED] = now()
-            raise
-
-    def _message(
-        self, name: str, rank: int, turn: messages.Turn, steps: Steps, outputs: Sequence[Tensor], work: Any
-    ) -> Any:
-        """Start a message to or from a rank, without waiting for earlier collectives."""
-        operation = begin(About(name, self.channel.key), 0, 0, None)
-        operation[WAITS] = 0
-        lane = Lane(self._health)
-        task = MessageTask(steps, operation, self.timeout_s, lambda _: self._elsewhere(name), outputs)
-        task.around(turn.held)
-        self._put(lane, task)
-        with profiled(name.partition(" ")[0], outputs):
-            task.begin() if task.devices else lane.advance()  # posts it, unless it has to wait for a GPU
-        if lane.tasks:
-            peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
-            task.pending = PendingMessage(operation, self.channel, peers, is_send=name.startswith("send"))
-            self._messages = {other for other in self._messages if other.tasks} | {lane}
-        result = work(lane, task)
-        self._leave_running(lane, task, result, outputs)
-        if self._coalesced is not None:
-            self._coalesced.append(result)
-        return result
+    def _refuse_if_unusable(self, call: str) -> None:
+        """Raise if the group has failed, or make_fx traces: torch's dispatcher does not see a group in Python."""
+        if self._health.broken:
+            raise dist.DistBackendError(self._health.broken)
+        if in_make_fx():
+            raise RuntimeError(
+                f"make_fx cannot trace {call} of the backend hpcdl: use the functional collectives, torch.compile or "
+                "torch.export"
+            )
 
     def _limit(self, given: Any) -> float:
         """How long this call may take, in seconds."""
@@ -190,7 +175,7 @@ class ProcessGroupHpcdl(NamedGroup):
             return []
         return watch.watch().survey(self.channel, (self.channel.key, operation[NUMBER], 0))
 
-    def _elsewhere(self, name: str) -> list[str]:
+    def _elsewhere(self, operation: Operation) -> list[str]:
         """Return lines that say what the other ranks are doing."""
         return watch.watch().doing(self.channel)
 
@@ -407,48 +392,64 @@ class ProcessGroupHpcdl(NamedGroup):
 
     # ---- messages ------------------------------------------------------------------------------------------------
 
-    def send(self, tensors: Tensors, rank: int, tag: int = 0) -> GroupWork:
+    def send(self, tensors: Tensors, rank: int, tag: int = 0) -> MessageWork:
         """Send a tensor to a rank."""
-        tensor = one(tensors)
-        self._check_message(rank, tag)
-        name = f"send of {moves.name_of(tensor)} to rank {rank}, tag {tag}"
-        work: GroupWork = self._message(
-            name,
-            rank,
-            turn := messages.Turn(self.unposted_sends),
-            messages.send(self, turn, tensor, rank, tag, name),
-            [tensor],
-            lambda lane, task: GroupWork(lane, task, [tensor]),
-        )
-        return work
-
-    def recv(self, tensors: Tensors, rank: int, tag: int = 0) -> ReceiveWork:
-        """Receive a tensor from a rank."""
-        self._check_message(rank, tag)
-        return self._receive(one(tensors), rank, f"rank {rank}", tag)
-
-    def recv_anysource(self, tensors: Tensors, tag: int = 0) -> ReceiveWork:
-        """Receive a tensor from whatever rank: the work's source_rank() says from which."""
-        self._check_message(0, tag)
-        return self._receive(one(tensors), MPI.ANY_SOURCE, "any rank", tag)
-
-    def _receive(self, tensor: Tensor, rank: int, whom: str, tag: int) -> ReceiveWork:
-        source: list[int] = []
-        target = destination(tensor)
-        work: ReceiveWork = self._message(
-            f"recv of {moves.name_of(tensor)} from {whom}, tag {tag}",
-            rank,
-            turn := messages.Turn(self.unposted_receives),
-            messages.receive(self, turn, target, rank, tag, source),
-            [tensor],
-            lambda lane, task: ReceiveWork(lane, task, [tensor], source),
-        )
-        return work
-
-    def _check_message(self, rank: int, tag: int) -> None:
         moves.check_root(rank, self.channel.size)
+        return self._message(one(tensors), rank, tag, is_send=True)
+
+    def recv(self, tensors: Tensors, rank: int, tag: int = 0) -> MessageWork:
+        """Receive a tensor from a rank."""
+        moves.check_root(rank, self.channel.size)
+        return self._message(one(tensors), rank, tag, is_send=False)
+
+    def recv_anysource(self, tensors: Tensors, tag: int = 0) -> MessageWork:
+        """Receive a tensor from any rank. The work's `source_rank()` says from which."""
+        return self._message(one(tensors), MPI.ANY_SOURCE, tag, is_send=False)
+
+    def _message(self, tensor: Tensor, rank: int, tag: int, *, is_send: bool) -> MessageWork:
+        """Start a message to or from a rank, without waiting for earlier collectives."""
         if not 0 <= tag <= self._largest_tag:
             raise ValueError(f"tag must be between 0 and {self._largest_tag} with this MPI, got {tag}")
+        about = _about_message(self.channel.key, is_send, tensor.dtype, tensor.shape, rank, tag)
+        self._refuse_if_unusable(about.call)
+        operation, source = begin(about, 0, 0, None), list[int]()
+        operation[WAITS:] = 0, 0, 0  # nobody waits for it or needs it yet
+        turn = messages.Turn(self.unposted_sends if is_send else self.unposted_receives) if any_gpu_in_use() else None
+        if is_send:
+            steps = messages.send(self, turn, tensor, rank, tag, about.call)
+        else:
+            steps = messages.receive(self, turn, destination(tensor), rank, tag, source)
+
+        def new_task() -> tuple[Lane, Task]:
+            lane, tensors = Lane(self._health), [tensor] if turn else []
+            task = MessageTask(steps, operation, self.timeout_s, self._elsewhere, tensors)
+            if turn:
+                task.around(turn.held)
+            peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
+            task.pending = PendingMessage(operation, self.channel, peers, is_send=is_send)
+            lane.tasks.append(task)
+            with self._messages_lock:
+                self._messages = {other for other in self._messages if other.tasks} | {lane}
+            return lane, task
+
+        work = MessageWork(self._lane, operation, steps, tensor, source, new_task)
+        if turn or is_observed() or self._is_long([tensor]):
+            with profiled("send" if is_send else "recv", [tensor]):
+                work.give_task(at_once=True)
+        else:
+            work.post(tests=is_send)  # a short send is complete at once
+        if is_tracking_works():
+            work.track()
+        if self._coalesced is not None:
+            self._coalesced.append(work)
+        return work
+
+    def _message_lanes(self) -> set[Lane]:
+        """Give every pending message a lane, and return those."""
+        for each in list(in_flight):
+            if isinstance(each, MessageWork) and each.collectives is self._lane:
+                each.give_task()
+        return self._messages
 
     def _start_coalescing(self, device: object) -> None:
         self._coalesced = []
@@ -466,7 +467,7 @@ class ProcessGroupHpcdl(NamedGroup):
         for task in list(self._lane.tasks):
             self._lane.wait(task)
         until = time.monotonic() + LINGER_S
-        tasks = [(lane, task) for lane in self._messages for task in list(lane.tasks)]
+        tasks = [(lane, task) for lane in self._message_lanes() for task in list(lane.tasks)]
         pending = [lane for lane, task in tasks if not lane.wait(task, until - time.monotonic())]
         usable = not (self._health.broken or self._health.has_lost_peer)
         watch.retire(self.channel, is_destroyed=True)
@@ -484,6 +485,6 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def abort(self) -> None:
         """Fail all pending operations."""
-        for lane in (self._lane, *self._messages):
+        for lane in (self._lane, *self._message_lanes()):
             lane.abort("this process group was aborted")
         watch.retire(self.channel, is_destroyed=True)

@@ -11,7 +11,6 @@ from torch import Tensor
 from hpcdl.arrays.pinned import SLAB_BYTES, Pool
 from hpcdl.arrays.vector import TORCH
 from hpcdl.comm.cuda import mpi_reads_devices
-from hpcdl.runtime.arguments import written
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat, is_plain
 from hpcdl.torch.backend.named import NamedGroup
@@ -28,7 +27,7 @@ class Mailbox:
     _host: Any
 
     def __init__(self, tensor: Tensor) -> None:
-        self._tensor, self._memory, self.nbytes = tensor, tensor.data, tensor.nbytes
+        self._storage, self.nbytes = tensor.untyped_storage(), tensor.nbytes  # the tensor may be given another
         self._host = MPI.buffer.fromaddress(tensor.data_ptr(), self.nbytes)
 
     def buffer(self, piece: slice) -> list[Any]:
@@ -37,7 +36,6 @@ class Mailbox:
 
     def hand_back(self) -> None:
         """Let the tensor have the bytes that were received."""
-        written(self._tensor)
 
     def before_send(self) -> Iterable[Any]:
         return ()

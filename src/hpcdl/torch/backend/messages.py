@@ -68,6 +68,8 @@ class Receive:
 
 def messages(size: int) -> Sequence[slice]:
     """Split `size` bytes into messages. The last is shorter than the others, or empty, which marks the end."""
+    if size < MESSAGE_BYTES:
+        return (slice(0, size),)
     return [slice(lo, min(lo + MESSAGE_BYTES, size)) for lo in range(0, size + 1, MESSAGE_BYTES)]
 
 
@@ -103,38 +105,40 @@ def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = 
         signal.Free()  # signals match by rank alone, so it may belong to another message
 
 
-def send(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
+def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
     """Return the steps of a send."""
     mailbox = mailbox_of(group, tensor, read=True)
     nbytes = mailbox.nbytes
     yield from mailbox.before_send()
-    if not turn.Test():
+    if turn and not turn.Test():
         yield turn
     if absent := group.absent(rank):
         raise RankEndedError(f"{absent}, so {name} cannot complete")
     signal = group.channel.wire.Issend(b"", rank, SIGNAL_TAG) if nbytes > SIGNALLED_BYTES else None
     requests = [group.comm.Isend(mailbox.buffer(piece), rank, tag) for piece in messages(nbytes)]
-    turn.leave()
+    if turn:
+        turn.leave()
     traffic.sent_bytes += nbytes
     yield from awaited(requests, mailbox, signal)
     group.channel.sent[rank] += 1
     mailbox.release()
 
 
-def receive(group: NamedGroup, turn: Turn, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
+def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
     """Return the steps of a receive from a rank, or from MPI.ANY_SOURCE. They append the sender to `source`."""
     mailbox = mailbox_of(group, tensor, read=False)
     pieces = messages(mailbox.nbytes)
     # All pieces are posted at once, or a later receive would get one; but they must come from the rank of the first.
     known = 1 if rank == MPI.ANY_SOURCE else len(pieces)
     yield from mailbox.before_receive()
-    if not turn.Test():
+    if turn and not turn.Test():
         yield turn
     signal = group.channel.wire.Irecv(bytearray(), rank, SIGNAL_TAG) if mailbox.nbytes > SIGNALLED_BYTES else None
     receives = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[:known]]
-    turn.leave()
+    if turn:
+        turn.leave()
     yield from awaited(receives, mailbox, signal)
-    rank = receives[0].source
+    rank = receives[0].source if rank == MPI.ANY_SOURCE else rank
     if known < len(pieces):
         others = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[known:]]
         yield from awaited(others, mailbox, MPI.Request())  # a null request is complete

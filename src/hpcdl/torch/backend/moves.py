@@ -96,7 +96,12 @@ def _type_name(dtype: torch.dtype) -> str:
 
 def name_of(tensor: Tensor) -> str:
     """The type and shape of a tensor."""
-    return f"{kind_of(tensor)} {'x'.join(map(str, tensor.shape)) or '()'}"
+    return described(tensor.dtype, tensor.shape)
+
+
+def described(dtype: torch.dtype, shape: Sequence[int]) -> str:
+    """Return a type and a shape as text, such as "float32 2x3"."""
+    return f"{_type_name(dtype)} {'x'.join(map(str, shape)) or '()'}"
 
 
 # ---- collectives ---------------------------------------------------------------------------------------------------

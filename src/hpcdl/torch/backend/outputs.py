@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hpcdl.runtime import arguments
 from hpcdl.torch.private import without_dispatch_modes
 
 PLAIN = (Tensor, torch.nn.Parameter)
@@ -26,6 +27,6 @@ def destination(tensors: Any, opts: Any = None, *, written: bool = True) -> Any:
     if type(tensors) not in PLAIN or tensors.layout != torch.strided or tensors.is_inference():
         return tensors
     if written:
-        torch.autograd.graph.increment_version(tensors)
+        arguments.written(tensors)
     with without_dispatch_modes():
         return tensors.data

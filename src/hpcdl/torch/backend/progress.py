@@ -71,7 +71,7 @@ class Task:
         if any_gpu_in_use():
             steps, self.devices = on_devices(steps, *tensors)
         self._steps = steps
-        operation.append(0)  # NEEDED
+        operation[NEEDED:] = operation[NEEDED:] or [0]
         self.operation, self.timeout_s, self.missing = operation, timeout_s, missing
         self._lock = threading.Lock()
         self._then: list[Callable[[], object]] = []

@@ -119,20 +119,6 @@ class GroupWork(Work):
         return list(self._outputs)
 
 
-class ReceiveWork(GroupWork):
-    """A message on its way here, which knows whence when it is there."""
-
-    def __init__(self, lane: Lane, task: Task, outputs: Sequence[Any], source: list[int]) -> None:
-        super().__init__(lane, task, outputs)
-        self._source = source
-
-    def source_rank(self) -> int:
-        """The rank in the group that has sent it; -1 as long as it is not there."""
-        return self._source[0] if self._source else -1
-
-    _source_rank = source_rank
-
-
 class Together(Work):
     """Several works as one."""
 
