@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any
@@ -478,10 +479,11 @@ class ProcessGroupHpcdl(NamedGroup):
             lane.abort(CLOSED)
         # A broken group's communicator is not freed, since MPI cannot cancel its messages in flight. Nor is a
         # communicator with an unreceived message freed, for the next one could get its context, and that message.
-        if usable and (pending or self.comm.Iprobe()):
-            self.channel.close()
-        elif usable:
-            self.comm.Free()
+        with suppress(MPI.Exception):  # Open MPI reports a dead member here; the communicator then stays
+            if usable and (pending or self.comm.Iprobe()):
+                self.channel.close()
+            elif usable:
+                self.comm.Free()
 
     def abort(self) -> None:
         """Fail all pending operations."""
