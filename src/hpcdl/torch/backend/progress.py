@@ -30,6 +30,9 @@ from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.steps import any_gpu_in_use, on_devices
 from hpcdl.torch.private import without_dispatch_modes
 
+QUICK_BYTES = 1 << 20
+"""Up to this length, handing a call to another thread costs about as much as the call."""
+
 
 @dataclass
 class Health:
@@ -338,10 +341,14 @@ class Lane:
             engine.wake()
 
     def hurry(self) -> None:
-        """The rank may block on a future of this lane next, which drives nothing. The engine gets what is not quick."""
-        for task in self.tasks.copy():
+        """Prepare for the rank to block on a future of this lane, which drives nothing.
+
+        The caller completes a single short call whose peers are there. The engine's thread gets all others.
+        """
+        tasks = self.tasks.copy()
+        for task in tasks:
             need(task.operation)
-        if self.tasks and not self._owner:
+        if len(tasks) == 1 and not (self._owner or task.devices) and task.operation[ABOUT].nbytes <= QUICK_BYTES:
             self.advance(KERNEL_WAIT_NS)
             self._leave_if_empty()
         if self.tasks:
