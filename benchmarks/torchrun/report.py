@@ -1,0 +1,114 @@
+"""The page of the torchrun study, from its stored parts. It leaves out those that have not been measured."""
+
+from __future__ import annotations
+
+from statistics import geometric_mean, median, quantiles
+from typing import Any
+
+from benchmarks.reporting import table
+
+HEAD = """\
+# Under torchrun
+
+How much faster is an unchanged script with `HPCDL_REPLACE_GLOO=1` than over gloo?
+Written by `make bench NAME=torchrun`.
+
+Two ranks of one thread are started by plain torchrun, on one node or on two hosts, which are network namespaces of one
+machine. The backends take turns in the same processes. "None" is torch's fake backend, which does nothing: no backend
+reaches it, as its ranks never wait for each other and it adds nothing up."""
+PROGRAMS = """\
+## Training steps {where}
+
+A time is the median over rounds of a block's mean step, on the slowest rank. A ratio is the median of the rounds'
+ratios, with its quartiles. {bits}"""
+CALLS = """\
+## Single calls {where}
+
+Microseconds, as the 2nd percentile of calls that follow each other, torch's own Python included. "Function" is the same
+by hpcdl's own function, or for messages by MPI's `Sendrecv`."""
+START = """\
+## Long all-reduces, and the start
+
+Medians, on one node. The start lasts from the last rank's `init_process_group` to the end of the first barrier, and
+includes importing hpcdl."""
+GENERATION = """\
+## Generating text
+
+SmolLM2-135M generates 24 tokens in float32, with its feed-forward layers split over two ranks by the tensor parallelism
+of Transformers. The ways take turns for three launches each, and all give the same tokens. The gain is over gloo, not
+over running the model in one process."""
+WAYS = {
+    "gloo": "two ranks over gloo",
+    "hpcdl": "two ranks with `HPCDL_REPLACE_GLOO=1`",
+    "alone": "one process of two threads",
+}
+
+
+def ratios(row: dict[str, Any], way: str) -> list[float]:
+    """Return the quartiles of gloo's step over another way's."""
+    return quantiles([a / b for a, b in zip(row["ms"]["gloo"], row["ms"][way], strict=True)], method="inclusive")
+
+
+def programs(where: str, found: dict[str, Any]) -> list[str]:
+    """Return the section on training steps."""
+    rows = []
+    for row in found.values():
+        low, gain, high = ratios(row, "hpcdl")
+        times = [f"{median(row['ms'][way]):.1f}" for way in ("gloo", "hpcdl", "none")]
+        rows.append([row["about"], *times, f"{gain:.2f} ({low:.2f} to {high:.2f})", f"{ratios(row, 'none')[1]:.2f}"])
+    means = [geometric_mean(ratios(row, way)[1] for row in found.values()) for way in ("hpcdl", "none")]
+    rows.append([f"geometric mean of the {len(found)}", "", "", "", *(f"**{each:.2f}**" for each in means)])
+    differ = [name for name, row in found.items() if not row["equal"]]
+    bits = (
+        f"The weights differ from gloo's in {', '.join(differ)}."
+        if differ
+        else "All end with gloo's weights, bit for bit."
+    )
+    head = "program", "gloo, ms", "hpcdl", "none", "gloo / hpcdl", "the limit: gloo / none"
+    return [PROGRAMS.format(where=where, bits=bits), table(head, rows)]
+
+
+def calls(where: str, found: dict[str, Any]) -> list[str]:
+    """Return the section on single calls."""
+    rows = []
+    for name, row in found.items():
+        times = [f"{row[way][0]:.0f}" if way in row else "" for way in ("gloo", "hpcdl", "none", "function")]
+        rows.append(
+            [name, *times, *(f"{ours / gloo:.2f}" for ours, gloo in zip(row["hpcdl"], row["gloo"], strict=True))]
+        )
+    head = "call", "gloo", "hpcdl", "none", "function", "hpcdl / gloo", "the same of the medians"
+    return [CALLS.format(where=where), table(head, rows)]
+
+
+def start(_: str, found: dict[str, Any]) -> list[str]:
+    """Return the section on long all-reduces and the group's start."""
+    rows = [[name, *(f"{1e3 * each:.{0 if 'start' in name else 2}f}" for each in row)] for name, row in found.items()]
+    return [START, table(("what", "gloo, ms", "hpcdl"), rows)]
+
+
+def generation(_: str, found: dict[str, Any]) -> list[str]:
+    """Return the section on generating text."""
+    return [GENERATION, table(("way", "tokens a second, median"), [[WAYS[way], f"{found[way]:.1f}"] for way in WAYS])]
+
+
+SECTIONS = (
+    ("programs", programs, "on one node"),
+    ("programs-hosts", programs, "between two hosts at 1 Gbit/s"),
+    ("calls", calls, "on one node"),
+    ("calls-hosts", calls, "between two hosts, by TCP without a limit on the rate"),
+    ("start", start, ""),
+    ("generation", generation, ""),
+)
+
+
+def page(stored: dict[str, Any]) -> str:
+    """Return the page."""
+    blocks = [HEAD]
+    for kind, section, where in SECTIONS:
+        if parts := [stored[name] for name in sorted(stored) if name.rstrip("-0123456789") == kind]:
+            blocks += section(where, {name: row for part in parts for name, row in part["found"].items()})
+            origins = (
+                f"At commit {part['commit']}, on {part['cores']} cores with {part['versions']}." for part in parts
+            )
+            blocks.append(" ".join(dict.fromkeys(origins)))
+    return "\n\n".join(blocks) + "\n"
