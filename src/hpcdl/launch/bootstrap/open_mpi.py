@@ -58,7 +58,7 @@ def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Mess
 def join(invitation: Message) -> None:
     """Initialise MPI as the rank that a placeholder was started for."""
     variables = invitation["variables"]
-    if not _has_shared_memory(os.environ.get("OMPI_MCA_btl", "")):
+    if not _has_shared_memory(os.environ.get("OMPI_MCA_btl", "")):  # noqa: SIM112
         # Without its fault tolerance, Open MPI aborts a rank as soon as a peer's TCP connection closes.
         variables = {"OMPI_MCA_mpi_ft_enable": "1"} | variables
     process.initialize(invitation["name"], variables)
