@@ -229,7 +229,7 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
 def compile_whole(own: Any, signature: Any) -> Compiled:
     """Compile a plan with its program, which is otherwise made at its first call."""
     compiled = Compiled(own, signature)
-    assert compiled.work is not None
+    assert compiled.program is not None
     return compiled
 
 

@@ -524,8 +524,8 @@ def local_rank(comm: Comm = None) -> int:
 
     The first call on a communicator is collective.
     """
-    own = _channel(comm)
-    return own.node.index(own.rank)
+    channel = _channel(comm)
+    return channel.node.index(channel.rank)
 
 
 def local_size(comm: Comm = None) -> int:
@@ -546,8 +546,8 @@ def sent_bytes() -> int:
 
 def share(n: int, comm: Comm = None) -> slice:
     """Return this rank's slice of n elements: the first n % size ranks get one more than the others."""
-    own = _channel(comm)
-    return slice(*block(collectives.Span(0, whole_number("n", n)), own.size, own.rank))
+    channel = _channel(comm)
+    return slice(*block(collectives.Span(0, whole_number("n", n)), channel.size, channel.rank))
 
 
 def algorithms() -> tuple[str, ...]:
@@ -569,9 +569,9 @@ def choose(
     """
     from hpcdl.tuning.choice import checked_bytes, choose_for
 
-    own = _channel(comm)
+    channel = _channel(comm)
     nbytes = checked_bytes(nbytes, collective, dtype, kind)
-    return choose_for(collective, nbytes, own.shape, dtype, kind, own.table)
+    return choose_for(collective, nbytes, channel.shape, dtype, kind, channel.table)
 
 
 def explain(
@@ -583,14 +583,14 @@ def explain(
     """
     from hpcdl.tuning.choice import checked_bytes, explained
 
-    own = _channel(comm)
+    channel = _channel(comm)
     nbytes = checked_bytes(nbytes, collective, dtype, kind)
-    found = explained(collective, nbytes, own.shape, dtype, kind, own.table)
-    if kind != "device" or own.size == 1:
-        return found
+    explanation = explained(collective, nbytes, channel.shape, dtype, kind, channel.table)
+    if kind != "device" or channel.size == 1:
+        return explanation
     from hpcdl.runtime.device import routes
 
-    return found._replace(why=f"{found.why}. The arrays travel {routes.describe(_comm(comm))}")
+    return explanation._replace(why=f"{explanation.why}. The arrays travel {routes.describe(_comm(comm))}")
 
 
 def _comm(comm: Comm) -> MPI.Comm:

@@ -131,8 +131,8 @@ def compiled(signature, rank, nodes, memory, **more):
 
 def parts_of(plan):
     """Yield all that a rank can execute of a plan."""
-    yield plan.about, plan.code, plan.in_memory, plan.rides, plan.is_whole, plan.may_be_shared
-    yield plan.work
+    yield plan.about, plan.call_hash, plan.in_memory, plan.piggybacks, plan.runs_in_kernel, plan.may_be_shared
+    yield plan.program
     yield plan.scratch_bytes
     if (script := plan.script) is not None:
         yield script.scratch_bytes, script.sent_bytes, script.messages, sorted(script.rounds)

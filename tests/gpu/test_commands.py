@@ -318,7 +318,7 @@ def test_the_report_leaves_out_what_takes_too_long_and_names_wrong_sums(comm, gp
 def test_tune_times_the_schedules_on_the_route_of_auto(command, gpu, nccl, folder, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", None)
     monkeypatch.setattr(tune, "fit_links", lambda *_: {})
-    monkeypatch.setattr("hpcdl.runtime.device.by_mpi.OnDevice.run", None)
+    monkeypatch.setattr("hpcdl.runtime.device.by_mpi.MpiTransfer.run", None)
     done = command("tune", *QUICK, "--buffers", "torch", "--output", folder / "table.json")
     assert done.returncode == 0 and "messages: NCCL" in done.stdout, done.stderr
 

@@ -15,7 +15,7 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.host import TYPES
-from hpcdl.arrays.vector import CUPY, Given, check_op
+from hpcdl.arrays.vector import CUPY, UserArray, check_op
 from hpcdl.cli.selftest.cases import read
 from hpcdl.comm import agreement, meeting
 from hpcdl.comm.channel import channel
@@ -194,7 +194,7 @@ def calls_before_the_first_launch(run, x, monkeypatch):
 
         return poll
 
-    memory = type(Given(x).device)
+    memory = type(UserArray(x).device)
     with monkeypatch.context() as patch:
         patch.setattr(binding.load(), "group_start", stopping(binding.load().group_start))
         patch.setattr(memory, "download", stopping(memory.download))

@@ -572,7 +572,7 @@ def test_the_stand_in_enforces_nccls_rules(comm, library, nccl, mistake):
     device = device_of(x)
     with ThreadPoolExecutor(1, initializer=device.use) as thread:  # this one has a current device in each emulator
         pair = [*thread.map(lambda each: binding.Communicator(2, comm.rank, each), ids)]
-    address, stream = hpcdl.arrays.vector.Given(x).device.address, device.handle(device.current_stream())
+    address, stream = hpcdl.arrays.vector.UserArray(x).device.address, device.handle(device.current_stream())
 
     def swap(own, count=4, *, grouped=True):
         grouped and api.group_start()
@@ -604,7 +604,7 @@ def test_the_stand_in_connects_each_direction_and_counts_unaligned_bytes(comm, l
     device, unique_id = device_of(x), comm.bcast(bytes(api.get_unique_id()))
     with ThreadPoolExecutor(1, initializer=device.use) as thread:
         own = thread.submit(binding.Communicator, 2, comm.rank, unique_id).result()
-    address, stream = hpcdl.arrays.vector.Given(x).device.address, device.handle(device.current_stream())
+    address, stream = hpcdl.arrays.vector.UserArray(x).device.address, device.handle(device.current_stream())
     before = nccl.counts()
     (api.recv if comm.rank else api.send)(address + 4 * comm.rank, 32, binding.BYTE, 1 - comm.rank, own.handle, stream)
     library.synchronize()

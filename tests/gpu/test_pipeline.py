@@ -231,7 +231,7 @@ def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
 
 def test_downloads_uploads_and_additions_have_a_stream_each(comm, library, staged, monkeypatch):
     x, streams = library.ones(LONG), {}
-    memory, device = type(hpcdl.arrays.vector.Given(x).device), device_of(x)
+    memory, device = type(hpcdl.arrays.vector.UserArray(x).device), device_of(x)
     for kind, name in ((memory, "download"), (memory, "upload"), (Kernels, "launch")):
         function = getattr(kind, name)
 
@@ -276,7 +276,7 @@ def test_segments_are_copied_and_added_while_others_travel(comm, library, staged
         function = getattr(kind, name)
         monkeypatch.setattr(kind, name, lambda *arguments: log.append(word(*arguments)) or function(*arguments))
 
-    memory = type(hpcdl.arrays.vector.Given(x).device)
+    memory = type(hpcdl.arrays.vector.UserArray(x).device)
     spy(memory, "download", lambda *_: "down")
     spy(memory, "upload", lambda *_: "up")
     spy(Kernels, "launch", lambda *_: "add")
@@ -309,7 +309,7 @@ def test_ranks_may_decide_differently_about_device_pointers(comm, library, monke
 def test_new_arrays_compile_nothing_and_tell_nobody(comm, library, monkeypatch):
     hpcdl.allreduce(library.ones(LONG), comm)
     monkeypatch.setattr(hpcdl.runtime.compiled, "Compiled", None)
-    monkeypatch.setattr(hpcdl.runtime.call, "together", None)
+    monkeypatch.setattr(hpcdl.runtime.call, "call_on_all_ranks", None)
     for form in ("plain", "i", "plan"):
         assert (read(call("allreduce", form, library.ones(LONG), comm)) == comm.size).all()
 

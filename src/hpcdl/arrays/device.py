@@ -334,7 +334,7 @@ class CupyDevice(Device):
                 runtime.setDevice(before)
 
     def current_stream(self) -> Stream:
-        self._let_go()  # every call begins here
+        self._release_freed()  # every call begins here
         with self._current():
             return self._cuda.get_current_stream()
 
@@ -381,7 +381,7 @@ class CupyDevice(Device):
         self._protected.discard(key)
         self._freed.append((self.record(stream), memory))
 
-    def _let_go(self) -> None:
+    def _release_freed(self) -> None:
         with suppress(IndexError):  # another thread is at it too
             for _ in range(len(self._freed)):
                 event, memory = self._freed.popleft()
@@ -397,7 +397,7 @@ _devices: dict[tuple[type, int], Device] = {}
 
 
 @cache
-def _the(kind: type[TorchDevice | CupyDevice], index: int) -> Device:
+def _device(kind: type[TorchDevice | CupyDevice], index: int) -> Device:
     return _devices.get((kind, index)) or _devices.setdefault((kind, index), kind(index))
 
 
@@ -407,9 +407,9 @@ def device_of(x: Any) -> Device:
     if torch is not None and isinstance(x, torch.Tensor | torch.device):
         place = x.device if isinstance(x, torch.Tensor) else x
         if place.type == "cuda":
-            return _the(TorchDevice, torch.cuda.current_device() if place.index is None else place.index)
+            return _device(TorchDevice, torch.cuda.current_device() if place.index is None else place.index)
     elif cupy is not None and isinstance(x, cupy.ndarray):
-        return _the(CupyDevice, x.device.id)
+        return _device(CupyDevice, x.device.id)
     return HOST
 
 
@@ -421,8 +421,8 @@ def choose_device(name: str, local_rank: int) -> Device:
 
     A node's ranks take its visible GPUs in turn. Raises ValueError, perhaps on some ranks only, if there is none.
     """
-    asked = DEVICE_NAME.fullmatch(name)
-    if asked is None:
+    match = DEVICE_NAME.fullmatch(name)
+    if match is None:
         raise ValueError(f"device must be cpu, cuda, cuda:N or auto, got {name!r}")
     if name == "cpu":
         return HOST
@@ -433,7 +433,7 @@ def choose_device(name: str, local_rank: int) -> Device:
         if name == "auto":
             return HOST
         raise ValueError(f"device {name} needs a GPU, and torch {torch.__version__} finds none; use cpu or auto")
-    index = int(asked[1]) if asked[1] else local_rank % count
+    index = int(match[1]) if match[1] else local_rank % count
     if index >= count:
         raise ValueError(f"device must be one of cuda:0 to cuda:{count - 1}, got {name}")
-    return _the(TorchDevice, index)
+    return _device(TorchDevice, index)

@@ -21,6 +21,7 @@ from hpcdl.arrays.host import HALVES, INTEGERS, NUMPY, NUMPY_NAMES, TYPES, Actio
 from hpcdl.arrays.opaque import Opaque, opaque
 from hpcdl.arrays.torch import TorchFamily
 from hpcdl.collectives import Span
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import UnsupportedArrayError
 
 AnyFamily: TypeAlias = NumpyFamily | TorchFamily | CupyFamily
@@ -84,20 +85,20 @@ class Vector:
         return partial(self.family.ufunc(ufunc), low, high, out=out)
 
 
-class Given(Vector):
+class UserArray(Vector):
     """Somebody's array as a vector in C order: its own memory, or a packed copy to be unpacked at the end."""
 
     def __init__(self, x: Array, *, writable: bool = True, reduced: bool = True) -> None:
         """Unless it is to be `reduced`, it may be of any type without objects."""
-        self.owner, self.array = family(x)
+        self.library, self.array = family(x)
         self.element: str | Opaque
         """The type, as the ranks compare it."""
         if reduced:
-            self.layout = self.owner.layout_of(self.array)
-            self.element = _reducible(self.owner, self.array, self.layout.dtype)
+            self.layout = self.library.layout_of(self.array)
+            self.element = _reducible(self.library, self.array, self.layout.dtype)
         else:
-            self.array, self.element = _movable(self.owner, self.array)
-            self.layout = self.owner.layout_of(self.array)
+            self.array, self.element = _movable(self.library, self.array)
+            self.layout = self.library.layout_of(self.array)
         if writable and self.layout.read_only:
             raise UnsupportedArrayError(
                 "a scalar or a read-only array cannot hold the result; pass np.array(x), or an out= array"
@@ -107,42 +108,42 @@ class Given(Vector):
                 f"elements of the array share memory (shape {self.layout.shape}, strides {self.layout.strides} bytes), "
                 "so it cannot hold the result; pass a copy, or an out= array"
             )
-        flat, self.packed = self.owner.flat(self.array)
-        super().__init__(flat, self.layout.dtype, NUMPY if type(flat) is np.ndarray else self.owner)
+        flat, self.packed = self.library.flat(self.array)
+        super().__init__(flat, self.layout.dtype, NUMPY if type(flat) is np.ndarray else self.library)
         if self.packed:
-            self._shaped = self.owner.shaped(self.flat, self.layout.shape)
+            self._shaped = self.library.shaped(self.flat, self.layout.shape)
 
     def pack(self) -> None:
         """Fetch the array's elements, where it is not in C order."""
         if self.packed:
-            self.owner.put(self._shaped, self.array)
+            self.library.put(self._shaped, self.array)
 
     def unpack(self) -> None:
         """Give the array its elements back, and tell its library that they have changed."""
         if self.packed:
-            self.owner.put(self.array, self._shaped)
-        self.owner.mark_changed(self.array)
+            self.library.put(self.array, self._shaped)
+        self.library.mark_changed(self.array)
 
 
-def _reducible(owner: AnyFamily, x: Array, name: str) -> str:
+def _reducible(library: AnyFamily, x: Array, name: str) -> str:
     """Return the name of the type of x, or raise UnsupportedArrayError if there is no arithmetic for it."""
-    if owner is NUMPY and not x.dtype.isnative:
+    if library is NUMPY and not x.dtype.isnative:
         raise UnsupportedArrayError(
             f"an array of type {x.dtype.str} is not in this machine's byte order; convert it with "
             "x.astype(x.dtype.newbyteorder('='))"
         )
     if name not in TYPES:
         raise UnsupportedArrayError(f"an array of type {name}; the supported types are {', '.join(TYPES)}")
-    if owner is NUMPY and x.dtype.kind == "V":  # which another package has added, as ml_dtypes bfloat16
+    if library is NUMPY and x.dtype.kind == "V":  # which another package has added, as ml_dtypes bfloat16
         raise UnsupportedArrayError(
             f"a NumPy array of type {x.dtype} is not supported: pass it as a torch tensor, or convert it"
         )
     return name
 
 
-def _movable(owner: AnyFamily, x: Array) -> tuple[Array, str | Opaque]:
+def _movable(library: AnyFamily, x: Array) -> tuple[Array, str | Opaque]:
     """Return x, or a view in a type that its library can copy, and the type of x."""
-    if owner is not TORCH:
+    if library is not TORCH:
         return x, NUMPY_NAMES.get(x.dtype) or opaque(x.dtype)
     torch, name, itemsize = sys.modules["torch"], _torch_name(x), x.element_size()
     lacks_kernels = name not in TYPES or (name in ("uint16", "uint32", "uint64") and not x.is_cpu)
@@ -162,8 +163,8 @@ def element_of(x: Array) -> str | Opaque:
 
 def is_on_device(x: Array) -> bool:
     """Return whether x lies on a GPU."""
-    owner, array = family(x)
-    return owner is CUPY or (owner is TORCH and array.device.type == "cuda")
+    library, array = family(x)
+    return library is CUPY or (library is TORCH and array.device.type == "cuda")
 
 
 def shape_of(x: Array) -> tuple[int, ...]:
@@ -173,8 +174,10 @@ def shape_of(x: Array) -> tuple[int, ...]:
 
 def new_like(x: Array, shape: Sequence[int]) -> Array:
     """Return an uninitialised array of that shape, of the library, type and device of x."""
-    owner, array = family(x)
-    return owner.empty(array, math.prod(shape), _torch_name(array) if owner is TORCH else array.dtype).reshape(shape)
+    library, array = family(x)
+    return library.empty(array, math.prod(shape), _torch_name(array) if library is TORCH else array.dtype).reshape(
+        shape
+    )
 
 
 def widens(dtype: str, op: str | None) -> bool:
@@ -202,7 +205,7 @@ def lengths_of(shape: int | Sequence[int], dtype: str) -> tuple[str, tuple[int, 
     return dtype, lengths
 
 
-def shares_memory(one: Given, other: Given) -> bool:
+def shares_memory(one: UserArray, other: UserArray) -> bool:
     """May two arrays have a byte in common? (Errs on the side of yes.)"""
     (low, high), (other_low, other_high) = one.layout.bounds(), other.layout.bounds()
     if high <= other_low or other_high <= low:
@@ -217,3 +220,6 @@ def shares_memory(one: Given, other: Given) -> bool:
 def segments(span: Span, longest: int) -> Iterable[Span]:
     """Cut a span into pieces of at most `longest` elements; an empty one into none."""
     return (Span(lo, min(lo + longest, span.hi)) for lo in range(span.lo, span.hi, longest))
+
+
+__getattr__ = old_names(__name__)

@@ -30,22 +30,22 @@ def agree(
     error the communicator is still usable. Without an `operation`, the flight recorder gets a new one.
     """
     if refusal is not None:
-        refusal = refused(refusal)
+        refusal = as_argument_error(refusal)
         call = _error_text(refusal)
-    mine = operation or begin(About(call, channel.key), 0, 0, None)
+    local = operation or begin(About(call, channel.key), 0, 0, None)
     check = None
     try:
-        check = start_check(channel, mine, code_of(call))
-        yield from wait_for_check(channel, mine, call, check)
+        check = start_check(channel, local, code_of(call))
+        yield from wait_for_check(channel, local, call, check)
         if refusal is not None:
             raise in_step(refusal)
-        return int(mine[NUMBER])
+        return int(local[NUMBER])
     except BaseException as error:
         channel.interrupt(error, check)
         raise
     finally:
-        if mine is not operation:
-            mine[ENDED] = now()
+        if local is not operation:
+            local[ENDED] = now()
 
 
 def wait_for_check(
@@ -63,7 +63,7 @@ def wait_for_check(
     return lowest, highest
 
 
-def refused(error: Exception) -> ValueError | TypeError:
+def as_argument_error(error: Exception) -> ValueError | TypeError:
     """Return an error as a ValueError or TypeError that all ranks can raise. Others, like MemoryError, are wrapped."""
     if isinstance(error, ValueError | TypeError):
         return error
@@ -92,16 +92,16 @@ def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, 
     raise in_step(MismatchError(text, table))
 
 
-def together(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:
+def call_on_all_ranks(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:
     """Call `make` on every rank, and return this rank's result. If it fails on any rank, all ranks raise.
 
     It is for steps of the checked operation `number` that can fail on one rank alone, such as an allocation.
     """
-    return (yield from together_alike(channel, number, make, lambda _: False))[0]
+    return (yield from call_and_compare(channel, number, make, lambda _: False))[0]
 
 
-def together_alike(
-    channel: Channel, number: int, make: Callable[[], Result], is_so: Callable[[Result], bool]
+def call_and_compare(
+    channel: Channel, number: int, make: Callable[[], Result], predicate: Callable[[Result], bool]
 ) -> Generator[Any, None, tuple[Result, bool]]:
     """Call `make` on every rank; return its result, and whether `is_so(result)` is the same on all ranks.
 
@@ -109,13 +109,13 @@ def together_alike(
     """
     problem, (failed, yes, no) = "", (1, 2, 4)
     try:
-        mine = yes if is_so(made := make()) else no
+        local = yes if predicate(made := make()) else no
     except Exception as error:
-        problem, mine = _error_text(refused(error)), failed
-    found = yield from _flags_of_all(channel, channel.tag(number), mine)
+        problem, local = _error_text(as_argument_error(error)), failed
+    found = yield from _flags_of_all(channel, channel.tag(number), local)
     if found & failed:
         _raise_reported_errors((yield from texts_of_all(channel, channel.tag(number), problem or "is ready")))
-    return made, found == mine
+    return made, found == local
 
 
 def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, bool]:
@@ -125,10 +125,10 @@ def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, 
 
 def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
     """Return the bitwise OR of one byte of flags over all ranks, after log2(size) rounds of messages."""
-    rank, size, theirs = channel.rank, channel.size, bytearray(1)
+    rank, size, received = channel.rank, channel.size, bytearray(1)
     for distance in bits(size):
         requests = (
-            channel.wire.Irecv(theirs, (rank - distance) % size, tag),
+            channel.wire.Irecv(received, (rank - distance) % size, tag),
             channel.wire.Isend(bytes([flags]), (rank + distance) % size, tag),
         )
         try:
@@ -136,11 +136,11 @@ def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None
         except BaseException:
             held.append(requests)
             raise
-        flags |= theirs[0]
+        flags |= received[0]
     return flags
 
 
-def highest(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any, None, list[int]]:
+def max_over_ranks(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any, None, list[int]]:
     """Return the ranks' maximum of each value, after log4(size) rounds of point-to-point messages."""
     rank, size, wire, distance = channel.rank, channel.size, channel.wire, 1
     rows = np.empty((4, len(values)), np.int64)

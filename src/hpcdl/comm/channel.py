@@ -125,27 +125,27 @@ class Channel(watch.Counted):
         `card` is this rank's description of itself for the other ranks.
         """
         self.wire = watched((yield from duplicating))
-        known = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
-        self.members, self.peers, self.nodes, self.table = known.members, known.peers, known.nodes, known.table
+        job = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
+        self.members, self.peers, self.nodes, self.table = job.members, job.peers, job.nodes, job.table
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
         self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
-        memory, native = not self.no_memory, all(known.has_kernel[rank] for rank in self.node)
-        self.position = Position(self.rank, self.nodes, memory, memory, native, known.over_tcp, known.order, self.table)
+        memory, native = not self.no_memory, all(job.has_kernel[rank] for rank in self.node)
+        self.position = Position(self.rank, self.nodes, memory, memory, native, job.over_tcp, job.order, self.table)
         """What the compiler knows of this rank and the communicator."""
         self.shape, self.slot_bytes = self.position.shape, self.position.slot_bytes
         if self.size == 1:
             self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
-        elif not self.no_memory and not known.can_share:
+        elif not self.no_memory and not job.can_share:
             self.refuse_memory("a node's ranks are in several containers: give them one /dev/shm and pid namespace")
         elif len(self.nodes) < self.size and not self.no_memory:
             slots = short.slot_bytes(len(self.nodes)), self.slot_bytes
-            self.queues = known.queues or (yield from self.new_queues(*slots))
+            self.queues = job.queues or (yield from self.new_queues(*slots))
             self.board = self.queues[0] if self.queues and len(self.nodes) == 1 else None
         self.check = self.position.check
         self.only_check = Listing(self.check.lines(), checks=self.check.messages).load()
         work = None if self.board else self.only_check
         self.barrier = Prepared(work, About("barrier", self.key), code_of("barrier"))
-        self.all_native = all(known.has_kernel)
+        self.all_native = all(job.has_kernel)
         self.coder = Coder(self.wire, native=self.all_native)
         self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare, self.coder)
         _channels.add(self)
@@ -347,23 +347,23 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     Without `waits` the channel may still be `opening`. Raise ValueError for COMM_NULL, TypeError for anything but an
     intracommunicator, and HpcdlError if the channel was interrupted.
     """
-    known: Any
-    last, known = latest[0]
-    if comm is last and not known.interrupted:
-        return known  # type: ignore[no-any-return]
+    found: Any
+    last, found = latest[0]
+    if comm is last and not found.interrupted:
+        return found  # type: ignore[no-any-return]
     given, comm = comm, MPI.COMM_WORLD if comm is None else comm
     if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the communicator, so it must not call")
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, got {comm!r}")
-    known = (None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)) or attach_channel(comm, blocking=waits)
-    if waits and known.opening is not None:
-        known.wait_until_open()
-    if known.interrupted:
-        refuse()
-    if known.opening is None:
-        latest[0] = given, known
-    return known  # type: ignore[no-any-return]
+    found = (None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)) or attach_channel(comm, blocking=waits)
+    if waits and found.opening is not None:
+        found.wait_until_open()
+    if found.interrupted:
+        raise_interrupted()
+    if found.opening is None:
+        latest[0] = given, found
+    return found  # type: ignore[no-any-return]
 
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
@@ -371,13 +371,13 @@ def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     with _first:
         if _keyval == MPI.KEYVAL_INVALID:
             _first_use()
-        known: Any = comm.Get_attr(_keyval)
-        if known is None:
-            comm.Set_attr(_keyval, known := Channel(comm, blocking=blocking))
-    return known  # type: ignore[no-any-return]
+        found: Any = comm.Get_attr(_keyval)
+        if found is None:
+            comm.Set_attr(_keyval, found := Channel(comm, blocking=blocking))
+    return found  # type: ignore[no-any-return]
 
 
-def refuse() -> NoReturn:
+def raise_interrupted() -> NoReturn:
     """Raise the HpcdlError that says that a collective on this communicator was interrupted."""
     raise HpcdlError(
         "a collective on this communicator was interrupted half-way, so the messages of one call could be mistaken "
@@ -389,7 +389,7 @@ def _first_use() -> None:
     """Set up the process, once: the attribute key for channels, and the hooks for finalize, fork and exit."""
     global _keyval
     # No copy function: a duplicate of the communicator starts without our attribute, and gets its own.
-    _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, known: known.close())
+    _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, each: each.close())
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _finalizing()), True)
     stop_before_finalize()
@@ -408,9 +408,9 @@ def _finalizing() -> None:
     """Stop the progress engine and free all channels' cached requests, when the program calls MPI_Finalize."""
     engine.stop()
     _deliver_backlog()
-    for known in copied(_channels):
-        known.forget_plans()
-        known.only_check.Free()
+    for each in copied(_channels):
+        each.forget_plans()
+        each.only_check.Free()
 
 
 def _at_exit() -> None:
@@ -419,15 +419,15 @@ def _at_exit() -> None:
         return  # a forked child's end is not the rank's
     engine.stop()
     watch.leave()
-    for known in copied(_channels):
-        known.release()
+    for each in copied(_channels):
+        each.release()
     if not MPI.Is_finalized():
         _deliver_backlog()
 
 
 def _deliver_backlog() -> None:
     """Let MPI send what it has queued; by a private communicator if one is left, as the program may receive any tag."""
-    wires = (known.wire for known in copied(_channels) if known.wire and known.size > 1)
+    wires = (each.wire for each in copied(_channels) if each.wire and each.size > 1)
     backlog.deliver(next(wires, MPI.COMM_WORLD))
 
 

@@ -128,9 +128,17 @@ NAMES = {
 """Names that a module used to have, by the module that has them now. Its `__getattr__` must call `old_name`."""
 
 RENAMED = {
-    "comm.agreement": {"answered": "wait_for_check"},
+    "arrays.vector": {"Given": "UserArray"},
+    "comm.agreement": {
+        "answered": "wait_for_check",
+        "highest": "max_over_ranks",
+        "refused": "as_argument_error",
+        "together": "call_on_all_ranks",
+        "together_alike": "call_and_compare",
+    },
     "comm.errors": {"together": "raise_on_all_ranks", "alike": "require_equal"},
     "comm.meeting": {"ask": "start_check"},
     "diagnostics.record": {"CAME": "CHECKED"},
+    "runtime.plan": {"Ground": "Owner"},
 }
 """Names that a module used to have, each with today's name there. Its `__getattr__` must call `old_name`."""

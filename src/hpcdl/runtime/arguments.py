@@ -16,7 +16,7 @@ from hpcdl.arrays.device import device_of
 from hpcdl.arrays.dlpack import is_presumed_writable
 from hpcdl.arrays.host import NUMPY_NAMES, Array
 from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
-from hpcdl.arrays.vector import Given, family, new_like, shape_of, shares_memory
+from hpcdl.arrays.vector import UserArray, family, new_like, shape_of, shares_memory
 from hpcdl.collectives.entry import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.meeting import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFFERS_NCCL, PRIVATE
@@ -25,8 +25,8 @@ from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.runtime.compile.relay import Relayed
 from hpcdl.runtime.compile.signature import rows_of_each, writer_named
-from hpcdl.runtime.compiled import Compiled, compiled_for, of_kind
-from hpcdl.runtime.counts.parts import Parts, as_given, staged
+from hpcdl.runtime.compiled import Compiled, compiled_for, compiled_for_kind
+from hpcdl.runtime.counts.parts import Parts, as_user_array, staged
 from hpcdl.runtime.device import ipc, routes
 from hpcdl.runtime.device.nccl_setup import Connection
 from hpcdl.runtime.device.turn import Turn
@@ -52,21 +52,21 @@ def bind(
     """
     root = root if type(root) is int else checked_root(root)
     source, target, has_result = (
-        _roles(channel, collective, x, out, root) if collective in _WITH_ROLES else (x, out, True)
+        _arrays_for_role(channel, collective, x, out, root) if collective in _WITH_ROLES else (x, out, True)
     )
     try:
         if type(source) is ndarray and source.flags.carray:
-            dtype, first = NUMPY_NAMES[source.dtype], source
+            dtype, x_buffer = NUMPY_NAMES[source.dtype], source
         else:
-            dtype, first = _plain_tensor(source)
+            dtype, x_buffer = _plain_tensor(source)
         if target is None:
-            second, shape, result = first, None, source if has_result else None
+            out_buffer, shape, result = x_buffer, None, source if has_result else None
         else:
             if type(target) is ndarray and target.flags.carray:
-                other, second = NUMPY_NAMES[target.dtype], target
+                out_dtype, out_buffer = NUMPY_NAMES[target.dtype], target
             else:
-                other, second = _plain_tensor(target)
-            if other != dtype or overlap(first, second):
+                out_dtype, out_buffer = _plain_tensor(target)
+            if out_dtype != dtype or overlap(x_buffer, out_buffer):
                 raise ValueError
             shape, result = target.shape, target
         if op is not None and type(op) is not str:
@@ -83,8 +83,8 @@ def bind(
     if target is None and collective == "reduce_scatter":
         result = family(source)[1].reshape(-1)[compiled.share]
     if compiled.may_be_shared and lent_ranges:
-        return _bind_in_place(channel, compiled, first, result, None)
-    return compiled, (first, second), PRIVATE, result, None
+        return _bind_in_place(channel, compiled, x_buffer, result, None)
+    return compiled, (x_buffer, out_buffer), PRIVATE, result, None
 
 
 def _plain_tensor(x: Array) -> tuple[str, Any]:
@@ -97,7 +97,7 @@ def _plain_tensor(x: Array) -> tuple[str, Any]:
     raise TypeError
 
 
-def written(result: Any) -> Any:
+def mark_modified(result: Any) -> Any:
     """Return `result`, after marking it as modified for autograd if it is a tensor."""
     if type(result) in PLAIN_TENSORS:
         PLAIN_TENSORS[type(result)].mark((result,))
@@ -172,7 +172,7 @@ def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:
     return op_name(op) if collective in _REDUCING else None
 
 
-def _roles(channel: Channel, collective: str, x: Array, out: Array, root: int) -> tuple[Array, Array, bool]:
+def _arrays_for_role(channel: Channel, collective: str, x: Array, out: Array, root: int) -> tuple[Array, Array, bool]:
     """Return this rank's x and out in a collective, and whether it gets a result. Allocate out where one is needed."""
     if collective == "scatter":
         if out is None:
@@ -203,8 +203,8 @@ def _bind_in_place(channel: Channel, compiled: Compiled, x: Any, result: Any, ar
         return compiled, (x, x), PRIVATE, result, arrays
     memory, offset = place
     parts = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
-    where = IN_NODE + (memory.token + offset) % (OFFERING - IN_NODE)
-    return of_kind(channel, compiled, "shared"), (x, x, None, *parts), where, result, arrays
+    location = IN_NODE + (memory.token + offset) % (OFFERING - IN_NODE)
+    return compiled_for_kind(channel, compiled, "shared"), (x, x, None, *parts), location, result, arrays
 
 
 class Arrays:
@@ -217,15 +217,15 @@ class Arrays:
     """The IPC links and the connection by NCCL that this rank offers for them."""
     algorithm: Any = None
     """The caller's `algorithm=`; set for device arrays only."""
-    _out_on_other_gpu: tuple[Given, Turn] | None = None
+    _out_on_other_gpu: tuple[UserArray, Turn] | None = None
     """The caller's out and a turn on its GPU, if that is not the GPU of x. It gets a copy of the result."""
 
     def __init__(self, channel: Channel, collective: str, x: Array, out: Array, root: int) -> None:
         """Wrap x and out for this rank's role. Raise ValueError or TypeError if they cannot be used."""
-        x, out, has_result = _roles(channel, collective, x, out, root)
+        x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
         self._result = None if not has_result else x if out is None else out.given if type(out) is Parts else out
         reduced, broadcasts = collective in _REDUCING, collective == "broadcast" and channel.rank == root
-        self.x = self.target = as_given(
+        self.x = self.target = as_user_array(
             x, is_read=True, writable=out is None and has_result and not broadcasts, reduced=reduced
         )
         if (
@@ -236,18 +236,18 @@ class Arrays:
             out = new_like(x, self.x.layout.shape)  # most algorithms also pass the data through the root's array
         self._share: slice | None = None
         if out is not None:
-            self.target = as_given(out, is_read=False, reduced=reduced)
+            self.target = as_user_array(out, is_read=False, reduced=reduced)
             # MPI's in-place forms: the root's piece lies in the whole.
             if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
-                self.x = as_given(staged(x), is_read=True)
+                self.x = as_user_array(staged(x), is_read=True)
             elif collective in ("scatter", "scatterv") and shares_memory(self.x, self.target):
-                self.target = as_given(staged(out), is_read=False)
+                self.target = as_user_array(staged(out), is_read=False)
             self._check_out(collective)
         if self.x.device is not None:
             device = device_of(self.x.flat)
             if self.target is not self.x and device_of(self.target.flat) is not device:
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
-                self.target = Given(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
+                self.target = UserArray(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
             self.turn = Turn(device)
 
     def compile(
@@ -279,7 +279,7 @@ class Arrays:
         """Copy a packed result back into the caller's array, and return the call's result."""
         result = self._result
         if self.turn is not None:
-            return self._delivered
+            return self._device_result
         if result is not None:
             self.target.unpack()
         if self._share is not None:
@@ -293,24 +293,24 @@ class Arrays:
         if self.target.packed or self._share is not None:
             return self.result
         if type(result) in PLAIN_TENSORS:
-            return lambda: written(result)
+            return lambda: mark_modified(result)
         return (lambda: result) if result is None or type(result) is ndarray else self.result
 
     def deliver(self, turn: Turn) -> None:
         """Copy a device result into the caller's array at the end of the call's turn, and keep it for `result`."""
-        self._delivered = self._result
+        self._device_result = self._result
         if self._result is not None:
             self.target.unpack()
         if self._share is not None:
             if self.x.layout.contiguous or self.x.layout.has_flat_view():
-                self._delivered = self.x.array.reshape(-1)[self._share]
+                self._device_result = self.x.array.reshape(-1)[self._share]
             else:  # reshape would allocate, and could fail on this rank alone
-                self._delivered = self.x.flat[self._share]
-                turn.device.protect(self._delivered, turn.caller)
+                self._device_result = self.x.flat[self._share]
+                turn.device.protect(self._device_result, turn.caller)
         if self._out_on_other_gpu is not None:
-            out, there = self._out_on_other_gpu
+            out, out_turn = self._out_on_other_gpu
             turn.device.synchronize()
-            with there.device.on(there.caller):
+            with out_turn.device.on(out_turn.caller):
                 out.family.copy_between_devices(out.flat, self.target.flat)
                 out.unpack()
-                there.device.synchronize()
+                out_turn.device.synchronize()

@@ -17,7 +17,7 @@ from numpy import ndarray
 
 from hpcdl.arrays.host import Array
 from hpcdl.collectives.entry import Writer
-from hpcdl.comm.agreement import agree, together, wait_for_check
+from hpcdl.comm.agreement import agree, call_on_all_ranks, wait_for_check
 from hpcdl.comm.channel import PLAIN, Channel, latest
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, OFFERING, PRIVATE, WHERE, Message, Started, start_check
@@ -26,9 +26,9 @@ from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NEEDED, NUMBER, WAIT
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import BY_NUMBER, DONE
 from hpcdl.runtime import persistent
-from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, storage_of, written
+from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, mark_modified, storage_of
 from hpcdl.runtime.compile.script import MORE, OUT, X, whole_lines
-from hpcdl.runtime.compiled import Compiled, of_kind
+from hpcdl.runtime.compiled import Compiled, compiled_for_kind
 from hpcdl.runtime.deferred import when_open
 from hpcdl.runtime.execution import Execution
 from hpcdl.runtime.host import programs
@@ -80,23 +80,25 @@ def run(
                 return result
             if begun is not None:
                 _finish_shortcut(channel, *begun)
-                return written(result)
+                return mark_modified(result)
         except BaseException as error:
             channel.interrupt(error, x, out)
             raise
     try:
         counts = None if counts is None else checked_counts(counts, channel.size)
-        bound = compiled, _, where, result, arrays = bind(channel, collective, x, op, algorithm, out, root, counts)
+        bound = compiled, _, location, result, arrays = bind(channel, collective, x, op, algorithm, out, root, counts)
         buffers, execution = _allocate(channel, "", bound)
     except Exception as error:
         return finish(agree(channel, "", error))
     operation, check = begin(compiled.about, 0, 0, 2), None
     patience_ns = 0 if in_flight else KERNEL_WAIT_NS
     try:
-        check = start_check(channel, operation, compiled.code | where, compiled.work, buffers, PLAIN, patience_ns)
+        check = start_check(
+            channel, operation, compiled.call_hash | location, compiled.program, buffers, PLAIN, patience_ns
+        )
         if arrays is None and execution is None and check.state == DONE:
             operation[CHECKED] = check.met_ns
-            return written(result)
+            return mark_modified(result)
         return finish(_steps_after_check(channel, operation, "", bound, execution, check))
     except BaseException as error:
         channel.interrupt(error, x, bound, execution, check)
@@ -111,8 +113,8 @@ def _allocate(channel: Channel, form: str, bound: Bound) -> tuple[tuple[Any, ...
     Return the buffers for the plan's kernel program or routine, and the `Execution` that must follow it, if any.
     """
     compiled, buffers, _, _, arrays = bound
-    execution = None if compiled.is_whole else Execution(channel, form, compiled, buffers, arrays)
-    if compiled.work is not None and compiled.scratch_bytes:
+    execution = None if compiled.runs_in_kernel else Execution(channel, form, compiled, buffers, arrays)
+    if compiled.program is not None and compiled.scratch_bytes:
         buffers = (
             buffers[X],
             buffers[OUT],
@@ -137,22 +139,22 @@ def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: 
     last, channel = latest[0]
     if comm is not last or channel.interrupted:
         channel = channel_of(comm, False)
-    held = (x, out) if type(x) is ndarray and type(out) in _NUMPY_OR_NONE else (storage_of(x), storage_of(out))
+    keep_alive = (x, out) if type(x) is ndarray and type(out) in _NUMPY_OR_NONE else (storage_of(x), storage_of(out))
     if channel.opening is not None:
-        return start_bound(channel, partial(bind_later, channel, collective, x, op, algorithm, out, root), held)
+        return start_bound(channel, partial(bind_later, channel, collective, x, op, algorithm, out, root), keep_alive)
     source, target, result = x, out, x if out is None else out
     if collective in _TO_OR_FROM_ROOT and channel.rank != root:
         source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
     try:
         if begun := shortcut(channel.port, channel.cache, collective, source, op, algorithm, target, root, 0):
-            return QueuedWork(channel, begun, result, held)
+            return QueuedWork(channel, begun, result, keep_alive)
     except BaseException as error:
-        channel.interrupt(error, held)
+        channel.interrupt(error, keep_alive)
         raise
-    return _start(channel, partial(bind, channel, collective, x, op, algorithm, out, root), held, 3)
+    return _start(channel, partial(bind, channel, collective, x, op, algorithm, out, root), keep_alive, 3)
 
 
-def start_bound(channel: Channel, take: Callable[[], Callable[[], Bound]], held: object) -> Work:
+def start_bound(channel: Channel, take: Callable[[], Callable[[], Bound]], keep_alive: object) -> Work:
     """Start a non-blocking call on a channel that may still be opening, and return its `Work`.
 
     `take` captures the arrays now and returns a function that binds the call later, as `bind_later` does.
@@ -161,7 +163,7 @@ def start_bound(channel: Channel, take: Callable[[], Callable[[], Bound]], held:
         binding = take()
     except Exception as error:
         return start_refusing(channel, error)
-    return when_open(channel, partial(_start, channel, binding, held, None))
+    return when_open(channel, partial(_start, channel, binding, keep_alive, None))
 
 
 def start_refusing(channel: Channel, error: Exception) -> Work:
@@ -169,27 +171,27 @@ def start_refusing(channel: Channel, error: Exception) -> Work:
     return when_open(channel, partial(_start_with_error, channel, error))
 
 
-def _start(channel: Channel, binding: Callable[[], Bound], held: object, depth: int | None) -> Work:
+def _start(channel: Channel, binding: Callable[[], Bound], keep_alive: object, depth: int | None) -> Work:
     """Bind and start a non-blocking call on an open channel, and return its `Work`.
 
-    `held` keeps the arrays' memory alive. `depth` locates the user's stack frame for the flight recorder.
+    `keep_alive` keeps the arrays' memory alive. `depth` locates the user's stack frame for the flight recorder.
     """
     try:
-        bound = compiled, _, where, _, _ = binding()
+        bound = compiled, _, location, _, _ = binding()
         buffers, execution = _allocate(channel, "i", bound)
     except Exception as error:
         return _start_with_error(channel, error)
-    about, code = compiled.started
+    about, code = compiled.nonblocking_header
     operation = begin(about, 0, 0, depth)
     try:
-        check = start_check(channel, operation, code | where, compiled.work, buffers, BY_NUMBER)
+        check = start_check(channel, operation, code | location, compiled.program, buffers, BY_NUMBER)
         if compiled.writer is Writer.NATIVE:
             channel.natives.append(check)
         return Work(
-            _steps_after_check(channel, operation, "i", bound, execution, check, held), operation, ground=channel
+            _steps_after_check(channel, operation, "i", bound, execution, check, keep_alive), operation, ground=channel
         )
     except BaseException as error:
-        channel.interrupt(error, held, bound, execution)
+        channel.interrupt(error, keep_alive, bound, execution)
         raise
 
 
@@ -203,13 +205,13 @@ class QueuedWork(Work):
     """A non-blocking call started by the C shortcut. It gets steps only if it takes long or the check fails."""
 
     _has_steps = False
-    _deliver: Callable[[Any], Any] = staticmethod(written)
+    _deliver: Callable[[Any], Any] = staticmethod(mark_modified)
 
-    def __init__(self, channel: Channel, begun: tuple[Any, ...], result: Any, held: object) -> None:
+    def __init__(self, channel: Channel, begun: tuple[Any, ...], result: Any, keep_alive: object) -> None:
         self._channel, self._operation = channel, begun[2]
         self._operation[WAITS] = 0
         self._operation.append(0)  # NEEDED
-        self._call = [(begun, result, held)]  # one thread gets to pop it, which is cheaper than a lock
+        self._call = [(begun, result, keep_alive)]  # one thread gets to pop it, which is cheaper than a lock
         in_flight[self] = channel
         if engine.idle:
             engine.wake()
@@ -239,7 +241,7 @@ class QueuedWork(Work):
         channel, call = self._channel, self._call[:]
         try:
             try:
-                begun, result, held = self._call.pop()
+                begun, result, keep_alive = self._call.pop()
             except IndexError:
                 return False
             _, _, operation, queued = begun
@@ -250,7 +252,7 @@ class QueuedWork(Work):
                 self._value, self._done = result if type(result) is ndarray else self._deliver(result), True
                 del in_flight[self]
                 return True
-            self._lock, self._steps, self._has_steps = Lock(), self._remaining(begun, result, held), True
+            self._lock, self._steps, self._has_steps = Lock(), self._remaining(begun, result, keep_alive), True
         except BaseException as error:
             self._error, self._done, self._operation[ENDED] = error, True, now()
             in_flight.pop(self, None)
@@ -259,11 +261,11 @@ class QueuedWork(Work):
                 raise  # the user's Ctrl-C
         return False
 
-    def _remaining(self, begun: tuple[Any, ...], result: Any, held: object) -> Steps:
+    def _remaining(self, begun: tuple[Any, ...], result: Any, keep_alive: object) -> Steps:
         """Return the steps that finish the call."""
         compiled, buffers, operation, queued = begun
         bound = compiled, buffers, PRIVATE, result, None
-        return _steps_after_check(self._channel, operation, "i", bound, None, queued, held)
+        return _steps_after_check(self._channel, operation, "i", bound, None, queued, keep_alive)
 
 
 def plan(
@@ -281,16 +283,16 @@ def plan_bound(channel: Channel, binding: Callable[[], Bound]) -> Plan:
     or if no shared memory is left for the plan.
     """
     try:
-        bound = compiled, buffers, where, _, arrays = binding()
+        bound = compiled, buffers, location, _, arrays = binding()
         execution = Execution(channel, "plan_", compiled, buffers, arrays) if compiled.script else None
     except Exception as error:
         finish(agree(channel, "", error))
         raise
     assert arrays is not None
-    (about, code), check, queues = compiled.named("plan_"), None, None
+    (about, code), check, queues = compiled.header("plan_"), None, None
     operation = begin(about, 0, 0, 3)
     try:
-        check = start_check(channel, operation, code | where)
+        check = start_check(channel, operation, code | location)
         lowest, highest = finish(wait_for_check(channel, operation, about.call, check))
         if lowest == highest and compiled.in_memory:
             queues = finish(
@@ -310,7 +312,7 @@ def _slot_bytes(channel: Channel, compiled: Compiled) -> tuple[int, int]:
     """Return the bytes of a shared-memory slot in a persistent plan's inward queue, and in its outward queue."""
     # In an alltoallv each rank has another length, and all must ask for the same slots.
     nbytes = channel.slot_bytes if compiled.signature.collective == "alltoallv" else whole_lines(compiled.about.nbytes)
-    if compiled.rides:
+    if compiled.piggybacks:
         collective = compiled.signature.collective
         from_each = collective in ("gather", "scatter", "scan", "exscan")
         nbytes *= channel.size if from_each else len(channel.node) if collective == "alltoall" else 1
@@ -320,8 +322,8 @@ def _slot_bytes(channel: Channel, compiled: Compiled) -> tuple[int, int]:
 
 def steps(channel: Channel, operation: Operation, request: CallRequest) -> Steps:
     """Return the steps of a blocking call. Only one blocking call of a communicator may run at a time."""
-    held = storage_of(request.x), storage_of(request.out)
-    return steps_of(channel, operation, partial(bind, channel, *request[:-1]), request.move, held)
+    keep_alive = storage_of(request.x), storage_of(request.out)
+    return steps_of(channel, operation, partial(bind, channel, *request[:-1]), request.move, keep_alive)
 
 
 def try_blocking(
@@ -332,17 +334,19 @@ def try_blocking(
     Return None, having done nothing, if the call cannot be bound: `steps` raises that error on all ranks.
     """
     try:
-        bound = compiled, _, where, result, arrays = bind(channel, collective, x, op, algorithm, out, root)
+        bound = compiled, _, location, result, arrays = bind(channel, collective, x, op, algorithm, out, root)
         buffers, execution = _allocate(channel, "", bound)
     except Exception:
         return None
     operation, check = begin(compiled.about, 0, 0, None), None
     try:
-        check = start_check(channel, operation, compiled.code | where, compiled.work, buffers, PLAIN, KERNEL_WAIT_NS)
+        check = start_check(
+            channel, operation, compiled.call_hash | location, compiled.program, buffers, PLAIN, KERNEL_WAIT_NS
+        )
         if arrays is not None or execution is not None or check.state != DONE:
-            held = storage_of(x), storage_of(out)
-            return operation, _steps_after_check(channel, operation, "", bound, execution, check, held)
-        written(result)
+            keep_alive = storage_of(x), storage_of(out)
+            return operation, _steps_after_check(channel, operation, "", bound, execution, check, keep_alive)
+        mark_modified(result)
     except BaseException as error:
         channel.interrupt(error, x, bound, execution, check)
         operation[ENDED] = now()
@@ -356,25 +360,27 @@ def steps_of(
     operation: Operation,
     binding: Callable[[], Bound],
     move: Callable[[], Steps] | None = None,
-    held: object = None,
+    keep_alive: object = None,
     form: str = "",
 ) -> Steps:
     """Bind, check and run a call as a generator of requests, and return its result.
 
     `form` is "" for a blocking call and "i" for a non-blocking one. If `binding` raises on any rank, all ranks raise.
-    `move` moves x to shared memory after the call, if all ranks can do so. `held` keeps the arrays' memory alive.
+    `move` moves x to shared memory after the call, if all ranks can do so. `keep_alive` keeps the arrays' memory alive.
     """
     try:
-        bound = compiled, _, where, _, _ = binding()
+        bound = compiled, _, location, _, _ = binding()
         buffers, execution = _allocate(channel, form, bound)
     except Exception as error:
         yield from agree(channel, "", error, operation)
         raise
-    move = move if where == PRIVATE else None
-    operation[ABOUT], code = compiled.started if form else (compiled.about, compiled.code)
+    move = move if location == PRIVATE else None
+    operation[ABOUT], code = compiled.nonblocking_header if form else (compiled.about, compiled.call_hash)
     tag = BY_NUMBER if form else PLAIN
-    check = start_check(channel, operation, code | (MOVABLE if move else where), compiled.work, buffers, tag)
-    return (yield from _steps_after_check(channel, operation, form, bound, execution, check, (held, binding), move))
+    check = start_check(channel, operation, code | (MOVABLE if move else location), compiled.program, buffers, tag)
+    return (
+        yield from _steps_after_check(channel, operation, form, bound, execution, check, (keep_alive, binding), move)
+    )
 
 
 def rejoin(channel: Channel, operation: Operation, form: str, bound: Bound, check: Started) -> Steps:
@@ -389,13 +395,13 @@ def _steps_after_check(
     bound: Bound,
     execution: Execution | None,
     check: Started,
-    held: object = None,
+    keep_alive: object = None,
     move: Callable[[], Steps] | None = None,
 ) -> Steps:
     """Wait for a started check, run what the kernel has not, and return the call's result.
 
     If the ranks' arrays lie in different kinds of memory, the call falls back to messages; if not, `move` runs at the
-    end. `held` keeps the buffers' memory alive meanwhile.
+    end. `keep_alive` keeps the buffers' memory alive meanwhile.
     """
     compiled, _, _, result, arrays = bound
     ticket = check if form and compiled.writer is Writer.NATIVE else None
@@ -412,14 +418,14 @@ def _steps_after_check(
             yield from execution.prepare(operation)
             yield from execution.run(channel.tag(operation[NUMBER]) if form else PLAIN)
         if arrays is None:
-            written(result)
+            mark_modified(result)
         else:
             result = arrays.result()
         if move and lowest == highest:
             yield from move()
         return result
     except BaseException as error:
-        channel.interrupt(error, held, bound, execution, check)
+        channel.interrupt(error, keep_alive, bound, execution, check)
         raise
     finally:
         if claim is not None:
@@ -437,12 +443,15 @@ def _fall_back_to_messages(
     `lowest` and `highest` are the extreme codes of the check. They show whether any rank has a device array.
     """
     compiled, buffers, _, _, arrays = bound
-    compiled, devices = of_kind(channel, compiled, "mixed"), lowest & WHERE == DEVICE or highest & WHERE > OFFERING
-    operation[ABOUT], _ = compiled.named(form)
+    compiled, devices = (
+        compiled_for_kind(channel, compiled, "mixed"),
+        lowest & WHERE == DEVICE or highest & WHERE > OFFERING,
+    )
+    operation[ABOUT], _ = compiled.header(form)
     make = partial(Execution, channel, form, compiled, buffers, arrays)
     if devices and compiled.writer is not Writer.NATIVE:  # native allocates nothing, and must start now
         # Programs catch a GPU's out-of-memory error, so all ranks must raise it.
-        return compiled, (yield from together(channel, operation[NUMBER], make))
+        return compiled, (yield from call_on_all_ranks(channel, operation[NUMBER], make))
     execution = make()
     if execution.native:
         execution.native.blocking = devices

@@ -51,8 +51,8 @@ class Compiled:
 
     routine: Routine | None = None
     scratch_bytes = 0
-    """The scratch that `work` needs."""
-    _program: Program | None = None
+    """The scratch that `program` needs."""
+    _loaded: Program | None = None
     _balanced: Balanced | None = None
 
     @_gc_paused()
@@ -61,20 +61,20 @@ class Compiled:
         position = channel.position
         self._code = code = compile_call(signature, position)
         self.signature, self.n, self.writer, call = signature, code.n, code.algorithm.writer, code.call
-        self.in_memory, self.rides, self.lines = code.in_memory, code.cargo is not None, code.script.length
+        self.in_memory, self.piggybacks, self.lines = code.in_memory, code.cargo is not None, code.script.length
         if code.routine is not None:
             self.routine = code.routine.load()
         elif code.ballot is not None:
             self._balanced = Balanced(channel, code)
-        elif self.rides:
+        elif self.piggybacks:
             self.lines = self._load(with_check(code))
         nbytes = code.n * code.script.itemsize
         self._unchecked = not settings.CHECK and may_skip_check(code)
         description = signature.describe(code.requested, with_shape=channel.compares_shapes)
         self.about = About(description, channel.key, nbytes, code.algorithm.name)
-        self.code = UNCHECKED if self._unchecked else code_of(self.about.call)
-        self.is_whole = call.kind in HOST and self.writer is not Writer.NATIVE
-        """Whether `work` is the whole call. If not, an `Execution` follows it."""
+        self.call_hash = UNCHECKED if self._unchecked else code_of(self.about.call)
+        self.runs_in_kernel = call.kind in HOST and self.writer is not Writer.NATIVE
+        """Whether `program` is the whole call. If not, an `Execution` follows it."""
         self.nccl_programs: dict[tuple[int, int], Any] = {}
         """The script as NCCL's groups, by the offsets of x and out from an aligned address."""
         self.may_be_shared = nbytes > WHOLE_BYTES and _can_sum_in_place(code)
@@ -83,7 +83,7 @@ class Compiled:
     @cached_property
     def script(self) -> Script | None:
         """This rank's script without the check; None if the call is a routine in shared memory."""
-        if self.rides:
+        if self.piggybacks:
             return compile_call(self.signature, self._code.position, persistent=True).script
         return None if self.routine else self._code.script
 
@@ -95,18 +95,18 @@ class Compiled:
 
     @cached_property
     @_gc_paused()
-    def work(self) -> Routine | Program | None:
+    def program(self) -> Routine | Program | None:
         """The kernel routine or program that each call starts, check included; None for the check alone."""
         if self._balanced is not None:
-            self.scratch_bytes, self._program = self._code.script.scratch_bytes, self._balanced.for_calls()
-        elif self.routine is None and not self.rides:
-            if self.is_whole and self._code.script.ahead_if_fast:
+            self.scratch_bytes, self._loaded = self._code.script.scratch_bytes, self._balanced.for_calls()
+        elif self.routine is None and not self.piggybacks:
+            if self.runs_in_kernel and self._code.script.ahead_if_fast:
                 self._load(programs.following_the_link(self._code))
-            elif self.is_whole:
+            elif self.runs_in_kernel:
                 self._load(with_check(self._code, compare=not self._unchecked))
             elif self._unchecked:
                 self._load(Listing(self._code.position.check.skipped()))
-        return self.routine or self._program
+        return self.routine or self._loaded
 
     def for_plan(self, *, persistent: bool) -> Program:
         """Return a new kernel program of the script, without the check. A `persistent` one keeps its MPI requests."""
@@ -118,15 +118,15 @@ class Compiled:
     def free(self) -> None:
         """Free the MPI requests that this plan's program has kept, and clear the C shortcut's cache."""
         forget_shortcuts()
-        if self._program is not None:
-            self._program.Free()
+        if self._loaded is not None:
+            self._loaded.Free()
 
     def _load(self, listing: Listing) -> int:
         """Load the listing into the kernel as this plan's program, and return its number of lines."""
-        self._program, self.scratch_bytes = listing.load(), listing.scratch_bytes
+        self._loaded, self.scratch_bytes = listing.load(), listing.scratch_bytes
         return len(listing.lines)
 
-    def named(self, form: str) -> tuple[About, int]:
+    def header(self, form: str) -> tuple[About, int]:
         """Return the call's description for the flight recorder and its hash for the check.
 
         `form` is the prefix of its name: "" for blocking, "i" for non-blocking, or "plan_" for persistent.
@@ -135,25 +135,33 @@ class Compiled:
         return about, code_of(about.call)
 
     @cached_property
-    def started(self) -> tuple[About, int]:
+    def nonblocking_header(self) -> tuple[About, int]:
         """The non-blocking call's description for the flight recorder, and its hash for the check."""
-        about, code = self.named("i")
+        about, code = self.header("i")
         return about, UNCHECKED if self._unchecked else code
 
     @cached_property
     def shortcut(self) -> tuple[Any, ...] | None:
         """The tuple with which kernel/shortcut.c starts this plan; None if the call needs Python.
 
-        It holds the `work`, whether an array is written, the address ranges in which x needs another plan, and the
+        It holds the `program`, whether an array is written, the address ranges in which x needs another plan, and the
         description and hash of the blocking and of the non-blocking form.
         """
-        call, rank, (started, code) = self.signature, self._code.position.rank, self.started
+        call, rank, (nonblocking_header, code) = self.signature, self._code.position.rank, self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
-        if returns_a_view or not self.is_whole or (call.collective, rank) == ("exscan", 0):
+        if returns_a_view or not self.runs_in_kernel or (call.collective, rank) == ("exscan", 0):
             return None
         writes = call.collective not in ("reduce", "gather") or rank == call.root
-        unless = lent_ranges if self.may_be_shared else {}
-        return self.work, writes, unless, self.about, self.code | PRIVATE, started, code | PRIVATE
+        shared_ranges = lent_ranges if self.may_be_shared else {}
+        return (
+            self.program,
+            writes,
+            shared_ranges,
+            self.about,
+            self.call_hash | PRIVATE,
+            nonblocking_header,
+            code | PRIVATE,
+        )
 
 
 def _can_sum_in_place(code: Code) -> bool:
@@ -181,6 +189,6 @@ def compiled_for(channel: Channel, signature: tuple[Any, ...]) -> Compiled:
     return found
 
 
-def of_kind(channel: Channel, compiled: Compiled, kind: str) -> Compiled:
+def compiled_for_kind(channel: Channel, compiled: Compiled, kind: str) -> Compiled:
     """Return the plan of the same call on another kind of memory."""
     return compiled_for(channel, (*compiled.signature[:-1], kind))

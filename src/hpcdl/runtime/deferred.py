@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hpcdl.comm.channel import Channel, refuse
+from hpcdl.comm.channel import Channel, raise_interrupted
 from hpcdl.comm.meeting import Awaited
 from hpcdl.comm.opening import Opening
 from hpcdl.comm.progress import drive_all, engine, in_flight
@@ -34,7 +34,7 @@ class _Deferred(Work):
         """Start the real call, now that the set-up has ended, and keep its work or its error."""
         try:
             if self._channel.interrupted:
-                refuse()
+                raise_interrupted()
             self._work = start()
         except Exception as error:
             self._error = error
@@ -83,5 +83,5 @@ class _Deferred(Work):
         if self._error is not None:
             raise self._error
         if self._work is None:
-            refuse()
+            raise_interrupted()
         return self._work

@@ -33,7 +33,7 @@ def make(
     queues: Queues | None,
 ) -> Plan:
     """Return the persistent plan of a call that was checked as operation `number`. All ranks must call it."""
-    about, _ = compiled.named("")  # a copy, as a plan's users modify it
+    about, _ = compiled.header("")  # a copy, as a plan's users modify it
     script, tag = compiled.script, channel.tag(number)
     if execution is None or script is None:
         return _KernelPlan(channel, number, about, arrays, queues, (compiled.routine, buffers, tag))

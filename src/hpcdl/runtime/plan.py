@@ -10,14 +10,15 @@ from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
 
 from mpi4py import MPI
 
-from hpcdl.comm.channel import held, refuse
+from hpcdl.comm.channel import held, raise_interrupted
 from hpcdl.comm.meeting import Awaited
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
+from hpcdl.compat.imports import old_names
 from hpcdl.compat.runtime_plan import OldPlanMembers
 from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
 from hpcdl.errors import in_step
 
-__all__ = ["NAMELESS", "Ground", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
+__all__ = ["NAMELESS", "Owner", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
 
 Result = TypeVar("Result")
 
@@ -25,7 +26,7 @@ Steps: TypeAlias = Generator[Any, None, Any]
 """A running collective: a generator that yields each request, or request-like object, that it must wait for."""
 
 
-class Ground(Protocol):
+class Owner(Protocol):
     """What a plan needs of its communicator: a `Channel`, or a substitute for one."""
 
     wire: Any
@@ -61,7 +62,7 @@ class Plan(OldPlanMembers):
 
     def __init__(
         self,
-        ground: Ground,
+        ground: Owner,
         scripts: Sequence[Callable[[], Steps]],
         result: Callable[[], Any] = lambda: None,
         *,
@@ -70,16 +71,16 @@ class Plan(OldPlanMembers):
         stream: Callable[[], Any] | None = None,
     ) -> None:
         """Register a plan with its communicator. Each of `scripts` gives the steps of a run; they take turns."""
-        self._ground, self._scripts, self.result = ground, scripts, result
+        self._owner, self._scripts, self.result = ground, scripts, result
         self.about, self.number = about, number  # None if its runs are part of another operation
         self._stream = stream
         self.state: Literal["idle", "in flight", "interrupted", "closed"] = "idle"
         ground.plans.add(self)
 
     @property
-    def ground(self) -> Ground:
+    def ground(self) -> Owner:
         """The channel on which the plan runs."""
-        return self._ground
+        return self._owner
 
     @property
     def route(self) -> str:
@@ -101,7 +102,7 @@ class Plan(OldPlanMembers):
         try:
             yield from steps if stream is None else on_stream(steps, stream)
         except BaseException as error:
-            self._ground.interrupt(error, self)
+            self._owner.interrupt(error, self)
             if self.state == "in flight" and getattr(error, "in_step", False):  # the run was refused
                 self.state = "idle"
             raise
@@ -133,13 +134,13 @@ class Plan(OldPlanMembers):
     def _refuse(self) -> NoReturn:
         """Raise HpcdlError if the plan was interrupted, or RuntimeError if it is closed or in flight."""
         if self.state == "interrupted":
-            refuse()
+            raise_interrupted()
         hint = "wait for its work first" if self.state == "in flight" else "make another"
         raise in_step(RuntimeError(f"this plan is {self.state}; {hint}"))
 
     def start(self, *, aside: bool = False) -> Work:
         """Start the collective, and return its `Work`. With `aside`, only waiting for that work advances it."""
-        return Work(self.steps(), self.enter(None if aside else 1), aside=aside, ground=self._ground)
+        return Work(self.steps(), self.enter(None if aside else 1), aside=aside, ground=self._owner)
 
     def close(self) -> None:
         """Free the requests; the plan cannot be called any more. Local: the other ranks need not take part."""
@@ -150,7 +151,7 @@ class Plan(OldPlanMembers):
                 request.Free()
         self._scripts = self.requests = ()
         if self.state != "closed" and self.about and self.runs:
-            self._ground.remember(self.number, self.runs)
+            self._owner.remember(self.number, self.runs)
         self.state = "closed"
 
     def interrupt(self) -> None:
@@ -224,27 +225,27 @@ class Work:
         """Return whether it began before that time and nobody waits for it, so the progress thread should drive it."""
         return not self._operation[WAITS] and self._operation[BEGAN] < before_ns
 
-    def go_on(self, passed: Callable[[Awaited], bool]) -> bool:
+    def go_on(self, is_done: Callable[[Awaited], bool]) -> bool:
         """Advance while `passed(request)` finds each request done. Return whether the work ended; raise its error."""
-        self._advance(passed)
+        self._advance(is_done)
         if self._error is not None:
             raise self._error
         return self._done
 
-    def _advance(self, passed: Callable[[Awaited], bool]) -> None:
+    def _advance(self, is_done: Callable[[Awaited], bool]) -> None:
         """Run the steps while `passed(request)` finds each request done, and store their result or error at the end."""
         if not self._lock.acquire(blocking=False):
             return  # another thread is driving it, or this one in an outer frame
         try:
             while not self._done:
-                if self._awaited is not None and not passed(self._awaited):
+                if self._awaited is not None and not is_done(self._awaited):
                     return
                 self._awaited = next(self._steps)
         except StopIteration as end:
             self._value, self._done = end.value, True
         except BaseException as error:
             self._error, self._done = error, True
-            self._steps.close()  # the error may have come from `passed`, outside the steps
+            self._steps.close()  # the error may have come from `is_done`, outside the steps
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
         finally:
@@ -303,3 +304,6 @@ def finish(steps: Generator[Any, None, Result], wait: Callable[[Any], object] = 
         return end.value  # type: ignore[no-any-return]
     finally:
         steps.close()  # if `wait` raised, they are still suspended
+
+
+__getattr__ = old_names(__name__)

@@ -51,7 +51,7 @@ from mpi4py import MPI
 
 from hpcdl import collectives, settings
 from hpcdl.arrays.host import HALVES, Array
-from hpcdl.arrays.vector import Given, Vector, check_op
+from hpcdl.arrays.vector import UserArray, Vector, check_op
 from hpcdl.collectives import Span
 from hpcdl.comm.nodes import group_by
 from hpcdl.errors import HpcdlError, MismatchError, RankFailedError, UnsupportedArrayError
@@ -573,11 +573,11 @@ def _check_ulfm() -> None:
         )
 
 
-def _check_arguments(x: Array, op: str | MPI.Op, out: Array) -> tuple[Given, Given, str]:
+def _check_arguments(x: Array, op: str | MPI.Op, out: Array) -> tuple[UserArray, UserArray, str]:
     """Validate the arguments of an all-reduce. Return the wrapped input and output arrays, and the name of `op`."""
     name = op_name(op)
-    source = Given(x, writable=out is None)
-    target = source if out is None else Given(out)
+    source = UserArray(x, writable=out is None)
+    target = source if out is None else UserArray(out)
     check_op(name, source.dtype)
     if source.host is None or target.host is None:
         raise UnsupportedArrayError("an array in device memory; survivors sum in host memory: pass x.cpu()")

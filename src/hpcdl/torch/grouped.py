@@ -87,7 +87,7 @@ def grouped_iallreduce(
         # their own, one group after the other, they still start in the same order.
         rest = reductions((yield from own.apart("grouped")))
         for turn in turns:
-            rest = turn.take(rest, own.check_errors)
+            rest = turn.run(rest, own.check_errors)
         yield from rest
         return tensors
 

@@ -12,7 +12,7 @@ from mpi4py import MPI
 import hpcdl
 from hpcdl import settings
 from hpcdl.comm import cuda
-from hpcdl.comm.agreement import on_any_rank, together
+from hpcdl.comm.agreement import call_on_all_ranks, on_any_rank
 from hpcdl.comm.channel import PLAIN, channel
 from hpcdl.runtime.plan import finish
 
@@ -54,4 +54,4 @@ def test_agreeing_that_nobody_lacks_memory_takes_few_messages(comm: MPI.Intracom
         return MPI.REQUEST_NULL
 
     wide: Any = SimpleNamespace(rank=0, size=4096, wire=SimpleNamespace(Isend=post, Irecv=post), tag=int, look=int)
-    assert finish(together(wide, 1, lambda: "made")) == "made" and len(posted) == 2 * 12
+    assert finish(call_on_all_ranks(wide, 1, lambda: "made")) == "made" and len(posted) == 2 * 12

@@ -16,7 +16,7 @@ def simulate(nccl_order, monkeypatch, dice):
     groups = [dice.sample(range(RANKS), dice.randint(2, RANKS)) for _ in range(dice.randint(2, 6))]
     given, exchanges, launched = defaultdict(dict), Counter(), [[] for _ in range(RANKS)]
 
-    def highest(own, call, values):
+    def max_over_ranks(own, call, values):
         exchanges[own.rank, call] += 1
         every = given[call, exchanges[own.rank, call]]
         every[own.rank] = values
@@ -26,7 +26,7 @@ def simulate(nccl_order, monkeypatch, dice):
     def is_blocked(rank):
         return any(call not in launched[peer] for call in launched[rank][-1:] for peer in groups[call])
 
-    monkeypatch.setattr(nccl_order, "highest", highest)
+    monkeypatch.setattr(nccl_order, "max_over_ranks", max_over_ranks)
     orders, tickets = [nccl_order._Order() for _ in range(RANKS)], [[] for _ in range(RANKS)]
     unstarted = [[call for call, group in enumerate(groups) if rank in group] for rank in range(RANKS)]
     late_rank, late_call = dice.choice(groups[0]), 0  # it starts that call only after its others have been launched

@@ -75,8 +75,8 @@ def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
         try:
             if (found := start_exchange(channel.port, route, "i", arguments, 0)) is not ...:
                 arrays = (*x, *out) if collective == "alltoallw" else (x, out)
-                held = arrays if type(x) is ndarray and collective != "scatterv" else [*map(storage_of, arrays)]
-                return _ExchangeWork(channel, found.begun, found, held)
+                keep_alive = arrays if type(x) is ndarray and collective != "scatterv" else [*map(storage_of, arrays)]
+                return _ExchangeWork(channel, found.begun, found, keep_alive)
         except BaseException as error:
             channel.interrupt(error, arguments)
             raise
@@ -110,14 +110,14 @@ class _ExchangeWork(QueuedWork):
 
     _deliver = staticmethod(_result)
 
-    def _remaining(self, begun: tuple[Any, ...], result: Any, held: object) -> Steps:
-        return _steps_after_start(self._channel, "i", result, held)
+    def _remaining(self, begun: tuple[Any, ...], result: Any, keep_alive: object) -> Steps:
+        return _steps_after_start(self._channel, "i", result, keep_alive)
 
 
-def _steps_after_start(channel: Channel, form: str, exchange: Any, held: object = None) -> Steps:
+def _steps_after_start(channel: Channel, form: str, exchange: Any, keep_alive: object = None) -> Steps:
     """Wait for a call that the kernel has started, and return its result. If it has moved nothing, take two steps.
 
-    `held` keeps the arrays' memory alive meanwhile.
+    `keep_alive` keeps the arrays' memory alive meanwhile.
     """
     _, _, operation, check = exchange.begun
     try:
@@ -133,5 +133,5 @@ def _steps_after_start(channel: Channel, form: str, exchange: Any, held: object 
         result = yield from exchanged.resume(operation, KINDS[given.collective](channel, form, given), check)
         return exchange.out if given.collective == "alltoallw" else result  # the caller's list, not its copy
     except BaseException as error:
-        channel.interrupt(error, exchange, held)
+        channel.interrupt(error, exchange, keep_alive)
         raise

@@ -15,7 +15,7 @@ from hpcdl.arrays.device import device_of
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import element_of, family, is_on_device
 from hpcdl.collectives.entry import Writer
-from hpcdl.comm.agreement import agree, together, together_alike
+from hpcdl.comm.agreement import agree, call_and_compare, call_on_all_ranks
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.meeting import Started
 from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation, begin
@@ -245,18 +245,20 @@ def _nonblocking_transfer(channel: Channel, operation: Operation, pieces: Pieces
         `kind` is "device" if all ranks' arrays are on GPUs, or "mixed" for plain messages, which suit any memory.
         """
         compiled = arrays.compile(channel, pieces.collective, None, pieces.algorithm, pieces.root, counts, kind)
-        operation[ABOUT], _ = compiled.started
+        operation[ABOUT], _ = compiled.nonblocking_header
         return arrays, Execution(channel, "i", compiled, (arrays.x.host, arrays.target.host), arrays)
 
     execution = None
     try:
         if pieces.turn is not None:
-            yield from pieces.turn.until_due(channel.check_errors)
-        (arrays, execution), same_route = yield from together_alike(
+            yield from pieces.turn.wait_for_turn(channel.check_errors)
+        (arrays, execution), same_route = yield from call_and_compare(
             channel, number, prepare, lambda made: bool(made[0].nccl)
         )
         if not same_route:
-            arrays, execution = yield from together(channel, number, partial(compile_transfer, arrays, "mixed"))
+            arrays, execution = yield from call_on_all_ranks(
+                channel, number, partial(compile_transfer, arrays, "mixed")
+            )
         yield from execution.prepare(operation)
         yield from execution.run(channel.tag(number))
         return pieces.returned(arrays.result())

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from hpcdl.arrays.host import Array
-from hpcdl.arrays.vector import Given, element_of, family, is_on_device, new_like
+from hpcdl.arrays.vector import UserArray, element_of, family, is_on_device, new_like
 from hpcdl.errors import UnsupportedArrayError
 
 ALIGNMENT = 16
@@ -28,7 +28,7 @@ class Parts(NamedTuple):
     pairs: Sequence[tuple[Array, Array]]
 
 
-class GivenParts(Given):
+class UserParts(UserArray):
     """`Parts` as one flat vector. With `is_read`, as for the x of a call, they are packed at once."""
 
     def __init__(self, parts: Parts, *, is_read: bool) -> None:
@@ -51,14 +51,14 @@ class GivenParts(Given):
         if self._is_copied:
             super().unpack()
         for part, place in self._pairs:
-            owner = family(part)[0]
-            owner.put(part, place)
-            owner.mark_changed(part)
+            library = family(part)[0]
+            library.put(part, place)
+            library.mark_changed(part)
 
 
-def as_given(x: Array, *, is_read: bool, writable: bool = True, reduced: bool = True) -> Given:
+def as_user_array(x: Array, *, is_read: bool, writable: bool = True, reduced: bool = True) -> UserArray:
     """Wrap an array, or several to be copied into one (`Parts`), as a flat vector. `is_read` marks an input."""
-    return GivenParts(x, is_read=is_read) if type(x) is Parts else Given(x, writable=writable, reduced=reduced)
+    return UserParts(x, is_read=is_read) if type(x) is Parts else UserArray(x, writable=writable, reduced=reduced)
 
 
 def staged(x: Array) -> Parts:
@@ -116,11 +116,11 @@ class Listed:
 
     def parts(self, like: Array) -> Parts:
         """Allocate one byte buffer for all the arrays, on the device of `like`, and pair each with its view of it."""
-        owner = family(like)[0]
-        packed, pairs = owner.empty(like, sum(self.lengths), "uint8"), []
+        library = family(like)[0]
+        packed, pairs = library.empty(like, sum(self.lengths), "uint8"), []
         for array, start, nbytes in zip(self.arrays, accumulate(self.lengths, initial=0), self.nbytes, strict=False):
             if array is not None and nbytes:
-                if family(array)[0] is not owner or is_on_device(array) != is_on_device(like):
+                if family(array)[0] is not library or is_on_device(array) != is_on_device(like):
                     raise UnsupportedArrayError("the arrays of x and out must be of one library, and on one device")
                 pairs.append((array, packed[start : start + nbytes].view(array.dtype).reshape(array.shape)))
         return Parts(self._given, packed, pairs)
@@ -128,9 +128,9 @@ class Listed:
 
 def _checked_array(x: Array, *, writable: bool) -> Array:
     """Return x as its library's array, detached from autograd. Raise if it holds objects or cannot be `writable`."""
-    owner, array = family(x)
+    library, array = family(x)
     element_of(array)  # which refuses objects
-    layout = owner.layout_of(array)
+    layout = library.layout_of(array)
     if writable and (layout.read_only or layout.overlaps_itself()):
         raise UnsupportedArrayError("a read-only array, or one whose elements share memory, cannot hold the result")
     return array.detach() if hasattr(array, "detach") else array

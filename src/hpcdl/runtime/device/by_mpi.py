@@ -22,11 +22,11 @@ from hpcdl.runtime.device import on_host
 from hpcdl.runtime.device.ipc import Peers
 from hpcdl.runtime.device.ipc_lane import IpcLane, IpcLink
 from hpcdl.runtime.device.kernels import Kernels
-from hpcdl.runtime.device.lanes import PIECES, DeviceMessage, Lane, Launched, Pointers, StagedReceives, StagedSends
+from hpcdl.runtime.device.lanes import PIECES, DeviceMessage, Lane, LatestEvent, Pointers, StagedReceives, StagedSends
 from hpcdl.runtime.plan import Steps
 
 
-class OnDevice:
+class MpiTransfer:
     """A script bound to GPU arrays and scratch, whose messages MPI or CUDA IPC carries."""
 
     def __init__(
@@ -38,11 +38,11 @@ class OnDevice:
         """
         self._script, self._channel, self._device, self._peers = script, channel, device, peers
         self._links: dict[int, IpcLink] = {}
-        self.aware = mpi_reads_devices(device.is_rocm)
+        self.is_cuda_aware = mpi_reads_devices(device.is_rocm)
         self._x, self._out = x, out
         self._is_short = bool(script.messages) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES
         self.scratch_bytes = script.scratch_bytes
-        if not self._is_short or self.aware or peers is not None:  # else it runs on the host
+        if not self._is_short or self.is_cuda_aware or peers is not None:  # else it runs on the host
             self._kernels = Kernels(script, device, x, out, script.scratch_bytes, self._allocate)
             self.scratch_bytes = self._kernels.scratch_bytes
 
@@ -63,53 +63,67 @@ class OnDevice:
         Short arrays whose messages would pass through host memory anyway are reduced there instead. The communication
         stream must be current whenever the generator is resumed.
         """
-        script, channel, device, links, aware = self._script, self._channel, self._device, self._links, self.aware
-        if self._is_short and not (aware or links):
+        script, channel, device, links, is_cuda_aware = (
+            self._script,
+            self._channel,
+            self._device,
+            self._links,
+            self.is_cuda_aware,
+        )
+        if self._is_short and not (is_cuda_aware or links):
             yield from on_host.run(script, channel, device, self._x, self._out, tag)
             return
-        if not aware:
+        if not is_cuda_aware:
             channel.pinned.reserve(device, _staged_bytes(script, links))
-        lanes, transfers = _Lanes(channel, device, tag, links, aware=aware), list[DeviceMessage]()
+        lanes, messages = _Lanes(channel, device, tag, links, is_cuda_aware=is_cuda_aware), list[DeviceMessage]()
         traffic.sent_bytes += script.sent_bytes
         try:
             for line in script.lines:
                 if isinstance(line, Post):
                     memory = self._kernels.memories[line.buffer]
-                    transfers.append(DeviceMessage(memory, line.lo, line.hi, sends=isinstance(line, Isend)))
-                    lanes.post(transfers[-1], line.peer)
+                    messages.append(DeviceMessage(memory, line.lo, line.hi, sends=isinstance(line, Isend)))
+                    lanes.post(messages[-1], line.peer)
                     continue
-                lanes.launched.more()
+                lanes.latest_event.invalidate()
                 if isinstance(line, Move):
                     lanes.advance()  # start the posted messages before this kernel is queued
                     self._kernels.launch(line)
                 elif isinstance(line, Wait):
-                    for message in line.messages:
-                        if not transfers[message].done:
-                            yield from until(partial(lanes.is_done, transfers[message]), channel.check_errors)
+                    for number in line.messages:
+                        if not messages[number].done:
+                            yield from until(partial(lanes.is_done, messages[number]), channel.check_errors)
             yield from until(lanes.advance, channel.check_errors)
         except BaseException as error:
-            channel.interrupt(error, self, transfers, lanes)
+            channel.interrupt(error, self, messages, lanes)
             raise
 
 
 class _Lanes:
     """The message queues of one run. All advance while one is awaited, since its peer may be waiting for another."""
 
-    def __init__(self, channel: Channel, device: Device, tag: int, links: dict[int, IpcLink], *, aware: bool) -> None:
+    def __init__(
+        self, channel: Channel, device: Device, tag: int, links: dict[int, IpcLink], *, is_cuda_aware: bool
+    ) -> None:
         """Set up one run's queues of GPU messages (lanes), which are made for each peer at first use.
 
-        `links` are the peers that CUDA IPC reaches, and `aware` says whether MPI accepts device pointers.
+        `links` are the peers that CUDA IPC reaches, and `is_cuda_aware` says whether MPI accepts device pointers.
         """
-        self._channel, self._device, self._tag, self._links, self._aware = channel, device, tag, links, aware
+        self._channel, self._device, self._tag, self._links, self._is_cuda_aware = (
+            channel,
+            device,
+            tag,
+            links,
+            is_cuda_aware,
+        )
         self._lanes: dict[tuple[int, bool | None], Lane] = {}
         self._busy: dict[Lane, None] = {}
-        self.launched = Launched(device)
+        self.latest_event = LatestEvent(device)
 
-    def post(self, transfer: DeviceMessage, peer: int) -> None:
+    def post(self, message: DeviceMessage, peer: int) -> None:
         """Add a message to the queue for its peer and direction, which is made at first use."""
-        key = peer, None if peer in self._links else transfer.sends
-        lane = self._lanes.get(key) or self._lanes.setdefault(key, self._new_lane(peer, sends=transfer.sends))
-        lane.post(transfer)
+        key = peer, None if peer in self._links else message.sends
+        lane = self._lanes.get(key) or self._lanes.setdefault(key, self._new_lane(peer, sends=message.sends))
+        lane.post(message)
         self._busy[lane] = None
 
     def _new_lane(self, peer: int, *, sends: bool) -> Lane:
@@ -117,10 +131,10 @@ class _Lanes:
         channel = self._channel
         if peer in self._links:
             return IpcLane(self._links[peer], channel.wire, peer, self._tag)
-        if self._aware:
-            return Pointers(self._device, channel.wire, peer, self._tag, self.launched)
+        if self._is_cuda_aware:
+            return Pointers(self._device, channel.wire, peer, self._tag, self.latest_event)
         return (StagedSends if sends else StagedReceives)(
-            self._device, channel.wire, peer, self._tag, self.launched, channel.pinned
+            self._device, channel.wire, peer, self._tag, self.latest_event, channel.pinned
         )
 
     def advance(self) -> bool:
@@ -130,12 +144,12 @@ class _Lanes:
                 self._busy = {lane: None for lane in self._busy if not lane.advance()}
         return not self._busy
 
-    def is_done(self, transfer: DeviceMessage) -> bool:
+    def is_done(self, message: DeviceMessage) -> bool:
         """Advance all message queues, and return whether this message is complete."""
         self.advance()
-        if not transfer.done:
+        if not message.done:
             os.sched_yield()  # polling is slow, and a peer may need this core
-        return transfer.done
+        return message.done
 
 
 def _staged_bytes(script: Script, links: dict[int, IpcLink]) -> int:

@@ -20,10 +20,10 @@ from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
 from hpcdl.runtime.compile.groups import MESSAGE_ALIGNMENT
 from hpcdl.runtime.compile.signature import writer_named
-from hpcdl.runtime.compiled import Compiled, of_kind
+from hpcdl.runtime.compiled import Compiled, compiled_for_kind
 from hpcdl.runtime.device import routes
-from hpcdl.runtime.device.by_mpi import OnDevice
-from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram, own_collective
+from hpcdl.runtime.device.by_mpi import MpiTransfer
+from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram, builtin_collective
 from hpcdl.runtime.device.nccl_order import Ticket
 from hpcdl.runtime.device.nccl_watch import WatchedCommunicator
 from hpcdl.runtime.device.turn import Turn
@@ -38,7 +38,7 @@ class DeviceCall:
     """How the data travels, as one of the names in routes.py. `prepare` sets it."""
     scratch_bytes = 0
     """The scratch that this route needs. `prepare` sets it."""
-    _by_mpi: OnDevice | None = None
+    _by_mpi: MpiTransfer | None = None
     _by_nccl: Launches | None = None
     _communicator: WatchedCommunicator | None = None
     _host_copy: Any = None
@@ -57,15 +57,15 @@ class DeviceCall:
         peers, self._connection = (arrays.peers, arrays.nccl) if compiled.signature.kind == "device" else (None, None)
         if settings.NCCL_REQUIRED and arrays.nccl and compiled.signature.kind != "device":
             raise ValueError("HPCDL_NCCL=require, but not all ranks have their array on the GPU that uses NCCL")
-        self._where = f"on rank {MPI.COMM_WORLD.rank} in {compiled.about.call}"
+        self._description = f"on rank {MPI.COMM_WORLD.rank} in {compiled.about.call}"
         self._is_forced = writer_named(arrays.algorithm) is Writer.NCCL or bool(channel.nccl_switch)
         is_known = bool(self._connection and self._connection.outcome)
         if self._connection and not (is_known and self._why_not_nccl()):
-            self._by_nccl = _bind_launches(channel, of_kind(channel, compiled, "nccl"), arrays, turn)
+            self._by_nccl = _bind_launches(channel, compiled_for_kind(channel, compiled, "nccl"), arrays, turn)
         if not self._connection or (
             writer_named(arrays.algorithm) is not Writer.NCCL and not (is_known and self._by_nccl)
         ):
-            self._by_mpi = OnDevice(script, channel, device, arrays.x, target, peers)
+            self._by_mpi = MpiTransfer(script, channel, device, arrays.x, target, peers)
         if compiled.writer is Writer.NATIVE:
             if not mpi_reads_devices(device.is_rocm) or native.differs(script.op, script.dtype):
                 self._host_copy = np.empty(target.nbytes, np.uint8)
@@ -75,9 +75,9 @@ class DeviceCall:
         if persistent and (arrays.x.packed or target.packed):
             # The plan's packed copies were allocated on the caller's stream, but it may run and be closed on others.
             turn.begin()
-            for given in (arrays.x, target):
-                if given.packed:
-                    device.protect(given.flat, device.communication_stream())
+            for array in (arrays.x, target):
+                if array.packed:
+                    device.protect(array.flat, device.communication_stream())
 
     def prepare(self) -> Steps:
         """Choose the transport: NCCL if usable, else CUDA IPC, CUDA-aware MPI, or MPI through host memory.
@@ -99,7 +99,7 @@ class DeviceCall:
         assert self._by_mpi is not None
         self._by_nccl, by_ipc = None, (yield from self._by_mpi.connect())
         self.scratch_bytes = self._by_mpi.scratch_bytes
-        staged = self._host_copy is not None or not self._by_mpi.aware
+        staged = self._host_copy is not None or not self._by_mpi.is_cuda_aware
         self.route = "" if channel.size == 1 else routes.IPC if by_ipc else routes.STAGED if staged else routes.POINTERS
         if self.route == routes.STAGED and self._nbytes >= routes.LONG_BYTES:
             routes.warn_of_staging(channel, self._turn.device, algorithm)
@@ -113,7 +113,7 @@ class DeviceCall:
         """Return a generator that runs the collective once, by NCCL or MPI, after the caller's earlier kernels."""
         turn = Turn(self._turn.device) if self._persistent else self._turn
         if self._communicator is None:
-            return turn.take(self._transfer_steps(tag, turn), self._channel.check_errors)
+            return turn.run(self._transfer_steps(tag, turn), self._channel.check_errors)
         return self._run_by_nccl(self._communicator, tag, turn)
 
     def _run_by_nccl(self, communicator: WatchedCommunicator, tag: int, turn: Turn) -> Steps:
@@ -125,12 +125,12 @@ class DeviceCall:
         def check_errors() -> None:
             """Raise if the watchdog or NCCL has found an error."""
             self._channel.check_errors()
-            communicator.check(self._where)
+            communicator.check(self._description)
 
         try:
-            yield from turn.take(self._transfer_steps(tag, turn), check_errors)
+            yield from turn.run(self._transfer_steps(tag, turn), check_errors)
             if communicator.error or communicator.aborted:  # an abort ends the kernels early
-                communicator.check(self._where)
+                communicator.check(self._description)
         except BaseException as error:
             if not getattr(error, "in_step", False):
                 communicator.abort()
@@ -166,7 +166,7 @@ class DeviceCall:
 
         If the caller will not wait for the kernels, a background thread watches them for errors.
         """
-        communicator, where = self._communicator, self._where
+        communicator, where = self._communicator, self._description
         assert communicator is not None and self._by_nccl is not None
         if any_failed:
             communicator.check(where)
@@ -195,7 +195,7 @@ def _bind_launches(channel: Channel, compiled: Compiled, arrays: Arrays, turn: T
         builtins = []
         if compiled.writer is Writer.NCCL:
             call = compiled.signature.in_bytes(channel.size)
-            builtins = own_collective(call, compiled.n, channel.rank, channel.size)
+            builtins = builtin_collective(call, compiled.n, channel.rank, channel.size)
         assert compiled.script is not None
         compiled.nccl_programs[misalignment] = NcclProgram(compiled.script, builtins, misalignment)
     return Launches(compiled.nccl_programs[misalignment], turn.device, x, out)

@@ -77,14 +77,14 @@ class IpcLane:
         self._note, self._note_request = bytearray(1), MPI.REQUEST_NULL
         self._sent_notes: deque[MPI.Request] = deque()
 
-    def post(self, transfer: DeviceMessage) -> None:
+    def post(self, message: DeviceMessage) -> None:
         """Queue a message. For a receive, notify the peer that it may send."""
         with self._link.lock:
             self._link.lanes[self] = None
-            if transfer.sends:
-                self._sends.append(transfer)
+            if message.sends:
+                self._sends.append(message)
             else:
-                self._receives.append(transfer)
+                self._receives.append(message)
                 self._send_note(READY)
 
     def advance(self) -> bool:

@@ -35,7 +35,7 @@ class DeviceMessage:
 class Lane(Protocol):
     """A queue of messages to or from one peer, which complete in order."""
 
-    def post(self, transfer: DeviceMessage) -> None:
+    def post(self, message: DeviceMessage) -> None:
         """Queue a send or receive of GPU memory, without blocking. `advance` sets its `done` when it is complete."""
 
     def advance(self) -> bool:
@@ -45,25 +45,25 @@ class Lane(Protocol):
 class MpiLane:
     """The base of the lanes whose messages MPI carries."""
 
-    def __init__(self, device: Device, wire: Any, peer: int, tag: int, launched: Launched) -> None:
+    def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent) -> None:
         """Start an empty queue of GPU messages to or from a peer of the MPI communicator `wire`.
 
-        `launched` gives the CUDA event after the kernels so far, for which a message must wait.
+        `latest_event` gives the CUDA event after the kernels so far, for which a message must wait.
         """
-        self._device, self._wire, self._peer, self._tag, self._launched = device, wire, peer, tag, launched
+        self._device, self._wire, self._peer, self._tag, self._latest_event = device, wire, peer, tag, latest_event
         self._waiting: deque[DeviceMessage] = deque()
         self._in_flight: deque[DeviceMessage] = deque()
 
-    def post(self, transfer: DeviceMessage) -> None:
+    def post(self, message: DeviceMessage) -> None:
         """Queue a message. It waits for the kernels launched so far, which may still be using its bytes."""
-        transfer.event = self._launched.event()
-        self._waiting.append(transfer)
+        message.event = self._latest_event.event()
+        self._waiting.append(message)
 
-    def _start(self, transfer: DeviceMessage, buffer: object) -> None:
+    def _start(self, message: DeviceMessage, buffer: object) -> None:
         """Start the message's MPI send or receive on `buffer`."""
-        start = self._wire.Isend if transfer.sends else self._wire.Irecv
-        transfer.request = start([buffer, transfer.hi - transfer.lo, MPI.BYTE], self._peer, self._tag)
-        self._in_flight.append(transfer)
+        start = self._wire.Isend if message.sends else self._wire.Irecv
+        message.request = start([buffer, message.hi - message.lo, MPI.BYTE], self._peer, self._tag)
+        self._in_flight.append(message)
 
 
 class Pointers(MpiLane):
@@ -72,14 +72,14 @@ class Pointers(MpiLane):
     def advance(self) -> bool:
         """Start the messages whose earlier kernels have ended. Return whether all messages are complete."""
         while self._waiting and self._waiting[0].event.query():
-            transfer = self._waiting.popleft()
-            self._start(transfer, transfer.memory.bytes(transfer.lo, transfer.hi))
+            message = self._waiting.popleft()
+            self._start(message, message.memory.bytes(message.lo, message.hi))
         while self._in_flight and self._in_flight[0].request.Test():
             self._in_flight.popleft().done = True
         return not (self._waiting or self._in_flight)
 
 
-class Launched:
+class LatestEvent:
     """The event after all kernels that a run has launched so far. Consecutive messages share it."""
 
     _event: Event | None = None
@@ -94,7 +94,7 @@ class Launched:
             self._event = self._device.record(self._device.communication_stream())
         return self._event
 
-    def more(self) -> None:
+    def invalidate(self) -> None:
         """Note that more work may have been launched, so that `event` records a new event."""
         self._event = None
 
@@ -102,36 +102,36 @@ class Launched:
 class Staged(MpiLane):
     """The base of the lanes that copy each message through pinned host memory."""
 
-    def __init__(self, device: Device, wire: Any, peer: int, tag: int, launched: Launched, pool: Pool) -> None:
+    def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent, pool: Pool) -> None:
         """Start an empty queue of GPU messages for one peer, which pass through pinned host buffers from `pool`."""
-        super().__init__(device, wire, peer, tag, launched)
+        super().__init__(device, wire, peer, tag, latest_event)
         self._pool, self._buffers_held = pool, 0
         self._copying: deque[DeviceMessage] = deque()
 
-    def _copy(self, transfer: DeviceMessage) -> None:
+    def _copy(self, message: DeviceMessage) -> None:
         """Launch the copy between a message's GPU memory and its pinned buffer. `transfer.event` then marks its end."""
-        stream = self._device.stream("downloads" if transfer.sends else "uploads")
-        copy = transfer.memory.download if transfer.sends else transfer.memory.upload
+        stream = self._device.stream("downloads" if message.sends else "uploads")
+        copy = message.memory.download if message.sends else message.memory.upload
         with self._device.on(stream):
-            transfer.event.wait(stream)
-            copy(transfer.lo, transfer.hi, transfer.piece.host)
-        transfer.event = self._device.record(stream)
+            message.event.wait(stream)
+            copy(message.lo, message.hi, message.piece.host)
+        message.event = self._device.record(stream)
 
     def _next_with_buffer(self) -> DeviceMessage | None:
         """Give the next waiting message a pinned buffer and return it. Return None if there is no message or buffer."""
         if not self._waiting or self._buffers_held == PIECES:
             return None
-        transfer = self._waiting[0]
-        piece = self._pool.take(transfer.hi - transfer.lo, urgent=not self._buffers_held)
+        message = self._waiting[0]
+        piece = self._pool.take(message.hi - message.lo, urgent=not self._buffers_held)
         if piece is None:
             return None
-        transfer.piece, self._buffers_held = piece, self._buffers_held + 1
+        message.piece, self._buffers_held = piece, self._buffers_held + 1
         return self._waiting.popleft()
 
-    def _end(self, transfer: DeviceMessage, piece_free: Event | None = None) -> None:
+    def _end(self, message: DeviceMessage, piece_free: Event | None = None) -> None:
         """Mark a message as done, and return its pinned buffer to the pool, for reuse after the event `piece_free`."""
-        self._pool.give(transfer.piece, piece_free)
-        transfer.done, self._buffers_held = True, self._buffers_held - 1
+        self._pool.give(message.piece, piece_free)
+        message.done, self._buffers_held = True, self._buffers_held - 1
 
 
 class StagedSends(Staged):
@@ -144,12 +144,12 @@ class StagedSends(Staged):
         """
         while self._in_flight and self._in_flight[0].request.Test():
             self._end(self._in_flight.popleft())
-        while transfer := self._next_with_buffer():
-            self._copy(transfer)
-            self._copying.append(transfer)
+        while message := self._next_with_buffer():
+            self._copy(message)
+            self._copying.append(message)
         while self._copying and self._copying[0].event.query():
-            transfer = self._copying.popleft()
-            self._start(transfer, transfer.piece.host)
+            message = self._copying.popleft()
+            self._start(message, message.piece.host)
         return not (self._waiting or self._buffers_held)
 
 
@@ -165,6 +165,6 @@ class StagedReceives(Staged):
             self._copy(arrived := self._in_flight.popleft())
             arrived.event.wait(self._device.communication_stream())
             self._end(arrived, arrived.event)
-        while transfer := self._next_with_buffer():
-            self._start(transfer, transfer.piece.host)
+        while message := self._next_with_buffer():
+            self._start(message, message.piece.host)
         return not (self._waiting or self._buffers_held)

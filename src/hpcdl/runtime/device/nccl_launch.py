@@ -114,7 +114,7 @@ def _send_or_receive(post: Post) -> NcclCall:
     return NcclCall(function, ((post.buffer, post.lo),), (post.hi - post.lo, BYTE, post.peer))
 
 
-def own_collective(call: Signature, n: int, rank: int, size: int) -> list[NcclCall]:
+def builtin_collective(call: Signature, n: int, rank: int, size: int) -> list[NcclCall]:
     """Return the calls of NCCL's built-in collectives that perform `call` on `n` elements.
 
     An all-gather or reduce-scatter with unequal parts becomes one broadcast or reduce for each rank.

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcdl.arrays.device import Device, Event
-from hpcdl.comm.agreement import highest
-from hpcdl.comm.channel import Channel, refuse
+from hpcdl.comm.agreement import max_over_ranks
+from hpcdl.comm.channel import Channel, raise_interrupted
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.progress import engine, in_flight, until
 from hpcdl.diagnostics.record import now
@@ -70,20 +70,20 @@ class Ticket:
         those.
         """
         channel, order = self._channel, self._order
-        (any_failed,) = yield from highest(channel, tag, [failed])
+        (any_failed,) = yield from max_over_ranks(channel, tag, [failed])
         with order.lock:
             order.clock += 1
             proposal = [order.clock, bool(order.places)]
             order.places[self] = order.clock, channel.key, tag
         try:
-            stamp, contended = yield from highest(channel, tag, proposal)
+            stamp, contended = yield from max_over_ranks(channel, tag, proposal)
             with order.lock:
                 order.clock = max(order.clock, stamp)
                 if contended:
                     order.places[self] = stamp, channel.key, tag
             if contended:
                 yield from until(self._is_next, channel.check_errors)
-                yield from highest(channel, tag, [0])
+                yield from max_over_ranks(channel, tag, [0])
             if order.last is not None and order.last[0] is not device:  # CuPy and torch share no events
                 yield from until(order.last[1].query, channel.check_errors)
             yield from launch(bool(any_failed)) or ()
@@ -107,7 +107,7 @@ class Ticket:
         before = self._awaited
         try:
             if self._channel.interrupted:
-                refuse()
+                raise_interrupted()
             while not self._done and (self._awaited is None or self._awaited.Test()):
                 self._awaited = next(self._steps, None)
                 self._done = self._awaited is None

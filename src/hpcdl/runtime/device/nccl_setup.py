@@ -17,7 +17,7 @@ from hpcdl.arrays import nccl
 from hpcdl.arrays.device import Device
 from hpcdl.arrays.nccl import BYTE, ID_BYTES, Communicator
 from hpcdl.arrays.vector import Vector
-from hpcdl.comm.agreement import highest, texts_of_all
+from hpcdl.comm.agreement import max_over_ranks, texts_of_all
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.progress import until
 from hpcdl.kernel.instructions import NUMBERED_TAGS
@@ -95,7 +95,7 @@ class Connection:
         known = outcomes.get(key)
         token = known.token if known and not (known.communicator and known.communicator.has_failed()) else 0
         values = [token, -token, bool(settings.NCCL), settings.NCCL_REQUIRED]
-        most, least, forced, required = yield from highest(channel, SETUP_TAG, values)
+        most, least, forced, required = yield from max_over_ranks(channel, SETUP_TAG, values)
         self.is_forced, self.is_required = bool(forced), bool(required)
         if known is None or not most or most != -least:
             known = yield from self._set_up()
@@ -137,7 +137,9 @@ class Connection:
             except Exception as error:
                 problem = str(error) if isinstance(error, nccl.NcclUnavailable) else nccl.explained(error)
                 is_old = False
-            failed, any_old, *id_bytes = yield from highest(channel, SETUP_TAG, [bool(problem), is_old, *unique_id])
+            failed, any_old, *id_bytes = yield from max_over_ranks(
+                channel, SETUP_TAG, [bool(problem), is_old, *unique_id]
+            )
             if failed:
                 return Outcome(None, _summary((yield from texts_of_all(channel, SETUP_TAG, problem))))
             if blocking or not any_old:
@@ -167,7 +169,7 @@ class Connection:
         try:
             yield from until(trial.is_over, channel.check_errors)
             problem = trial.problem
-            if (yield from highest(channel, SETUP_TAG, [bool(problem)]))[0]:
+            if (yield from max_over_ranks(channel, SETUP_TAG, [bool(problem)]))[0]:
                 return Outcome(None, _summary((yield from texts_of_all(channel, SETUP_TAG, problem))), token)
             trial.kept = trial.communicator if isinstance(trial.communicator, WatchedCommunicator) else None
             return Outcome(trial.kept, "", token)

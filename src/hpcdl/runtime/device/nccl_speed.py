@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 from hpcdl.arrays.device import Device
 from hpcdl.arrays.nccl import Communicator
 from hpcdl.arrays.vector import Vector
-from hpcdl.comm.agreement import highest
+from hpcdl.comm.agreement import max_over_ranks
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.progress import until
 from hpcdl.diagnostics.record import now
 from hpcdl.kernel.lines import Irecv, Isend
 from hpcdl.runtime.compile.messages import MESSAGE_BYTES
 from hpcdl.runtime.compile.script import NOT_WIDENED, OUT, Script, X
-from hpcdl.runtime.device.by_mpi import OnDevice
+from hpcdl.runtime.device.by_mpi import MpiTransfer
 from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram
 from hpcdl.runtime.device.turn import on_communication_stream
 from hpcdl.runtime.plan import Steps
@@ -59,7 +59,7 @@ def speeds_if_slower(
             routes = _exchanges(channel, tag, device, communicator, peers)
     except (MemoryError, RuntimeError):  # CuPy's and torch's lack of memory
         pass
-    if (yield from highest(channel, tag, [routes is None]))[0] or routes is None:
+    if (yield from max_over_ranks(channel, tag, [routes is None]))[0] or routes is None:
         return None
 
     def check_errors() -> None:
@@ -72,7 +72,7 @@ def speeds_if_slower(
         began = now()
         yield from on_communication_stream(exchange(), device)
         yield from until(device.record(stream).query, check_errors)
-        return (yield from highest(channel, tag, [now() - began]))[0]  # which also starts the next one together
+        return (yield from max_over_ranks(channel, tag, [now() - began]))[0]  # which also starts the next one together
 
     times: tuple[list[int], list[int]] = [], []
     while True:
@@ -99,8 +99,8 @@ def _exchanges(
     script.wait(range(script.messages))
     script.sent_bytes = 0  # they are not the user's
     launches = Launches(NcclProgram(script, [], addresses=(0, 0)), device, x, out)
-    staged = OnDevice(script, channel, device, x, out, None)
-    staged.aware = False
+    staged = MpiTransfer(script, channel, device, x, out, None)
+    staged.is_cuda_aware = False
 
     def by_nccl() -> Steps:
         """Launch the exchange by NCCL, as steps that wait for nothing."""

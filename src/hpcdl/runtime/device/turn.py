@@ -28,7 +28,7 @@ class Turn:
         with self.device.on(stream := self.device.communication_stream()):
             self._ready.wait(stream)
 
-    def until_due(self, check_errors: Callable[[], object]) -> Steps:
+    def wait_for_turn(self, check_errors: Callable[[], object]) -> Steps:
         """Queue for the CUDA stream that collectives share, and wait until this one is first or its input is ready.
 
         Using the stream sooner would stall earlier collectives. `check_errors` is polled meanwhile, and raises on a
@@ -38,7 +38,7 @@ class Turn:
             self.claim.enter()
             yield from until(self.claim.is_due, check_errors)
 
-    def take(self, steps: Steps, check_errors: Callable[[], object]) -> Steps:
+    def run(self, steps: Steps, check_errors: Callable[[], object]) -> Steps:
         """Run a collective's generator on the CUDA stream that collectives share, after the caller's earlier kernels.
 
         Then make the caller's stream wait for its kernels if the call is stream-ordered, and otherwise wait on the
@@ -46,7 +46,7 @@ class Turn:
         """
         device, stream = self.device, self.device.communication_stream()
         try:
-            yield from self.until_due(check_errors)
+            yield from self.wait_for_turn(check_errors)
             if self.caller != stream:
                 self.begin()
             yield from on_communication_stream(steps, device)
