@@ -444,7 +444,7 @@ FAULTS = [Fault(*row) for row in [
      '"left", notices={self.rank: mine})'),
     ("what all ranks raise each of them tells",
      "diagnostics/watch.py", "diagnostics/test_ends",
-     'self._telling.setdefault(question["text"], question["for"])',
+     'self._reporters.setdefault(question["text"], question["for"])',
      'question["for"]'),
     ("clocks of two hosts are off by half an answer's time",
      "diagnostics/trace.py", "diagnostics/test_trace",

@@ -21,7 +21,7 @@ from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_c
 from hpcdl.runtime.call import plan_bound, rejoin, start_bound, steps_of
 from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
-from hpcdl.runtime.counts.exchanged import Arguments, Pieces, steps
+from hpcdl.runtime.counts.exchanged import Arguments, Pieces
 from hpcdl.runtime.counts.parts import Listed, displaced
 from hpcdl.runtime.counts.shortcut import route_of
 from hpcdl.runtime.plan import Plan, Steps, Work
@@ -74,12 +74,6 @@ class Allgatherv(Pieces):
 def _others_may_shortcut(channel: Channel, given: Arguments) -> bool:
     """Return whether a rank with plain arrays would take a fast path for this all-gather, on one node or on several."""
     return route_of(channel) is not None and (channel.board is not None or given.algorithm == AUTO)
-
-
-def allgatherv(channel: Channel, operation: Operation, x: Array, counts: Any, algorithm: str, out: Array) -> Steps:
-    """Return a generator that concatenates all ranks' x, of unequal lengths, and yields the requests to wait for."""
-    given = Arguments("allgatherv", x, None, None, out, counts, None, 0, algorithm)
-    return steps(channel, operation, Allgatherv, given)
 
 
 class Alltoallv(Pieces):

@@ -12,7 +12,7 @@ from torch import Tensor
 from hpcdl.arrays.device import HOST, device_of
 from hpcdl.arrays.torch import PLAIN_TENSORS, lent
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.runtime.arguments import written
+from hpcdl.runtime.arguments import mark_modified
 
 
 def put(tensor: Tensor, flat: Tensor) -> None:
@@ -41,7 +41,7 @@ def put_pieces(tensors: Sequence[Tensor], flat: Tensor) -> None:
     for tensor in tensors:  # a tenth of the time that torch's views and copies take
         ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
         address += tensor.nbytes
-        written(tensor)
+        mark_modified(tensor)
 
 
 class Flat:
