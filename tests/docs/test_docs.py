@@ -165,7 +165,7 @@ def test_every_command_that_a_page_shows_is_there(tmp_path: Path, monkeypatch: p
             if pages.START.match(block.text):  # commands take algorithms from files that the reader saves
                 (tmp_path / block.start[1]).write_text(block.text)
         shells = "".join(block.text for block in pages.blocks(page) if block.language in ("", "sh", "console"))
-        for line in re.findall(r"^(?:.* )?hpcdl .*", shells, re.MULTILINE):
+        for line in re.findall(r"^(?:[^#\n]* )?hpcdl .*", shells, re.MULTILINE):
             words = shlex.split(re.split(" [>|;] |; ", line)[0], comments=True)
             with suppress(SystemExit):  # as --version does
                 if hasattr(arguments := parse(words[words.index("hpcdl") + 1 :]), "line"):
@@ -200,4 +200,4 @@ def test_what_looks_as_if_it_were_run_is_run() -> None:
             assert block.language in ("python", "sh", "bash", "text", "console", "toml", ""), block
             # A shell's block is run where a page is copied from its top to its end; elsewhere it is "console", or bare.
             assert page in copied or block.language not in ("sh", "bash"), block
-            assert page not in copied or not block.why_not, block
+            assert page not in copied or not block.why_not or "tests/gpu runs it" in block.why_not, block

@@ -206,7 +206,7 @@ def _configure_with_fallback(
 def _was_refused(name: str, hpcdl_values: Mapping[str, Any]) -> bool:
     """Return whether earlier releases rejected this value of an option, and so passed it on to the task.
 
-    hpcdl now accepts it, but it must still go to the task, so that existing commands keep their meaning. This applies
+    It is now accepted, but must still go to the task, so that existing commands keep their meaning. This applies
     to --min-lr with a decay schedule, and to alternative spellings of a choice.
     """
     words = {key: " ".join(each) if isinstance(each, Words) else each for key, each in hpcdl_values.items()}
