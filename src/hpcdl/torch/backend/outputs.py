@@ -27,6 +27,6 @@ def destination(tensors: Any, opts: Any = None, *, written: bool = True) -> Any:
     if type(tensors) not in PLAIN or tensors.layout != torch.strided or tensors.is_inference():
         return tensors
     if written:
-        arguments.written(tensors)
+        arguments.mark_modified(tensors)
     with without_dispatch_modes():
         return tensors.data
