@@ -14,7 +14,7 @@ from limits import HANG_S
 
 RELEASED = Path(__file__).with_name("released")
 HEAD = (RELEASED / "run.sbatch").read_text().rpartition("\nrun_program")[0]
-PLAIN = 'run_program() { launch "$@"; }; run_ranks() { launch "$@"; }'
+PLAIN = 'run_program() { launch "$@" || return; }; run_ranks() { launch "$@" || return; }'
 STRICT, POSIX = "set -euo pipefail; IFS=$'\\n\\t'", ("bash", "--posix")
 CLEANS = "trap 'echo \"cleaned $1 $2\"' EXIT"
 
@@ -34,7 +34,7 @@ HANDLED = [
     "run_program 3; run_program 0; echo then",
     "run_program 3; echo then; exit 5",
     "finish() { exit 0; }; run_program 3 | cat; finish",
-    "(run_program 3; run_program 0) | cat",
+    "(set +e; run_program 3; run_program 0) | cat",
     "run_program 3",
     "run_program 3 & wait $!",
 ]
@@ -59,6 +59,7 @@ UNHANDLED = [
     f"{CLEANS}; run_program 3 & wait",
     f"run_program 3 | cat; trap - EXIT; {CLEANS}",
     f"{CLEANS}; run_program 3; run_program 4 || true",
+    f"{CLEANS}; (until [ -e ready ]; do sleep 0.02; done; run_program 3; : > finish) & run_program wait; wait",
     f"{CLEANS}; cd /; x=$(run_program 3); true",
     "trap 'echo cleaned $1 $2; exit' EXIT; run_program 3; true",
     "trap 'status=$?; echo cleaned $1 $2; exit $status' EXIT; run_program 3; true",

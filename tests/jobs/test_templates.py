@@ -30,7 +30,7 @@ def printed(monkeypatch, capsys):
 
 
 def test_a_template_fits_a_screen_and_hides_nothing(printed):
-    for text in [*(template(name) for name in NAMES), printed(__file__, "--time", "4min")]:
+    for text in [*((JOBS / f"{name}.sbatch").read_text() for name in NAMES), printed(__file__, "--time", "4min")]:
         code = re.sub(r"(?m)(^| )#.*", "", text)
         assert len(text.splitlines()) <= 37 and "\nset -eo pipefail\n" in code, text
         assert not re.search(r"\b(eval|trap|source|function|sed)\b|\(\)|hpcdl\.cli\.sbatch", code), text

@@ -54,14 +54,16 @@ hpcdl_record() {                              # 0, the status of a crash, or "re
         hpcdl_replace trap
     fi
 }
-hpcdl_on_report() {
-    local status=
-    hpcdl_interrupted=yes
-    if [ -s "$hpcdl_files.status" ]; then status=$(<"$hpcdl_files.status"); rm -f "$hpcdl_files.status"; fi
-    hpcdl_record "${status:-$hpcdl_failure}"
+hpcdl_read_report() {                         # of a subshell: now, and at each SIGURG
+    builtin trap hpcdl_read_report URG
+    [[ $BASHPID = $$ && -s $hpcdl_files.status ]] || return 0
+    local status=$(<"$hpcdl_files.status")
+    rm -f "$hpcdl_files.status"
+    hpcdl_record "$status"
 }
-hpcdl_replace() {                             # a builtin by hpcdl_NAME. In POSIX mode only an alias can do that
-    if [[ -o posix ]]; then alias "$1=hpcdl_$1"; else eval "$1() { hpcdl_$1 \"\$@\"; }"; fi
+hpcdl_replace() {                             # a special builtin by hpcdl_NAME, which POSIX mode forbids
+    if [[ -o posix ]]; then set +o posix; shopt -s expand_aliases; fi
+    eval "$1() { hpcdl_$1 \"\$@\"; }"
 }
 hpcdl_trap() { builtin trap "$@" && hpcdl_trap_exit; }
 hpcdl_trap_exit() {                           # put the script's own EXIT trap between two lines of ours
@@ -89,6 +91,7 @@ hpcdl_on_stop() {
 }
 hpcdl_wait() {                                # as wait, but our traps do not end it
     local status
+    builtin trap - URG                        # bash can lose the status of a child that ends just as a trap runs
     while :; do
         hpcdl_interrupted= status=0
         builtin wait "$@" || status=$?
@@ -98,10 +101,11 @@ hpcdl_wait() {                                # as wait, but our traps do not en
 wait() {
     local status=0 is_tested=$(builtin trap - ERR; set -e; false; echo yes)
     hpcdl_wait "$@" || status=$?
+    hpcdl_read_report
     if [[ $is_tested && $status = "$hpcdl_failure" ]]; then hpcdl_record 0; fi
     return "$status"
 }
-trap hpcdl_on_report URG
+hpcdl_read_report
 [[ $(trap -p USR1) = *\'* ]] || trap hpcdl_on_stop USR1
 
 # Run Python with these arguments on all ranks, and return their status. SIGUSR1 sets $asked, and SIGTERM sets $ended.
@@ -123,6 +127,7 @@ run_ranks() {
     hpcdl_wait "$hpcdl_launcher" || status=$?
     if rm "$hpcdl_files.stop" 2>/dev/null; then asked=yes; fi
     hpcdl_note_status "$status"
+    hpcdl_read_report                         # only now: this launch does not make up for one that ran beside it
     return "$status"
 }
 
@@ -149,7 +154,7 @@ run_program() {
         echo "Stopped (status 75): this script has not queued job $SLURM_JOB_ID again. Submit it again to continue."
         hpcdl_exit_job 75
     fi
-    hpcdl_note_status "$status"
+    if [ "$status" != 0 ]; then hpcdl_note_status "$status"; fi
     return "$status"
 }
 
