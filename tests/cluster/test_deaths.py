@@ -22,7 +22,7 @@ PAIRS = [
     *("killed:buckets:2:before", "exits:short_sends:2:before", "terminated:asynchronous:3:before"),
     *("vanishes:monitored:2:before", "raises:blocking:2:before"),
     *("killed:meeting:2", "terminated:creating:2", "vanishes:opening:3"),
-    *("killed:buckets:2:20", "killed:shift:2:20"),
+    *("killed:buckets:2:20", "killed:long:2:20"),
 ]
 BETWEEN = [f"{event}:{call}:{2 + i % 2}:before" for i, event in enumerate(EVENTS) for call in CALLS]
 IN_NEW_GROUP = [f"killed:{call}:{size}" for call in ("meeting", "creating", "opening") for size in (2, 3)]

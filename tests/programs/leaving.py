@@ -175,7 +175,9 @@ def work(folder, backend, event, call, size, when, rank):
     atexit.register(lambda: print("exit handler", file=notes, flush=True))
     signal.signal(signal.SIGUSR1, lambda *_: None)
     os.environ["HPCDL_REPLACE_GLOO"] = "1" if backend == "hpcdl" else ""
-    dist.init_process_group("gloo", f"file://{folder}/store", NEVER, size, rank)
+    # gloo itself sometimes misses the death of a rank that it is sending to.
+    timeout = timedelta(seconds=60) if (backend, call) == ("gloo", "shift") else NEVER
+    dist.init_process_group("gloo", f"file://{folder}/store", timeout, size, rank)
     assert dist.group.WORLD.name() == backend
     run = prepared(call, rank)
     dist.barrier()
