@@ -29,6 +29,7 @@ def traced(action, innermost):
         code = frame.f_code
         if PACKAGE in Path(code.co_filename).parents:
             return Path(code.co_filename).relative_to(PACKAGE).as_posix(), getattr(code, "co_qualname", code.co_name)
+        return None
 
     def on_event(frame, event, _):
         if event == "call" and not stack and describe(frame) == innermost:
