@@ -256,7 +256,7 @@ class TestFixture(unittest.TestCase):
 """
 EXAMPLES = """
 import pytest
-from hypothesis import assume, given, settings, strategies as st
+from hypothesis import assume, given, settings, stateful, strategies as st
 from mpi4py import MPI
 world, pytestmark = MPI.COMM_WORLD, pytest.mark.ranks(2)
 if world.rank:
@@ -284,6 +284,22 @@ def test_one_rank_rejects(n):
 @given(n=st.integers())
 def test_unequal_numbers_of_examples(n):
     pass
+
+class TestParameters:
+    @pytest.mark.parametrize("k", [1, 2])
+    @settings(max_examples=2)
+    @given(n=st.integers())
+    def test_method(self, k, n):
+        pass
+
+@settings(stateful_step_count=1)
+class Machine(stateful.RuleBasedStateMachine):
+    @stateful.rule(n=st.integers(0, 1000))
+    def fails_on_one_rank(self, n):
+        assert world.allgather(n) == [n, n], "other examples"
+        assert world.rank == 0 or n < 100
+
+TestMachine = Machine.TestCase
 """
 
 
@@ -298,8 +314,10 @@ def test_unittest_and_hypothesis_run_on_ranks(tmp_path, own_launcher):
     passed = "TestClass::test_right TestMethods::test_marked TestFixture::test_comm test_same_examples"
     passed += " test_one_rank_rejects test_unequal_numbers_of_examples"
     failed = "TestClass::test_wrong_mean TestClass::test_subtest test_fails_on_one_rank test_shrinks"
+    failed += " TestMachine::runTest"
     expected = {f"{name}[np2]": "PASSED" for name in passed.split()}
     expected |= {f"{name}[np2]": "FAILED" for name in failed.split()}
+    expected |= {f"TestParameters::test_method[{k}-np2]": "PASSED" for k in (1, 2)}
     expected |= {"TestClass::test_expected[np2]": "XFAIL", "TestMethods::test_plain": "PASSED"}
     assert verdicts(done) == expected, done.stdout
     assert "n=100," in done.stdout and "--hypothesis-seed=" in done.stdout

@@ -53,38 +53,45 @@ def seed_examples(seed: int) -> Any:
 
 @contextmanager
 def in_lockstep(item: pytest.Item, exchange: Exchange) -> Iterator[None]:
-    """Inside, the ranks compare the outcome of each example of a test with `@given`.
+    """Inside, the ranks compare the outcome of each example of a test with `@given`, or of a state machine's TestCase.
 
     If all fail, they shrink the example together. If only some do, the search ends there: else those would shrink it
     while the others draw new ones.
     """
-    test = getattr(item, "obj", None)
+    test: Any = getattr(item, "obj", None)
     test = getattr(test, "__func__", test)
-    handle = getattr(test, "hypothesis", None)
-    if handle is None or inspect.iscoroutinefunction(handle.inner_test):
-        yield
-        return
-    _disable_default_deadline(test)
-    inner = handle.inner_test
-    handle.inner_test = _exchanging(inner, exchange)
-    try:
-        yield
-    except _Diverged as diverged:
-        error, example = diverged.args
-        if error is not None:
-            item.add_report_section("call", "example", example)
-            raise error from error.__cause__
-    finally:
-        handle.inner_test = inner
+    with pytest.MonkeyPatch.context() as patch:
+
+        def compare_outcomes(test: Any) -> Any:
+            _adapt_settings(test)
+            patch.setattr(test.hypothesis, "inner_test", _exchanging(test.hypothesis.inner_test, exchange))
+            return test
+
+        stateful: Any = sys.modules.get("hypothesis.stateful")
+        if hasattr(test, "hypothesis") and not inspect.iscoroutinefunction(test.hypothesis.inner_test):
+            compare_outcomes(test)
+        elif hasattr(test, "_hypothesis_state_machine_class") and hasattr(stateful, "get_state_machine_test"):
+            create = stateful.get_state_machine_test
+            patch.setattr(stateful, create.__name__, lambda *args, **kwargs: compare_outcomes(create(*args, **kwargs)))
+        try:
+            yield
+        except _Diverged as diverged:
+            error, example = diverged.args
+            if error is not None:
+                item.add_report_section("call", "example", example)
+                raise error from error.__cause__
 
 
-def _disable_default_deadline(test: Any) -> None:
-    """The time of an example includes waiting for other ranks, so one rank alone might exceed the deadline."""
-    from hypothesis import settings
+def _adapt_settings(test: Any) -> None:
+    """Turn off the checks of hypothesis that would fail a correct test on ranks."""
+    from hypothesis import HealthCheck, settings
 
     current = test._hypothesis_internal_use_settings
-    if current.deadline == settings.get_profile("default").deadline:
-        test._hypothesis_internal_use_settings = settings(current, deadline=None)
+    # The time of an example includes waiting for other ranks, so one rank alone might exceed the default deadline.
+    deadline = None if current.deadline == settings.get_profile("default").deadline else current.deadline
+    # Each case of a parametrized method has its own instance. hypothesis' plugin allows that, but ranks do not load it.
+    suppressed = {*current.suppress_health_check, HealthCheck.differing_executors}
+    test._hypothesis_internal_use_settings = settings(current, deadline=deadline, suppress_health_check=suppressed)
 
 
 def _exchanging(inner: Callable[..., Any], exchange: Exchange) -> Callable[..., Any]:
