@@ -58,6 +58,7 @@ class ExactReducer(Reducer):
         self._steps = 0
         self._replay = Replay(model)
         self._set_parameters(self._sums.named)
+        self._parameters = [each for _, each in self.named]
         self.extensions.before_exchange.append(_report_all_used)
         self._unstepped: dict[int, int] = {}
         """The parameters whose reduced gradient no step has used yet, with their versions."""
@@ -119,6 +120,11 @@ class ExactReducer(Reducer):
         for index in unchanged:
             if index in self._unstepped:
                 self._unstepped[index] = version(self.named[index][1])
+        if not self._micro_batches and torch.is_grad_enabled() and not in_backward():
+            now = sum(map(version, self._parameters))
+            if now != self._version:  # keep the snapshot of the buffers, which forward has updated too
+                self._guard.remember_parameters()
+                self._version = now
         # A forward pass for a metric must not end the step early, so a request counts only if backward reaches it.
         self.sync.requested = False
         if self.sync.enabled and self.sync.required:
@@ -151,13 +157,15 @@ class ExactReducer(Reducer):
     def _on_first_gradient(self, parameter: torch.Tensor) -> None:
         """Begin a pass that has bypassed the wrapper. Autograd has already added to this parameter's gradient."""
         self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
+        for index in self._unstepped:  # so the others accumulate too: forward may be what has changed them
+            self._unstepped[index] = version(self._parameters[index])
         super()._on_first_gradient(parameter)
 
     def _begin_step(self) -> None:
         """Snapshot the model before a step's first micro-batch, and again if its parameters have changed since."""
         if self._micro_batches:
             return
-        now = sum(version(each) for _, each in self.named)
+        now = sum(map(version, self._parameters))
         if self._version != now:
             self._sums.begin()
             self._guard.begin(self._steps)

@@ -146,8 +146,6 @@ class StateGuard:
         """Remember the state before the step's first micro-batch."""
         self._find_modules()
         self._step, self._parts, self._problem, self._created = step, 0, "", False
-        self._parameters = self._tensors("_parameters")
-        self._versions = [version(each) for each in self._parameters.values()]
         buffers, modules = self._tensors("_buffers"), {prefix: module for prefix, module, _ in self._modules}
         # The sums have no room for a buffer that was resized or replaced between steps: it must not change.
         self._averaged = {
@@ -158,6 +156,12 @@ class StateGuard:
         self._buffers = {name: self._snapshot(name, each) for name, each in buffers.items()}
         self._differences: list[tuple[str, Tensor]] = []
         self.custom_buffers.begin(self._averaged)
+        self.remember_parameters()
+
+    def remember_parameters(self) -> None:
+        """Take the parameters as they are now for those at the start of the step."""
+        self._parameters = self._tensors("_parameters")
+        self._versions = [version(each) for each in self._parameters.values()]
         hashed = [name for name in self._parameters if self.is_first_step or name in self._watched]
         self._before = {name: checksum(self._parameters[name]) for name in hashed}
         self._after: dict[str, list[Tensor]] = {name: [] for name in hashed}
