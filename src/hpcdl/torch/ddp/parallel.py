@@ -166,6 +166,7 @@ class DistributedDataParallel(nn.Module):
         self._connecting_hooks: ParameterHooks | None = None
         """In a copy that has no reducer yet: hooks that notice a backward pass, also one that bypasses the wrapper."""
         if self._is_copy:
+            self._copied = WeakIdKeyDictionary({each: None for _, each in named})
             self._connecting_hooks = ParameterHooks(partial(_connect_on_gradient, weakref.ref(self)))
             self._connecting_hooks.add(each for _, each in named if each.requires_grad)
             self._connecting_hooks.add_frozen(each for _, each in named if not each.requires_grad)
@@ -263,8 +264,11 @@ class DistributedDataParallel(nn.Module):
             return  # a frozen copy, such as a moving average
         self._has_trained = True
         self._synchronise_norms()  # the module may have been converted since it was wrapped
-        if self._connecting_hooks and self._options["same_result"]:  # exact sums must see the buffers before forward
-            self._connect()
+        if self._connecting_hooks:
+            # Before forward, new layers must be rank 0's, and exact sums must see the buffers.
+            has_new = any(each.requires_grad and each not in self._copied for each in self._wrapped.parameters())
+            if has_new or self._options["same_result"]:
+                self._connect()
 
     def _connect_and_begin(self, *_: object) -> None:
         """The hook on a copy's outputs. A pass that only differentiates by the inputs needs no other rank."""
@@ -377,7 +381,10 @@ class DistributedDataParallel(nn.Module):
         if self._connecting_hooks:
             return self  # two wrappers would each create a reducer for the same parameters
         shallow = type(self).__new__(type(self))
-        vars(shallow).update(vars(self))
+        # A module's hooks for loading are bound to that module, so the copy needs its own.
+        no_hooks = {name: value for name, value in vars(nn.Module()).items() if "state_dict" in name}
+        vars(shallow).update(vars(self) | no_hooks)
+        use_plain_keys(shallow)
         return shallow
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DistributedDataParallel:
