@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import gc
+from collections.abc import Callable, Iterator, Set
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -15,8 +16,9 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from hpcdl.comm.communicators import own_communicator
+from hpcdl.logs import warn
 from hpcdl.torch.functional import refuse, sum_on_host
-from hpcdl.torch.private import never_compiled
+from hpcdl.torch.private import in_backward, never_compiled
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -222,6 +224,19 @@ def unsynchronised_layers(module: nn.Module) -> dict[str, nn.SyncBatchNorm]:
     }
 
 
+def warn_of_unsynchronised(parameters: Set[Tensor]) -> None:
+    """Warn if any of an optimiser's parameters belongs to a layer that `unsynchronised_layers` would return."""
+    # An optimiser knows no modules, and a parameter does not know its own.
+    for layer in gc.get_objects():
+        is_torchs = nn.SyncBatchNorm in type(layer).__mro__
+        if is_torchs and getattr(layer, "weight", None) in parameters and unsynchronised_layers(layer):
+            warn(
+                "torch's nn.SyncBatchNorm does not use the batches of the other ranks here: call "
+                "hpcdl.torch.convert_sync_batchnorm(model) before you wrap the optimiser"
+            )
+            return
+
+
 def synchronise_in_place(path: str, layer: nn.SyncBatchNorm, comm: MPI.Comm | None) -> None:
     """Make a layer of torch's use the batches of all ranks of `comm`. It stays an instance of its class."""
     _check_convertible(path, layer)
@@ -248,7 +263,10 @@ def _converted(layer: nn.Module, kind: type[SyncBatchNorm], comm: MPI.Comm | Non
 class _Functional(SyncBatchNorm):
     """What `super().forward` reaches in a converted subclass: torch's own code, which calls F.batch_norm."""
 
-    forward = _BatchNorm.forward
+    def forward(self, input: Tensor) -> Tensor:
+        # A checkpoint inside the subclass's forward calls this again in backward, outside that forward's mode.
+        with _GlobalStatistics(self) if self.training and in_backward() else nullcontext():
+            return _BatchNorm.forward(self, input)
 
 
 @cache
@@ -262,7 +280,7 @@ def _synchronised(kind: Any) -> Any:
             return super(result, self).forward(*args, **kwargs)
         with _GlobalStatistics(self) as mode:
             output = super(result, self).forward(*args, **kwargs)
-        if not mode.has_normalised:
+        if not mode.has_normalised and not in_backward():
             mode.refuse("calls neither super().forward nor F.batch_norm")
         return output
 

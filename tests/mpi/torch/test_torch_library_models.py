@@ -12,7 +12,7 @@ from torch import nn  # noqa: E402
 from torch.nn import functional  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-from hpcdl.torch import DistributedDataParallel, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
+from hpcdl.torch import DistributedDataParallel, DistributedOptimizer, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -157,6 +157,17 @@ def test_torchs_sync_batch_norm_is_synchronised(comm, begin, when):
     assert isinstance(model.module[1], nn.SyncBatchNorm)
 
 
+def test_an_optimiser_warns_of_torchs_sync_batch_norm_until_it_is_converted(comm):
+    model = network(nn.SyncBatchNorm)
+    with pytest.warns(Warning, match="convert_sync_batchnorm"):
+        DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), comm=comm)
+    convert_sync_batchnorm(model, comm)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), comm=comm)
+    assert not caught
+
+
 def test_same_result_refuses_torchs_sync_batch_norm_unless_it_is_frozen(comm):
     DistributedDataParallel(network(TorchsActivated).eval(), comm, same_result=True)
     with pytest.raises(ValueError, match=r"nn.SyncBatchNorm \('1'\).*use BatchNorm"):
@@ -254,3 +265,62 @@ def test_exact_sums_take_a_change_of_all_parameters_outside_forward_for_a_step(c
             for each in model.parameters():
                 assert each.grad == 1
                 each -= 0.1 * each.grad
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_exact_sums_accumulate_for_clamped_parameters_when_the_module_is_called_directly(comm, count):
+    torch.manual_seed(0)
+    plain = Clamped(3, 2)
+    plain.clamped = [plain.weight, plain.bias][:count]
+    model = DistributedDataParallel(copy.deepcopy(plain), comm, same_result=True)
+    for x in torch.randn(3, 2, 5, 3):
+        plain(x).square().mean().backward()
+        model.module(x[comm.rank]).square().mean().backward()
+    torch.testing.assert_close(*([p.grad for p in each.parameters()] for each in (model, plain)))
+
+
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_a_clamp_in_forward_does_not_affect_the_statistics_of_exact_sums(comm, micro_batches):
+    states = []
+    for clamps in True, False:
+        torch.manual_seed(0)
+        module = nn.Sequential(Clamped(3, 2), nn.BatchNorm1d(2))
+        module[0].clamped = [module[0].weight] * clamps
+        model = DistributedDataParallel(module, comm, same_result=True)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for *first, last in torch.randn(2, 2, micro_batches, 5, 3)[comm.rank]:
+            optimizer.zero_grad()
+            with model.no_sync():
+                for x in first:
+                    model(x).sin().mean().backward()
+            model(last).sin().mean().backward()
+            optimizer.step()
+        states.append(model.state_dict())
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+def test_a_shallow_copy_loads_a_state_dict(comm):
+    model = DistributedDataParallel(nn.Linear(1, 1, bias=False), comm)
+    model = copy.copy(model)
+    model.load_state_dict({"weight": torch.full((1, 1), 3.0)})
+    assert model.state_dict() == {"weight": 3}
+
+
+def test_a_new_layer_of_a_copy_is_rank_0s_before_it_is_used(comm):
+    plain = network(Frozen)
+    model = copy.deepcopy(DistributedDataParallel(copy.deepcopy(plain), comm))
+    for seed, module in (1, plain), (1 + comm.rank, model.module):
+        torch.manual_seed(seed)
+        module.append(nn.Conv2d(4, 2, 1).double())
+    assert_trains_as_one_process(model, plain, comm)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_a_subclass_may_checkpoint_its_normalisation(comm, reentrant):
+    class Checkpointed(Activated):
+        def forward(self, x):
+            return checkpoint(super().forward, x, use_reentrant=reentrant)
+
+    plain = network(Checkpointed)
+    model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
+    assert_trains_as_one_process(model, plain, comm)

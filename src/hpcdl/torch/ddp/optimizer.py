@@ -18,6 +18,7 @@ from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.passes import StepReducer
 from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.ddp.steps import with_gradients
+from hpcdl.torch.norm import warn_of_unsynchronised
 from hpcdl.torch.objects import Named, compare_kinds, kinds_of
 from hpcdl.torch.optim.culprit import places
 
@@ -94,6 +95,8 @@ def DistributedOptimizer(  # named like Horovod's
 def reducing(optimizer: Any, named_parameters: Iterable[tuple[str, Tensor]] | None, comm: Any, **options: Any) -> Any:
     """Make the optimiser reduce in its step, with any options of `Synchronizer` and `StepReducer`. Return it."""
     synchronizer = optimizer._synchronizer = Synchronizer(optimizer, named_parameters or (), comm, **options)
+    if hpcdl.size(comm) > 1:
+        warn_of_unsynchronised({each for group in optimizer.param_groups for each in group["params"]})
     optimizer.register_step_pre_hook(synchronizer.before_step)
     optimizer.synchronize = synchronizer.synchronize
     optimizer.skip_synchronize = synchronizer.skip_synchronize
