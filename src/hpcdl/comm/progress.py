@@ -43,6 +43,9 @@ STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
 """For this long after a poll or `give_way` the caller is taken to compute, and the thread interrupts it this often."""
 NAP_BYTES = 4 << 20
 """No nap is longer than the link needs for this much, which is what a long call keeps in flight."""
+FLUSH_NS = 20_000_000
+"""Over TCP a send can complete while its last bytes wait in MPI for room in the socket. At 1 Gbit/s that comes within
+this time."""
 WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands at each turn would take time in the square of their number."""
 
@@ -165,7 +168,7 @@ class Engine:
         self.idle = True
         self.attended = False
         """Set by whoever else drives all calls, so that the thread stands back."""
-        self.polled_ns = self.computing_ns = 0
+        self.polled_ns = self.computing_ns = self._flushed_ns = 0
         self.link_ns = float("inf")
         """The nanoseconds in which a byte arrives from other nodes, once long calls have shown it."""
         self.unfinished: dict[object, Callable[[], object]] = {}
@@ -198,6 +201,12 @@ class Engine:
         """Drive something without naps until it is no longer in flight: the rank is blocked on it, but cannot drive."""
         if thing not in self._urgent:
             self._urgent.add(thing)
+            self.alert()
+
+    def flush(self) -> None:
+        """Have the thread call MPI for a while, even if nothing is in flight."""
+        was_flushing, self._flushed_ns = now() < self._flushed_ns, now() + FLUSH_NS
+        if not was_flushing:
             self.alert()
 
     def run(self, job: Callable[[], object]) -> None:
@@ -272,7 +281,7 @@ class Engine:
     def _has_work(self) -> bool:
         if self._stopped or self._jobs:
             return False
-        if self._is_urgent():
+        if self._is_urgent() or now() < self._flushed_ns:
             return True
         if self.attended or now() < self.polled_ns + BACKLOG_POLLED_NS:
             return False

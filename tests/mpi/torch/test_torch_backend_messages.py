@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from conditions import stop_clock, until
@@ -14,6 +15,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 import torch.distributed as dist  # noqa: E402
 
+from hpcdl.comm import progress  # noqa: E402
 from hpcdl.diagnostics import record  # noqa: E402
 from hpcdl.torch.backend import messages  # noqa: E402
 
@@ -133,3 +135,19 @@ def test_a_long_message_keeps_a_rank_awake_from_when_its_peer_has_come(world, co
     until(lambda: work.is_completed() or notes)
     is_held = False
     assert work.wait() and x.all()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "length", "flushes"), [("1+1", 1 << 15, True), ("1+1", 9, False), ("2", LONG, False)]
+)
+def test_mpi_is_still_called_after_a_long_send_between_nodes(begin, comm, monkeypatch, nodes, length, flushes):
+    """Over TCP its last bytes may wait in MPI's buffer."""
+    monkeypatch.setattr("hpcdl.settings.NODES", nodes)
+    monkeypatch.setattr(progress, "FLUSH_NS", 10**12)
+    begin()
+    monkeypatch.setattr(progress.engine, "_flushed_ns", 0)
+    monkeypatch.setattr(progress, "pump", pump := Mock(return_value=False))
+    (dist.recv if comm.rank else dist.send)(torch.ones(length), 1 - comm.rank)
+    pump.reset_mock()
+    assert progress.engine._has_work() == flushes
+    until(lambda: not flushes or pump.call_count > 3)

@@ -48,11 +48,12 @@ from hpcdl.torch.private import (
 
 CLOSED = "this process group was destroyed"
 
-SHORT_BYTES = 60 << 10
-"""Between nodes a longer call needs many polls, so the progress thread takes it over at once."""
-
 LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
+
+
+def _bytes_of(tensors: Sequence[Tensor]) -> int:
+    return sum([each.numel() * each.element_size() for each in tensors])
 
 
 @lru_cache(maxsize=256)
@@ -71,7 +72,6 @@ class ProcessGroupHpcdl(NamedGroup):
         super().__init__(comm, algorithm, timeout_s, store)
         self._health = Health(self.channel)
         self._lane = Lane(self._health)
-        self._between_nodes = len(self.channel.nodes) > 1
         self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)
         self._messages: set[Lane] = set()
         self._messages_lock = threading.Lock()
@@ -109,10 +109,10 @@ class ProcessGroupHpcdl(NamedGroup):
                     lane.advance()
         work = GroupWork(lane, task, outputs)
         if is_async:
-            if self._between_nodes and in_backward() and not task.devices and self._needs_its_cores():
+            if self.between_nodes and in_backward() and not task.devices and self._needs_its_cores():
                 give_way()
             if not task.done:
-                lane.start(at_once=bool(task.devices) or self._is_long(inputs or outputs))
+                lane.start(at_once=bool(task.devices) or self.needs_polling(_bytes_of(inputs or outputs)))
             if is_tracking_works():
                 work.track()
         elif task is not SUCCEEDED:
@@ -146,10 +146,6 @@ class ProcessGroupHpcdl(NamedGroup):
             if not isinstance(error, Exception):
                 raise error  # the user's Ctrl-C
         return task
-
-    def _is_long(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether a call on these tensors needs the progress thread at once, to overlap with computation."""
-        return self._between_nodes and sum([each.numel() * each.element_size() for each in tensors]) > SHORT_BYTES
 
     def _needs_its_cores(self) -> bool:
         """Return whether messages between nodes would be moved on a core that computes."""
@@ -413,13 +409,14 @@ class ProcessGroupHpcdl(NamedGroup):
             raise ValueError(f"tag must be between 0 and {self._largest_tag} with this MPI, got {tag}")
         about = _about_message(self.channel.key, is_send, tensor.dtype, tensor.shape, rank, tag)
         self._refuse_if_unusable(about.call)
-        operation, source = begin(about, 0, 0, None), list[int]()
+        operation = begin(about, 0, 0, None)
+        source: list[int] = []
         operation[WAITS:] = 0, 0, 0  # nobody waits for it or needs it yet
         turn = messages.Turn(self.unposted_sends if is_send else self.unposted_receives) if any_gpu_in_use() else None
         if is_send:
             steps = messages.send(self, turn, tensor, rank, tag, about.call)
         else:
-            steps = messages.receive(self, turn, destination(tensor), rank, tag, source)
+            steps = messages.receive(self, turn, destination(tensor) if turn else tensor, rank, tag, source)
 
         def new_task() -> tuple[Lane, Task]:
             lane, tensors = Lane(self._health), [tensor] if turn else []
@@ -434,9 +431,9 @@ class ProcessGroupHpcdl(NamedGroup):
             return lane, task
 
         work = MessageWork(self._lane, operation, steps, tensor, source, new_task)
-        if turn or is_observed() or self._is_long([tensor]):
+        if turn or is_observed():
             with profiled("send" if is_send else "recv", [tensor]):
-                work.give_task(at_once=True)
+                work.give_task()
         else:
             work.post(tests=is_send)  # a short send is complete at once
         if is_tracking_works():

@@ -11,9 +11,11 @@ from torch import Tensor
 from hpcdl.arrays.pinned import SLAB_BYTES, Pool
 from hpcdl.arrays.vector import TORCH
 from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.runtime.arguments import mark_modified
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat, is_plain
 from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.steps import caught_up
 
 POOLED_BYTES = SLAB_BYTES // 4
@@ -101,8 +103,8 @@ class Staged(Packed):
 def mailbox_of(group: NamedGroup, tensor: Tensor, *, read: bool) -> Mailbox:
     """Return the mailbox of a tensor. Without `read` all its bytes are going to be overwritten."""
     if is_plain(tensor):
-        return Mailbox(tensor)
-    flat = Flat(tensor, read=read)
+        return Mailbox(tensor if read else mark_modified(tensor))
+    flat = Flat(tensor if read else destination(tensor), read=read)
     if flat.device.is_host:
         return Packed(flat)
     return OnDevice(flat) if mpi_reads_devices(flat.device.is_rocm) else Staged(group.channel.pinned, flat)

@@ -15,8 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from hpcdl.comm.backoff import Backoff
-from hpcdl.comm.meeting import KERNEL_WAIT_NS
-from hpcdl.comm.progress import engine, in_flight
+from hpcdl.comm.progress import NEGLECTED_NS, engine, in_flight
 from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, Operation, now
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.progress import SUCCEEDED, Lane, Task
@@ -71,7 +70,7 @@ class MessageWork(GroupWork):
         """Wait until the message has been sent or received. Raise its error if it has failed."""
         if self._is_bare:
             self._operation[NEEDED] = began = now()
-            self._poll(began + KERNEL_WAIT_NS)
+            self._poll(began + NEGLECTED_NS)
         return (self._task is SUCCEEDED and not self._tracked) or super().wait(timeout)
 
     def _poll(self, until_ns: int | None) -> None:
@@ -100,8 +99,8 @@ class MessageWork(GroupWork):
                 self._is_bare, self._operation[ENDED] = False, now()
                 in_flight.pop(self, None)
 
-    def give_task(self, error: BaseException | None = None, *, at_once: bool = False) -> None:
-        """Hand the remaining steps, or their error, to a task. `at_once` is as for `Lane.start`."""
+    def give_task(self, error: BaseException | None = None) -> None:
+        """Hand the remaining steps, or their error, to a task."""
         with self._lock:
             if not self._is_bare:
                 return
@@ -111,14 +110,14 @@ class MessageWork(GroupWork):
                 task.go_on_from(self._awaited, error)
             task.begin() if task.devices else lane.advance()  # posts it, unless it has to wait for a GPU
             if not task.done:
-                lane.start(at_once=at_once or bool(task.devices))
+                lane.start(at_once=bool(task.devices))
             in_flight.pop(self, None)
 
     def drive(self) -> bool:
-        """Give it a task for the progress engine, or for a thread that waits for something else."""
+        """Test it for a thread that does not wait for it, and give it a task once it is old."""
         if self._lock.acquire(blocking=False):
             try:
-                self.give_task()
+                self.give_task() if self.is_neglected(now() - NEGLECTED_NS) else self._poll(0)
             finally:
                 self._lock.release()
         return False
