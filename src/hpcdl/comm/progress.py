@@ -1,7 +1,8 @@
-"""The progress engine: a call that has been started completes, whatever its rank does next.
+"""The progress engine: it completes every started call, whatever its rank does next.
 
-Whoever waits in hpcdl drives all calls in flight. What nobody drives, one thread does, if MPI allows a second thread.
-It sleeps while there are no calls, and makes no MPI call while none is neglected. It also runs `comm/jobs.py`'s jobs.
+A thread that waits in hpcdl drives all calls in flight. A call that no thread waits for is "neglected", and a
+background thread drives it, if MPI allows one. That thread sleeps while there are no calls. It also runs the
+jobs of `comm/jobs.py`.
 """
 
 from __future__ import annotations
@@ -29,49 +30,52 @@ from hpcdl.diagnostics.record import now
 Result = TypeVar("Result")
 
 NEGLECTED_NS = 1_000_000
-"""A call is neglected if nobody waits for it so long after its start."""
+"""A call is neglected if no thread waits for it this long after its start."""
 FIRST_LOOK_S, LAST_LOOK_S = 1e-3, 16e-3
-"""The time between two looks for neglected calls doubles while there is none, as each look takes the GIL."""
+"""The time between two scans for neglected calls doubles while there is none, as each scan takes the GIL."""
 POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
-"""The least time between two polls; for how long one keeps the thread away; the most turns of one."""
+"""The least time between two calls of `poll`; how long the thread pauses after one; and the most turns in one."""
 BACKLOG_NS, BACKLOG_POLLED_NS = 400_000_000, 8_000_000
-"""Once a call has been in flight for this long, a poll keeps the thread away only briefly: it fills at most a socket's
-buffer, and 4 MiB last 35 ms at 1 Gbit/s."""
+"""Once a call has been in flight for this long, the thread pauses only briefly after a poll. A poll fills at most a
+socket's buffer, and 4 MiB last 35 ms at 1 Gbit/s."""
 FIRST_NAP_S, LAST_NAP_S = SHORTEST_NAP_S, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""
 STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
-"""For this long after a poll or `give_way` the caller is taken to compute, and the thread interrupts it this often."""
+"""For this long after a poll or `give_way` the rank counts as computing, and the thread wakes at this interval."""
 NAP_BYTES = 4 << 20
 """No nap is longer than the link needs for this much, which is what a long call keeps in flight."""
 FLUSH_NS = 20_000_000
 """Over TCP a send can complete while its last bytes wait in MPI for room in the socket. At 1 Gbit/s that comes within
 this time."""
 WINDOW = 16
-"""Calls mostly wait for older ones, so driving thousands at each turn would take time in the square of their number."""
+"""Calls mostly wait for older ones, so driving thousands of them at each turn would take quadratic time."""
 
 
 class Driven(Protocol):
-    """What can be in flight."""
+    """An operation that can be in flight."""
 
     def drive(self) -> bool:
-        """Go as far as is possible without waiting, and return whether anything moved. Raises only Ctrl-C."""
+        """Advance without blocking, and return whether anything moved. Raise nothing but KeyboardInterrupt."""
 
     def is_neglected(self, before_ns: int) -> bool:
         """Return whether it began before that time, and nobody waits for it."""
 
 
 in_flight: dict[Any, object] = {}
-"""All that is `Driven`, the oldest first, each with its channel."""
+"""The `Driven` operations, the oldest first, each with its channel."""
 keep_past_exit(in_flight)
 hidden: set[object] = set()
-"""Those of them that the program does not know of, and which its signal handlers must not interrupt."""
+"""The operations that hpcdl has started by itself. The program's signal handlers must not interrupt them."""
 
 
 _turns = count(0, WINDOW)
 
 
 def drive_all(but: object = None) -> bool:
-    """Drive what is in flight, and return whether anything moved. Of very many: the oldest, and the others in turns."""
+    """Drive the operations in flight except `but`, and return whether anything moved.
+
+    If there are very many, drive the oldest and a rotating window of the others.
+    """
     if not hidden:
         return _drive_all(but)
     with signals_postponed():
@@ -92,8 +96,8 @@ def _drive_all(but: object) -> bool:
 def poll() -> bool:
     """Advance what is in flight between two pieces of computation, as from a gradient's hook. Return whether it moved.
 
-    On a busy core that costs less than to wake the thread, which therefore stands back for as long as the polls keep
-    coming. A caller that mostly waits, as for data or a device, leaves the work to the thread, which does not delay it.
+    On a busy core that costs less than to wake the thread, which therefore pauses while the polls keep coming. A
+    caller that mostly waits, as for data or a device, leaves the work to the thread, which then does not delay it.
     """
     moves = 0
     if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
@@ -104,7 +108,7 @@ def poll() -> bool:
 
 
 def give_way() -> None:
-    """Have the thread wake seldom for a while, if the caller is computing. It is for one that cannot `poll`."""
+    """Make the thread wake less often for a while, if the caller is computing. It is for callers that cannot `poll`."""
     if _caller.is_computing():
         engine.computing_ns = now()
 
@@ -132,9 +136,9 @@ def turn() -> bool:
 
 
 def wait(awaited: Awaited, me: object = None) -> Literal[True]:
-    """Wait for one thing.
+    """Wait for a request, and meanwhile drive the operations in flight other than `me`.
 
-    What else is in flight goes on meanwhile: one rank may wait for A then B, another for B then A.
+    That avoids a deadlock: one rank may wait for A then B, another for B then A.
     """
     if background.nap_s is not None:
         pauses = Backoff()
@@ -155,24 +159,24 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
 
 class _Background(threading.local):
     nap_s: Callable[[], float] | None = None
-    """Set while this thread runs a job: returns its longest nap between looks at MPI, or 0 to wait as any caller."""
+    """Set while this thread runs a job: returns its longest nap between polls, or 0 to wait like any caller."""
 
 
 background = _Background()
 
 
 class Engine:
-    """The thread. Whoever puts something in flight calls `wake` if `idle` is set."""
+    """The background thread. After adding to `in_flight`, call `wake` if `idle` is set."""
 
     def __init__(self) -> None:
         self.idle = True
         self.attended = False
-        """Set by whoever else drives all calls, so that the thread stands back."""
+        """Set by another thread that drives all calls, so that this one need not."""
         self.polled_ns = self.computing_ns = self._flushed_ns = 0
         self.link_ns = float("inf")
-        """The nanoseconds in which a byte arrives from other nodes, once long calls have shown it."""
+        """The nanoseconds per byte received from other nodes, once long calls have measured that."""
         self.unfinished: dict[object, Callable[[], object]] = {}
-        """By owner, what completes communication that the program does not know of, before MPI is finalised."""
+        """By owner, a function that completes its hidden communication before MPI is finalised."""
         self._asleep, self._stopped = False, False
         self._lock, self._bell = threading.Lock(), threading.Lock()
         self._bell.acquire()  # the thread sleeps on it, which costs half of what an Event does
@@ -181,7 +185,7 @@ class Engine:
         self._jobs: deque[Callable[[], object]] = deque()
 
     def wake(self) -> None:
-        """Have the thread look out for neglected calls."""
+        """Start or wake the thread, so that it scans for neglected calls."""
         self.idle = False
         if self._asleep:
             self._ring()
@@ -193,12 +197,12 @@ class Engine:
                     self._thread.start()
 
     def alert(self) -> None:
-        """Have the thread look now."""
+        """Make the thread scan now."""
         self.wake()
         self._ring()
 
     def hurry(self, thing: object) -> None:
-        """Drive something without naps until it is no longer in flight: the rank is blocked on it, but cannot drive."""
+        """Drive an operation continuously until it ends, because the rank is blocked on it and cannot drive it."""
         if thing not in self._urgent:
             self._urgent.add(thing)
             self.alert()
@@ -233,7 +237,7 @@ class Engine:
             thread.join(5.0)
 
     def _ring(self) -> None:
-        with suppress(RuntimeError):  # it has been rung already
+        with suppress(RuntimeError):  # already released
             self._bell.release()
 
     def _nap(self, seconds: float) -> None:
@@ -334,7 +338,7 @@ def has_threads() -> bool:
 
 
 class Sequel:
-    """An action that is taken once some things are no longer in flight."""
+    """An action that runs once some operations are no longer in flight."""
 
     def __init__(self, things: Collection[object], action: Callable[[], object]) -> None:
         self._things, self._action = things, [action]
@@ -342,7 +346,7 @@ class Sequel:
         engine.wake()
 
     def drive(self) -> bool:
-        """Take the action if its time has come."""
+        """Run the action if those operations have ended, and return whether it ran."""
         if any(each in in_flight for each in self._things):
             return False
         try:
@@ -356,25 +360,25 @@ class Sequel:
         return True
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Nobody ever waits for it."""
+        """Return whether the action is due. No thread ever waits for it."""
         return not any(each in in_flight for each in self._things)
 
 
 class Polled:
-    """A condition as a request."""
+    """A condition with the `Test` method of an MPI request."""
 
     def __init__(self, condition: Callable[[], object]) -> None:
         self.Test = condition
 
 
 def until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
-    """The steps of waiting for a condition, which whoever drives them polls."""
+    """Yield a request that completes once the condition holds."""
     if not condition():
         yield Message(Polled(condition), check_errors, is_transfer=False)
 
 
 def without_blocking(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
-    """The steps of an MPI call that has no non-blocking form: it gets a thread, if MPI allows one."""
+    """Run a blocking MPI call on a new thread, if MPI allows one. Yield requests until it ends; return its result."""
     if not has_threads():
         return call()
     future: Future[Result] = Future()

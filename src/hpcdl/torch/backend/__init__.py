@@ -1,6 +1,6 @@
-"""The backend "hpcdl" of torch.distributed: programs that use nothing but torch, over MPI and hpcdl's collectives.
+"""The backend "hpcdl" of torch.distributed, which runs plain torch programs over MPI and hpcdl's collectives.
 
-`import hpcdl.torch` makes it known, and where hpcdl is installed `import torch` does. Importing this starts no MPI.
+`import hpcdl.torch` registers it; if hpcdl is installed, so does `import torch`. Importing this starts no MPI.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["Options", "monitored_barrier", "options", "register"]
 
 @dataclass(frozen=True)
 class Options:
-    """What a process group is made with."""
+    """The options of a process group. Create them with `options`."""
 
     algorithm: str
 
@@ -38,10 +38,10 @@ def options(*, algorithm: str | None = None) -> Options:
 def monitored_barrier(
     group: ProcessGroup | None = None, timeout: timedelta | None = None, wait_all_ranks: bool = False
 ) -> None:
-    """A barrier that fails on all ranks, and names the rank that has not entered it, after the timeout.
+    """Block until all ranks have called it. After the timeout, raise DistBackendError that names a missing rank.
 
-    torch.distributed's function of this name supports only gloo. By default the timeout is the group's. With
-    `wait_all_ranks` all that are missing are named, else the first.
+    torch.distributed's function of this name supports only gloo. By default the timeout is the group's. The error is
+    raised on all ranks. With `wait_all_ranks` it names every missing rank, and otherwise the first.
     """
     from hpcdl.torch.backend.monitored import barrier
 

@@ -66,7 +66,7 @@ def _about_message(key: str, is_send: bool, dtype: torch.dtype, shape: torch.Siz
 
 @never_compiled
 class ProcessGroupHpcdl(NamedGroup):
-    """Ranks of one MPI communicator, which is the group's own and is freed with it."""
+    """A process group on an MPI communicator, which it owns and frees at `shutdown`."""
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
         super().__init__(comm, algorithm, timeout_s, store)
@@ -162,7 +162,7 @@ class ProcessGroupHpcdl(NamedGroup):
             )
 
     def _limit(self, given: Any) -> float:
-        """How long this call may take, in seconds."""
+        """Return the timeout of a call with these options, in seconds."""
         own: timedelta = given.timeout
         return own.total_seconds() if own > NO_LIMIT else self.timeout_s
 
@@ -195,7 +195,7 @@ class ProcessGroupHpcdl(NamedGroup):
         return self._run("all_reduce", start, [tensor], given)
 
     def allreduce_coalesced(self, tensors: Sequence[Tensor], opts: Any = None) -> GroupWork:
-        """Combine several tensors each, as few messages."""
+        """All-reduce several tensors, in one call for each type and device."""
         given = options_of(dist.AllreduceCoalescedOptions, opts)
         every = list(tensors)
         targets = destination(every, given)
@@ -306,7 +306,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def gather(
         self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
-        """All ranks' tensors on the root, in a list."""
+        """Collect all ranks' tensors in a list on the root."""
         given = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
         into, mine = list_of(outputs), one(inputs)
         targets = destination(into, given)
@@ -315,7 +315,7 @@ class ProcessGroupHpcdl(NamedGroup):
         )
 
     def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
-        """All ranks' tensors on the root, one after the other in `output`. torch has it from 2.14 on."""
+        """Concatenate all ranks' tensors in the root's `output`. torch has this call from 2.14 on."""
         given = options_of(dist.GatherOptions, opts, None)
 
         def start(to: Operation) -> Steps:
@@ -346,7 +346,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def alltoall(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None, timeout: Any = None
     ) -> GroupWork:
-        """Tensor r of each rank's list goes to rank r."""
+        """Send tensor r of each rank's list to rank r."""
         given = options_of(dist.AllToAllOptions, opts, timeout)
         into, every = list(outputs), list(inputs)
         targets = destination(into, given)
@@ -361,7 +361,7 @@ class ProcessGroupHpcdl(NamedGroup):
         opts: Any = None,
         timeout: Any = None,
     ) -> GroupWork:
-        """Part r of each rank's tensor goes to rank r."""
+        """Send part r of each rank's tensor to rank r. Without splits the parts are equal."""
         given = options_of(dist.AllToAllOptions, opts, timeout)
         splits = list(output_splits or ()), list(input_splits or ())
         target = destination(output, given)
@@ -372,7 +372,7 @@ class ProcessGroupHpcdl(NamedGroup):
         return self._run("all_to_all_single", start, [output], given, [whole])
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> GroupWork:
-        """Wait until all ranks have called it, and all that was called before is over."""
+        """Wait until all ranks have called it, and the group's earlier collectives have completed."""
         given = options_of(dist.BarrierOptions, opts, timeout)
         return self._run("barrier", lambda to: agree(self.channel, "barrier", operation=to), [], given)
 

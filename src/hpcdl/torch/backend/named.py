@@ -106,7 +106,7 @@ class NamedGroup(Base):
     get_backend = _get_backend
 
     def getBackendName(self) -> str:
-        """The name that it is registered under."""
+        """Return the name under which the backend is registered."""
         return "hpcdl"
 
     name = getBackendName
@@ -126,7 +126,7 @@ class NamedGroup(Base):
     _timeout = property(lambda self: timedelta(seconds=self.timeout_s), lambda self, value: self.set_timeout(value))
 
     def getGroupName(self) -> str:
-        """torch's name of the group."""
+        """Return torch's name of the group."""
         return self._name
 
     def setGroupName(self, name: str) -> None:
@@ -146,7 +146,7 @@ class NamedGroup(Base):
     _set_group_desc = setGroupDesc
 
     def get_group_store(self) -> Any:
-        """The store that the group was made with."""
+        """Return the store with which the group was created."""
         return self._store
 
     def set_timeout(self, timeout: timedelta) -> None:

@@ -1,8 +1,8 @@
 """The pending operations of process groups, and the threads that drive them.
 
 A group's collectives run in one lane, one after the other in the order of their calls; each message has a lane of its
-own. A thread that waits for a task drives its lane, and the progress engine drives the other lanes.
-So two groups in flight never wait for each other, whatever the order in which a rank waits for them.
+own. A thread that waits for a task drives all lanes, and the progress engine drives them if no thread waits.
+So two groups never block each other, in whatever order a rank waits for them.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ class Health:
 
     channel: Counted
     broken: str = ""
-    """Why it cannot; empty if it can."""
+    """Why the group is unusable; empty while it is usable."""
     has_lost_peer: bool = False
     """Whether a message has failed because its peer has left. Messages to other ranks still work, as with gloo."""
 
     def fail(self, error: BaseException) -> None:
-        """Note that an operation was left half-way."""
+        """Mark the group as unusable, because an operation has failed half-way."""
         self.broken = self.broken or (
             f"this process group cannot be used any more, since an operation on it failed: {error}"
         )
@@ -70,7 +70,7 @@ class Task:
         missing: Callable[[Operation], list[str]],
         *tensors: Any,
     ) -> None:
-        """`tensors` are all that it reads or writes. The steps are ordered after the caller's kernels on them."""
+        """`tensors` are its inputs and outputs. The steps are ordered after the caller's kernels on them."""
         if any_gpu_in_use():
             steps, self.devices = on_devices(steps, *tensors)
         self._steps = steps
@@ -82,7 +82,7 @@ class Task:
     def started(self) -> None:
         """Start its timeout, as it has reached the head of its lane."""
         self.has_begun, self.deadline = True, time.monotonic() + self.timeout_s
-        self.operation[WAITS] = self.operation[BEGAN]  # whoever has called it may wait in ways that nobody sees
+        self.operation[WAITS] = self.operation[BEGAN]  # the caller may be blocked on a future, unseen
 
     def awaited(self, limit_s: float | None) -> None:
         """Tell the watchdog that a thread waits for it, for `limit_s` or until it completes."""
@@ -99,7 +99,7 @@ class Task:
         return channel.verdict if isinstance(channel.verdict, RankEndedError) else None
 
     def begin(self) -> None:
-        """Take the steps up to the first that has to wait, ahead of `ended`, which raises their error."""
+        """Run the steps up to their first request. An error is kept for `ended` to raise."""
         try:
             with without_dispatch_modes():
                 self.go_on_from(next(self._steps, None), None)
@@ -117,7 +117,7 @@ class Task:
         )
 
     def ended(self, lane: Lane, patience_ns: int) -> bool:
-        """Go on until a request is pending, or the kernel has waited for `patience_ns`. Return whether it has ended."""
+        """Run the steps until a request is still pending after `patience_ns`. Return whether the task has ended."""
         if self.devices and engine.is_current():
             self.devices[0].use()  # MPI's calls and the future's callbacks would else open GPU 0
         if not self.has_begun:
@@ -158,7 +158,7 @@ class Task:
 
     @property
     def has_callbacks(self) -> bool:
-        """Whether its end runs code of the user's."""
+        """Whether its completion may run the user's code."""
         return bool(self._then)
 
     def waits_for(self) -> str:
@@ -167,10 +167,10 @@ class Task:
 
 
 class MessageTask(Task):
-    """A send or a receive. As with gloo its time counts from wait(): it may be posted long before the peer's."""
+    """A send or a receive. As with gloo, its timeout counts from `wait()`: it may be posted long before the peer's."""
 
     pending: PendingMessage | None = None
-    """What the watchdog checks, unless the message was complete when it was posted."""
+    """The record by which the watchdog reports that the peer has left."""
 
     def lost(self, channel: Counted) -> RankEndedError | None:
         """Return the watchdog's error if the peer has left."""
@@ -230,8 +230,8 @@ class Lane:
         if self._owner != get_ident():
             self.tasks.append(task)
             return
-        # Called from a callback of the task that has just ended. Its place is here on every rank, however much each has
-        # put into the lane meanwhile; and the callback may block on the result, so it is run now.
+        # The caller is a callback of the task that has just ended. Only the head of the lane is the same position on
+        # all ranks, whatever they have queued since. The callback may block on the result, so the task runs now.
         self.tasks.appendleft(task)
         self.wait(task)
 
@@ -256,7 +256,7 @@ class Lane:
             return
         outer, self._owner = self._owner, get_ident()
         try:
-            # In a callback no more than the one that it has put in is run: it may put in another, ahead of the rest.
+            # Inside a callback, run only the task that it has queued: it may queue another ahead of the rest.
             while self.tasks and self._advance(self.tasks[0], patience_ns) and not outer:
                 pass
         finally:
@@ -314,14 +314,14 @@ class Lane:
         try:
             while not task.done:
                 before = self.moves
-                # A turn in Python takes as long as a short call. The engine's thread has other lanes to drive.
+                # Wait in the kernel, as a turn of this loop takes as long as a short call. The engine must not stall.
                 self.advance(0 if (backoff and backoff.is_long) or engine.is_current() else KERNEL_WAIT_NS)
                 if task.done:
                     break
                 if time.monotonic() > until:
                     return False
                 backoff = backoff or Backoff()
-                # Another rank may wait for something else of this one's first.
+                # Another rank may need one of this rank's other operations first.
                 backoff.pause(self.moves != before or (len(in_flight) > (self in in_flight) and drive_all(self)))
         finally:
             self.waiting -= 1
@@ -330,7 +330,7 @@ class Lane:
 
     def start(self, *, at_once: bool) -> None:
         """Have the progress engine drive the lane while no thread waits for it: at once, or if none comes soon."""
-        if self._owner == get_ident():  # a callback's own has been done, and the rest comes after it
+        if self._owner == get_ident():  # in a callback, whose task has run already
             return
         if at_once or self not in in_flight:
             self._neglected_ns = 0 if at_once else now() + NEGLECTED_NS
@@ -367,12 +367,12 @@ class Lane:
         return self.moves != before
 
     def _leave_if_empty(self) -> None:
-        if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # one was put there just now
+        if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # another thread has just queued one
             in_flight[self] = None
             engine.alert()
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether nobody waits for it. The lane keeps its own time."""
+        """Return whether no thread waits for the lane, and the delay that `start` has set is over."""
         return not self.waiting and now() > self._neglected_ns
 
     def abort(self, why: str) -> None:

@@ -1,6 +1,6 @@
-"""What a collective of a process group returns: torch's Work, from which an error reaches whoever asks for the result.
+"""The `Work` that an operation of a process group returns. It raises the operation's error wherever the result is used.
 
-torch's own works made from futures would lose it: wait() returns True, and DDP takes what is not there.
+torch's own works, made from futures, would lose the error: `wait()` returns True, and DDP reads a missing result.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _tracked: dict[int, list[Task]] = {}
 
 @never_compiled
 class GroupWork(Work):
-    """A task of a lane, as torch sees it."""
+    """torch's handle of an operation, which is a task in a lane."""
 
     _future: Future[Any] | None = None
     _tracked: Sequence[tuple[int, Tensor]] = ()
@@ -64,23 +64,23 @@ class GroupWork(Work):
                     wait_for_tracked(tensor)
 
     def is_completed(self) -> bool:
-        """Is it over, with success or not? Does not wait."""
+        """Return whether the operation has succeeded or failed. Advance it without blocking."""
         if not self._task.done:
             self._lane.advance()
         return self._task.done
 
     def is_success(self) -> bool:
-        """Is it over, without an error?"""
+        """Return whether the operation has completed without an error."""
         return self.is_completed() and self._task.error is None
 
     def exception(self) -> BaseException | None:
-        """What went wrong, if it is over."""
+        """Return the operation's error, or None if it has not failed."""
         return self._task.error
 
     def wait(self, timeout: timedelta = NO_LIMIT) -> bool:
-        """Wait until it is over. Raises what went wrong, each time it is asked.
+        """Block until the operation has completed, and return True. If it has failed, every call raises its error.
 
-        Past a timeout of its own this raises, and the operation goes on; past the group's the operation has failed.
+        After `timeout`, raise DistBackendError and leave it running. After the group's timeout the operation fails.
         """
         if not self._task.done:
             limit_s = timeout.total_seconds() if timeout > NO_LIMIT else None
@@ -95,20 +95,20 @@ class GroupWork(Work):
         return True
 
     def synchronize(self) -> None:
-        """Wait: what is over is over on the device, too."""
+        """Wait. A completed operation has also finished on its device."""
         self.wait()
 
     def block_current_stream(self) -> None:
-        """Wait, as nothing is left to a stream."""
+        """Wait on the host: this backend leaves no pending work on a stream."""
         self.wait()
 
     def result(self) -> list[Tensor]:
-        """The tensors with the result."""
+        """Wait, and return the output tensors."""
         self.wait()
         return list(self._outputs)
 
     def get_future(self) -> Future[Any]:
-        """A future of the tensors with the result; it raises what went wrong, in C++ too."""
+        """Return a future of the output tensors. It raises the operation's error, in C++ too."""
         if self._future is None:
             self._future = _future_of([self], self._value, is_ddps=called_by_ddp())
         return self._future
@@ -120,32 +120,32 @@ class GroupWork(Work):
 
 
 class Together(Work):
-    """Several works as one."""
+    """One work that stands for several, as after a coalesced batch."""
 
     def __init__(self, works: Sequence[GroupWork]) -> None:
         super().__init__()
         self._works = list(works)
 
     def is_completed(self) -> bool:
-        """Are all over?"""
+        """Return whether all have succeeded or failed."""
         return all(work.is_completed() for work in self._works)
 
     def is_success(self) -> bool:
-        """Are all over, without an error?"""
+        """Return whether all have completed without an error."""
         return all(work.is_success() for work in self._works)
 
     def wait(self, timeout: timedelta = NO_LIMIT) -> bool:
-        """Wait for all; raises what went wrong first."""
+        """Wait for each in turn, and return True. Raise the first error."""
         for work in self._works:
             work.wait(timeout)
         return True
 
     def result(self) -> list[Tensor]:
-        """The tensors with the results."""
+        """Wait, and return the output tensors of all."""
         return [tensor for work in self._works for tensor in work.result()]
 
     def get_future(self) -> Future[Any]:
-        """A future of the tensors with the results."""
+        """Return a future of the output tensors of all."""
         works = self._works
         return _future_of(works, lambda: [each for work in works for each in work._value()])
 
@@ -165,7 +165,7 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is
             task.awaited(None)
         task.when_done(lambda: over.set_result(None) if next(ended) == len(tasks) else None)
     for work in works:
-        # DDP waits for its futures only when backward has ended; until then the core is backward's.
+        # DDP waits for its futures only at the end of backward, which needs the core until then.
         if work._task.done:
             continue
         if in_backward():
