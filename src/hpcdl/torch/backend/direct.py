@@ -70,7 +70,8 @@ def exchange(
     the general steps must go on from its check.
     """
     channel, held = group.channel, None
-    if (route := group.routes.get(call, ...)) is ...:
+    common, route = group.routes.get(call, (None, None))
+    if common is not channel.route:  # the channel makes a new one when it drops its plans
         route = _add_route(group, call)
     try:
         arguments = collective, x, counts, None, out, out_counts, None, 0, "auto"
@@ -115,5 +116,6 @@ def _add_route(group: NamedGroup, call: str) -> Any:
 
     if len(group.routes) >= MOST_ROUTES:
         group.routes.clear()
-    route = group.routes[call] = common and common._replace(describe=describe)
+    route = common and common._replace(describe=describe)
+    group.routes[call] = common, route
     return route

@@ -55,7 +55,7 @@ class NamedGroup(Base):
         self.timeout_s, self._store = timeout_s, store
         self._name, self._desc = "", "undefined"
         self.routes: dict[str, Any] = {}
-        """How the kernel's exchanges travel, by the name of the call."""
+        """By the name of a call, the channel's route for the kernel's exchanges, and its copy for that call."""
         TORCH.layout_of(torch.empty(0, device="cpu"))  # the kernel knows torch's tensors from the first one on
         self.unposted_sends, self.unposted_receives = deque[object](), deque[object]()
         """The messages that MPI has yet to get, in the order of their calls."""

@@ -168,10 +168,13 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is
         # DDP waits for its futures only at the end of backward, which needs the core until then.
         if work._task.done:
             continue
-        if in_backward():
-            at_the_end_of_backward(partial(_complete, work) if is_ddps else work._lane.hurry)
-        else:
+        if not in_backward():
             work._lane.hurry()
+        elif is_ddps:
+            at_the_end_of_backward(partial(_complete, work))
+        else:
+            work._lane.start(at_once=True)  # a hook may block on it sooner
+            at_the_end_of_backward(work._lane.hurry)
     if not tasks:
         over.set_result(None)
     return future
