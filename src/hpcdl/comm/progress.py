@@ -44,9 +44,9 @@ STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
 """For this long after a poll or `give_way` the rank counts as computing, and the thread wakes at this interval."""
 NAP_BYTES = 4 << 20
 """No nap is longer than the link needs for this much, which is what a long call keeps in flight."""
-FLUSH_NS = 20_000_000
-"""Over TCP a send can complete while its last bytes wait in MPI for room in the socket. At 1 Gbit/s that comes within
-this time."""
+FLUSH_NS = 250_000_000
+"""How long the thread keeps calling MPI after `flush`. Over TCP a send can complete while its last bytes wait in MPI.
+And a socket that nobody reads may drop the peer's next message, which TCP sends again only after 200 ms."""
 WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands of them at each turn would take quadratic time."""
 
@@ -305,7 +305,9 @@ class Engine:
         while self._has_work():
             moved, is_urgent = turn(), self._is_urgent()
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
-            if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
+            if not (moved or in_flight):  # only flushing
+                self._nap(LAST_NAP_S)
+            elif moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
                 longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)
                 backoff.pause_in_background(moved or is_urgent > was_urgent, longest_s)
             else:
