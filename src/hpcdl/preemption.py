@@ -1,6 +1,6 @@
-"""An orderly stop: a signal that reaches one rank becomes one decision of all ranks, at the same step.
+"""Stop all ranks at the same step when any of them receives a signal.
 
-Importing this starts no MPI.
+Importing this module does not initialise MPI.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     Handler: TypeAlias = Callable[[int, FrameType | None], object] | int | None
 
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
-CODES = 1 << 10  # more than there are signals
+CODES = 1 << 10  # greater than any signal number, so that one integer can hold a rank and a signal
 
 _early: set[int] = set()
 
 
 def keep_for_later(number: int, frame: FrameType | None) -> None:
-    """A handler for the time before a `preemption` block, which then stops at once."""
+    """Record a signal that arrives outside a `preemption` block. The next block treats it as a request to stop."""
     _early.add(number)
 
 
@@ -47,7 +47,7 @@ def ask_to_stop(number: int) -> bool:
 
 
 def preemption(comm: MPI.Comm | None = None, *, signals: Iterable[int] = SIGNALS) -> Preemption:
-    """A `with` block that catches SIGTERM and SIGUSR1, so that all ranks can save and stop at the same step.
+    """Return a context manager that catches SIGTERM and SIGUSR1, so that all ranks can save and stop at one step.
 
         with hpcdl.preemption(comm) as stop:
             for batch in batches:
@@ -73,16 +73,16 @@ def preemption(comm: MPI.Comm | None = None, *, signals: Iterable[int] = SIGNALS
 
 
 class Preemption:
-    """The ranks' common knowledge of whether any of them has been asked to stop."""
+    """The context manager of `preemption`. Call it once a step to learn whether any rank has received a signal."""
 
     reason: str | None = None
-    """Why the ranks stop, such as "SIGUSR1 at rank 2 (h2)"; the same on all ranks, None as long as they do not."""
+    """Why the ranks stop, such as "SIGUSR1 at rank 2 (h2)"; equal on all ranks, and None until then."""
 
     def __init__(self, comm: MPI.Comm | None, signals: Iterable[int]) -> None:
         self._comm, self._signals = comm, signals
         self._before: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
         self._asked = 0
-        """The first signal that has come to this rank."""
+        """The first signal that this rank has received, or 0."""
         self._plan: Plan | None = None
 
     def __enter__(self) -> Preemption:
@@ -103,7 +103,7 @@ class Preemption:
         try:
             finish(agree(own, "preemption", refusal))
             self._wire: MPI.Intracomm = own.wire.Dup()
-            self._word = np.zeros(2, np.int64)  # who has been asked for what; is any rank still in its block?
+            self._word = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
             self._plan = plan_allreduce(self._word, self._wire, op="max")
             assert self._plan.about is not None
             self._plan.about.call = "stop() of hpcdl.preemption"
@@ -114,7 +114,7 @@ class Preemption:
         return self
 
     def __call__(self) -> bool:
-        """Is it time to stop? The same answer on all ranks; a collective call."""
+        """Return whether the ranks must stop. This is a collective call, with the same result on all ranks."""
         if self._plan is None:
             raise RuntimeError("stop() must be called inside the block: with hpcdl.preemption(comm) as stop: ...")
         if self.reason is None:
@@ -128,7 +128,7 @@ class Preemption:
     ) -> None:
         assert self._plan is not None
         try:
-            # Behind an error of this rank the others may never come: what is in flight is left to them.
+            # After an exception on this rank the others may never join, so the pending all-reduce is abandoned.
             if error is None:
                 while self.reason is None and self._take():
                     if self.reason is None:
@@ -139,18 +139,18 @@ class Preemption:
             self._plan = None
             self._put_back()
         if error is None and self.reason is None and self._asked:
-            signal.raise_signal(self._asked)  # too late for all to hear of it: it means what it meant before
+            signal.raise_signal(self._asked)  # it came after the last all-reduce: the previous handler gets it
 
     def _begin(self, *, inside: bool) -> None:
-        """Begin to tell each other."""
+        """Start the all-reduce of this rank's signal, and of whether it is still inside its block."""
         assert self._plan is not None
-        # The lowest of the ranks that were asked has the largest word.
+        # The reduction is a maximum, so this encoding selects the lowest rank that has received a signal.
         self._word[:] = self._asked and (self._wire.size - self._wire.rank) * CODES + self._asked, inside
-        # Aside, else the collectives of the step would look after it, at 80 us each time they wait.
+        # Without `aside`, the step's collectives would poll this request, which costs 80 us each time they wait.
         self._told = self._plan.start(aside=True)
 
     def _take(self) -> bool:
-        """Hear what was told; is any rank still in its block?"""
+        """Wait for the all-reduce, and set `reason` if there was a signal. Return whether any rank is in its block."""
         self._told.wait()
         word, inside = self._word.tolist()
         if word:
@@ -163,10 +163,10 @@ class Preemption:
         return bool(inside)
 
     def _install(self) -> None:
-        """Catch the signals. ValueError or TypeError if that cannot be."""
+        """Install the signal handlers. Raise ValueError or TypeError if the signals cannot be caught."""
         start: Any = BaseProcess.start
         self._start = start
-        # A function, which the class makes a method of its own: one of ours would not be given the process.
+        # A plain function binds to the process; our bound method would not receive it as an argument.
         BaseProcess.start = lambda process: self._start_process(process)  # type: ignore
         if threading.current_thread() is not threading.main_thread():
             name = threading.current_thread().name
@@ -188,35 +188,35 @@ class Preemption:
                 signal.signal(each, self._note)
             except OSError:
                 raise ValueError(f"{each.name} cannot be caught: use SIGTERM, SIGUSR1 or others") from None
-            signal.siginterrupt(each, False)  # what reads or writes a file is not to be disturbed
+            signal.siginterrupt(each, False)  # restart system calls, so that file I/O is not interrupted
             self._before.setdefault(each, (before, kept))
             if each in _early:
                 _early.remove(each)
                 self._note(each, None)
 
     def _start_process(self, process: BaseProcess) -> None:
-        """Start a process that has the signals blocked from its first moment on, whatever it does."""
+        """Start a child process with the signals blocked, so that they cannot end it even while it starts."""
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._before)
         try:
-            resource_tracker.ensure_running()  # which, when it starts, unblocks SIGTERM behind that
+            resource_tracker.ensure_running()  # starting the tracker unblocks SIGTERM, so block it again
             signal.pthread_sigmask(signal.SIG_BLOCK, self._before)
             self._start(process)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         popen = process._popen  # type: ignore[attr-defined]
-        # terminate() sends SIGTERM. By a proxy, since in a circle it would keep its pipes open.
+        # The child blocks SIGTERM, so terminate() must kill it. A reference cycle would keep its pipes open.
         popen.terminate = partial(type(popen).kill, weakref.proxy(popen))
 
     def _put_back(self) -> None:
-        """The signals mean again what they meant before."""
+        """Restore the previous signal handlers, and multiprocessing's way of starting processes."""
         BaseProcess.start = self._start  # type: ignore[method-assign]
         libc = ctypes.CDLL(None)
         for each, (handler, kept) in self._before.items():
             signal.signal(each, signal.SIG_DFL if handler is None else handler)
-            # MPICH has a handler for SIGUSR1, of which Python does not know.
+            # MPICH installs a C handler for SIGUSR1, which Python's signal module cannot restore.
             libc.sigaction(int(each), kept, None)
         self._before.clear()
 
     def _note(self, number: int, frame: FrameType | None) -> None:
-        # Anywhere, in the middle of a collective too: no more than this may be done here.
+        # A handler can run in the middle of a collective, so it only records the signal.
         self._asked = self._asked or number

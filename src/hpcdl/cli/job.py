@@ -1,4 +1,4 @@
-"""hpcdl job: run.sbatch, filled in for this cluster, this Python and a program."""
+"""hpcdl job: print run.sbatch, filled in for this cluster, this Python and optionally a program."""
 
 from __future__ import annotations
 
@@ -30,21 +30,23 @@ def memory(text: str) -> str:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """What hpcdl job can be told."""
+    """Add the options of hpcdl job."""
     parser.description = (
         "Print a SLURM job for any Python program: hpcdl job > run.sbatch, then sbatch run.sbatch my.py. The job uses "
         "this Python and the modules that are loaded now, and fits the partition that sinfo shows."
     )
     option = parser.add_argument
     option("program", nargs="?", type=Path, help="the default program; GPUs are requested if it mentions cuda or cupy")
-    option("--nodes", type=parse_nodes, metavar="NxR", help="N nodes of R ranks (2x2; with GPUs a rank for each)")
-    option("--time", type=time_limit, help="the job's limit, such as 30min, 12h or 1-12:00:00 (1h)")
-    option("--mem", type=memory, help="the memory of each node, such as 64G, or 0 for all of it (the site's default)")
-    option("--device", choices=("cpu", "gpu"), help="what the ranks compute on")
+    option("--nodes", type=parse_nodes, metavar="NxR", help="N nodes of R ranks (default: 2x2, or a rank per GPU)")
+    option("--time", type=time_limit, help="the time limit, such as 30min, 12h or 1-12:00:00 (default: 1h)")
+    option("--mem", type=memory, help="memory per node, such as 64G, or 0 for all of it (default: the site's)")
+    option(
+        "--device", choices=("cpu", "gpu"), help="whether to request GPUs (default: as the program suggests, else cpu)"
+    )
     partition = os.environ.get("SBATCH_PARTITION") or None
-    option("--partition", default=partition, help="where to run (the default partition)")
-    option("--account", help="who pays")
-    option("--qos", help="the quality of service, where the site asks for one")
+    option("--partition", default=partition, help="the partition (default: the cluster's default partition)")
+    option("--account", help="the account to charge")
+    option("--qos", help="the quality of service, if the site requires one")
     option("--constraint", help="the features that the nodes must have, such as gpu")
     parser.set_defaults(more=[])
 
@@ -55,7 +57,7 @@ def uses_gpus(source: str) -> bool:
 
 
 def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
-    """Return the options of sbatch. Raise Refused if they ask for more than the partition has."""
+    """Return the job's sbatch options. Raise Refused if they exceed what the partition has."""
     every = partitions()
     named = [each for each in every if given.partition in (None, each.name) and each.has(given.constraint)]
     gpu = given.device == "gpu" or (not given.device and uses_gpus(source) and any(each.gpus for each in named))
@@ -97,12 +99,12 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
 
 
 def accepted(options: dict[str, object], partition: str) -> dict[str, object]:
-    """Return the options, with fewer cores or with the partition's name if sbatch refuses them otherwise."""
+    """Return options that sbatch accepts, trying fewer cores and an explicit partition. Warn if there are none."""
     cores = options["cpus-per-task"]
     assert isinstance(cores, int)
     reason = None
     for name in dict.fromkeys((options["partition"], partition)):
-        # Sites keep cores for the system without showing it, as Frontier does with one in eight.
+        # Some sites reserve cores without reporting it: Frontier keeps one in eight for the system.
         for fewer in dict.fromkeys(cores and max(1, cores * eighths // 8) for eighths in (8, 7, 4)):
             tried = options | {"partition": name, "cpus-per-task": fewer}
             words = [f"--{key}={checked(f'--{key}', str(value))}" for key, value in tried.items() if value]
@@ -115,12 +117,12 @@ def accepted(options: dict[str, object], partition: str) -> dict[str, object]:
 
 
 def note(text: str) -> None:
-    """Beside the job, which goes to standard output."""
+    """Print a note to standard error, since standard output holds the job script."""
     print(f"hpcdl: {text}", file=sys.stderr)
 
 
 def checked(what: str, value: str) -> str:
-    """Return a value that one line of a job can hold. Raise Refused if it cannot."""
+    """Return the value if it fits on one line of a job script. Raise Refused otherwise."""
     if not value or any(unicodedata.category(each) in ("Cc", "Cs", "Zl", "Zp") for each in value):
         raise Refused(f"{what} must be one line of text, not empty and without control characters, got {value!r}")
     return value
@@ -157,7 +159,7 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
     if program:
         path = checked("the program's path", str(program.resolve()))
         changes["\ndone\n"] = f"\ndone\n[ $# -gt 0 ] || set -- {shlex.quote(path)}\n"
-    # In one pass, so that a value is never taken for a place to fill in.
+    # Substitute in one pass, so that an inserted value is never mistaken for a placeholder.
     return re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], template)
 
 

@@ -1,4 +1,4 @@
-"""What SLURM's commands tell of a cluster. Where there is no SLURM, nothing is known and nothing is refused."""
+"""Query a cluster through SLURM's commands. Without SLURM the answers are empty, and no job is refused."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 
 class Partition(NamedTuple):
-    """Its nodes, what the smallest of them has, and how long a job may last."""
+    """A partition's number of nodes, the resources of its smallest node, and its time limit."""
 
     name: str
     nodes: int
     cpus: int
-    """As SLURM counts them: often hardware threads."""
+    """CPUs as SLURM counts them, which are often hardware threads."""
     gpus: int
     limit_s: float
     is_default: bool = False
@@ -22,10 +22,10 @@ class Partition(NamedTuple):
     most_gpus: int = 0
     features: frozenset[str] | None = None
     node: str = ""
-    """The name of a node to ask about; one with GPUs if there is any."""
+    """The name of a representative node, with GPUs if any has them."""
 
     def has(self, constraint: str | None) -> bool:
-        """Return whether it may have such nodes. Expressions are left to sbatch."""
+        """Return whether some node may satisfy the constraint. Only a single feature is checked; sbatch checks more."""
         plain = constraint is not None and re.fullmatch(r"[\w.-]+", constraint)
         return not plain or self.features is None or constraint in self.features
 
