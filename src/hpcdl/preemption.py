@@ -30,19 +30,19 @@ if TYPE_CHECKING:
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 CODES = 1 << 10  # greater than any signal number, so that one integer can hold a rank and a signal
 
-_early: set[int] = set()
+_early_signals: set[int] = set()
 
 
 def keep_for_later(number: int, frame: FrameType | None) -> None:
     """Record a signal that arrives outside a `preemption` block. The next block treats it as a request to stop."""
-    _early.add(number)
+    _early_signals.add(number)
 
 
 def ask_to_stop(number: int) -> bool:
     """Pass a signal to the `preemption` block that catches SIGTERM. Return False if there is no such block."""
     block = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     if isinstance(block, Preemption):
-        block._note(number, None)
+        block._on_signal(number, None)
     return isinstance(block, Preemption)
 
 
@@ -80,8 +80,8 @@ class Preemption:
 
     def __init__(self, comm: MPI.Comm | None, signals: Iterable[int]) -> None:
         self._comm, self._signals = comm, signals
-        self._before: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
-        self._asked = 0
+        self._previous: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
+        self._received = 0
         """The first signal that this rank has received, or 0."""
         self._plan: Plan | None = None
 
@@ -94,22 +94,22 @@ class Preemption:
 
         if self._plan is not None:
             raise RuntimeError("this preemption is already in use: create another one for a nested block")
-        own = channel(self._comm)
-        self.reason, self._asked, refusal = None, 0, None
+        ranks = channel(self._comm)
+        self.reason, self._received, refusal = None, 0, None
         try:
             self._install()
         except (TypeError, ValueError) as error:
             refusal = error
         try:
-            finish(agree(own, "preemption", refusal))
-            self._wire: MPI.Intracomm = own.wire.Dup()
-            self._word = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
-            self._plan = plan_allreduce(self._word, self._wire, op="max")
+            finish(agree(ranks, "preemption", refusal))
+            self._wire: MPI.Intracomm = ranks.wire.Dup()
+            self._message = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
+            self._plan = plan_allreduce(self._message, self._wire, op="max")
             assert self._plan.about is not None
             self._plan.about.call = "stop() of hpcdl.preemption"
-            self._begin(inside=True)
+            self._start_round(inside=True)
         except BaseException:
-            self._put_back()
+            self._restore()
             raise
         return self
 
@@ -118,9 +118,9 @@ class Preemption:
         if self._plan is None:
             raise RuntimeError("stop() must be called inside the block: with hpcdl.preemption(comm) as stop: ...")
         if self.reason is None:
-            self._take()
+            self._finish_round()
             if self.reason is None:
-                self._begin(inside=True)
+                self._start_round(inside=True)
         return self.reason is not None
 
     def __exit__(
@@ -130,34 +130,34 @@ class Preemption:
         try:
             # After an exception on this rank the others may never join, so the pending all-reduce is abandoned.
             if error is None:
-                while self.reason is None and self._take():
+                while self.reason is None and self._finish_round():
                     if self.reason is None:
-                        self._begin(inside=False)
+                        self._start_round(inside=False)
                 self._plan.close()
                 self._wire.Free()
         finally:
             self._plan = None
-            self._put_back()
-        if error is None and self.reason is None and self._asked:
-            signal.raise_signal(self._asked)  # it came after the last all-reduce: the previous handler gets it
+            self._restore()
+        if error is None and self.reason is None and self._received:
+            signal.raise_signal(self._received)  # it came after the last all-reduce: the previous handler gets it
 
-    def _begin(self, *, inside: bool) -> None:
+    def _start_round(self, *, inside: bool) -> None:
         """Start the all-reduce of this rank's signal, and of whether it is still inside its block."""
         assert self._plan is not None
         # The reduction is a maximum, so this encoding selects the lowest rank that has received a signal.
-        self._word[:] = self._asked and (self._wire.size - self._wire.rank) * CODES + self._asked, inside
+        self._message[:] = self._received and (self._wire.size - self._wire.rank) * CODES + self._received, inside
         # Without `aside`, the step's collectives would poll this request, which costs 80 us each time they wait.
-        self._told = self._plan.start(aside=True)
+        self._request = self._plan.start(aside=True)
 
-    def _take(self) -> bool:
+    def _finish_round(self) -> bool:
         """Wait for the all-reduce, and set `reason` if there was a signal. Return whether any rank is in its block."""
-        self._told.wait()
-        word, inside = self._word.tolist()
-        if word:
-            behind, number = divmod(word, CODES)
-            rank = self._wire.size - behind
-            where = self._wire.bcast(host(), rank)
-            self.reason = f"{signal.Signals(number).name} at rank {rank} ({where})"
+        self._request.wait()
+        code, inside = self._message.tolist()
+        if code:
+            from_last, number = divmod(code, CODES)
+            rank = self._wire.size - from_last
+            hostname = self._wire.bcast(host(), rank)
+            self.reason = f"{signal.Signals(number).name} at rank {rank} ({hostname})"
             if self._wire.rank == 0:
                 logger.warning("the ranks were asked to stop: %s", self.reason)
         return bool(inside)
@@ -179,27 +179,27 @@ class Preemption:
             )
         libc = ctypes.CDLL(None)
         for each in map(signal.Signals, self._signals):
-            before = signal.getsignal(each)
+            handler = signal.getsignal(each)
             if each == signal.SIGINT:
                 raise ValueError("SIGINT is Ctrl-C and remains KeyboardInterrupt: use SIGTERM, SIGUSR1 or others")
-            kept = ctypes.create_string_buffer(SIGACTION_BYTES)
-            libc.sigaction(int(each), None, kept)
+            action = ctypes.create_string_buffer(SIGACTION_BYTES)
+            libc.sigaction(int(each), None, action)
             try:
-                signal.signal(each, self._note)
+                signal.signal(each, self._on_signal)
             except OSError:
                 raise ValueError(f"{each.name} cannot be caught: use SIGTERM, SIGUSR1 or others") from None
             signal.siginterrupt(each, False)  # restart system calls, so that file I/O is not interrupted
-            self._before.setdefault(each, (before, kept))
-            if each in _early:
-                _early.remove(each)
-                self._note(each, None)
+            self._previous.setdefault(each, (handler, action))
+            if each in _early_signals:
+                _early_signals.remove(each)
+                self._on_signal(each, None)
 
     def _start_process(self, process: BaseProcess) -> None:
         """Start a child process with the signals blocked, so that they cannot end it even while it starts."""
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._before)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._previous)
         try:
             resource_tracker.ensure_running()  # starting the tracker unblocks SIGTERM, so block it again
-            signal.pthread_sigmask(signal.SIG_BLOCK, self._before)
+            signal.pthread_sigmask(signal.SIG_BLOCK, self._previous)
             self._start(process)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -207,16 +207,16 @@ class Preemption:
         # The child blocks SIGTERM, so terminate() must kill it. A reference cycle would keep its pipes open.
         popen.terminate = partial(type(popen).kill, weakref.proxy(popen))
 
-    def _put_back(self) -> None:
+    def _restore(self) -> None:
         """Restore the previous signal handlers, and multiprocessing's way of starting processes."""
         BaseProcess.start = self._start  # type: ignore[method-assign]
         libc = ctypes.CDLL(None)
-        for each, (handler, kept) in self._before.items():
+        for each, (handler, action) in self._previous.items():
             signal.signal(each, signal.SIG_DFL if handler is None else handler)
             # MPICH installs a C handler for SIGUSR1, which Python's signal module cannot restore.
-            libc.sigaction(int(each), kept, None)
-        self._before.clear()
+            libc.sigaction(int(each), action, None)
+        self._previous.clear()
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
         # A handler can run in the middle of a collective, so it only records the signal.
-        self._asked = self._asked or number
+        self._received = self._received or number

@@ -58,44 +58,44 @@ def uses_gpus(source: str) -> bool:
 
 def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
     """Return the job's sbatch options. Raise Refused if they exceed what the partition has."""
-    every = partitions()
-    named = [each for each in every if given.partition in (None, each.name) and each.has(given.constraint)]
-    gpu = given.device == "gpu" or (not given.device and uses_gpus(source) and any(each.gpus for each in named))
-    there = next((each for each in named if each.gpus or not gpu), None)
-    if every and not there:
-        known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in every)
+    all_partitions = partitions()
+    matching = [each for each in all_partitions if given.partition in (None, each.name) and each.has(given.constraint)]
+    gpu = given.device == "gpu" or (not given.device and uses_gpus(source) and any(each.gpus for each in matching))
+    found = next((each for each in matching if each.gpus or not gpu), None)
+    if all_partitions and not found:
+        known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in all_partitions)
         raise Refused(f"no partition fits --partition, --constraint and --device: there are {known}")
-    usual = there or Partition(given.partition, 2, 2, 1, math.inf)
-    sizes = given.nodes or (usual.gpus if gpu else min(2, usual.cpus),) * min(2, usual.nodes)
-    seconds = math.ceil(given.time or min(3600, usual.limit_s))
+    partition = found or Partition(given.partition, 2, 2, 1, math.inf)
+    sizes = given.nodes or (partition.gpus if gpu else min(2, partition.cpus),) * min(2, partition.nodes)
+    seconds = math.ceil(given.time or min(3600, partition.limit_s))
     if len(set(sizes)) > 1:
         raise Refused(f"all nodes of a job must have the same number of ranks: write --nodes {len(sizes)}x{max(sizes)}")
     # Sites such as Perlmutter choose the partition from these two options, and refuse a job that names one.
     routed = bool(given.constraint or given.qos) and not given.partition
-    if there:
-        limit = f"a limit of {there.limit_s / 60:g}min" if there.limit_s < math.inf else "no time limit"
-        has = f"partition {there.name} has {there.nodes} nodes of {there.cpus} cores and {there.gpus} GPUs, and {limit}"
-        if not routed and (len(sizes) > there.nodes or seconds > there.limit_s):
+    if found:
+        limit = f"a limit of {found.limit_s / 60:g}min" if found.limit_s < math.inf else "no time limit"
+        has = f"partition {found.name} has {found.nodes} nodes of {found.cpus} cores and {found.gpus} GPUs, and {limit}"
+        if not routed and (len(sizes) > found.nodes or seconds > found.limit_s):
             raise Refused(f"{has}: {len(sizes)} nodes for {seconds / 60:g}min do not fit")
-        if sizes[0] > (most := there.most_gpus if gpu else there.most_cpus):
+        if sizes[0] > (most := found.most_gpus if gpu else found.most_cpus):
             raise Refused(f"{has}: --nodes can have at most {most} ranks a node{', a GPU each' * gpu}, got {sizes[0]}")
-    note(has if there else "sinfo shows no partition here, so the sizes are not checked")
+    note(has if found else "sinfo shows no partition here, so the sizes are not checked")
     note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
-    cores, has_threads = usable_cores(usual) if gpu else (0, False)
+    cores, has_threads = usable_cores(partition) if gpu else (0, False)
     options: dict[str, object] = {
         "account": given.account,
-        "partition": given.partition if routed or usual.is_default else usual.name,
+        "partition": given.partition if routed or partition.is_default else partition.name,
         "qos": given.qos,
         "constraint": given.constraint,
         "nodes": len(sizes),
         "ntasks-per-node": sizes[0],
-        "cpus-per-task": gpu and max(1, cores // max(usual.gpus, sizes[0])),
+        "cpus-per-task": gpu and max(1, cores // max(partition.gpus, sizes[0])),
         "threads-per-core": has_threads and 1,  # else --cpus-per-task counts hardware threads
         "mem": given.mem,
         "gpus-per-node": gpu and sizes[0],
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
     }
-    return accepted(options, there.name) if there else options
+    return accepted(options, found.name) if found else options
 
 
 def accepted(options: dict[str, object], partition: str) -> dict[str, object]:

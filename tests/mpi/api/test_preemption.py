@@ -125,11 +125,11 @@ def test_who_has_fewer_batches_waits_at_the_end_of_the_block_where_a_signal_stil
     assert stop.reason is None
     comm.Barrier()
 
-    take = Preemption._take
+    take = Preemption._finish_round
     with preemption(comm) as stop:
         made = 0
         if comm.rank == 0:
-            monkeypatch.setattr(Preemption, "_take", lambda stop: (ask(), take(stop))[1])
+            monkeypatch.setattr(Preemption, "_finish_round", lambda stop: (ask(), take(stop))[1])
         while comm.rank and not stop():
             made += 1
             assert made < 1000
@@ -148,7 +148,7 @@ def test_a_signal_behind_the_last_call_is_known_behind_the_block(comm: MPI.Intra
 def test_a_signal_that_comes_too_late_means_what_it_meant_before(
     comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, came: list[int]
 ) -> None:
-    begin = Preemption._begin
+    begin = Preemption._start_round
 
     def ask_behind_it(stop: Preemption, *, inside: bool) -> None:
         begin(stop, inside=inside)
@@ -158,7 +158,7 @@ def test_a_signal_that_comes_too_late_means_what_it_meant_before(
 
     rounds = list[bool]()
     with preemption(comm, signals=[signal.SIGUSR2]) as stop:
-        monkeypatch.setattr(Preemption, "_begin", ask_behind_it)
+        monkeypatch.setattr(Preemption, "_start_round", ask_behind_it)
     assert rounds == [False] and stop.reason is None
     assert came == [signal.SIGUSR2]
 
