@@ -174,18 +174,18 @@ class Signals(Preemption):
         self._elsewhere = elsewhere
 
     def __enter__(self) -> Signals:
-        self.reason, self._asked = None, 0
+        self.reason, self._received = None, 0
         try:
             self._install()
         except BaseException:
-            self._put_back()
+            self._restore()
             raise
         return self
 
     def __call__(self) -> bool:
         """Return whether it is time to stop."""
-        if self._asked:
-            self.reason = signal.Signals(self._asked).name
+        if self._received:
+            self.reason = signal.Signals(self._received).name
         elif self._elsewhere():
             self.reason = "a signal to a worker"
         return self.reason is not None
@@ -193,4 +193,4 @@ class Signals(Preemption):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._put_back()
+        self._restore()
