@@ -43,7 +43,10 @@ Comm: TypeAlias = "MPI.Comm | None"
 Op: TypeAlias = "str | MPI.Op"
 Counts: TypeAlias = Sequence[int] | None
 Way: TypeAlias = str | Callable[..., Any]
-"""An algorithm: the name of one, or a function that is one."""
+"""An algorithm: its name, or a function that generates its schedule."""
+
+_NO_ROOT = 0
+"""The root of a collective that has none."""
 
 
 def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Array:
@@ -70,7 +73,7 @@ def iallreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = 
 
 def plan_allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Plan:
     """Return a persistent `allreduce` of x, as a `Plan`. The ranks' arguments are compared once, here."""
-    return _running.plan(comm, "allreduce", x, op, algorithm, out)
+    return _plans.plan(comm, "allreduce", x, op, algorithm, out)
 
 
 def reduce_scatter(
@@ -82,7 +85,7 @@ def reduce_scatter(
     partial results. With `out`, an array of the shard's size, x is left as it is. With `counts`, the same on all ranks,
     rank r's shard is the next `counts[r]` elements.
     """
-    return _running.run(comm, "reduce_scatter", x, op, algorithm, out, 0, counts)
+    return _running.run(comm, "reduce_scatter", x, op, algorithm, out, counts=counts)
 
 
 def ireduce_scatter(
@@ -104,7 +107,7 @@ def plan_reduce_scatter(
         from hpcdl.runtime.counts import uneven
 
         return uneven.plan_reduce_scatter(comm, x, counts, op, algorithm, out)
-    return _running.plan(comm, "reduce_scatter", x, op, algorithm, out)
+    return _plans.plan(comm, "reduce_scatter", x, op, algorithm, out)
 
 
 def allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Array:
@@ -125,7 +128,7 @@ def iallgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Arr
 
 def plan_allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Plan:
     """Return a persistent `allgather` of x, as a `Plan`."""
-    return _running.plan(comm, "allgather", x, None, algorithm, out)
+    return _plans.plan(comm, "allgather", x, None, algorithm, out)
 
 
 def reduce(
@@ -149,7 +152,7 @@ def plan_reduce(
     x: Array, comm: Comm = None, *, op: Op = "sum", root: int = 0, algorithm: Way = "auto", out: Array = None
 ) -> Plan:
     """Return a persistent `reduce` of x, as a `Plan`."""
-    return _running.plan(comm, "reduce", x, op, algorithm, out, root)
+    return _plans.plan(comm, "reduce", x, op, algorithm, out, root)
 
 
 def scan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Array:
@@ -164,7 +167,7 @@ def iscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto
 
 def plan_scan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Plan:
     """Return a persistent `scan` of these arrays, as a `Plan`."""
-    return _running.plan(comm, "scan", x, op, algorithm, out)
+    return _plans.plan(comm, "scan", x, op, algorithm, out)
 
 
 def exscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Array:
@@ -182,7 +185,7 @@ def iexscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "au
 
 def plan_exscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Plan:
     """Return a persistent `exscan` of these arrays, as a `Plan`."""
-    return _running.plan(comm, "exscan", x, op, algorithm, out)
+    return _plans.plan(comm, "exscan", x, op, algorithm, out)
 
 
 def broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Array:
@@ -197,7 +200,7 @@ def ibroadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "
 
 def plan_broadcast(x: Array, comm: Comm = None, *, root: int = 0, algorithm: Way = "auto", out: Array = None) -> Plan:
     """Return a persistent `broadcast` of x, as a `Plan`."""
-    return _running.plan(comm, "broadcast", x, None, algorithm, out, root)
+    return _plans.plan(comm, "broadcast", x, None, algorithm, out, root)
 
 
 def gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Array:
@@ -216,7 +219,7 @@ def igather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "aut
 
 def plan_gather(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Plan:
     """Return a persistent `gather` of these arrays, as a `Plan`."""
-    return _running.plan(comm, "gather", x, None, algorithm, out, root)
+    return _plans.plan(comm, "gather", x, None, algorithm, out, root)
 
 
 def scatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Array:
@@ -235,7 +238,7 @@ def iscatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "au
 
 def plan_scatter(x: Array, comm: Comm = None, *, root: int = 0, algorithm: str = "auto", out: Array = None) -> Plan:
     """Return a persistent `scatter` of these arrays, as a `Plan`."""
-    return _running.plan(comm, "scatter", x, None, algorithm, out, root)
+    return _plans.plan(comm, "scatter", x, None, algorithm, out, root)
 
 
 def alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array = None) -> Array:
@@ -253,7 +256,7 @@ def ialltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Arra
 
 def plan_alltoall(x: Array, comm: Comm = None, *, algorithm: str = "auto", out: Array = None) -> Plan:
     """Return a persistent `alltoall` of these arrays, as a `Plan`."""
-    return _running.plan(comm, "alltoall", x, None, algorithm, out)
+    return _plans.plan(comm, "alltoall", x, None, algorithm, out)
 
 
 def gatherv(
@@ -364,7 +367,7 @@ def allgatherv(
     `counts` are the rows of every rank. All ranks pass them, or none does. A scalar counts as one row.
     With `displs`, `counts` and `out`, rank r's rows go to `out[displs[r]:]`, and x may be a part of `out`.
     """
-    return _uneven.run(comm, ("allgatherv", x, None, None, out, counts, displs, 0, algorithm))
+    return _uneven.run(comm, ("allgatherv", x, None, None, out, counts, displs, _NO_ROOT, algorithm))
 
 
 def iallgatherv(
@@ -377,7 +380,7 @@ def iallgatherv(
     out: Array = None,
 ) -> Work:
     """Start a non-blocking `allgatherv`, and return its `Work`; `result()` waits for the result."""
-    return _uneven.start(comm, ("allgatherv", x, None, None, out, counts, displs, 0, algorithm))
+    return _uneven.start(comm, ("allgatherv", x, None, None, out, counts, displs, _NO_ROOT, algorithm))
 
 
 def plan_allgatherv(
@@ -390,7 +393,7 @@ def plan_allgatherv(
     out: Array = None,
 ) -> Plan:
     """Return a persistent `allgatherv` of these arrays, as a `Plan`."""
-    return _uneven.plan(comm, ("allgatherv", x, None, None, out, counts, displs, 0, algorithm))
+    return _uneven.plan(comm, ("allgatherv", x, None, None, out, counts, displs, _NO_ROOT, algorithm))
 
 
 def alltoallv(
@@ -410,7 +413,8 @@ def alltoallv(
     it is given. With `displs` the rows for rank r begin at `x[displs[r]]`; with `out_displs`, `out_counts` and `out`,
     those from rank r go to `out[out_displs[r]:]`.
     """
-    return _uneven.run(comm, ("alltoallv", x, counts, displs, out, out_counts, out_displs, 0, algorithm))
+    arguments = "alltoallv", x, counts, displs, out, out_counts, out_displs, _NO_ROOT, algorithm
+    return _uneven.run(comm, arguments)  # type: ignore[no-any-return]
 
 
 def ialltoallv(
@@ -425,7 +429,7 @@ def ialltoallv(
     out_displs: Counts = None,
 ) -> Work:
     """Start a non-blocking `alltoallv`, and return its `Work`; `result()` waits for the result."""
-    return _uneven.start(comm, ("alltoallv", x, counts, displs, out, out_counts, out_displs, 0, algorithm))
+    return _uneven.start(comm, ("alltoallv", x, counts, displs, out, out_counts, out_displs, _NO_ROOT, algorithm))
 
 
 def plan_alltoallv(
@@ -440,7 +444,7 @@ def plan_alltoallv(
     out_displs: Counts = None,
 ) -> Plan:
     """Return a persistent `alltoallv` of these arrays, as a `Plan`."""
-    return _uneven.plan(comm, ("alltoallv", x, counts, displs, out, out_counts, out_displs, 0, algorithm))
+    return _uneven.plan(comm, ("alltoallv", x, counts, displs, out, out_counts, out_displs, _NO_ROOT, algorithm))
 
 
 def alltoallw(
@@ -451,18 +455,18 @@ def alltoallw(
     Each may have its own shape, layout and type, such as a view of a larger array, or be None for nothing. The two ends
     of a piece must have the same type and number of elements. All of x is read before `out` is written.
     """
-    received: Sequence[Array] = _uneven.run(comm, ("alltoallw", x, None, None, out, None, None, 0, algorithm))
+    received: Sequence[Array] = _uneven.run(comm, ("alltoallw", x, None, None, out, None, None, _NO_ROOT, algorithm))
     return received
 
 
 def ialltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Work:
     """Start a non-blocking `alltoallw`, and return its `Work`; `result()` waits for the result."""
-    return _uneven.start(comm, ("alltoallw", x, None, None, out, None, None, 0, algorithm))
+    return _uneven.start(comm, ("alltoallw", x, None, None, out, None, None, _NO_ROOT, algorithm))
 
 
 def plan_alltoallw(x: Sequence[Array], out: Sequence[Array], comm: Comm = None, *, algorithm: str = "auto") -> Plan:
     """Return a persistent `alltoallw` of these arrays, as a `Plan`."""
-    return _uneven.plan(comm, ("alltoallw", x, None, None, out, None, None, 0, algorithm))
+    return _uneven.plan(comm, ("alltoallw", x, None, None, out, None, None, _NO_ROOT, algorithm))
 
 
 def barrier(comm: Comm = None) -> None:
@@ -472,12 +476,12 @@ def barrier(comm: Comm = None) -> None:
 
 def ibarrier(comm: Comm = None) -> Work:
     """Start a non-blocking `barrier`, and return its `Work`, which completes when all ranks have started theirs."""
-    return _running.start_barrier(comm)
+    return _calls.start_barrier(comm)
 
 
 def plan_barrier(comm: Comm = None) -> Plan:
     """Return a persistent `barrier`, as a `Plan`."""
-    return _running.plan(comm, "allreduce", bytearray(1), "max", "auto")
+    return _plans.plan(comm, "allreduce", bytearray(b"\0"), "max", "auto")
 
 
 def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
@@ -485,7 +489,7 @@ def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
 
     If any has failed, the first error is raised once all have ended.
     """
-    return _running.waitall(works)
+    return _calls.waitall(works)
 
 
 def empty(shape: int | Sequence[int], dtype: str | type = "float32", comm: Comm = None) -> NDArray[Any]:
@@ -600,17 +604,18 @@ def _comm(comm: Comm) -> MPI.Comm:
 
 
 def _channel(comm: Comm) -> Channel:
-    return _running.channel_of(comm)
+    return _channels.channel(comm)
 
 
-class _NotImported:
+class _LazyModule:
     """Stands for a module of hpcdl.runtime, under a global name of this one, until the first collective that needs it.
 
     Importing that starts MPI, which a data loader's worker process that imports this module must not.
     """
 
     def __init__(self, alias: str, module: str) -> None:
-        self._alias, self._module = alias, module
+        self._alias = alias
+        self._module = module
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # a tool that inspects this module
@@ -619,5 +624,15 @@ class _NotImported:
         return getattr(module, name)
 
 
-_running: Any = _NotImported("_running", "hpcdl.runtime.call")
-_uneven: Any = _NotImported("_uneven", "hpcdl.runtime.counts.call")
+if TYPE_CHECKING:
+    from hpcdl.comm import channel as _channels
+    from hpcdl.runtime import call as _calls
+    from hpcdl.runtime import fast_paths as _running
+    from hpcdl.runtime import persistent as _plans
+    from hpcdl.runtime.counts import call as _uneven
+else:
+    _channels = _LazyModule("_channels", "hpcdl.comm.channel")
+    _calls = _LazyModule("_calls", "hpcdl.runtime.call")
+    _running = _LazyModule("_running", "hpcdl.runtime.fast_paths")
+    _plans = _LazyModule("_plans", "hpcdl.runtime.persistent")
+    _uneven = _LazyModule("_uneven", "hpcdl.runtime.counts.call")

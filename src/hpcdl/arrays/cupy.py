@@ -102,8 +102,10 @@ class CupyMemory:
     def __init__(self, flat: Any) -> None:
         import cupy
 
-        self._cupy, self._bytes = cupy, flat.view(np.uint8)
-        self.address, self.nbytes = int(flat.data.ptr), int(flat.nbytes)
+        self._cupy = cupy
+        self._bytes = flat.view(np.uint8)
+        self.address = int(flat.data.ptr)
+        self.nbytes = int(flat.nbytes)
 
     def synchronize(self) -> None:
         self._cupy.cuda.get_current_stream().synchronize()

@@ -40,7 +40,8 @@ def leave_device_unchosen() -> None:
 
 def _has_context(index: int) -> bool:
     """Return whether this process has opened that CUDA device; True if the driver does not say. CuPy cannot ask."""
-    flags, active = ctypes.c_uint(), ctypes.c_int(1)
+    flags = ctypes.c_uint()
+    active = ctypes.c_int(1)
     with suppress(OSError, AttributeError):
         _driver().cuDevicePrimaryCtxGetState(index, ctypes.byref(flags), ctypes.byref(active))
     return bool(active.value)
@@ -182,7 +183,8 @@ class Claim:
     _entered = False
 
     def __init__(self, device: Device, ready: list[Event]) -> None:
-        self._claims, self._ready = device.claims, ready
+        self._claims = device.claims
+        self._ready = ready
 
     def enter(self) -> None:
         """Join the queue, unless it has. `leave` must follow."""
@@ -220,7 +222,9 @@ class TorchDevice(Device):
 
         super().__init__()
         self._torch: Any = torch
-        self.index, self.name, self.is_rocm = index, f"cuda:{index}", torch.version.hip is not None
+        self.index = index
+        self.name = f"cuda:{index}"
+        self.is_rocm = torch.version.hip is not None
 
     def count(self) -> int:
         return int(self._torch.cuda.device_count())
@@ -306,7 +310,9 @@ class CupyDevice(Device):
 
         super().__init__()
         self._cuda: Any = cupy.cuda
-        self.index, self.name, self.is_rocm = index, f"cuda:{index}", bool(cupy.cuda.runtime.is_hip)
+        self.index = index
+        self.name = f"cuda:{index}"
+        self.is_rocm = bool(cupy.cuda.runtime.is_hip)
         self._protected: set[tuple[int, int]] = set()
         self._freed: deque[tuple[Event, object]] = deque()
         """Protected memory whose array is gone, each until its event has passed."""
@@ -403,7 +409,8 @@ def _device(kind: type[TorchDevice | CupyDevice], index: int) -> Device:
 
 def device_of(x: Any) -> Device:
     """Return the device of an array or of a `torch.device`; `HOST` for anything that is not on a GPU."""
-    torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
+    torch = sys.modules.get("torch")
+    cupy = sys.modules.get("cupy")
     if torch is not None and isinstance(x, torch.Tensor | torch.device):
         place = x.device if isinstance(x, torch.Tensor) else x
         if place.type == "cuda":

@@ -32,7 +32,8 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
     """The family of x, and x itself or what stands for it (a view of the same memory)."""
     if isinstance(x, np.ndarray):
         return NUMPY, x
-    torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
+    torch = sys.modules.get("torch")
+    cupy = sys.modules.get("cupy")
     if torch is not None and isinstance(x, torch.Tensor):
         return TORCH, TORCH.writable(x)
     if cupy is not None and isinstance(x, cupy.ndarray):
@@ -62,7 +63,8 @@ class Vector:
 
     def __init__(self, flat: Array, dtype: str, library: AnyFamily | None = None) -> None:
         self.family: AnyFamily = library or family(flat)[0]
-        self.flat, self.dtype = flat, dtype
+        self.flat = flat
+        self.dtype = dtype
         self.size: int = flat.shape[0]
         self.itemsize: int = flat.dtype.itemsize
         self.nbytes = self.size * self.itemsize
@@ -145,7 +147,9 @@ def _movable(library: AnyFamily, x: Array) -> tuple[Array, str | Opaque]:
     """Return x, or a view in a type that its library can copy, and the type of x."""
     if library is not TORCH:
         return x, NUMPY_NAMES.get(x.dtype) or opaque(x.dtype)
-    torch, name, itemsize = sys.modules["torch"], _torch_name(x), x.element_size()
+    torch = sys.modules["torch"]
+    name = _torch_name(x)
+    itemsize = x.element_size()
     lacks_kernels = name not in TYPES or (name in ("uint16", "uint32", "uint64") and not x.is_cpu)
     if lacks_kernels and x.layout is torch.strided and not x.is_quantized:
         x = x.detach().view(getattr(torch, f"int{8 * itemsize}"))
@@ -207,7 +211,8 @@ def lengths_of(shape: int | Sequence[int], dtype: str) -> tuple[str, tuple[int, 
 
 def shares_memory(one: UserArray, other: UserArray) -> bool:
     """May two arrays have a byte in common? (Errs on the side of yes.)"""
-    (low, high), (other_low, other_high) = one.layout.bounds(), other.layout.bounds()
+    (low, high) = one.layout.bounds()
+    (other_low, other_high) = other.layout.bounds()
     if high <= other_low or other_high <= low:
         return False
     if isinstance(one.array, np.ndarray) and isinstance(other.array, np.ndarray):

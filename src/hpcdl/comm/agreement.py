@@ -14,7 +14,7 @@ from hpcdl.comm.channel import Channel, held
 from hpcdl.comm.meeting import WHERE_BITS, Message, Started, code_of, start_check
 from hpcdl.comm.memory import ROW_BYTES
 from hpcdl.compat.imports import old_names
-from hpcdl.diagnostics.record import CHECKED, ENDED, NUMBER, About, Operation, begin, now
+from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
 from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown
 from hpcdl.kernel.instructions import PENDING
 
@@ -32,7 +32,9 @@ def agree(
     if refusal is not None:
         refusal = as_argument_error(refusal)
         call = _error_text(refusal)
-    local = operation or begin(About(call, channel.key), 0, 0, None)
+    local = operation or begin(About(call, channel.key), number=0, run=0, depth=None)
+    if not local[ABOUT].comm:  # it was recorded before its arguments were examined
+        local[ABOUT] = About(call, channel.key)
     check = None
     try:
         check = start_check(channel, local, code_of(call))
@@ -57,7 +59,9 @@ def wait_for_check(
     """
     if check.state == PENDING:
         yield channel.waiting(channel.port, check)
-    lowest, highest, operation[CHECKED] = check.lowest, check.highest, check.met_ns
+    operation[CHECKED] = check.met_ns
+    lowest = check.lowest
+    highest = check.highest
     if (lowest ^ highest) >> WHERE_BITS:
         yield from _raise_mismatch(channel, operation[NUMBER], call)
     return lowest, highest
@@ -107,11 +111,13 @@ def call_and_compare(
 
     If either function fails on any rank, all ranks raise. The messages have the tag of operation `number`.
     """
-    problem, (failed, yes, no) = "", (1, 2, 4)
+    failed, yes, no = 1, 2, 4  # flags
+    problem = ""
     try:
         local = yes if predicate(made := make()) else no
     except Exception as error:
-        problem, local = _error_text(as_argument_error(error)), failed
+        problem = _error_text(as_argument_error(error))
+        local = failed
     found = yield from _flags_of_all(channel, channel.tag(number), local)
     if found & failed:
         _raise_reported_errors((yield from texts_of_all(channel, channel.tag(number), problem or "is ready")))
@@ -125,7 +131,9 @@ def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, 
 
 def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
     """Return the bitwise OR of one byte of flags over all ranks, after log2(size) rounds of messages."""
-    rank, size, received = channel.rank, channel.size, bytearray(1)
+    rank = channel.rank
+    size = channel.size
+    received = bytearray(1)
     for distance in bits(size):
         requests = (
             channel.wire.Irecv(received, (rank - distance) % size, tag),
@@ -142,7 +150,10 @@ def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None
 
 def max_over_ranks(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any, None, list[int]]:
     """Return the ranks' maximum of each value, after log4(size) rounds of point-to-point messages."""
-    rank, size, wire, distance = channel.rank, channel.size, channel.wire, 1
+    rank = channel.rank
+    size = channel.size
+    wire = channel.wire
+    distance = 1
     rows = np.empty((4, len(values)), np.int64)
     rows[:] = values
     while distance < size:
@@ -157,7 +168,8 @@ def max_over_ranks(channel: Channel, tag: int, values: Sequence[int]) -> Generat
         except BaseException:
             held.append(requests)
             raise
-        rows[0], distance = np.maximum.reduce(rows), 4 * distance
+        rows[0] = np.maximum.reduce(rows)
+        distance = 4 * distance
     return rows[0].tolist()  # type: ignore[no-any-return]
 
 
@@ -170,7 +182,8 @@ class _Requests(list[MPI.Request]):
 
 def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, list[str]]:
     """Return every rank's text in rank order, cut to ROW_BYTES, after log2(size) rounds of Bruck's all-gather."""
-    rank, size = channel.rank, channel.size
+    rank = channel.rank
+    size = channel.size
     rows = np.zeros(size, f"S{ROW_BYTES}")  # this rank's row comes first
     rows[0] = text.encode()
     # Not by an MPI collective: several operations may be in flight, and the ranks may reach them in any order.

@@ -276,7 +276,7 @@ class Channel(watch.Counted):
 
     def close(self) -> None:
         """Free the channel once its calls have completed. MPI calls this when the user's communicator is freed."""
-        latest[0] = object(), None
+        last_lookup.clear()
         if self._comm:
             self.wait_until_open()  # Open MPI crashes if it is still duplicating that communicator
             self._free_after_calls()
@@ -320,8 +320,9 @@ class Channel(watch.Counted):
     def forget_plans(self) -> None:
         """Empty the cache of plans, and free their requests and the spare scratch."""
         plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
-        for plan in () if MPI.Is_finalized() else list(plans.values()):
-            plan.free()
+        if not MPI.Is_finalized():
+            for plan in list(plans.values()):
+                plan.free()
         program, self.route = getattr(self.route, "program", None), ...
         if program and not MPI.Is_finalized():
             program.Free()
@@ -336,9 +337,20 @@ _keyval = MPI.KEYVAL_INVALID
 _first = threading.Lock()
 
 
-latest: list[tuple[object, Any]] = [(object(), None)]
-"""The communicator of the latest lookup and its channel, as MPI's attribute lookup takes half a microsecond. They are
-one tuple, so that threads read and replace them together."""
+class _LastLookup:
+    """A cache of one communicator and its channel, as MPI's attribute lookup takes half a microsecond."""
+
+    __slots__ = ("comm_and_channel",)
+    comm_and_channel: tuple[object, Any]
+    """One tuple, so that threads read and replace both at once."""
+
+    def clear(self) -> None:
+        """Make the next lookup miss. None would not do, as it stands for COMM_WORLD."""
+        self.comm_and_channel = object(), None
+
+
+last_lookup = _LastLookup()
+last_lookup.clear()
 
 
 def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
@@ -348,21 +360,25 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     intracommunicator, and HpcdlError if the channel was interrupted.
     """
     found: Any
-    last, found = latest[0]
-    if comm is last and not found.interrupted:
+    last_comm, found = last_lookup.comm_and_channel
+    if comm is last_comm and not found.interrupted:
         return found  # type: ignore[no-any-return]
-    given, comm = comm, MPI.COMM_WORLD if comm is None else comm
+    given = comm
+    if comm is None:
+        comm = MPI.COMM_WORLD
     if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the communicator, so it must not call")
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, got {comm!r}")
-    found = (None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)) or attach_channel(comm, blocking=waits)
+    found = None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)
+    if found is None:
+        found = attach_channel(comm, blocking=waits)
     if waits and found.opening is not None:
         found.wait_until_open()
     if found.interrupted:
         raise_interrupted()
     if found.opening is None:
-        latest[0] = given, found
+        last_lookup.comm_and_channel = given, found
     return found  # type: ignore[no-any-return]
 
 

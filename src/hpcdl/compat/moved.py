@@ -109,6 +109,7 @@ NAMES = {
         "tasks.images": "CLASSES FASHION Part hold_out read_csv read_folder",
     },
     "run": {"launch": ALL},
+    "runtime.call": {"runtime.fast_paths": "QueuedWork barrier run start", "runtime.persistent": "plan plan_bound"},
     "runtime.device": {"runtime.device.by_mpi": ALL},
     "runtime.host": {"runtime.host.programs": ALL},
     "sgd": {"compat.sgd": "Stream"},
@@ -139,6 +140,7 @@ RENAMED = {
     "comm.errors": {"together": "raise_on_all_ranks", "alike": "require_equal"},
     "comm.meeting": {"ask": "start_check"},
     "diagnostics.record": {"CAME": "CHECKED"},
+    "runtime.call": {"Asked": "CallRequest"},
     "runtime.plan": {"Ground": "Owner"},
 }
 """Names that a module used to have, each with today's name there. Its `__getattr__` must call `old_name`."""

@@ -1,7 +1,9 @@
 """From a call's arguments to its messages. docs/explanation/architecture.md has the way, and a glossary.
 
 reference.py    a schedule straight to Isend and Irecv: what everything else here does faster
-call.py         the steps of every call: bind the arrays, find the plan, check, run
+call.py         the general path of a call: bind, compile, check, run
+fast_paths.py   where the public functions enter; the C kernel's shortcut for cached plans on host arrays
+persistent.py   plans, which are bound, compiled and checked once
 compile/        a signature becomes a script or a routine; pure functions, without MPI
 proof/          plays what all ranks have compiled, symbolically
 host/           running on host memory

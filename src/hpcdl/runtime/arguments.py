@@ -56,19 +56,24 @@ def bind(
     )
     try:
         if type(source) is ndarray and source.flags.carray:
-            dtype, x_buffer = NUMPY_NAMES[source.dtype], source
+            dtype = NUMPY_NAMES[source.dtype]
+            x_buffer = source
         else:
             dtype, x_buffer = _plain_tensor(source)
         if target is None:
-            out_buffer, shape, result = x_buffer, None, source if has_result else None
+            out_buffer = x_buffer
+            shape = None
+            result = source if has_result else None
         else:
             if type(target) is ndarray and target.flags.carray:
-                out_dtype, out_buffer = NUMPY_NAMES[target.dtype], target
+                out_dtype = NUMPY_NAMES[target.dtype]
+                out_buffer = target
             else:
                 out_dtype, out_buffer = _plain_tensor(target)
             if out_dtype != dtype or overlap(x_buffer, out_buffer):
                 raise ValueError
-            shape, result = target.shape, target
+            shape = target.shape
+            result = target
         if op is not None and type(op) is not str:
             op = op_name(op)
         signature = collective, dtype, source.shape, shape, op, algorithm, root, counts, "private"
@@ -131,7 +136,8 @@ def _bind_arrays(
     channel: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
     """Bind a call to captured arrays. For device arrays, also note whether this rank offers CUDA IPC and NCCL."""
-    source, target = arrays.x, arrays.target
+    source = arrays.x
+    target = arrays.target
     compiled = arrays.compile(
         channel, collective, op, algorithm, root, counts, "device" if source.device else "private"
     )
@@ -139,7 +145,8 @@ def _bind_arrays(
         return _bind_in_place(channel, compiled, source.host, None, arrays)
     if arrays.turn is None:
         return compiled, (source.host, target.host), PRIVATE, None, arrays
-    device, arrays.algorithm = arrays.turn.device, algorithm
+    device = arrays.turn.device
+    arrays.algorithm = algorithm
     arrays.peers = None if writer_named(algorithm) in (Writer.NATIVE, Writer.NCCL) else ipc.offer(channel, device)
     arrays.nccl = routes.offer(channel, device, algorithm)
     offers = OFFERS_IPC * bool(arrays.peers) + OFFERS_NCCL * bool(arrays.nccl)
@@ -224,7 +231,8 @@ class Arrays:
         """Wrap x and out for this rank's role. Raise ValueError or TypeError if they cannot be used."""
         x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
         self._result = None if not has_result else x if out is None else out.given if type(out) is Parts else out
-        reduced, broadcasts = collective in _REDUCING, collective == "broadcast" and channel.rank == root
+        reduced = collective in _REDUCING
+        broadcasts = collective == "broadcast" and channel.rank == root
         self.x = self.target = as_user_array(
             x, is_read=True, writable=out is None and has_result and not broadcasts, reduced=reduced
         )
@@ -254,7 +262,8 @@ class Arrays:
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
         """Return the plan of a call on these arrays."""
-        x, out = self.x, None if self.target is self.x else self.target.layout.shape
+        x = self.x
+        out = None if self.target is self.x else self.target.layout.shape
         compiled = compiled_for(
             channel, (collective, x.element, x.layout.shape, out, op, algorithm, root, counts, kind)
         )
@@ -264,7 +273,8 @@ class Arrays:
 
     def _check_out(self, collective: str) -> None:
         """Raise if out differs from x in type or kind of memory, or overlaps it in a way that is not in place."""
-        x, out = self.x, self.target
+        x = self.x
+        out = self.target
         if out.element != x.element or (x.device and x.family) is not (out.device and out.family):
             raise UnsupportedArrayError(
                 f"out is of type {out.element} and x of type {x.element}: the types must be equal, and the arrays "

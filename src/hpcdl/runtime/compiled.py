@@ -60,8 +60,13 @@ class Compiled:
         """Compile the signature for this rank. Raise ValueError or TypeError if the call cannot be served."""
         position = channel.position
         self._code = code = compile_call(signature, position)
-        self.signature, self.n, self.writer, call = signature, code.n, code.algorithm.writer, code.call
-        self.in_memory, self.piggybacks, self.lines = code.in_memory, code.cargo is not None, code.script.length
+        self.signature = signature
+        self.n = code.n
+        self.writer = code.algorithm.writer
+        call = code.call
+        self.in_memory = code.in_memory
+        self.piggybacks = code.cargo is not None
+        self.lines = code.script.length
         if code.routine is not None:
             self.routine = code.routine.load()
         elif code.ballot is not None:
@@ -98,7 +103,8 @@ class Compiled:
     def program(self) -> Routine | Program | None:
         """The kernel routine or program that each call starts, check included; None for the check alone."""
         if self._balanced is not None:
-            self.scratch_bytes, self._loaded = self._code.script.scratch_bytes, self._balanced.for_calls()
+            self.scratch_bytes = self._code.script.scratch_bytes
+            self._loaded = self._balanced.for_calls()
         elif self.routine is None and not self.piggybacks:
             if self.runs_in_kernel and self._code.script.ahead_if_fast:
                 self._load(programs.following_the_link(self._code))
@@ -123,7 +129,8 @@ class Compiled:
 
     def _load(self, listing: Listing) -> int:
         """Load the listing into the kernel as this plan's program, and return its number of lines."""
-        self._loaded, self.scratch_bytes = listing.load(), listing.scratch_bytes
+        self._loaded = listing.load()
+        self.scratch_bytes = listing.scratch_bytes
         return len(listing.lines)
 
     def header(self, form: str) -> tuple[About, int]:
@@ -147,7 +154,9 @@ class Compiled:
         It holds the `program`, whether an array is written, the address ranges in which x needs another plan, and the
         description and hash of the blocking and of the non-blocking form.
         """
-        call, rank, (nonblocking_header, code) = self.signature, self._code.position.rank, self.nonblocking_header
+        call = self.signature
+        rank = self._code.position.rank
+        (nonblocking_header, code) = self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
         if returns_a_view or not self.runs_in_kernel or (call.collective, rank) == ("exscan", 0):
             return None

@@ -13,7 +13,7 @@ from hpcdl.runtime.compile.script import MORE, OUT, X
 from hpcdl.runtime.compiled import Compiled
 from hpcdl.runtime.device.call import DeviceCall
 from hpcdl.runtime.host import programs
-from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.plan import PERSISTENT, Steps
 
 
 class Execution:
@@ -31,12 +31,14 @@ class Execution:
         """Allocate the script's scratch, on the arrays' device or on the host."""
         script = compiled.script
         assert script is not None
-        self._channel, self._script, scratch = channel, script, None
+        self._channel = channel
+        self._script = script
+        scratch = None
         if arrays is not None and arrays.turn is not None:
-            self.device = DeviceCall(channel, compiled, arrays, arrays.turn, persistent=form == "plan_")
+            self.device = DeviceCall(channel, compiled, arrays, arrays.turn, persistent=form == PERSISTENT)
             self.native = self.device.native
         else:
-            scratch = programs.take_scratch([] if form == "plan_" else channel.spare, script.scratch_bytes)
+            scratch = programs.take_scratch([] if form == PERSISTENT else channel.spare, script.scratch_bytes)
             if compiled.writer is Writer.NATIVE:
                 self.native = native.Reduction(channel, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
         self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]

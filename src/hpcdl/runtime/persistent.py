@@ -5,22 +5,84 @@ The ranks compared the call when they made the plan, so its runs may come in any
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from mpi4py import MPI
+
+from hpcdl.arrays.host import Array
+from hpcdl.comm.agreement import agree, wait_for_check
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import KERNEL_WAIT_NS, new_port
+from hpcdl.comm.channel import channel as channel_of
+from hpcdl.comm.meeting import KERNEL_WAIT_NS, new_port, start_check
 from hpcdl.comm.progress import in_flight, wait
 from hpcdl.comm.queues import Queues
-from hpcdl.diagnostics.record import ENDED, About, begin, now
+from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
 from hpcdl.kernel.instructions import DONE
-from hpcdl.runtime.arguments import Arrays
+from hpcdl.runtime.arguments import Arrays, Bound, bind_any
+from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
+from hpcdl.runtime.compile.script import whole_lines
 from hpcdl.runtime.compiled import Compiled
 from hpcdl.runtime.execution import Execution
-from hpcdl.runtime.host.shortcut import shortcut_plan
-from hpcdl.runtime.plan import Plan, Steps, finish
+from hpcdl.runtime.host.shortcut import COMPLETED, shortcut_plan
+from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, PERSISTENT, Plan, Steps, finish
+from hpcdl.tuning import short
 
 MAX_PERSISTENT = 1000
 """The most persistent requests of one plan: MPICH 4 has 2**18 in all."""
+
+
+def plan(
+    comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array = None, root: int = 0
+) -> Plan:
+    """Return a persistent plan of a collective on these arrays. All ranks must call it."""
+    channel = channel_of(comm)
+    return plan_bound(channel, partial(bind_any, channel, collective, x, op, algorithm, out, root))
+
+
+def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
+    """Bind, compile and check a call, and return a `Plan` that runs it. If any rank fails, all ranks raise.
+
+    The ranks fall back to messages if their arrays are in different kinds of memory, or if no shared memory is left.
+    """
+    try:
+        bound = bind_and_compile()
+        compiled, buffers, location, _, arrays = bound
+        execution = Execution(channel, PERSISTENT, compiled, buffers, arrays) if compiled.script else None
+    except Exception as error:
+        finish(agree(channel, "", error))  # which raises on all ranks
+        raise
+    assert arrays is not None
+    about, call_hash = compiled.header(PERSISTENT)
+    check = queues = None
+    operation = begin(about, number=0, run=0, depth=USER_FRAME_DEPTH)
+    try:
+        check = start_check(channel, operation, call_hash | location)
+        lowest, highest = finish(wait_for_check(channel, operation, about.call, check))
+        if lowest == highest and compiled.in_memory:
+            making_queues = channel.new_queues(*_slot_bytes(channel, compiled))
+            queues = finish(making_queues, lambda request: wait(channel.polled(request)))
+        if lowest != highest or (compiled.in_memory and queues is None):
+            compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, lowest, highest))
+        return make(channel, operation[NUMBER], compiled, buffers, arrays, execution, queues)
+    except BaseException as error:
+        channel.interrupt(error, check)
+        raise
+    finally:
+        operation[ENDED] = now()
+
+
+def _slot_bytes(channel: Channel, compiled: Compiled) -> tuple[int, int]:
+    """Return the bytes of a shared-memory slot in a persistent plan's inward queue, and in its outward queue."""
+    # In an alltoallv each rank has another length, and all must ask for the same slots.
+    nbytes = channel.slot_bytes if compiled.signature.collective == "alltoallv" else whole_lines(compiled.about.nbytes)
+    if compiled.piggybacks:
+        collective = compiled.signature.collective
+        from_each = collective in ("gather", "scatter", "scan", "exscan")
+        nbytes *= channel.size if from_each else len(channel.node) if collective == "alltoall" else 1
+        return (min(nbytes, short.slot_bytes(len(channel.nodes))),) * 2
+    return 0, 0 if compiled.signature.kind == "shared" else min(channel.slot_bytes, len(channel.node) * nbytes)
 
 
 def make(
@@ -33,8 +95,9 @@ def make(
     queues: Queues | None,
 ) -> Plan:
     """Return the persistent plan of a call that was checked as operation `number`. All ranks must call it."""
-    about, _ = compiled.header("")  # a copy, as a plan's users modify it
-    script, tag = compiled.script, channel.tag(number)
+    about, _ = compiled.header(BLOCKING)  # a copy, as a plan's users modify it
+    script = compiled.script
+    tag = channel.tag(number)
     if execution is None or script is None:
         return _KernelPlan(channel, number, about, arrays, queues, (compiled.routine, buffers, tag))
     if execution.device is not None:
@@ -73,7 +136,7 @@ class _KernelPlan(Plan):
 
         def steps() -> Steps:
             arrays.x.pack()
-            started = port.start(None, work, buffers, tag, 0)
+            started = port.start(None, work, buffers, tag, NO_WAIT_NS)
             if started.state != DONE:
                 yield channel.waiting(port, started)
 
@@ -86,7 +149,7 @@ class _KernelPlan(Plan):
         if self.state != "idle":
             self._refuse()
         if self._kernel is None:
-            operation = self.enter(1)
+            operation = self.enter(depth=1)
             try:
                 return finish(self.steps())
             finally:
@@ -97,7 +160,7 @@ class _KernelPlan(Plan):
             begun = (
                 None if in_flight else shortcut_plan(self._kernel, self.about, self.number, self.runs, KERNEL_WAIT_NS)
             )
-            if begun is not True:
+            if begun is not COMPLETED:
                 self._finish(begun)
             if self.state == "in flight":
                 self.state = "idle"
@@ -108,10 +171,12 @@ class _KernelPlan(Plan):
 
     def _finish(self, begun: tuple[Any, ...] | None) -> None:
         """Wait for a run that the C shortcut has `begun`, or else do all of it."""
-        operation = begun[2] if begun else begin(self.about, self.number, self.runs, 2)
+        operation = begun[2] if begun else begin(self.about, self.number, self.runs, depth=2)
         try:
             port, work, buffers, tag = begun[0] if begun else self._kernel
-            started = begun[3] if begun else port.start(None, work, buffers, tag, 0 if in_flight else KERNEL_WAIT_NS)
+            started = (
+                begun[3] if begun else port.start(None, work, buffers, tag, NO_WAIT_NS if in_flight else KERNEL_WAIT_NS)
+            )
             if started.state != DONE:
                 wait(self._channel.waiting(port, started))
         finally:

@@ -45,6 +45,13 @@ class Owner(Protocol):
 
 
 NAMELESS = About("a collective", "")
+"""The flight recorder's description of a call whose arguments have not been examined yet."""
+
+BLOCKING, NONBLOCKING, PERSISTENT = "", "i", "plan_"
+"""The three forms of a collective, as the prefixes of their names."""
+
+NO_WAIT_NS = 0
+"""As the C kernel's `patience_ns`: return as soon as there is nothing to do."""
 
 
 class Plan(OldPlanMembers):
@@ -71,7 +78,9 @@ class Plan(OldPlanMembers):
         stream: Callable[[], Any] | None = None,
     ) -> None:
         """Register a plan with its communicator. Each of `scripts` gives the steps of a run; they take turns."""
-        self._owner, self._scripts, self.result = ground, scripts, result
+        self._owner = ground
+        self._scripts = scripts
+        self.result = result
         self.about, self.number = about, number  # None if its runs are part of another operation
         self._stream = stream
         self.state: Literal["idle", "in flight", "interrupted", "closed"] = "idle"
@@ -115,7 +124,7 @@ class Plan(OldPlanMembers):
 
     def __call__(self) -> Any:
         """Run the collective on the arrays' current contents, and return what the blocking function would."""
-        operation = self.enter(1)
+        operation = self.enter(depth=1)
         try:
             return finish(self.steps())
         finally:
@@ -140,7 +149,7 @@ class Plan(OldPlanMembers):
 
     def start(self, *, aside: bool = False) -> Work:
         """Start the collective, and return its `Work`. With `aside`, only waiting for that work advances it."""
-        return Work(self.steps(), self.enter(None if aside else 1), aside=aside, ground=self._owner)
+        return Work(self.steps(), self.enter(depth=None if aside else 1), aside=aside, ground=self._owner)
 
     def close(self) -> None:
         """Free the requests; the plan cannot be called any more. Local: the other ranks need not take part."""
@@ -199,7 +208,8 @@ class Work:
         A work that is `aside` advances only when it is itself waited for or tested. Any other is registered as in
         flight, and its channel `ground` is not freed before it ends.
         """
-        self._steps, self._operation = steps, operation
+        self._steps = steps
+        self._operation = operation
         operation[WAITS] = 0
         operation[NEEDED:] = operation[NEEDED:] or [0]
         self._lock = threading.Lock()
@@ -242,9 +252,11 @@ class Work:
                     return
                 self._awaited = next(self._steps)
         except StopIteration as end:
-            self._value, self._done = end.value, True
+            self._value = end.value
+            self._done = True
         except BaseException as error:
-            self._error, self._done = error, True
+            self._error = error
+            self._done = True
             self._steps.close()  # the error may have come from `is_done`, outside the steps
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C

@@ -112,7 +112,9 @@ def write_hierarchy(code: Code) -> None:
 
     `by_node` uses shared memory inside a node where it can. A streamed all-reduce can move work away from slow nodes.
     """
-    call, position, algorithm = code.call, code.position, _schedule_of(code)
+    call = code.call
+    position = code.position
+    algorithm = _schedule_of(code)
     code.in_memory = algorithm.all_lanes and shares_memory(call, position)
     if code.in_memory and len(position.nodes) == 1:
         write_shared(code)
@@ -121,7 +123,10 @@ def write_hierarchy(code: Code) -> None:
     if is_streamed and call.collective == "allreduce":
         group, lane = by_node.lane_of(algorithm, position.nodes, position.rank, code.n)
         _open_ballot(code, group, lane.size)
-    script, vectors, nodes, rank = code.script, _copy_input_to_result(code), position.nodes, position.rank
+    script = code.script
+    vectors = _copy_input_to_result(code)
+    nodes = position.nodes
+    rank = position.rank
     if _write_for_gpus(code, vectors):
         return
     if code.in_memory:
@@ -136,7 +141,8 @@ def write_hierarchy(code: Code) -> None:
 
 def write_shared(code: Code) -> None:
     """Compile a collective whose ranks are all on one node into shared-memory instructions, in `code.routine`."""
-    code.routine, code.in_memory = routine_of(code.call, code.position, code.n), True
+    code.routine = routine_of(code.call, code.position, code.n)
+    code.in_memory = True
 
 
 def write_radix(code: Code) -> None:
@@ -145,8 +151,12 @@ def write_radix(code: Code) -> None:
     Data that fits is piggybacked (`code.cargo`) on the messages that verify that all ranks make the same call.
     Persistent and longer calls send separate messages, and longer ones use no shared memory.
     """
-    call, position, script, is_short = code.call, code.position, code.script, code.is_short
-    rides, check = is_short and not code.persistent, position.check
+    call = code.call
+    position = code.position
+    script = code.script
+    is_short = code.is_short
+    rides = is_short and not code.persistent
+    check = position.check
     code.in_memory = is_short and shares_memory(call, position)
     nodes = check.nodes if is_short else tuple(zip(range(position.size)))
     schedule, placement = as_radix(call, code.n, position.rank, nodes)
@@ -166,7 +176,8 @@ def _goes_unpacked(code: Code) -> bool:
 
     They can if each has one piece. A plan has no check to ride on, and on a fabric a round costs less than long copies.
     """
-    call, position = code.call, code.position
+    call = code.call
+    position = code.position
     if not code.is_short or call.counts is not None or call.collective in SCANS:
         return False
     pieces = position.size if call.collective in ("allgather", "alltoall", "reduce_scatter") else 1
@@ -209,16 +220,20 @@ def _schedule_of(code: Code) -> Algorithm:
 
 def _rank_schedule(code: Code) -> RankSchedule:
     """Return this rank's rounds of sends and receives. Nodes found slow or late get no part of the vector to add."""
-    call, position, algorithm = code.call, code.position, _schedule_of(code)
+    call = code.call
+    position = code.position
+    algorithm = _schedule_of(code)
     if code.ballot and code.ballot.shares:
         algorithm = with_shares(algorithm, code.ballot.shares)
-    ranks, whole = range(position.size), Span(0, code.n)
+    ranks = range(position.size)
+    whole = Span(0, code.n)
     return collectives.program(call.collective, algorithm, ranks, position.rank, whole, call.root, call.edges)
 
 
 def _write_rounds(code: Code, vectors: Vectors) -> None:
     """Append this rank's rounds of the schedule to the script, as MPI messages of bounded length."""
-    rank, size = code.position.rank, code.position.size
+    rank = code.position.rank
+    size = code.position.size
     divisor = divisor_of(code.call, rank, size)
     messages.write(code.script, _rank_schedule(code), _schedule_of(code), vectors, rank, size, divisor, _pacing(code))
 
@@ -229,21 +244,25 @@ def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
     It does so if NCCL carries the messages. Over MPI it does so for 3 to `PEERS` GPUs that add 16-bit floats in
     float32, or that add in rank order on one node.
     """
-    call, rank, size = code.call, code.position.rank, code.position.size
+    call = code.call
+    rank = code.position.rank
+    size = code.position.size
     algorithm = _schedule_of(code)
     adds_in_rank_order = algorithm.ordered and call.op is not None and len(code.position.nodes) == 1
     by_mpi = call.kind == "device" and 2 < size <= messages.PEERS
     if call.kind != "nccl" and not (by_mpi and (adds_in_rank_order or widens(call.dtype, call.op))):
         return False
     longest = messages.MESSAGE_BYTES if by_mpi else None
-    schedule, divisor = _rank_schedule(code), divisor_of(call, rank, size)
+    schedule = _rank_schedule(code)
+    divisor = divisor_of(call, rank, size)
     rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, code.position.node, longest)
     return True
 
 
 def _write_pairwise(code: Code) -> None:
     """Write a gather, scatter or all-to-all, in which each piece goes straight to its rank."""
-    rank, size = code.position.rank, code.position.size
+    rank = code.position.rank
+    size = code.position.size
     write = rounds.write_pairwise if code.call.kind == "nccl" else messages.write_pairwise
     write(code.script, *by_peer(code.call, code.n, rank, size), rank, size)
 
@@ -253,7 +272,10 @@ def _copy_input_to_result(code: Code) -> Vectors:
 
     For every collective, return where the input and the result lie.
     """
-    call, n, rank, size = code.call, code.n, code.position.rank, code.position.size
+    call = code.call
+    n = code.n
+    rank = code.position.rank
+    size = code.position.size
     vectors = vectors_of(call, n, rank, size)
     if call.collective == "allgather" or (call.collective, call.root) == ("broadcast", rank):
         lo, hi = call.share(n, rank, size) if call.collective == "allgather" else (0, n)
@@ -267,7 +289,8 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
     The ranks of `group`, which reduce `length` elements together, then time each other's messages, so that later calls
     can give slow or late ones nothing to add.
     """
-    call, position = code.call, code.position
+    call = code.call
+    position = code.position
     if call.collective == "allreduce" and call.kind in HOST and Ballot.pays(len(group), length * code.script.itemsize):
         code.ballot = Ballot(group, position.rank, code.spared, polled=code.persistent)
         code.script.scratch_bytes = whole_lines(position.check.scratch_bytes)  # terms may arrive during the check
@@ -275,12 +298,17 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
 
 def _pacing(code: Code) -> Pacing:
     """Return the call's pipelining options, such as the segment length. Only host arrays between nodes get one."""
-    call, position, segment_bytes, coded = code.call, code.position, None, set[int]()
+    call = code.call
+    position = code.position
+    segment_bytes = None
+    coded = set[int]()
     if len(position.nodes) > 1 and call.kind in HOST:
         lanes = min(position.shape.sizes) if code.algorithm.all_lanes else 1
-        nbytes, nodes = code.n * code.script.itemsize // lanes, len(position.nodes)
+        nbytes = code.n * code.script.itemsize // lanes
+        nodes = len(position.nodes)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
         if code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
             coded = {*range(position.size)} - {*position.node}
-    mirrored, on_fabric = call.collective == "allreduce", segment_bytes is not None and not position.over_tcp
+    mirrored = call.collective == "allreduce"
+    on_fabric = segment_bytes is not None and not position.over_tcp
     return Pacing(call.kind == "device", segment_bytes, mirrored, code.ballot, coded, on_fabric)

@@ -15,19 +15,20 @@ from typing import Any
 from mpi4py import MPI
 from numpy import ndarray
 
-from hpcdl.comm.channel import Channel, latest
+from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import in_flight
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, begin, now, readers
 from hpcdl.kernel.instructions import DONE, PENDING
 from hpcdl.runtime.arguments import bind_any, storage_of
-from hpcdl.runtime.call import QueuedWork, plan_bound
 from hpcdl.runtime.counts import exchanged
 from hpcdl.runtime.counts.exchanged import Arguments, Kind
 from hpcdl.runtime.counts.rooted import Rooted
 from hpcdl.runtime.counts.shortcut import Exchange, route_of, start_exchange
 from hpcdl.runtime.counts.uneven import Allgatherv, Alltoallv, Alltoallw
+from hpcdl.runtime.fast_paths import QueuedWork
+from hpcdl.runtime.persistent import plan_bound
 from hpcdl.runtime.plan import NAMELESS, Plan, Steps, Work, finish
 
 KINDS: dict[str, Kind] = {
@@ -41,8 +42,8 @@ KINDS: dict[str, Kind] = {
 
 def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
     """Run a blocking call, and return its result. `arguments` has the fields of `Arguments`."""
-    last, channel = latest[0]
-    if comm is not last or channel.interrupted:
+    last_comm, channel = last_lookup.comm_and_channel
+    if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm)
     route = route_of(channel) if channel.route is ... else channel.route
     try:
@@ -51,7 +52,7 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
         channel.interrupt(error, arguments)
         raise
     if found is ...:
-        operation, given = begin(NAMELESS, 0, 0, 2), Arguments._make(arguments)
+        operation, given = begin(NAMELESS, number=0, run=0, depth=2), Arguments._make(arguments)
         steps = exchanged.steps(channel, operation, KINDS[given.collective], given)
     elif type(found) is Exchange:
         operation, steps = found.begun[2], _steps_after_start(channel, "", found)
@@ -65,9 +66,9 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
 
 def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
     """Start a non-blocking call, and return its `Work`. `arguments` has the fields of `Arguments`."""
-    last, channel = latest[0]
-    if comm is not last or channel.interrupted:
-        channel = channel_of(comm, False)
+    last_comm, channel = last_lookup.comm_and_channel
+    if comm is not last_comm or channel.interrupted:
+        channel = channel_of(comm, waits=False)
     collective, x, _, _, out, out_counts, _, _, _ = arguments
     # With counts, iallgatherv is one call whose check compares them, and on GPUs chooses the route.
     if channel.opening is None and (out_counts is None or collective != "allgatherv"):
@@ -86,7 +87,7 @@ def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
 def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
     """Return a persistent plan, whose lengths the ranks exchange here. `arguments` has the fields of `Arguments`."""
     channel, given = channel_of(comm), Arguments._make(arguments)
-    operation = begin(NAMELESS, 0, 0, 2)
+    operation = begin(NAMELESS, number=0, run=0, depth=2)
     try:
         pieces, counts = finish(exchanged.exchange_lengths(channel, operation, "plan_", KINDS[given.collective], given))
     finally:
@@ -110,7 +111,7 @@ class _ExchangeWork(QueuedWork):
 
     _deliver = staticmethod(_result)
 
-    def _remaining(self, begun: tuple[Any, ...], result: Any, keep_alive: object) -> Steps:
+    def _remaining(self, pending: tuple[Any, ...], result: Any, keep_alive: object) -> Steps:
         return _steps_after_start(self._channel, "i", result, keep_alive)
 
 

@@ -18,12 +18,13 @@ from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import PRIVATE, Started
 from hpcdl.diagnostics.record import ABOUT, Operation
 from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, storage_of
-from hpcdl.runtime.call import plan_bound, rejoin, start_bound, steps_of
+from hpcdl.runtime.call import rejoin, start_bound, steps_of
 from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
 from hpcdl.runtime.counts.exchanged import Arguments, Pieces
 from hpcdl.runtime.counts.parts import Listed, displaced
 from hpcdl.runtime.counts.shortcut import route_of
+from hpcdl.runtime.persistent import plan_bound
 from hpcdl.runtime.plan import Plan, Steps, Work
 
 

@@ -36,10 +36,14 @@ class MpiTransfer:
 
         It allocates the scratch buffer. `peers` holds the CUDA IPC links if all ranks can use them, and is else None.
         """
-        self._script, self._channel, self._device, self._peers = script, channel, device, peers
+        self._script = script
+        self._channel = channel
+        self._device = device
+        self._peers = peers
         self._links: dict[int, IpcLink] = {}
         self.is_cuda_aware = mpi_reads_devices(device.is_rocm)
-        self._x, self._out = x, out
+        self._x = x
+        self._out = out
         self._is_short = bool(script.messages) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES
         self.scratch_bytes = script.scratch_bytes
         if not self._is_short or self.is_cuda_aware or peers is not None:  # else it runs on the host
@@ -63,19 +67,18 @@ class MpiTransfer:
         Short arrays whose messages would pass through host memory anyway are reduced there instead. The communication
         stream must be current whenever the generator is resumed.
         """
-        script, channel, device, links, is_cuda_aware = (
-            self._script,
-            self._channel,
-            self._device,
-            self._links,
-            self.is_cuda_aware,
-        )
+        script = self._script
+        channel = self._channel
+        device = self._device
+        links = self._links
+        is_cuda_aware = self.is_cuda_aware
         if self._is_short and not (is_cuda_aware or links):
             yield from on_host.run(script, channel, device, self._x, self._out, tag)
             return
         if not is_cuda_aware:
             channel.pinned.reserve(device, _staged_bytes(script, links))
-        lanes, messages = _Lanes(channel, device, tag, links, is_cuda_aware=is_cuda_aware), list[DeviceMessage]()
+        lanes = _Lanes(channel, device, tag, links, is_cuda_aware=is_cuda_aware)
+        messages = list[DeviceMessage]()
         traffic.sent_bytes += script.sent_bytes
         try:
             for line in script.lines:
@@ -108,13 +111,11 @@ class _Lanes:
 
         `links` are the peers that CUDA IPC reaches, and `is_cuda_aware` says whether MPI accepts device pointers.
         """
-        self._channel, self._device, self._tag, self._links, self._is_cuda_aware = (
-            channel,
-            device,
-            tag,
-            links,
-            is_cuda_aware,
-        )
+        self._channel = channel
+        self._device = device
+        self._tag = tag
+        self._links = links
+        self._is_cuda_aware = is_cuda_aware
         self._lanes: dict[tuple[int, bool | None], Lane] = {}
         self._busy: dict[Lane, None] = {}
         self.latest_event = LatestEvent(device)
@@ -157,7 +158,8 @@ def _staged_bytes(script: Script, links: dict[int, IpcLink]) -> int:
 
     At most PIECES messages per peer and direction hold a buffer. Peers in `links` use CUDA IPC, and need none.
     """
-    rounds, counts = [0], Counter[tuple[type, int]]()
+    rounds = [0]
+    counts = Counter[tuple[type, int]]()
     for number, post in enumerate(line for line in script.lines if isinstance(line, Post)):
         if number in script.rounds:
             rounds.append(0)

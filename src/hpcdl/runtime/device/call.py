@@ -50,9 +50,14 @@ class DeviceCall:
         Allocating now raises a lack of memory before the ranks check that their arguments match. `turn` orders the
         collective after the caller's kernels, and a `persistent` one can be run repeatedly.
         """
-        script, device, target = compiled.script, turn.device, arrays.target
+        script = compiled.script
+        device = turn.device
+        target = arrays.target
         assert script is not None
-        self._channel, self._arrays, self._turn, self._persistent = channel, arrays, turn, persistent
+        self._channel = channel
+        self._arrays = arrays
+        self._turn = turn
+        self._persistent = persistent
         self._nbytes = compiled.about.nbytes
         peers, self._connection = (arrays.peers, arrays.nccl) if compiled.signature.kind == "device" else (None, None)
         if settings.NCCL_REQUIRED and arrays.nccl and compiled.signature.kind != "device":
@@ -84,20 +89,24 @@ class DeviceCall:
 
         NCCL and IPC are connected at first use. Raise ValueError if NCCL is required but cannot be used.
         """
-        channel, algorithm = self._channel, self._arrays.algorithm
+        channel = self._channel
+        algorithm = self._arrays.algorithm
         if self._connection is not None:
             outcome = yield from self._connection.connected()
             if not (problem := self._why_not_nccl()):
                 assert self._by_nccl is not None
-                self._communicator, self._by_mpi = outcome.communicator, None
-                self.route, self.scratch_bytes = routes.NCCL, self._by_nccl.scratch_bytes
+                self._communicator = outcome.communicator
+                self._by_mpi = None
+                self.route = routes.NCCL
+                self.scratch_bytes = self._by_nccl.scratch_bytes
                 return
             if writer_named(algorithm) is Writer.NCCL:
                 raise in_step(ValueError(f"the algorithm nccl cannot be used: {routes.remedy(problem)}"))
             if self._connection.is_required:
                 raise in_step(ValueError(f"HPCDL_NCCL=require, but NCCL cannot be used: {routes.remedy(problem)}"))
         assert self._by_mpi is not None
-        self._by_nccl, by_ipc = None, (yield from self._by_mpi.connect())
+        self._by_nccl = None
+        by_ipc = yield from self._by_mpi.connect()
         self.scratch_bytes = self._by_mpi.scratch_bytes
         staged = self._host_copy is not None or not self._by_mpi.is_cuda_aware
         self.route = "" if channel.size == 1 else routes.IPC if by_ipc else routes.STAGED if staged else routes.POINTERS
@@ -166,7 +175,8 @@ class DeviceCall:
 
         If the caller will not wait for the kernels, a background thread watches them for errors.
         """
-        communicator, where = self._communicator, self._description
+        communicator = self._communicator
+        where = self._description
         assert communicator is not None and self._by_nccl is not None
         if any_failed:
             communicator.check(where)
@@ -188,7 +198,8 @@ class DeviceCall:
 
 def _bind_launches(channel: Channel, compiled: Compiled, arrays: Arrays, turn: Turn) -> Launches:
     """Return an object that launches a compiled collective's NCCL calls and GPU kernels on these arrays."""
-    x, out = arrays.x, arrays.target
+    x = arrays.x
+    out = arrays.target
     assert x.device is not None and out.device is not None
     misalignment = x.device.address % MESSAGE_ALIGNMENT, out.device.address % MESSAGE_ALIGNMENT
     if misalignment not in compiled.nccl_programs:

@@ -44,7 +44,8 @@ class Kernels:
         allocate: Callable[[int], DeviceMemory],
     ) -> None:
         """Bind the script to its input and output, and `allocate` its `scratch_bytes` and any accumulator."""
-        self._script, self._family = script, x.family
+        self._script = script
+        self._family = x.family
         needs = _needs_of(script, x.family)
         self._accumulator_offset = -(-scratch_bytes // ALIGNMENT) * ALIGNMENT
         self.scratch_bytes = scratch_bytes
@@ -67,7 +68,8 @@ class Kernels:
 
     def _bind(self, move: Move) -> list[Action]:
         """Return the functions that launch the kernels of one copy or reduction, in order."""
-        script, family = self._script, self._family
+        script = self._script
+        family = self._family
         views: dict[tuple[int, bool], Array] = {}
 
         def view(operand: Operand) -> Array:
@@ -91,12 +93,14 @@ class Kernels:
 
     def _bind_pairwise(self, move: Move, target: Array, terms: list[Array], total: Array) -> list[Action]:
         """Return launches that combine the terms two at a time in `total`, divide, and leave the result in `target`."""
-        script, family = self._script, self._family
+        script = self._script
+        family = self._family
         combine = family.ufunc(UFUNCS[str(script.op)])
         steps = [(combine, term) for term in terms[1:]]
         if move.divisor != 1:
             steps.append((family.ufunc("true_divide"), self._divisor))
-        launches, current = [], terms[0]
+        launches = []
+        current = terms[0]
         if widens(script.dtype, script.op) and not any(is_float32 for _, _, is_float32 in move.sources[:2]):
             launches.append(family.copier(total, current))  # the library would compute in 16 bits
             current = total

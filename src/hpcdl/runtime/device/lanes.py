@@ -29,7 +29,10 @@ class DeviceMessage:
 
     def __init__(self, memory: DeviceMemory, lo: int, hi: int, *, sends: bool) -> None:
         """Describe a send or receive of the bytes `lo` to `hi` of some GPU memory."""
-        self.memory, self.lo, self.hi, self.sends = memory, lo, hi, sends
+        self.memory = memory
+        self.lo = lo
+        self.hi = hi
+        self.sends = sends
 
 
 class Lane(Protocol):
@@ -50,7 +53,11 @@ class MpiLane:
 
         `latest_event` gives the CUDA event after the kernels so far, for which a message must wait.
         """
-        self._device, self._wire, self._peer, self._tag, self._latest_event = device, wire, peer, tag, latest_event
+        self._device = device
+        self._wire = wire
+        self._peer = peer
+        self._tag = tag
+        self._latest_event = latest_event
         self._waiting: deque[DeviceMessage] = deque()
         self._in_flight: deque[DeviceMessage] = deque()
 
@@ -105,7 +112,8 @@ class Staged(MpiLane):
     def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent, pool: Pool) -> None:
         """Start an empty queue of GPU messages for one peer, which pass through pinned host buffers from `pool`."""
         super().__init__(device, wire, peer, tag, latest_event)
-        self._pool, self._buffers_held = pool, 0
+        self._pool = pool
+        self._buffers_held = 0
         self._copying: deque[DeviceMessage] = deque()
 
     def _copy(self, message: DeviceMessage) -> None:
@@ -125,13 +133,15 @@ class Staged(MpiLane):
         piece = self._pool.take(message.hi - message.lo, urgent=not self._buffers_held)
         if piece is None:
             return None
-        message.piece, self._buffers_held = piece, self._buffers_held + 1
+        message.piece = piece
+        self._buffers_held = self._buffers_held + 1
         return self._waiting.popleft()
 
     def _end(self, message: DeviceMessage, piece_free: Event | None = None) -> None:
         """Mark a message as done, and return its pinned buffer to the pool, for reuse after the event `piece_free`."""
         self._pool.give(message.piece, piece_free)
-        message.done, self._buffers_held = True, self._buffers_held - 1
+        message.done = True
+        self._buffers_held = self._buffers_held - 1
 
 
 class StagedSends(Staged):

@@ -64,7 +64,8 @@ class Launches:
 
     def __init__(self, program: NcclProgram, device: Device, x: Vector, out: Vector) -> None:
         """Bind the arrays, and allocate a longer scratch if the program needs one. Nothing is launched yet."""
-        self._program, self._device = program, device
+        self._program = program
+        self._device = device
         self._family = x.family
         self._kernels = Kernels(program.script, device, x, out, program.scratch_bytes, self._shared_scratch)
         self.scratch_bytes = self._kernels.scratch_bytes
@@ -87,8 +88,11 @@ class Launches:
 
     def _launch(self, communicator: Communicator) -> None:
         """Launch the collective's kernels and NCCL groups in order, on the communication stream, without waiting."""
-        api, device, stream = communicator.api, self._device, self._device.communication_stream()
-        functions, last = vars(api), (communicator.handle, device.handle(stream))
+        api = communicator.api
+        device = self._device
+        stream = self._device.communication_stream()
+        functions = vars(api)
+        last = (communicator.handle, device.handle(stream))
         bases = [memory.address for memory in self._kernels.memories]  # a tensor's storage may have been replaced
         traffic.sent_bytes += self._program.script.sent_bytes
         with device.on(stream):
@@ -120,13 +124,13 @@ def builtin_collective(call: Signature, n: int, rank: int, size: int) -> list[Nc
     An all-gather or reduce-scatter with unequal parts becomes one broadcast or reduce for each rank.
     """
     source, target = regions_of(call, n, rank, size)
-    kind, op, items = BYTE, list[int](), ITEMSIZES[call.dtype]
+    kind = BYTE
+    op = list[int]()
+    items = ITEMSIZES[call.dtype]
     if call.op is not None:
-        kind, op, items = (
-            TYPES[COMPLEX_PARTS.get(call.dtype, call.dtype)],
-            [OPS[call.op]],
-            1 + (call.dtype in COMPLEX_PARTS),
-        )
+        kind = TYPES[COMPLEX_PARTS.get(call.dtype, call.dtype)]
+        op = [OPS[call.op]]
+        items = 1 + (call.dtype in COMPLEX_PARTS)
 
     def operation(function: str, first: int, into: int, length: int, *root: int) -> list[NcclCall]:
         """Return the call on `length` elements, from index `first` of x to index `into` of the result, if any."""
@@ -137,7 +141,8 @@ def builtin_collective(call: Signature, n: int, rank: int, size: int) -> list[Nc
         return operation("all_reduce", 0, 0, n)
     if call.collective in ("reduce", "broadcast"):
         return operation(call.collective, 0, 0, n, call.root)
-    shares, gathers = call.shares(n, size), call.collective == "allgather"
+    shares = call.shares(n, size)
+    gathers = call.collective == "allgather"
     mine = shares[rank]
     if all(share.size == mine.size for share in shares):
         if gathers:

@@ -56,7 +56,10 @@ class Ticket:
         queues its kernels on the communication stream of `device`. If `device` is None it returns a generator instead,
         which must leave no kernel running.
         """
-        self._channel, self._order, self._lock, self._began_ns = channel, _order, threading.Lock(), now()
+        self._channel = channel
+        self._order = _order
+        self._lock = threading.Lock()
+        self._began_ns = now()
         self._steps = self._agree_and_launch(tag, device, launch, failed)
         in_flight[self] = None
         self.drive()
@@ -69,7 +72,8 @@ class Ticket:
         Each rank proposes a timestamp from its logical clock. The highest counts, and calls launch in the order of
         those.
         """
-        channel, order = self._channel, self._order
+        channel = self._channel
+        order = self._order
         (any_failed,) = yield from max_over_ranks(channel, tag, [failed])
         with order.lock:
             order.clock += 1
@@ -112,7 +116,8 @@ class Ticket:
                 self._awaited = next(self._steps, None)
                 self._done = self._awaited is None
         except BaseException as error:
-            self._error, self._done = error, True
+            self._error = error
+            self._done = True
             self._steps.close()
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C

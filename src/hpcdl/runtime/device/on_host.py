@@ -36,7 +36,8 @@ def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector
     """
     if script not in _copies:
         _copies[script] = copies_of(script, in_place=out is x)
-    (downloads, uploads), stream = _copies[script], device.communication_stream()
+    (downloads, uploads) = _copies[script]
+    stream = device.communication_stream()
     start = 0 if out is x else whole_lines(x.nbytes)
     channel.pinned.reserve(device, 1)
     while (piece := channel.pinned.take(start + out.nbytes, urgent=True)) is None:

@@ -68,7 +68,8 @@ def offer(channel: Channel, device: Device, algorithm: Any) -> Connection | None
 def switched(comm: MPI.Comm | None, on: bool | None) -> Iterator[None]:
     """Turn NCCL on or off for the calls and plans made in the block. HPCDL_NCCL=0 still forbids it."""
     channel = channel_of(comm)
-    before, channel.nccl_switch = channel.nccl_switch, on
+    before = channel.nccl_switch
+    channel.nccl_switch = on
     try:
         yield
     finally:

@@ -19,8 +19,10 @@ class Turn:
         It also notes whether the collective may return before its own kernels end. Call it on the caller's thread,
         since another thread may run the collective.
         """
-        self.device, self.caller = device, device.current_stream()
-        self._ready, self.is_stream_ordered = device.ready(self.caller), is_stream_ordered()
+        self.device = device
+        self.caller = device.current_stream()
+        self._ready = device.ready(self.caller)
+        self.is_stream_ordered = is_stream_ordered()
         self.claim = Claim(device, [self._ready])
 
     def begin(self) -> None:
@@ -44,7 +46,8 @@ class Turn:
         Then make the caller's stream wait for its kernels if the call is stream-ordered, and otherwise wait on the
         host. `check_errors` is polled while waiting, and raises if the call has failed.
         """
-        device, stream = self.device, self.device.communication_stream()
+        device = self.device
+        stream = self.device.communication_stream()
         try:
             yield from self.wait_for_turn(check_errors)
             if self.caller != stream:

@@ -16,7 +16,7 @@ from hpcdl.kernel.lines import Callback, Listing
 from hpcdl.runtime.compile.compiler import Code
 from hpcdl.runtime.compile.link import on_a_fast_link, with_check, without_check
 from hpcdl.runtime.compile.script import Script
-from hpcdl.runtime.plan import Steps
+from hpcdl.runtime.plan import NO_WAIT_NS, Steps
 from hpcdl.tuning.coding import FAST_LINK_NS
 
 __all__ = ["following_the_link", "new_scratch", "program_of", "run", "take_scratch"]
@@ -48,7 +48,7 @@ def following_the_link(code: Code) -> Listing:
 
 def run(program: Program, port: Port, buffers: tuple[Any, ...], tag: int, waiting: Callable[..., Queued]) -> Steps:
     """Start a kernel program on these buffers. Unless it ends at once, yield the request `waiting(port, transfer)`."""
-    transfer = port.start(None, program, buffers, tag, 0)
+    transfer = port.start(None, program, buffers, tag, NO_WAIT_NS)
     if transfer.state == PENDING:
         yield waiting(port, transfer)
 

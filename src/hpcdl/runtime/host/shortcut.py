@@ -4,7 +4,7 @@
 
 returns None, having done nothing, unless the arrays are contiguous, the cache has a plan with a `shortcut` for their
 signature, and the port has scratch for it. Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
-It returns True if a blocking call has ended; else the plan, the buffers, the recorded operation and the port's call.
+It returns `COMPLETED` if a blocking call has ended, and else a `PendingCall`.
 
     shortcut_check(port, prepared, patience_ns)
     shortcut_plan((port, work, buffers, tag), about, number, run, patience_ns)
@@ -18,7 +18,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
@@ -26,6 +26,10 @@ from hpcdl import kernel
 from hpcdl.arrays.host import NUMPY_NAMES
 from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.diagnostics import record
+
+COMPLETED = True
+PendingCall: TypeAlias = tuple[Any, ...]
+"""A call that a shortcut has started: its plan, its buffers, its entry in the flight recorder, and the port's call."""
 
 
 def _load_shortcuts() -> tuple[Callable[..., Any], ...]:

@@ -1,0 +1,200 @@
+"""Where the public collectives enter the runtime. Each tries the C kernel's shortcut, and else goes on to call.py.
+
+The shortcut binds, checks and runs a call without any Python code, if its plan is cached and its arrays are contiguous
+host memory. A helper's call would noticeably slow a short collective, so these functions repeat a few lines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from threading import Lock
+from typing import Any
+
+from mpi4py import MPI
+from numpy import ndarray
+
+from hpcdl.arrays.host import Array
+from hpcdl.comm.agreement import wait_for_check
+from hpcdl.comm.channel import Channel, last_lookup
+from hpcdl.comm.channel import channel as channel_of
+from hpcdl.comm.meeting import KERNEL_WAIT_NS, PRIVATE
+from hpcdl.comm.progress import engine, in_flight
+from hpcdl.diagnostics.record import CHECKED, ENDED, NEEDED, WAITS, now
+from hpcdl.kernel import Run
+from hpcdl.kernel.instructions import DONE
+from hpcdl.runtime.arguments import bind, bind_later, mark_modified, storage_of
+from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
+from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
+from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
+
+_NUMPY_OR_NONE = ndarray, type(None)
+_TO_OR_FROM_ROOT = frozenset(("reduce", "gather", "scatter"))
+NOT_YET = 0
+"""In the flight recorder, the time of what has not happened."""
+
+
+def run(
+    comm: MPI.Comm | None,
+    collective: str,
+    x: Array,
+    op: Any,
+    algorithm: Any,
+    out: Array,
+    root: int = 0,
+    counts: Any = None,
+) -> Any:
+    """Run a blocking collective, and return its result: by the C kernel's shortcut if possible, else in general."""
+    last_comm, channel = last_lookup.comm_and_channel
+    if comm is not last_comm or channel.interrupted:
+        channel = channel_of(comm)
+    if not in_flight:  # the kernel would not advance other calls while it waits
+        source = x
+        target = out
+        result = x if out is None else out
+        if collective in _TO_OR_FROM_ROOT and channel.rank != root:
+            source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
+        try:
+            started = shortcut(
+                channel.port, channel.cache, collective, source, op, algorithm, target, root, KERNEL_WAIT_NS, counts
+            )
+            if started is COMPLETED:
+                return result
+            if started is not None:
+                return _wait_for_shortcut(channel, started, result)
+        except BaseException as error:
+            channel.interrupt(error, x, out)
+            raise
+    return run_blocking(channel, collective, x, op, algorithm, out, root, counts)
+
+
+def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any) -> Any:
+    """Wait for a blocking call that the C kernel's shortcut has started but not completed, and return its result."""
+    compiled, buffers, operation, check = pending
+    try:
+        return finish(rejoin(channel, operation, BLOCKING, (compiled, buffers, PRIVATE, result, None), check))
+    finally:
+        operation[ENDED] = now()
+
+
+def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Work:
+    """Start a non-blocking collective, and return its `Work`: by the C kernel's shortcut if possible."""
+    last_comm, channel = last_lookup.comm_and_channel
+    if comm is not last_comm or channel.interrupted:
+        channel = channel_of(comm, waits=False)
+    is_numpy = type(x) is ndarray and type(out) in _NUMPY_OR_NONE
+    keep_alive = (x, out) if is_numpy else (storage_of(x), storage_of(out))
+    if channel.opening is not None:
+        return start_bound(channel, partial(bind_later, channel, collective, x, op, algorithm, out, root), keep_alive)
+    source = x
+    target = out
+    result = x if out is None else out
+    if collective in _TO_OR_FROM_ROOT and channel.rank != root:
+        source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
+    try:
+        pending = shortcut(channel.port, channel.cache, collective, source, op, algorithm, target, root, NO_WAIT_NS)
+        if pending:
+            return QueuedWork(channel, pending, result, keep_alive)
+    except BaseException as error:
+        channel.interrupt(error, keep_alive)
+        raise
+    return start_nonblocking(channel, partial(bind, channel, collective, x, op, algorithm, out, root), keep_alive)
+
+
+def barrier(comm: MPI.Comm | None) -> None:
+    """Block until all ranks have called it: by the C kernel's shortcut if possible."""
+    last_comm, channel = last_lookup.comm_and_channel
+    if comm is not last_comm or channel.interrupted:
+        channel = channel_of(comm)
+    try:
+        started = None if in_flight else shortcut_check(channel.port, channel.barrier, KERNEL_WAIT_NS)
+        if started is COMPLETED:
+            return
+        if started is not None:
+            _, _, operation, check = started
+            try:
+                finish(wait_for_check(channel, operation, "barrier", check))
+            finally:
+                operation[ENDED] = now()
+            return
+    except BaseException as error:
+        channel.interrupt(error)
+        raise
+    run_barrier(channel)
+
+
+class QueuedWork(Work):
+    """A non-blocking call started by the C shortcut. It gets steps only if it takes long or the check fails."""
+
+    _has_steps = False
+    _deliver: Callable[[Any], Any] = staticmethod(mark_modified)
+
+    def __init__(self, channel: Channel, pending: PendingCall, result: Any, keep_alive: object) -> None:
+        """Register a call that the kernel has started as in flight. `keep_alive` references its arrays' memory."""
+        self._channel = channel
+        _, _, self._operation, _ = pending
+        self._operation[WAITS] = NOT_YET
+        self._operation.append(NOT_YET)  # the field NEEDED
+        self._call = [(pending, result, keep_alive)]  # one thread gets to pop it, which is cheaper than a lock
+        in_flight[self] = channel
+        if engine.idle:
+            engine.wake()
+
+    def is_neglected(self, before_ns: int) -> bool:
+        """Return whether the call began before that time and no thread is waiting for it."""
+        return (bool(self._call) or self._has_steps) and super().is_neglected(before_ns)  # else `wait` has it
+
+    def wait(self) -> None:
+        """Block until the call is complete, in the kernel if that is quick. Raise its error if it failed."""
+        self._operation[NEEDED] = self._operation[NEEDED] or now()
+        if not self._try_in_kernel(KERNEL_WAIT_NS):
+            super().wait()
+
+    def _advance(self, is_done: Any) -> None:
+        """Poll the kernel on the first call; from then on advance the steps, as `Work._advance` does."""
+        if self._call:
+            self._try_in_kernel(NO_WAIT_NS)
+        if self._has_steps:
+            super()._advance(is_done)
+
+    def _try_in_kernel(self, patience_ns: int) -> bool:
+        """Let the kernel complete the call within `patience_ns`, and return whether it did.
+
+        If it did not, create the steps that finish the call. Only the first attempt does anything.
+        """
+        channel = self._channel
+        references = self._call[:]  # keeps the arrays alive after an interrupt
+        try:
+            try:
+                pending, result, keep_alive = self._call.pop()
+            except IndexError:
+                return False
+            _, _, operation, started = pending
+            # A shared-memory queue drives its earlier runs. Messages may wait for calls that only Python drives.
+            may_block = len(in_flight) == 1 or type(started) is Run
+            channel.port.advance(started, patience_ns if may_block else NO_WAIT_NS)
+            if started.state == DONE:
+                operation[CHECKED] = started.met_ns
+                operation[ENDED] = now()
+                self._value = result if type(result) is ndarray else self._deliver(result)
+                self._done = True
+                del in_flight[self]
+                return True
+            self._lock = Lock()
+            self._steps = self._remaining(pending, result, keep_alive)
+            self._has_steps = True
+        except BaseException as error:
+            self._error = error
+            self._done = True
+            self._operation[ENDED] = now()
+            in_flight.pop(self, None)
+            channel.interrupt(error, references)
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+        return False
+
+    def _remaining(self, pending: PendingCall, result: Any, keep_alive: object) -> Steps:
+        """Return the steps that finish the call."""
+        compiled, buffers, operation, check = pending
+        bound = compiled, buffers, PRIVATE, result, None
+        return rejoin(self._channel, operation, NONBLOCKING, bound, check, keep_alive)
