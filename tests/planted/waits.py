@@ -144,7 +144,7 @@ WAITS = [Fault(*row) for row in [
      "pass"),
     ("a call is launched while a peer still waits for this rank's stamp of another",
      "runtime/device/nccl_order.py", "mpi/runtime/test_nccl_order",
-     "yield from max_over_ranks(channel, tag, [0])",
+     "yield from max_over_ranks(channel, tag, [False])",
      "pass"),
     ("a call that a peer has not started holds up the others",
      "runtime/device/nccl_order.py", "mpi/runtime/test_nccl_order",

@@ -51,9 +51,11 @@ def bind(
     what is wrong with them.
     """
     root = root if type(root) is int else checked_root(root)
-    source, target, has_result = (
-        _arrays_for_role(channel, collective, x, out, root) if collective in _WITH_ROLES else (x, out, True)
-    )
+    source = x
+    target = out
+    has_result = True
+    if collective in _WITH_ROLES:
+        source, target, has_result = _arrays_for_role(channel, collective, x, out, root)
     try:
         if type(source) is ndarray and source.flags.carray:
             dtype = NUMPY_NAMES[source.dtype]
@@ -86,7 +88,8 @@ def bind(
         _check_options(collective, op, algorithm)
         compiled = compiled_for(channel, signature)
     if target is None and collective == "reduce_scatter":
-        result = family(source)[1].reshape(-1)[compiled.share]
+        _, array = family(source)
+        result = array.reshape(-1)[compiled.share]
     if compiled.may_be_shared and lent_ranges:
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
@@ -137,20 +140,20 @@ def _bind_arrays(
 ) -> Bound:
     """Bind a call to captured arrays. For device arrays, also note whether this rank offers CUDA IPC and NCCL."""
     source = arrays.x
-    target = arrays.target
-    compiled = arrays.compile(
-        channel, collective, op, algorithm, root, counts, "device" if source.device else "private"
-    )
+    kind = "device" if source.device else "private"
+    compiled = arrays.compile(channel, collective, op, algorithm, root, counts, kind)
     if compiled.may_be_shared and not source.packed:
-        return _bind_in_place(channel, compiled, source.host, None, arrays)
+        return _bind_in_place(channel, compiled, source.host, result=None, arrays=arrays)
     if arrays.turn is None:
-        return compiled, (source.host, target.host), PRIVATE, None, arrays
+        return compiled, (source.host, arrays.target.host), PRIVATE, None, arrays
     device = arrays.turn.device
     arrays.algorithm = algorithm
-    arrays.peers = None if writer_named(algorithm) in (Writer.NATIVE, Writer.NCCL) else ipc.offer(channel, device)
+    if writer_named(algorithm) not in (Writer.NATIVE, Writer.NCCL):
+        arrays.peers = ipc.offer(channel, device)
     arrays.nccl = routes.offer(channel, device, algorithm)
-    offers = OFFERS_IPC * bool(arrays.peers) + OFFERS_NCCL * bool(arrays.nccl)
-    return compiled, (None, None), OFFERING + offers if offers else DEVICE, None, arrays
+    offers = (OFFERS_IPC if arrays.peers else 0) | (OFFERS_NCCL if arrays.nccl else 0)
+    location = OFFERING + offers if offers else DEVICE
+    return compiled, (None, None), location, None, arrays
 
 
 def checked_root(root: Any) -> int:
@@ -214,6 +217,11 @@ def _bind_in_place(channel: Channel, compiled: Compiled, x: Any, result: Any, ar
     return compiled_for_kind(channel, compiled, "shared"), (x, x, None, *parts), location, result, arrays
 
 
+def _must_not_be_written(x: UserArray) -> bool:
+    """Return whether an array is read-only, may be so without saying it, or has elements that share memory."""
+    return x.layout.read_only or x.layout.overlaps_itself() or is_presumed_writable(x.array)
+
+
 class Arrays:
     """The arrays of a call as flat vectors, which may be packed copies or lie on a device."""
 
@@ -230,17 +238,16 @@ class Arrays:
     def __init__(self, channel: Channel, collective: str, x: Array, out: Array, root: int) -> None:
         """Wrap x and out for this rank's role. Raise ValueError or TypeError if they cannot be used."""
         x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
-        self._result = None if not has_result else x if out is None else out.given if type(out) is Parts else out
+        self._result = None
+        if has_result:
+            self._result = x if out is None else out
+            if type(out) is Parts:
+                self._result = out.given
         reduced = collective in _REDUCING
         broadcasts = collective == "broadcast" and channel.rank == root
-        self.x = self.target = as_user_array(
-            x, is_read=True, writable=out is None and has_result and not broadcasts, reduced=reduced
-        )
-        if (
-            broadcasts
-            and out is None
-            and (self.x.layout.read_only or self.x.layout.overlaps_itself() or is_presumed_writable(self.x.array))
-        ):
+        x_gets_result = out is None and has_result and not broadcasts
+        self.x = self.target = as_user_array(x, is_read=True, writable=x_gets_result, reduced=reduced)
+        if broadcasts and out is None and _must_not_be_written(self.x):
             out = new_like(x, self.x.layout.shape)  # most algorithms also pass the data through the root's array
         self._share: slice | None = None
         if out is not None:
@@ -262,12 +269,10 @@ class Arrays:
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
         """Return the plan of a call on these arrays."""
-        x = self.x
-        out = None if self.target is self.x else self.target.layout.shape
-        compiled = compiled_for(
-            channel, (collective, x.element, x.layout.shape, out, op, algorithm, root, counts, kind)
-        )
-        if collective == "reduce_scatter" and out is None:
+        out_shape = None if self.target is self.x else self.target.layout.shape
+        signature = collective, self.x.element, self.x.layout.shape, out_shape, op, algorithm, root, counts, kind
+        compiled = compiled_for(channel, signature)
+        if collective == "reduce_scatter" and out_shape is None:
             self._share = compiled.share
         return compiled
 
@@ -294,7 +299,9 @@ class Arrays:
             self.target.unpack()
         if self._share is not None:
             whole = self.x.array
-            result = (np.asarray(whole) if isinstance(whole, ndarray) else whole).reshape(-1)[self._share]  # no matrix
+            if isinstance(whole, ndarray):
+                whole = np.asarray(whole)  # a matrix would stay two-dimensional
+            result = whole.reshape(-1)[self._share]
         return result
 
     def quickest_result(self) -> Callable[[], Any]:

@@ -24,6 +24,7 @@ from hpcdl.runtime.compile.signature import AUTO, Signature
 from hpcdl.runtime.host import programs
 from hpcdl.runtime.host.rebalancing import Balanced
 from hpcdl.runtime.host.shortcut import forget_shortcuts
+from hpcdl.runtime.plan import NONBLOCKING
 from hpcdl.tuning.model import HOST, WHOLE_BYTES
 
 CACHED_PLANS, CACHED_LINES = 512, 200_000
@@ -144,8 +145,8 @@ class Compiled:
     @cached_property
     def nonblocking_header(self) -> tuple[About, int]:
         """The non-blocking call's description for the flight recorder, and its hash for the check."""
-        about, code = self.header("i")
-        return about, UNCHECKED if self._unchecked else code
+        about, call_hash = self.header(NONBLOCKING)
+        return about, UNCHECKED if self._unchecked else call_hash
 
     @cached_property
     def shortcut(self) -> tuple[Any, ...] | None:
@@ -156,7 +157,7 @@ class Compiled:
         """
         call = self.signature
         rank = self._code.position.rank
-        (nonblocking_header, code) = self.nonblocking_header
+        nonblocking_about, nonblocking_hash = self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
         if returns_a_view or not self.runs_in_kernel or (call.collective, rank) == ("exscan", 0):
             return None
@@ -168,8 +169,8 @@ class Compiled:
             shared_ranges,
             self.about,
             self.call_hash | PRIVATE,
-            nonblocking_header,
-            code | PRIVATE,
+            nonblocking_about,
+            nonblocking_hash | PRIVATE,
         )
 
 

@@ -104,8 +104,8 @@ class Reduction:
             for persistent in self.persistent:
                 persistent.Start()
                 requests.append(persistent)
-            for piece in () if requests else self._pieces:
-                requests.append(self._wire.Iallreduce(MPI.IN_PLACE, piece, self._op))  # faster for one
+            if not requests:
+                requests = [self._wire.Iallreduce(MPI.IN_PLACE, piece, self._op) for piece in self._pieces]
             if self.ticket is not None:
                 channel.natives.popleft()
             for request in requests:

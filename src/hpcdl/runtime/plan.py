@@ -50,6 +50,9 @@ NAMELESS = About("a collective", "")
 BLOCKING, NONBLOCKING, PERSISTENT = "", "i", "plan_"
 """The three forms of a collective, as the prefixes of their names."""
 
+OTHER_DRIVER_NAP_S = 1e-4
+"""How long to sleep while another thread advances the work that this one waits for."""
+
 NO_WAIT_NS = 0
 """As the C kernel's `patience_ns`: return as soon as there is nothing to do."""
 
@@ -213,8 +216,8 @@ class Work:
         operation[WAITS] = 0
         operation[NEEDED:] = operation[NEEDED:] or [0]
         self._lock = threading.Lock()
-        first = iter([pass_first])
-        self._advance(lambda awaited: next(first, False) and wait(awaited, self))
+        waits = iter([pass_first])  # at most the first request is waited for
+        self._advance(lambda awaited: next(waits, False) and wait(awaited, self))
         if not (aside or self._done):
             in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
             if engine.idle:
@@ -280,7 +283,7 @@ class Work:
         while not self._done:
             self._advance(lambda awaited: wait(awaited, self))
             if not self._done:
-                time.sleep(1e-4)  # another thread drives it
+                time.sleep(OTHER_DRIVER_NAP_S)
         if self._error is not None:
             raise self._error
 

@@ -37,7 +37,9 @@ def simulate(nccl_order, monkeypatch, dice):
         startable = [call for call in unstarted[rank] if (rank, call) != (late_rank, late_call) or others_done]
         if startable and dice.random() < 0.4:
             unstarted[rank].remove(call := dice.choice(startable))
-            own = SimpleNamespace(rank=rank, key=str(sorted(groups[call])), interrupted=False, check_errors=lambda: None)
+            own = SimpleNamespace(
+                rank=rank, key=str(sorted(groups[call])), interrupted=False, check_errors=lambda: None
+            )
             monkeypatch.setattr(nccl_order, "_order", orders[rank])
 
             def launch(_, mine=launched[rank], call=call):

@@ -122,8 +122,10 @@ class _Lanes:
 
     def post(self, message: DeviceMessage, peer: int) -> None:
         """Add a message to the queue for its peer and direction, which is made at first use."""
-        key = peer, None if peer in self._links else message.sends
-        lane = self._lanes.get(key) or self._lanes.setdefault(key, self._new_lane(peer, sends=message.sends))
+        direction = None if peer in self._links else message.sends  # a CUDA IPC lane serves both
+        lane = self._lanes.get((peer, direction))
+        if lane is None:
+            lane = self._lanes[peer, direction] = self._new_lane(peer, sends=message.sends)
         lane.post(message)
         self._busy[lane] = None
 
@@ -134,15 +136,16 @@ class _Lanes:
             return IpcLane(self._links[peer], channel.wire, peer, self._tag)
         if self._is_cuda_aware:
             return Pointers(self._device, channel.wire, peer, self._tag, self.latest_event)
-        return (StagedSends if sends else StagedReceives)(
-            self._device, channel.wire, peer, self._tag, self.latest_event, channel.pinned
-        )
+        staged_lane = StagedSends if sends else StagedReceives
+        return staged_lane(self._device, channel.wire, peer, self._tag, self.latest_event, channel.pinned)
 
     def advance(self) -> bool:
         """Advance all message queues without blocking. Return whether all messages are complete."""
         if self._busy:
             with self._device.on(self._device.communication_stream()):
-                self._busy = {lane: None for lane in self._busy if not lane.advance()}
+                for lane in [*self._busy]:
+                    if lane.advance():
+                        del self._busy[lane]
         return not self._busy
 
     def is_done(self, message: DeviceMessage) -> bool:

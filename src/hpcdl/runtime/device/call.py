@@ -19,6 +19,7 @@ from hpcdl.errors import HpcdlError, in_step
 from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
 from hpcdl.runtime.compile.groups import MESSAGE_ALIGNMENT
+from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.compile.signature import writer_named
 from hpcdl.runtime.compiled import Compiled, compiled_for_kind
 from hpcdl.runtime.device import routes
@@ -27,6 +28,7 @@ from hpcdl.runtime.device.nccl_launch import Launches, NcclProgram, builtin_coll
 from hpcdl.runtime.device.nccl_order import Ticket
 from hpcdl.runtime.device.nccl_watch import WatchedCommunicator
 from hpcdl.runtime.device.turn import Turn
+from hpcdl.runtime.native import Reduction as NativeReduction
 from hpcdl.runtime.plan import Steps
 
 
@@ -50,39 +52,55 @@ class DeviceCall:
         Allocating now raises a lack of memory before the ranks check that their arguments match. `turn` orders the
         collective after the caller's kernels, and a `persistent` one can be run repeatedly.
         """
-        script = compiled.script
+        assert compiled.script is not None
         device = turn.device
         target = arrays.target
-        assert script is not None
         self._channel = channel
         self._arrays = arrays
         self._turn = turn
         self._persistent = persistent
         self._nbytes = compiled.about.nbytes
-        peers, self._connection = (arrays.peers, arrays.nccl) if compiled.signature.kind == "device" else (None, None)
-        if settings.NCCL_REQUIRED and arrays.nccl and compiled.signature.kind != "device":
-            raise ValueError("HPCDL_NCCL=require, but not all ranks have their array on the GPU that uses NCCL")
         self._description = f"on rank {MPI.COMM_WORLD.rank} in {compiled.about.call}"
-        self._is_forced = writer_named(arrays.algorithm) is Writer.NCCL or bool(channel.nccl_switch)
-        is_known = bool(self._connection and self._connection.outcome)
-        if self._connection and not (is_known and self._why_not_nccl()):
+        requires_nccl = writer_named(arrays.algorithm) is Writer.NCCL
+        self._is_forced = requires_nccl or bool(channel.nccl_switch)
+
+        # A plan of another kind is the fallback for ranks that differ, which uses neither NCCL nor CUDA IPC.
+        is_fallback = compiled.signature.kind != "device"
+        if is_fallback and arrays.nccl and settings.NCCL_REQUIRED:
+            raise ValueError("HPCDL_NCCL=require, but not all ranks have their array on the GPU that uses NCCL")
+        self._connection = None if is_fallback else arrays.nccl
+        ipc_peers = None if is_fallback else arrays.peers
+        if self._connection is None:
+            may_use_nccl = False
+            may_use_mpi = True
+        elif self._connection.outcome is None:  # NCCL's set-up has not ended
+            may_use_nccl = True
+            may_use_mpi = not requires_nccl
+        else:
+            may_use_nccl = not self._why_not_nccl()
+            may_use_mpi = not (may_use_nccl or requires_nccl)
+        if may_use_nccl:
             self._by_nccl = _bind_launches(channel, compiled_for_kind(channel, compiled, "nccl"), arrays, turn)
-        if not self._connection or (
-            writer_named(arrays.algorithm) is not Writer.NCCL and not (is_known and self._by_nccl)
-        ):
-            self._by_mpi = MpiTransfer(script, channel, device, arrays.x, target, peers)
+        if may_use_mpi:
+            self._by_mpi = MpiTransfer(compiled.script, channel, device, arrays.x, target, ipc_peers)
         if compiled.writer is Writer.NATIVE:
-            if not mpi_reads_devices(device.is_rocm) or native.differs(script.op, script.dtype):
-                self._host_copy = np.empty(target.nbytes, np.uint8)
-            vector = target if self._host_copy is None else None
-            self.native = native.Reduction(channel, self._host_copy, vector, compiled.n, script.dtype, str(script.op))
-            self.native.blocking = True
+            self.native = self._native_reduction(compiled.script, compiled.n)
         if persistent and (arrays.x.packed or target.packed):
             # The plan's packed copies were allocated on the caller's stream, but it may run and be closed on others.
             turn.begin()
             for array in (arrays.x, target):
                 if array.packed:
                     device.protect(array.flat, device.communication_stream())
+
+    def _native_reduction(self, script: Script, length: int) -> NativeReduction:
+        """Return MPI's own all-reduce of the result array, or of a host copy if MPI cannot reduce it on the GPU."""
+        target = self._arrays.target
+        if not mpi_reads_devices(self._turn.device.is_rocm) or native.differs(script.op, script.dtype):
+            self._host_copy = np.empty(target.nbytes, np.uint8)
+        vector = target if self._host_copy is None else None
+        reduction = native.Reduction(self._channel, self._host_copy, vector, length, script.dtype, str(script.op))
+        reduction.blocking = True
+        return reduction
 
     def prepare(self) -> Steps:
         """Choose the transport: NCCL if usable, else CUDA IPC, CUDA-aware MPI, or MPI through host memory.
@@ -93,7 +111,8 @@ class DeviceCall:
         algorithm = self._arrays.algorithm
         if self._connection is not None:
             outcome = yield from self._connection.connected()
-            if not (problem := self._why_not_nccl()):
+            problem = self._why_not_nccl()
+            if not problem:
                 assert self._by_nccl is not None
                 self._communicator = outcome.communicator
                 self._by_mpi = None
@@ -108,8 +127,14 @@ class DeviceCall:
         self._by_nccl = None
         by_ipc = yield from self._by_mpi.connect()
         self.scratch_bytes = self._by_mpi.scratch_bytes
-        staged = self._host_copy is not None or not self._by_mpi.is_cuda_aware
-        self.route = "" if channel.size == 1 else routes.IPC if by_ipc else routes.STAGED if staged else routes.POINTERS
+        if channel.size == 1:
+            self.route = ""
+        elif by_ipc:
+            self.route = routes.IPC
+        elif self._by_mpi.is_cuda_aware and self._host_copy is None:
+            self.route = routes.POINTERS
+        else:
+            self.route = routes.STAGED
         if self.route == routes.STAGED and self._nbytes >= routes.LONG_BYTES:
             routes.warn_of_staging(channel, self._turn.device, algorithm)
 

@@ -48,7 +48,7 @@ class Lane(Protocol):
 class MpiLane:
     """The base of the lanes whose messages MPI carries."""
 
-    def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent) -> None:
+    def __init__(self, device: Device, wire: MPI.Comm, peer: int, tag: int, latest_event: LatestEvent) -> None:
         """Start an empty queue of GPU messages to or from a peer of the MPI communicator `wire`.
 
         `latest_event` gives the CUDA event after the kernels so far, for which a message must wait.
@@ -68,8 +68,11 @@ class MpiLane:
 
     def _start(self, message: DeviceMessage, buffer: object) -> None:
         """Start the message's MPI send or receive on `buffer`."""
-        start = self._wire.Isend if message.sends else self._wire.Irecv
-        message.request = start([buffer, message.hi - message.lo, MPI.BYTE], self._peer, self._tag)
+        data: Any = [buffer, message.hi - message.lo, MPI.BYTE]
+        if message.sends:
+            message.request = self._wire.Isend(data, self._peer, self._tag)
+        else:
+            message.request = self._wire.Irecv(data, self._peer, self._tag)
         self._in_flight.append(message)
 
 
@@ -172,7 +175,8 @@ class StagedReceives(Staged):
         It never blocks, and returns whether all messages are complete.
         """
         while self._in_flight and self._in_flight[0].request.Test():
-            self._copy(arrived := self._in_flight.popleft())
+            arrived = self._in_flight.popleft()
+            self._copy(arrived)
             arrived.event.wait(self._device.communication_stream())
             self._end(arrived, arrived.event)
         while message := self._next_with_buffer():

@@ -87,7 +87,7 @@ class Ticket:
                     order.places[self] = stamp, channel.key, tag
             if contended:
                 yield from until(self._is_next, channel.check_errors)
-                yield from max_over_ranks(channel, tag, [0])
+                yield from max_over_ranks(channel, tag, [False])  # as a barrier
             if order.last is not None and order.last[0] is not device:  # CuPy and torch share no events
                 yield from until(order.last[1].query, channel.check_errors)
             yield from launch(bool(any_failed)) or ()

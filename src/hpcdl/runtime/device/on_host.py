@@ -39,7 +39,7 @@ def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector
     (downloads, uploads) = _copies[script]
     stream = device.communication_stream()
     start = 0 if out is x else whole_lines(x.nbytes)
-    channel.pinned.reserve(device, 1)
+    channel.pinned.reserve(device, SHORT_BYTES)
     while (piece := channel.pinned.take(start + out.nbytes, urgent=True)) is None:
         yield from until(channel.pinned.is_idle, channel.check_errors)
     copies = piece.host[: x.nbytes], piece.host[start:]

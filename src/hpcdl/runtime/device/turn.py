@@ -27,7 +27,8 @@ class Turn:
 
     def begin(self) -> None:
         """Make the communication stream wait for the kernels that the caller had launched before the call."""
-        with self.device.on(stream := self.device.communication_stream()):
+        stream = self.device.communication_stream()
+        with self.device.on(stream):
             self._ready.wait(stream)
 
     def wait_for_turn(self, check_errors: Callable[[], object]) -> Steps:
