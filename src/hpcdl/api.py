@@ -7,14 +7,14 @@ Common to all of them:
   and layout, the same shape and type on all ranks. Calls that reduce nothing take any type without objects, such as
   records, strings and dates.
 - `comm` is an mpi4py intracommunicator, MPI.COMM_WORLD if not given.
-- They work in place, unless an `out` array is given: then x is left as it is. `out` may have any shape with the right
+- They work in place, unless an `out` array is given; then x is not modified. `out` may have any shape with the right
   number of elements. `gather`, `scatter`, `alltoall` and the calls whose names end in v return a new array instead of
   working in place.
 - `algorithm` is one of `hpcdl.algorithms()`. For the calls that return a new array it is "auto", "shared", "radix" or
   "direct", and for the scans "auto", "shared", "radix", "doubling" or "chain".
-- All ranks call the same collectives in the same order. Those that disagree get the same `MismatchError`; where an
-  array is not supported all ranks get the same `UnsupportedArrayError` (also a TypeError), for another bad argument the
-  same ValueError; each before any data has moved.
+- All ranks call the same collectives in the same order. If their calls differ, all raise `MismatchError`. If one
+  passes an unsupported array, all raise `UnsupportedArrayError` (a TypeError), and for any other invalid argument
+  ValueError. These errors are raised before any data has moved.
 - The result is bitwise identical on all ranks, and from run to run for the same ranks, sizes and algorithm.
 """
 
@@ -52,10 +52,10 @@ _NO_ROOT = 0
 def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Array:
     """Reduce the x of all ranks element by element, and return the result on every rank, in x or `out`.
 
-    `op` is "sum", "mean" (not of integers or bool), "min", "max" (not of complex numbers; NaN spreads), "prod", "band",
-    "bor", "bxor" (bit by bit), "land", "lor", "lxor" (logical; these six of integers and bool), or the MPI.Op of one.
-    Of bool, sum is or, prod is and. Integers wrap as NumPy's do. float16 and bfloat16 are summed and multiplied in
-    float32 and rounded once.
+    `op` is "sum", "prod", "mean" (not for integers or bool), "min" or "max" (not for complex numbers; NaN propagates),
+    or the corresponding `MPI.Op`. Integers and bool also take the bitwise "band", "bor" and "bxor", and the logical
+    "land", "lor" and "lxor". For bool, sum is logical or, and prod is logical and. Integers wrap around on overflow.
+    float16 and bfloat16 are summed and multiplied in float32, and rounded once.
 
     Raises `MismatchError` if the ranks' calls differ, `UnsupportedArrayError` for an unsupported array, and ValueError
     for another invalid argument; each on all ranks, before any data moves.
@@ -82,7 +82,7 @@ def reduce_scatter(
     """Reduce the x of all ranks, and return this rank's shard: `share(x.size, comm)` of x in C order.
 
     In place the result is in that shard of x (returned flat; a view where x is in C order), and the rest of x holds
-    partial results. With `out`, an array of the shard's size, x is left as it is. With `counts`, the same on all ranks,
+    partial results. With `out`, an array of the shard's size, x is not modified. With `counts`, the same on all ranks,
     rank r's shard is the next `counts[r]` elements.
     """
     return _running.run(comm, "reduce_scatter", x, op, algorithm, out, counts=counts)
@@ -136,7 +136,7 @@ def reduce(
 ) -> Array:
     """Reduce the x of all ranks on the root, which returns the result, in x or out; the others return None.
 
-    The x of the other ranks is left as it is.
+    The other ranks' x is not modified.
     """
     return _running.run(comm, "reduce", x, op, algorithm, out, root)
 
@@ -173,7 +173,7 @@ def plan_scan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "
 def exscan(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: str = "auto", out: Array = None) -> Array:
     """Reduce the x of ranks 0 to r - 1 on each rank r, and return the result, in x or `out`.
 
-    Rank 0 returns None, and its x and `out` are left as they are.
+    Rank 0 returns None, and its x and `out` are not modified.
     """
     return _running.run(comm, "exscan", x, op, algorithm, out)
 
@@ -271,9 +271,9 @@ def gatherv(
 ) -> Array:
     """Concatenate arrays whose first dimensions differ from rank to rank, on the root; the other ranks return None.
 
-    The root returns `out` or a new array. `counts` are the rows of every rank; they are optional, and ignored off
-    the root. A scalar counts as one row. With `displs`, `counts` and `out` on the root, rank r's rows go to
-    `out[displs[r]:]`, and the rest of `out` is left as it is.
+    The root returns `out` or a new array. `counts` gives each rank's number of rows; it is optional, and only
+    the root's is used. A scalar counts as one row. With `displs`, `counts` and `out` on the root, rank r's rows go to
+    `out[displs[r]:]`, and the rest of `out` is not modified.
     """
     return _uneven.run(comm, ("gatherv", x, None, None, out, counts, displs, root, algorithm))
 
@@ -364,7 +364,7 @@ def allgatherv(
 ) -> Array:
     """Concatenate arrays whose first dimensions differ from rank to rank, in `out` or a new array, on all ranks.
 
-    `counts` are the rows of every rank. All ranks pass them, or none does. A scalar counts as one row.
+    `counts` gives each rank's number of rows; all ranks pass it, or none. A scalar counts as one row.
     With `displs`, `counts` and `out`, rank r's rows go to `out[displs[r]:]`, and x may be a part of `out`.
     """
     return _uneven.run(comm, ("allgatherv", x, None, None, out, counts, displs, _NO_ROOT, algorithm))
@@ -452,8 +452,8 @@ def alltoallw(
 ) -> Sequence[Array]:
     """Send the array `x[r]` to rank r, receive that rank's into `out[r]`, and return `out`.
 
-    Each may have its own shape, layout and type, such as a view of a larger array, or be None for nothing. The two ends
-    of a piece must have the same type and number of elements. All of x is read before `out` is written.
+    Each may have its own shape, layout and type, such as a view of a larger array, or be None for nothing. The sender's
+    and the receiver's array must have the same type and number of elements. All of x is read before `out` is written.
     """
     received: Sequence[Array] = _uneven.run(comm, ("alltoallw", x, None, None, out, None, None, _NO_ROOT, algorithm))
     return received
@@ -485,7 +485,7 @@ def plan_barrier(comm: Comm = None) -> Plan:
 
 
 def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
-    """Wait for works and mpi4py's requests, in any mixture. Return each work's result, and None for each request.
+    """Wait for any mix of `Work` objects and mpi4py requests. Return a list of the results, with None for a request.
 
     If any has failed, the first error is raised once all have ended.
     """
@@ -598,19 +598,21 @@ def explain(
 
 
 def _comm(comm: Comm) -> MPI.Comm:
+    """Return the communicator, or COMM_WORLD for None."""
     from mpi4py import MPI
 
     return MPI.COMM_WORLD if comm is None else comm
 
 
 def _channel(comm: Comm) -> Channel:
+    """Return hpcdl's state for the communicator. The first call for a communicator is collective."""
     return _channels.channel(comm)
 
 
 class _LazyModule:
-    """Stands for a module of hpcdl.runtime, under a global name of this one, until the first collective that needs it.
+    """A placeholder that imports a module at its first use, and then replaces itself by it in this module's globals.
 
-    Importing that starts MPI, which a data loader's worker process that imports this module must not.
+    Importing the runtime starts MPI, which must not happen in a data loader's worker process that imports hpcdl.
     """
 
     def __init__(self, alias: str, module: str) -> None:

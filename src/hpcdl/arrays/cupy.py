@@ -38,7 +38,7 @@ class CupyFamily(Family):
     fused_terms = MAX_TERMS
 
     def adopt(self, x: Array, kind: str) -> Array:
-        """Another library's array as CuPy's, in the same memory."""
+        """Return a CuPy view of an object with `__cuda_array_interface__`. `kind` names its class in errors."""
         try:
             import cupy
         except ImportError:
@@ -54,10 +54,12 @@ class CupyFamily(Family):
         return array.view(type=_read_only_class()) if read_only else array
 
     def layout_of(self, x: Array) -> Layout:
+        """Return the type, shape and memory layout of x."""
         read_only = type(x) is _read_only_class()
         return Layout(type_name(x.dtype), x.shape, x.strides, x.itemsize, x.data.ptr, read_only, x.flags.c_contiguous)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
+        """Return the elements of x in C order as one dimension, and whether they are a copy."""
         if x.flags.c_contiguous:
             return x.reshape(-1), False
         with x.device:
@@ -90,9 +92,11 @@ class CupyFamily(Family):
         target.data.copy_from_device_async(source.data, source.nbytes)  # a kernel would need peer access
 
     def host(self, flat: Array) -> npt.NDArray[np.uint8] | None:
+        """Return None: a CuPy array has no bytes in host memory."""
         return None
 
     def device(self, flat: Array) -> DeviceMemory:
+        """Return a flat array's GPU memory, addressed by bytes."""
         return CupyMemory(flat)
 
 
@@ -111,13 +115,17 @@ class CupyMemory:
         self._cupy.cuda.get_current_stream().synchronize()
 
     def bytes(self, lo: int, hi: int) -> object:
+        """Return the bytes `lo` to `hi` as a buffer for a CUDA-aware MPI."""
         return Pointer(self.address + lo, hi - lo, self._bytes)
 
     def view(self, lo: int, hi: int, dtype: str) -> Array:
+        """Return the bytes `lo` to `hi` as a flat array of this type."""
         return self._bytes[lo:hi].view(dtype)
 
     def download(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None:
+        """Launch a copy of the bytes `lo` to `hi` to host memory, on the current stream."""
         (self._bytes.data + lo).copy_to_host_async(host.ctypes.data, hi - lo)
 
     def upload(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None:
+        """Launch a copy from host memory to the bytes `lo` to `hi`, on the current stream."""
         (self._bytes.data + lo).copy_from_host_async(host.ctypes.data, hi - lo)

@@ -53,21 +53,21 @@ def _driver() -> ctypes.CDLL:
 
 
 class Event:
-    """A point on a stream. This form, the host's, has always passed."""
+    """A point on a stream. This base class, for the host, has always been reached."""
 
     def query(self) -> bool:
-        """Return whether the stream has got there."""
+        """Return whether the stream has reached this point."""
         return True
 
     def synchronize(self) -> None:
-        """Make the host wait until the stream has got there."""
+        """Make the host wait until the stream has reached this point."""
 
     def wait(self, stream: Stream) -> None:
         """Make the later work of a stream wait for the event. The host does not wait."""
 
 
 class Device:
-    """Where arrays lie and kernels run. This form is the host, which does all work at once."""
+    """A device that holds arrays and runs kernels. This base class is the host, where all work is synchronous."""
 
     type = "cpu"
     """As `torch.autocast` and `GradScaler` call it."""
@@ -82,7 +82,7 @@ class Device:
     def __init__(self) -> None:
         self._streams: dict[str, Stream] = {}
         self.claims: list[Claim] = []
-        """Of the calls that have yet to launch work on the communication stream, the oldest first."""
+        """The calls that have yet to launch work on the communication stream, the oldest first."""
 
     def __repr__(self) -> str:
         return self.name
@@ -117,7 +117,7 @@ class Device:
         return 0
 
     def ready(self, stream: Stream) -> Event:
-        """Return the event that a collective waits for, on the current stream. Refuse one that records a CUDA graph."""
+        """Record an event after the caller's kernels on `stream`. Raise if that is being captured into a CUDA graph."""
         if self._is_capturing(stream):
             message = (
                 f"the current stream of {self} is being captured into a CUDA graph, and a collective cannot be: the "
@@ -187,13 +187,13 @@ class Claim:
         self._ready = ready
 
     def enter(self) -> None:
-        """Join the queue, unless it has. `leave` must follow."""
+        """Join the queue for the communication stream, unless already in it. `leave` must follow."""
         if not self._entered:
             self._entered = True
             self._claims.append(self)
 
     def is_due(self) -> bool:
-        """Return whether the stream may be made to wait for the call's events."""
+        """Return whether the call may use the stream: it is first in the queue, or its input is already computed."""
         try:
             first = self._claims[0]
         except IndexError:  # another thread has finished the call
@@ -201,7 +201,7 @@ class Claim:
         return first is self or all(event.query() for event in self._ready)
 
     def leave(self) -> None:
-        """Note that the call launches nothing more."""
+        """Leave the queue: the call launches nothing more."""
         if self._entered:
             self._entered = False
             self._claims.remove(self)
@@ -237,7 +237,7 @@ class TorchDevice(Device):
         return self._torch.cuda.current_stream(self.index)
 
     def _new_stream(self) -> Stream:
-        # torch deals out a few streams in turn. Those of high priority are rarely a program's own.
+        # torch reuses a small pool of streams. Programs rarely use those of high priority.
         return self._torch.cuda.Stream(self.index, priority=-1)
 
     def handle(self, stream: Stream) -> int:
@@ -384,11 +384,13 @@ class CupyDevice(Device):
             weakref.finalize(owner, self._hold, key, array.data, stream).atexit = False
 
     def _hold(self, key: tuple[int, int], memory: object, stream: Stream) -> None:
+        """Keep a freed array's memory out of the pool until the stream has done its current work."""
         self._protected.discard(key)
         self._freed.append((self.record(stream), memory))
 
     def _release_freed(self) -> None:
-        with suppress(IndexError):  # another thread is at it too
+        """Return the memory of freed arrays to CuPy's pool, once the streams that `protect` named are done with it."""
+        with suppress(IndexError):  # another thread is doing the same
             for _ in range(len(self._freed)):
                 event, memory = self._freed.popleft()
                 if not event.query():
@@ -404,6 +406,7 @@ _devices: dict[tuple[type, int], Device] = {}
 
 @cache
 def _device(kind: type[TorchDevice | CupyDevice], index: int) -> Device:
+    """Return the one object for a library and a GPU, also if several threads ask at once."""
     return _devices.get((kind, index)) or _devices.setdefault((kind, index), kind(index))
 
 

@@ -1,4 +1,4 @@
-"""NumPy arrays, what every library's arrays have in common, and what is asked of a library."""
+"""NumPy arrays, what every library's arrays have in common, and the interface that each library implements."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NUMPY_NAMES = {np.dtype(name): name for name in TYPES if name != "bfloat16"}
 
 
 class Layout(NamedTuple):
-    """What an array is, as far as a collective must know before any data moves."""
+    """The properties of an array that a collective checks before any data moves. Strides count bytes."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -44,7 +44,7 @@ class Layout(NamedTuple):
         return math.prod(self.shape)
 
     def bounds(self) -> tuple[int, int]:
-        """The first byte and the one after the last that the array can touch."""
+        """Return the address of the array's lowest byte, and the address after its highest."""
         if not self.size:
             return self.address, self.address
         reach = [(length - 1) * stride for length, stride in zip(self.shape, self.strides, strict=True)]
@@ -52,7 +52,7 @@ class Layout(NamedTuple):
         return self.address + low, self.address + high + self.itemsize
 
     def overlaps_itself(self) -> bool:
-        """Do two elements share memory, as in a broadcast or expanded array? (Errs on the side of yes.)"""
+        """Return whether two elements may share memory, as in a broadcast array. In doubt, return True."""
         if self.contiguous:
             return False
         extent = self.itemsize
@@ -90,7 +90,7 @@ class DeviceMemory(Protocol):
 
 
 class Family:
-    """One library's arrays; what most libraries do alike."""
+    """The operations on one library's arrays, with defaults that suit most libraries."""
 
     device: Callable[[Array], DeviceMemory]
     """How to reach a flat array's memory where it is not host memory."""
@@ -98,7 +98,7 @@ class Family:
     """The most terms that `reducer` combines in one GPU kernel; 0 if the library has only binary operations."""
 
     def shaped(self, flat: Array, shape: Sequence[int]) -> Array:
-        """A flat array seen in a shape."""
+        """Return a view of a flat array with this shape."""
         return flat.reshape(shape)
 
     def put(self, target: Array, source: Array) -> None:
@@ -106,7 +106,7 @@ class Family:
         target[...] = source
 
     def copier(self, target: Array, source: Array) -> Action:
-        """Return `put` for two flat arrays of the current device, bound."""
+        """Return a function that copies one flat array of the current device into another."""
         return partial(self.put, target, source)
 
     def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
@@ -125,20 +125,20 @@ class Family:
         return number
 
     def mark_changed(self, x: Array) -> None:
-        """Tell the library that x was written to behind its back."""
+        """Notify the library that x was modified without its knowledge."""
 
 
 @cache
 def type_name(dtype: np.dtype[Any]) -> str:
     """Return the name of a NumPy type."""
-    return str(dtype.name)  # NumPy puts it together anew each time, for 5 us
+    return str(dtype.name)  # cached, as NumPy takes 5 us to build it
 
 
 class NumpyFamily(Family):
     """NumPy arrays, and whatever shows its memory through the buffer protocol or DLPack."""
 
     def layout_of(self, x: Array) -> Layout:
-        """What x is. UnsupportedArrayError if it is hopeless."""
+        """Return the type, shape and memory layout of x. Raise UnsupportedArrayError for a masked array."""
         if isinstance(x, np.ma.MaskedArray):
             raise UnsupportedArrayError(
                 "a masked array is not supported, since a sum cannot honour the mask; pass x.data"
@@ -147,17 +147,17 @@ class NumpyFamily(Family):
         return Layout(type_name(x.dtype), x.shape, x.strides, x.itemsize, address, not x.flags.writeable)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
-        """The elements of x in C order as one dimension, and whether they are a copy."""
+        """Return the elements of x in C order as one dimension, and whether they are a copy."""
         x = np.asarray(x)  # a subclass's own reshape and arithmetic are not wanted
         whole = x.flags.c_contiguous and (x.dtype.names is None or not has_gaps(x.dtype))
         return (x.reshape(-1), False) if whole else (x.flatten(), True)
 
     def empty(self, like: Array, size: int, dtype: str) -> Array:
-        """A new flat array beside `like`, on the same device."""
+        """Return a new flat array on the device of `like`."""
         return np.empty(size, dtype)
 
     def ufunc(self, name: str) -> Callable[..., object]:
-        """The library's add, multiply, minimum, ...: called (a, b, out=c)."""
+        """Return the library's binary function of this name, such as "add", to be called with (a, b, out=c)."""
         return getattr(np, name)  # type: ignore[no-any-return]
 
     def put(self, target: Array, source: Array) -> None:
@@ -165,7 +165,7 @@ class NumpyFamily(Family):
             target[...] = source
 
     def host(self, flat: Array) -> npt.NDArray[np.uint8] | None:
-        """The bytes of a flat array if they lie in host memory, else None."""
+        """Return the bytes of a flat array if they are in host memory, else None."""
         return flat.view(np.uint8)  # type: ignore[no-any-return]
 
 

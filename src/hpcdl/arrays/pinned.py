@@ -17,7 +17,7 @@ SLAB_BYTES, MAX_SLABS = 16 << 20, 8
 ALIGNMENT = 256
 
 MAX_RETIRED = 32
-"""So many returned pieces may pile up before the oldest one's event is looked at."""
+"""The number of returned pieces from which on the oldest one's event is polled."""
 
 
 class Piece(NamedTuple):
@@ -43,7 +43,7 @@ class Pool:
         """Returned pieces that a device may still be reading."""
 
     def reserve(self, device: Device, nbytes: int) -> None:
-        """Grow to so many bytes, or as near as the limit and the system allow."""
+        """Grow the pool to `nbytes`, or as far as its limit and the system allow."""
         with self._lock:
             while len(self._slabs) * SLAB_BYTES < nbytes and len(self._slabs) < self._max_slabs:
                 try:
@@ -55,7 +55,7 @@ class Pool:
                     self._free.append((len(self._slabs) - 1, 0, SLAB_BYTES))
 
     def take(self, nbytes: int, *, urgent: bool) -> Piece | None:
-        """Return a piece, or None if the caller should ask again later.
+        """Return a buffer of `nbytes`, or None if the caller should try again later.
 
         An urgent caller never waits for memory that other messages hold: those may be waiting for a rank that is
         waiting for this one. It gets pageable memory instead.
@@ -92,10 +92,12 @@ class Pool:
             self._reclaim(0)
 
     def _reclaim(self, leave: int) -> None:
+        """Free the oldest returned pieces that the GPU has finished reading, until only `leave` are left."""
         while len(self._retired) > leave and self._retired[0][0].query():
             self._release(self._retired.popleft()[1])
 
     def _cut(self, nbytes: int) -> Piece | None:
+        """Allocate a piece from the first free range that is long enough. Return None if there is none."""
         length = max(1, -(-nbytes // ALIGNMENT)) * ALIGNMENT
         for number, (slab, lo, hi) in enumerate(self._free):
             if hi - lo >= length:
@@ -104,6 +106,7 @@ class Pool:
         return None
 
     def _release(self, piece: Piece) -> None:
+        """Add a pinned piece to the free ranges, and merge those that are adjacent."""
         if piece.slab < 0:
             return
         insort(self._free, (piece.slab, piece.lo, piece.hi))

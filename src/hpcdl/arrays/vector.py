@@ -1,6 +1,6 @@
 """NumPy, torch and CuPy arrays as one thing: a flat vector that can be cut, added and sent as bytes.
 
-torch and CuPy are never imported here: whoever passes their arrays has done so.
+torch and CuPy are never imported here: a program that passes their arrays has imported them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ TORCH, CUPY = TorchFamily(), CupyFamily()
 
 
 def family(x: Array) -> tuple[AnyFamily, Array]:
-    """The family of x, and x itself or what stands for it (a view of the same memory)."""
+    """Return the library that handles x, and x as an array of that library: itself, or a view of its memory.
+
+    Raise UnsupportedArrayError if x exposes no memory.
+    """
     if isinstance(x, np.ndarray):
         return NUMPY, x
     torch = sys.modules.get("torch")
@@ -59,7 +62,7 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
 
 
 class Vector:
-    """A flat array of whatever library."""
+    """A flat array of any library. Its bytes are either in `host`, a NumPy array, or in `device`, on a GPU."""
 
     def __init__(self, flat: Array, dtype: str, library: AnyFamily | None = None) -> None:
         self.family: AnyFamily = library or family(flat)[0]
@@ -72,7 +75,7 @@ class Vector:
         self.device = None if self.host is not None else self.family.device(flat)
 
     def empty(self, size: int, dtype: str | None = None) -> Vector:
-        """A new vector beside this one, of this type or another."""
+        """Return a new vector on the same device, by default of the same type."""
         return Vector(self.family.empty(self.flat, size, dtype or self.dtype), dtype or self.dtype)
 
     def __getitem__(self, span: Span) -> Array:
@@ -83,15 +86,18 @@ class Vector:
         self.family.put(self[span], source)
 
     def combine(self, ufunc: str, low: Array, high: Array, out: Array) -> Action:
-        """A bound `out = ufunc(low, high)`."""
+        """Return a function that computes `out = ufunc(low, high)`."""
         return partial(self.family.ufunc(ufunc), low, high, out=out)
 
 
 class UserArray(Vector):
-    """Somebody's array as a vector in C order: its own memory, or a packed copy to be unpacked at the end."""
+    """A user's array as a flat vector in C order: a view if it is contiguous, else a `packed` copy."""
 
     def __init__(self, x: Array, *, writable: bool = True, reduced: bool = True) -> None:
-        """Unless it is to be `reduced`, it may be of any type without objects."""
+        """Wrap x. Raise UnsupportedArrayError if it must be `writable` or will be `reduced`, and does not allow that.
+
+        An array that is only moved may be of any type without objects.
+        """
         self.library, self.array = family(x)
         self.element: str | Opaque
         """The type, as the ranks compare it."""
@@ -116,12 +122,12 @@ class UserArray(Vector):
             self._shaped = self.library.shaped(self.flat, self.layout.shape)
 
     def pack(self) -> None:
-        """Fetch the array's elements, where it is not in C order."""
+        """Copy the user's array into the packed copy, if there is one."""
         if self.packed:
             self.library.put(self._shaped, self.array)
 
     def unpack(self) -> None:
-        """Give the array its elements back, and tell its library that they have changed."""
+        """Copy the packed copy, if any, back into the user's array, and mark that as modified for autograd."""
         if self.packed:
             self.library.put(self.array, self._shaped)
         self.library.mark_changed(self.array)
@@ -190,7 +196,7 @@ def widens(dtype: str, op: str | None) -> bool:
 
 
 def check_op(op: str | None, dtype: str) -> None:
-    """TypeError: numbers of this type cannot be reduced so."""
+    """Raise UnsupportedArrayError if the reduction `op` is undefined for this type."""
     if op == "mean" and dtype in (*INTEGERS, "bool"):
         raise UnsupportedArrayError(f"the mean of {dtype} would have to be rounded: convert it, or sum and divide")
     if op in ("min", "max") and dtype.startswith("complex"):
@@ -200,7 +206,7 @@ def check_op(op: str | None, dtype: str) -> None:
 
 
 def lengths_of(shape: int | Sequence[int], dtype: str) -> tuple[str, tuple[int, ...]]:
-    """The type and the lengths of an array to be made, if it can be."""
+    """Return the type and the shape, as a tuple, of an array to allocate. Raise if either is invalid."""
     if dtype not in TYPES:
         raise UnsupportedArrayError(f"an array of type {dtype}; the supported types are {', '.join(TYPES)}")
     lengths = tuple(map(index, shape)) if isinstance(shape, Iterable) else (index(shape),)
@@ -210,7 +216,7 @@ def lengths_of(shape: int | Sequence[int], dtype: str) -> tuple[str, tuple[int, 
 
 
 def shares_memory(one: UserArray, other: UserArray) -> bool:
-    """May two arrays have a byte in common? (Errs on the side of yes.)"""
+    """Return whether two arrays may have a byte in common. In doubt, return True."""
     (low, high) = one.layout.bounds()
     (other_low, other_high) = other.layout.bounds()
     if high <= other_low or other_high <= low:

@@ -33,8 +33,11 @@ from hpcdl.runtime.device.turn import Turn
 from hpcdl.runtime.native import op_name
 
 Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
-"""A bound call: its plan, its buffers, where they lie, its result, and its `Arrays` if plain buffers are not enough. It
-is a plain tuple, as a small call takes as long as making six named ones."""
+"""A call bound to its arrays: (compiled, buffers, location, result, arrays).
+
+`buffers` are x and out as host buffers. `location` is the kind of memory that they are in, which the ranks compare.
+`result` is what the call returns, unless `arrays` is given: that wraps non-contiguous and GPU arrays, and provides the
+result. It is a plain tuple, as a short call takes only as long as making six named ones."""
 
 _WITH_ROLES = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
 """The collectives in which ranks have different roles, or out may have to be made."""
@@ -45,10 +48,10 @@ _buffer_at = MPI.buffer.fromaddress
 def bind(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
-    """Find a call's compiled plan and buffers. Raise ValueError or TypeError if this rank's arguments are invalid.
+    """Return a call's buffers and its plan, which is compiled unless the channel has cached it.
 
-    This is the fast path for contiguous NumPy arrays and CPU tensors. `bind_any` handles all other arrays, and reports
-    what is wrong with them.
+    Contiguous NumPy arrays and CPU tensors are handled here. All other arrays go to `bind_any`, which also raises
+    ValueError or TypeError if this rank's arguments are invalid.
     """
     root = root if type(root) is int else checked_root(root)
     source = x
@@ -80,7 +83,7 @@ def bind(
             op = op_name(op)
         signature = collective, dtype, source.shape, shape, op, algorithm, root, counts, "private"
         compiled = channel.cache.get(signature)
-    except (KeyError, TypeError, ValueError):
+    except (KeyError, TypeError, ValueError):  # another kind of array, or an argument that bind_any will refuse
         signature = None
     if signature is None:
         return bind_any(channel, collective, x, op, algorithm, out, root, counts)
@@ -90,7 +93,7 @@ def bind(
     if target is None and collective == "reduce_scatter":
         _, array = family(source)
         result = array.reshape(-1)[compiled.share]
-    if compiled.may_be_shared and lent_ranges:
+    if compiled.may_be_shared and lent_ranges:  # x may come from hpcdl.empty
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
 
@@ -127,7 +130,10 @@ def bind_any(
 def bind_later(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Callable[[], Bound]:
-    """Capture the arrays now, on the caller's stream. Return a function that binds the call on the open channel."""
+    """Wrap the arrays now, on the caller's thread and stream. Return a function that finds the plan and binds the call.
+
+    That function may run later, when the communicator's set-up has ended.
+    """
     op = _check_options(collective, op, algorithm)
     if type(root) is not int:
         root = checked_root(root)
@@ -138,7 +144,11 @@ def bind_later(
 def _bind_arrays(
     channel: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
-    """Bind a call to captured arrays. For device arrays, also note whether this rank offers CUDA IPC and NCCL."""
+    """Find the plan for a call on wrapped arrays, and return the bound call.
+
+    For GPU arrays, its location also encodes whether this rank can use CUDA IPC and NCCL. A transport is used only if
+    the check finds that all ranks can.
+    """
     source = arrays.x
     kind = "device" if source.device else "private"
     compiled = arrays.compile(channel, collective, op, algorithm, root, counts, kind)
@@ -223,7 +233,7 @@ def _must_not_be_written(x: UserArray) -> bool:
 
 
 class Arrays:
-    """The arrays of a call as flat vectors, which may be packed copies or lie on a device."""
+    """A call's input `x` and output `target` as flat vectors: the user's memory, or contiguous ("packed") copies."""
 
     turn: Turn | None = None
     """The call's turn on the communication stream; None for host arrays."""
@@ -268,7 +278,7 @@ class Arrays:
     def compile(
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
-        """Return the plan of a call on these arrays."""
+        """Return the plan of a call on these arrays, compiled for this `kind` of memory unless it is cached."""
         out_shape = None if self.target is self.x else self.target.layout.shape
         signature = collective, self.x.element, self.x.layout.shape, out_shape, op, algorithm, root, counts, kind
         compiled = compiled_for(channel, signature)
@@ -314,7 +324,11 @@ class Arrays:
         return (lambda: result) if result is None or type(result) is ndarray else self.result
 
     def deliver(self, turn: Turn) -> None:
-        """Copy a device result into the caller's array at the end of the call's turn, and keep it for `result`."""
+        """Launch the copy of a GPU result into the user's array, if it was computed elsewhere; keep it for `result`.
+
+        It was computed elsewhere if that array is not contiguous, or is on another GPU than x. An in-place
+        reduce-scatter returns only this rank's shard.
+        """
         self._device_result = self._result
         if self._result is not None:
             self.target.unpack()

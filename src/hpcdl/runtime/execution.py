@@ -17,9 +17,10 @@ from hpcdl.runtime.plan import PERSISTENT, Steps
 
 
 class Execution:
-    """A script that runs apart from the check: on a device, by `native`, as a fallback, or in a persistent plan.
+    """The part of a collective that runs after the ranks have compared their calls, with the memory that it needs.
 
-    It is made before the ranks compare their calls, so that one rank's lack of memory is an error on all.
+    It exists for GPU arrays, for MPI's own all-reduce (`native`), for the fallback to messages, and in a `Plan`.
+    It is made before the comparison, so that one rank's lack of memory is an error on all.
     """
 
     device: DeviceCall | None = None
@@ -44,7 +45,7 @@ class Execution:
         self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
 
     def prepare(self, operation: Operation) -> Steps:
-        """Settle the route of device arrays and record it, once the ranks have compared their calls."""
+        """Choose the transport of GPU arrays, connecting it at first use, and note it in the flight recorder."""
         if self.device is not None:
             yield from self.device.prepare()
             old = operation[ABOUT]  # other calls share it

@@ -27,7 +27,7 @@ Steps: TypeAlias = Generator[Any, None, Any]
 
 
 class Owner(Protocol):
-    """What a plan needs of its communicator: a `Channel`, or a substitute for one."""
+    """The communicator state that a plan belongs to: a `Channel`, or a substitute for one."""
 
     wire: Any
     rank: int
@@ -58,7 +58,7 @@ NO_WAIT_NS = 0
 
 
 class Plan(OldPlanMembers):
-    """A persistent collective, bound to its arrays: call it whenever they have new contents.
+    """A persistent collective that is bound to its arrays. Calling it runs the collective on their current contents.
 
     Every rank of the communicator creates and calls its plans in the same order. Close it, use it as a context manager,
     or let it be freed with its communicator.
@@ -80,7 +80,7 @@ class Plan(OldPlanMembers):
         number: int = 0,
         stream: Callable[[], Any] | None = None,
     ) -> None:
-        """Register a plan with its communicator. Each of `scripts` gives the steps of a run; they take turns."""
+        """Register a plan with its owner `ground`. Each of `scripts` returns the steps of a run; runs alternate."""
         self._owner = ground
         self._scripts = scripts
         self.result = result
@@ -235,7 +235,7 @@ class Work:
         return self._done or self._awaited is not awaited or getattr(awaited, "moved", False)
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether it began before that time and nobody waits for it, so the progress thread should drive it."""
+        """Return whether it began before that time and has no waiter, so the progress thread should drive it."""
         return not self._operation[WAITS] and self._operation[BEGAN] < before_ns
 
     def go_on(self, is_done: Callable[[Awaited], bool]) -> bool:

@@ -66,7 +66,7 @@ def choose_for(
     kind: str = "private",
     table: Table | None = None,
 ) -> str:
-    """The name of the algorithm that `auto` takes: for all lengths of the same first 4 bits, so that it is known."""
+    """Return the algorithm that `auto` takes. `nbytes` is cut to its 4 leading bits, so that the choice is cached."""
     rounded = nbytes >> (few := max(0, nbytes.bit_length() - 4)) << few
     if rides(collective, nbytes, shape, dtype, kind) and not _ruled(collective, rounded, shape, dtype, kind, table):
         return "radix"  # every other algorithm needs the same messages for its check, and then its own
@@ -94,6 +94,7 @@ def _gpu_choice(collective: str, shape: Shape, kind: str) -> str | None:
 
 @lru_cache(maxsize=4096)
 def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, table: Table | None) -> str:
+    """Choose an algorithm: by the tuning table's rule, else by a fixed rule, else by the cost model."""
     if table is None and serves("shared", collective, shape, kind):
         return "shared"  # measured to be the fastest at every size
     if collective in PAIRWISE:
@@ -158,14 +159,14 @@ def _long_ring(name: str, shape: Shape) -> bool:
 
 
 def changes(shape: Shape, kind: str, table: Table | None) -> list[tuple[int, str]]:
-    """From how many bytes on `auto` takes which all-reduce: from 64 B to 1 GiB."""
+    """Return the sizes from 64 B to 1 GiB at which `auto` changes its all-reduce, each with the new algorithm."""
     sizes = [first << more for more in range(3, 28) for first in range(8, 16)][: 24 * 8 + 1]
     taken = [(nbytes, choose_for("allreduce", nbytes, shape, kind=kind, table=table)) for nbytes in sizes]
     return taken[:1] + [now for before, now in pairwise(taken) if now[1] != before[1]]
 
 
 class Candidate(NamedTuple):
-    """An algorithm with its seconds, predicted and measured."""
+    """An algorithm's name, with its predicted and its measured time in seconds; None if unknown."""
 
     name: str
     predicted: float | None
@@ -199,7 +200,7 @@ def explained(
     kind: str = "private",
     table: Table | None = None,
 ) -> Explanation:
-    """What `choose_for` answers, with its reason and every candidate's time; MPI's own stands beside if measured."""
+    """Return the choice of `choose_for` with its reason, each candidate's time, and MPI's own if it was measured."""
     chosen = choose_for(collective, nbytes, shape, dtype, kind, table)
     links = table.links if table else BUILT_IN
     tuned = table.rule(collective, shape.sizes, dtype, kind) if table else None

@@ -67,7 +67,7 @@ class MpiLane:
         self._waiting.append(message)
 
     def _start(self, message: DeviceMessage, buffer: object) -> None:
-        """Start the message's MPI send or receive on `buffer`."""
+        """Start a message's Isend or Irecv on `buffer`: pinned host memory, or GPU memory for a CUDA-aware MPI."""
         data: Any = [buffer, message.hi - message.lo, MPI.BYTE]
         if message.sends:
             message.request = self._wire.Isend(data, self._peer, self._tag)
