@@ -238,9 +238,9 @@ class Work:
         """Return whether it began before that time and has no waiter, so the progress thread should drive it."""
         return not self._operation[WAITS] and self._operation[BEGAN] < before_ns
 
-    def go_on(self, is_done: Callable[[Awaited], bool]) -> bool:
+    def go_on(self, passed: Callable[[Awaited], bool]) -> bool:
         """Advance while `passed(request)` finds each request done. Return whether the work ended; raise its error."""
-        self._advance(is_done)
+        self._advance(passed)
         if self._error is not None:
             raise self._error
         return self._done
