@@ -9,6 +9,7 @@ ci() {
 
 launches() {
     step make cluster-test
+    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_deaths.py  # under Open MPI
     step make test-rest ARGS="--ignore=tests/cluster --ignore=tests/mpi"
     step make test-finetune
 }
