@@ -78,14 +78,14 @@ def _exit_now(status: int) -> NoReturn:
 class _ExitOnlyThisRank:
     """An excepthook that prints the exception and exits this process without aborting the job."""
 
-    def __init__(self, before: Any) -> None:
-        """Remember `before`, the excepthook that this one replaces."""
-        self.before = before
+    def __init__(self, previous_hook: Any) -> None:
+        """Remember the excepthook that this one replaces."""
+        self.previous_hook = previous_hook
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """Print the exception, then exit with status 130 for KeyboardInterrupt and 1 for any other."""
         # If the replaced hook is hpcdl's, which aborts the job, bypass it and call the hook that it wraps.
-        getattr(self.before, "before", self.before)(kind, error, trace)
+        getattr(self.previous_hook, "previous_hook", self.previous_hook)(kind, error, trace)
         if os.getpid() == _rank_pid:  # a forked child is not a rank
             leave(130 if issubclass(kind, KeyboardInterrupt) else 1)
 
