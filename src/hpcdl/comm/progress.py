@@ -44,9 +44,6 @@ STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
 """For this long after a poll or `give_way` the rank counts as computing, and the thread wakes at this interval."""
 NAP_BYTES = 4 << 20
 """No nap is longer than the link needs for this much, which is what a long call keeps in flight."""
-FLUSH_NS = 250_000_000
-"""How long the thread keeps calling MPI after `flush`. Over TCP a send can complete while its last bytes wait in MPI.
-And a socket that nobody reads may drop the peer's next message, which TCP sends again only after 200 ms."""
 WINDOW = 16
 """Calls mostly wait for older ones, so driving thousands of them at each turn would take quadratic time."""
 
@@ -172,7 +169,7 @@ class Engine:
         self.idle = True
         self.attended = False
         """Set by another thread that drives all calls, so that this one need not."""
-        self.polled_ns = self.computing_ns = self._flushed_ns = 0
+        self.polled_ns = self.computing_ns = 0
         self.link_ns = float("inf")
         """The nanoseconds per byte received from other nodes, once long calls have measured that."""
         self.unfinished: dict[object, Callable[[], object]] = {}
@@ -205,12 +202,6 @@ class Engine:
         """Drive an operation continuously until it ends, because the rank is blocked on it and cannot drive it."""
         if thing not in self._urgent:
             self._urgent.add(thing)
-            self.alert()
-
-    def flush(self) -> None:
-        """Have the thread call MPI for a while, even if nothing is in flight."""
-        was_flushing, self._flushed_ns = now() < self._flushed_ns, now() + FLUSH_NS
-        if not was_flushing:
             self.alert()
 
     def run(self, job: Callable[[], object]) -> None:
@@ -285,7 +276,7 @@ class Engine:
     def _has_work(self) -> bool:
         if self._stopped or self._jobs:
             return False
-        if self._is_urgent() or now() < self._flushed_ns:
+        if self._is_urgent():
             return True
         if self.attended or now() < self.polled_ns + BACKLOG_POLLED_NS:
             return False
@@ -305,9 +296,7 @@ class Engine:
         while self._has_work():
             moved, is_urgent = turn(), self._is_urgent()
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
-            if not (moved or in_flight):  # only flushing
-                self._nap(LAST_NAP_S)
-            elif moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
+            if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
                 longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)
                 backoff.pause_in_background(moved or is_urgent > was_urgent, longest_s)
             else:

@@ -137,17 +137,15 @@ def test_a_long_message_keeps_a_rank_awake_from_when_its_peer_has_come(world, co
     assert work.wait() and x.all()
 
 
-@pytest.mark.parametrize(
-    ("nodes", "length", "flushes"), [("1+1", 1 << 15, True), ("1+1", 9, False), ("2", LONG, False)]
-)
-def test_mpi_is_still_called_after_a_long_send_between_nodes(begin, comm, monkeypatch, nodes, length, flushes):
-    """Over TCP its last bytes may wait in MPI's buffer."""
+@pytest.mark.parametrize(("nodes", "length", "at_once"), [("1+1", LONG, True), ("1+1", 9, False), ("2", LONG, False)])
+def test_the_thread_takes_over_at_once_only_a_long_message_between_nodes(
+    begin, comm, monkeypatch, nodes, length, at_once
+):
     monkeypatch.setattr("hpcdl.settings.NODES", nodes)
-    monkeypatch.setattr(progress, "FLUSH_NS", 10**12)
     begin()
-    monkeypatch.setattr(progress.engine, "_flushed_ns", 0)
-    monkeypatch.setattr(progress, "pump", pump := Mock(return_value=False))
-    (dist.recv if comm.rank else dist.send)(torch.ones(length), 1 - comm.rank)
-    pump.reset_mock()
-    assert progress.engine._has_work() == flushes
-    until(lambda: not flushes or pump.call_count > 3)
+    monkeypatch.setattr(progress.engine, "alert", alert := Mock(wraps=progress.engine.alert))
+    if comm.rank:
+        work = dist.irecv(torch.ones(length), 0)
+        assert alert.called == at_once
+    comm.Barrier()
+    work.wait() if comm.rank else dist.send(torch.ones(length), 1)

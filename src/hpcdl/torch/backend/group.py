@@ -48,6 +48,9 @@ from hpcdl.torch.private import (
 
 CLOSED = "this process group was destroyed"
 
+SHORT_BYTES = 60 << 10
+"""Between nodes a longer collective needs many polls, so the progress thread takes it over at once."""
+
 LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
 
@@ -72,6 +75,7 @@ class ProcessGroupHpcdl(NamedGroup):
         super().__init__(comm, algorithm, timeout_s, store)
         self._health = Health(self.channel)
         self._lane = Lane(self._health)
+        self._between_nodes = len(self.channel.nodes) > 1
         self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)
         self._messages: set[Lane] = set()
         self._messages_lock = threading.Lock()
@@ -109,10 +113,11 @@ class ProcessGroupHpcdl(NamedGroup):
                     lane.advance()
         work = GroupWork(lane, task, outputs)
         if is_async:
-            if self.between_nodes and in_backward() and not task.devices and self._needs_its_cores():
+            if self._between_nodes and in_backward() and not task.devices and self._needs_its_cores():
                 give_way()
             if not task.done:
-                lane.start(at_once=bool(task.devices) or self.needs_polling(_bytes_of(inputs or outputs)))
+                is_long = self._between_nodes and _bytes_of(inputs or outputs) > SHORT_BYTES
+                lane.start(at_once=is_long or bool(task.devices))
             if is_tracking_works():
                 work.track()
         elif task is not SUCCEEDED:
@@ -431,9 +436,10 @@ class ProcessGroupHpcdl(NamedGroup):
             return lane, task
 
         work = MessageWork(self._lane, operation, steps, tensor, source, new_task)
-        if turn or is_observed():
+        is_long = self._between_nodes and _bytes_of([tensor]) > messages.SIGNALLED_BYTES
+        if turn or is_long or is_observed():
             with profiled("send" if is_send else "recv", [tensor]):
-                work.give_task()
+                work.give_task(at_once=is_long)
         else:
             work.post(tests=is_send)  # a short send is complete at once
         if is_tracking_works():

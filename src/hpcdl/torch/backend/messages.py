@@ -13,7 +13,6 @@ from torch.distributed import DistBackendError
 
 from hpcdl.comm.backoff import note_transfer
 from hpcdl.comm.channel import PLAIN, held
-from hpcdl.comm.progress import engine
 from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
@@ -120,11 +119,7 @@ def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: i
     if turn:
         turn.leave()
     traffic.sent_bytes += nbytes
-    if needs_polling := group.needs_polling(nbytes):
-        engine.flush()
     yield from awaited(requests, mailbox, signal)
-    if needs_polling:
-        engine.flush()
     group.channel.sent[rank] += 1
     mailbox.release()
 
@@ -142,8 +137,6 @@ def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag
     receives = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[:known]]
     if turn:
         turn.leave()
-    if group.needs_polling(mailbox.nbytes):
-        engine.flush()
     yield from awaited(receives, mailbox, signal)
     rank = receives[0].source if rank == MPI.ANY_SOURCE else rank
     if known < len(pieces):

@@ -30,9 +30,6 @@ else:
 NO_WAIT_NS = 1
 """The kernel goes as far as it can without waiting. With 0 it would make the `i` form of the call."""
 
-SHORT_BYTES = 60 << 10
-"""The most that MPI hands to the network in one call."""
-
 OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
 """The collectives besides all-reduce that algorithms serve."""
 
@@ -50,7 +47,6 @@ class NamedGroup(Base):
         self.channel: Channel = channel(comm)
         self.channel.compares_shapes = False
         self._exits = watch.watch().exits if comm.size > 1 else None
-        self.between_nodes = len(self.channel.nodes) > 1
         self.set_algorithm(algorithm)
         self.timeout_s, self._store = timeout_s, store
         self._name, self._desc = "", "undefined"
@@ -69,10 +65,6 @@ class NamedGroup(Base):
         if exits is None or not exits.any_absent:
             return ""
         return exits.absent_member(self.channel) if rank is None else exits.absent(self.channel, [rank])
-
-    def needs_polling(self, nbytes: int) -> bool:
-        """Return whether a transfer needs the progress thread from its start, to move while the rank computes."""
-        return self.between_nodes and nbytes > SHORT_BYTES
 
     def set_algorithm(self, algorithm: str) -> None:
         """Run later collectives by this algorithm. Raise ValueError if it cannot serve the group's ranks."""

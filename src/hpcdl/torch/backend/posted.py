@@ -99,8 +99,8 @@ class MessageWork(GroupWork):
                 self._is_bare, self._operation[ENDED] = False, now()
                 in_flight.pop(self, None)
 
-    def give_task(self, error: BaseException | None = None) -> None:
-        """Hand the remaining steps, or their error, to a task."""
+    def give_task(self, error: BaseException | None = None, *, at_once: bool = False) -> None:
+        """Hand the remaining steps, or their error, to a task. `at_once` is as for `Lane.start`."""
         with self._lock:
             if not self._is_bare:
                 return
@@ -110,7 +110,7 @@ class MessageWork(GroupWork):
                 task.go_on_from(self._awaited, error)
             task.begin() if task.devices else lane.advance()  # posts it, unless it has to wait for a GPU
             if not task.done:
-                lane.start(at_once=bool(task.devices))
+                lane.start(at_once=at_once or bool(task.devices))
             in_flight.pop(self, None)
 
     def drive(self) -> bool:
