@@ -15,7 +15,7 @@ Written by `make bench NAME=torchrun`.
 
 Two ranks of one thread are started by plain torchrun, on one node or on two hosts, which are network namespaces of one
 machine. The backends take turns in the same processes. "None" is torch's fake backend, which does nothing: no backend
-reaches it, as its ranks never wait for each other and it adds nothing up."""
+reaches its steps, as its ranks never wait for each other and it adds nothing up."""
 PROGRAMS = """\
 ## Training steps {where}
 
@@ -25,7 +25,11 @@ CALLS = """\
 ## Single calls {where}
 
 Microseconds, as the 2nd percentile of calls that follow each other, torch's own Python included. "Function" is the same
-by hpcdl's own function, or for messages by MPI's `Sendrecv`."""
+by hpcdl's own function, or for messages by MPI's `Sendrecv`. "None" passes through torch's dispatcher, which hpcdl's
+group does not, so a single call can beat it."""
+BBR = """\
+The measuring machine's TCP uses BBR, under which some of the pipeline's steps over hpcdl stall for about 100 ms. With
+Reno none of 30 steps did, and they took 103 ms on average against gloo's 107."""
 START = """\
 ## Long all-reduces, and the start
 
@@ -107,6 +111,7 @@ def page(stored: dict[str, Any]) -> str:
     for kind, section, where in SECTIONS:
         if parts := [stored[name] for name in sorted(stored) if name.rstrip("-0123456789") == kind]:
             blocks += section(where, {name: row for part in parts for name, row in part["found"].items()})
+            blocks += [BBR] * (kind == "programs-hosts")
             origins = (
                 f"At commit {part['commit']}, on {part['cores']} cores with {part['versions']}." for part in parts
             )
