@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 
 NEGLECTED_NS = 1_000_000
 """A call is neglected if no thread waits for it this long after its start."""
-FIRST_LOOK_S, LAST_LOOK_S = 1e-3, 16e-3
+FIRST_SCAN_S, LAST_SCAN_S = 1e-3, 16e-3
 """The time between two scans for neglected calls doubles while there is none, as each scan takes the GIL."""
 POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
 """The least time between two calls of `poll`; how long the thread pauses after one; and the most turns in one."""
@@ -80,11 +80,11 @@ def drive_all(but: object = None) -> bool:
 
 
 def _drive_all(but: object) -> bool:
-    moved, things = False, list(in_flight)
-    if len(things) > 2 * WINDOW:
-        first = WINDOW + next(_turns) % (-(-len(things) // WINDOW) * WINDOW - WINDOW)
-        things = things[:WINDOW] + things[first : first + WINDOW]
-    for each in things:
+    moved, operations = False, list(in_flight)
+    if len(operations) > 2 * WINDOW:
+        first = WINDOW + next(_turns) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
+        operations = operations[:WINDOW] + operations[first : first + WINDOW]
+    for each in operations:
         if each is not but:
             moved |= each.drive()
     return moved
@@ -198,16 +198,16 @@ class Engine:
         self.wake()
         self._ring()
 
-    def hurry(self, thing: object) -> None:
+    def hurry(self, operation: object) -> None:
         """Drive an operation continuously until it ends, because the rank is blocked on it and cannot drive it."""
-        if thing not in self._urgent:
-            self._urgent.add(thing)
+        if operation not in self._urgent:
+            self._urgent.add(operation)
             self.alert()
 
     def run(self, job: Callable[[], object]) -> None:
         """Have the thread call a function that may block, and raises nothing. Needs `has_threads`.
 
-        A blocked job must hold up nothing else, as the ranks may need things in different orders. So if there is other
+        A blocked job must hold up nothing else, as the ranks may wait in different orders. So if there is other
         work meanwhile, a second thread takes over.
         """
         self._jobs.append(job)
@@ -235,7 +235,7 @@ class Engine:
         self._bell.acquire(timeout=seconds)
 
     def _run(self) -> None:
-        look_s = FIRST_LOOK_S
+        scan_s = FIRST_SCAN_S
         while self._jobs or not self._stopped:
             leave_device_unchosen()  # also after a job that chose one
             if self._jobs:
@@ -244,17 +244,17 @@ class Engine:
                 continue
             self.idle, self.attended = not in_flight, False
             if not self._is_urgent():
-                self._nap(look_s)
-            look_s = min(2 * look_s, LAST_LOOK_S)
+                self._nap(scan_s)
+            scan_s = min(2 * scan_s, LAST_SCAN_S)
             if self._has_work():
                 self._drive()
-                look_s = LAST_LOOK_S if self.is_polled() else FIRST_LOOK_S
+                scan_s = LAST_SCAN_S if self.is_polled() else FIRST_SCAN_S
             elif self.idle:
                 self._asleep = True
                 # `wake` may not have seen it asleep.
                 if self.idle and not (in_flight or self._jobs or self._stopped):
                     self._bell.acquire()
-                self._asleep, look_s = False, FIRST_LOOK_S
+                self._asleep, scan_s = False, FIRST_SCAN_S
 
     def _run_job(self) -> bool:
         """Run the next job, and return whether this is still the engine's thread."""
@@ -331,14 +331,14 @@ def has_threads() -> bool:
 class Sequel:
     """An action that runs once some operations are no longer in flight."""
 
-    def __init__(self, things: Collection[object], action: Callable[[], object]) -> None:
-        self._things, self._action = things, [action]
+    def __init__(self, operations: Collection[object], action: Callable[[], object]) -> None:
+        self._operations, self._action = operations, [action]
         in_flight[self] = None
         engine.wake()
 
     def drive(self) -> bool:
         """Run the action if those operations have ended, and return whether it ran."""
-        if any(each in in_flight for each in self._things):
+        if any(each in in_flight for each in self._operations):
             return False
         try:
             action = self._action.pop()  # one thread gets it
@@ -352,7 +352,7 @@ class Sequel:
 
     def is_neglected(self, before_ns: int) -> bool:
         """Return whether the action is due. No thread ever waits for it."""
-        return not any(each in in_flight for each in self._things)
+        return not any(each in in_flight for each in self._operations)
 
 
 class Polled:
