@@ -303,6 +303,8 @@ def _before_exporting(action: Callable[[Any], object]) -> None:
 def check_backend_names() -> None:
     """Raise AttributeError if torch lacks a name that the backend uses only in backward, a profile or a mode."""
     _ = torch.autograd.Variable._execution_engine.queue_callback, torch._C._profiler._RecordFunctionFast
+    in_backward()
+    running_node()
 
 
 def other_backends(name: str) -> dict[str, str]:
