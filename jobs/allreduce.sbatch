@@ -14,7 +14,7 @@ set -eo pipefail
 
 # Your environment. Edit it here, or set it when you submit, as in PYTHON=~/env/bin/python sbatch ...
 PYTHON=${PYTHON:-python3}         # a Python that has hpcdl
-export LAUNCH=${LAUNCH-}          # what starts the ranks, such as "srun --mpi=pmix"; if empty, it is chosen for the MPI
+export PYTHON LAUNCH=${LAUNCH-}   # what starts the ranks, such as "srun --mpi=pmix"; if empty, it is chosen for the MPI
 MODULES=${MODULES-}               # what to module load. Loading one twice would undo your exports
 for name in $MODULES; do
     command -v module >/dev/null || . "$MODULESHOME/init/bash"

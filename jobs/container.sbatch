@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs a Python program in a container, by Pyxis: IMAGE=my.sqsh sbatch container.sbatch my.py ARGUMENTS
-# For CSCS's Container Engine, replace the --container options by --environment=NAME. Remove them if PYTHON is a
-# wrapper that enters the container, as with Apptainer.
+# By a wrapper that enters the container, as with Apptainer: PYTHON=./wrapper sbatch container.sbatch my.py ARGUMENTS
+# By CSCS's Container Engine, or any srun line: LAUNCH="srun --environment=NAME" sbatch container.sbatch my.py ARGUMENTS
 # The host needs no hpcdl, so this job lacks what hpcdl start does there. It does not choose the MPI plugin, replace {}
 # by $VALUES, or requeue: after a stop before the limit it ends with status 75, and you submit it again.
 #SBATCH --job-name=hpcdl-container
@@ -18,13 +18,13 @@
 set -eo pipefail
 
 # Your environment. Edit it here, or set it when you submit.
-PYTHON=${PYTHON:-python3}                       # the image's Python
+[ "${PYTHON-}${LAUNCH-}" ] || : "${IMAGE:?name an image that has hpcdl and an MPI}"
+PYTHON=${PYTHON:-python3}                       # the image's Python, or the wrapper
+IFS=' ' read -ra launch <<<"${LAUNCH:-srun --export=ALL --kill-on-bad-exit=1}"
 export SLURM_MPI_TYPE=${SLURM_MPI_TYPE:-pmix}   # the plugin for the image's MPI: pmix for Open MPI, pmi2 for MPICH
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$SRUN_CPUS_PER_TASK}
 export HPCDL_STOPPED=/dev/null                  # with this set, SIGUSR1 does not kill a program that has no handler
 
-srun --export=ALL --kill-on-bad-exit=1 \
-    --container-image="${IMAGE:?name an image that has hpcdl and an MPI}" \
-    --container-mounts="$PWD:$PWD" --container-workdir="$PWD" \
+"${launch[@]}" ${IMAGE:+--container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD"} \
     "$PYTHON" -m hpcdl.run "$@"

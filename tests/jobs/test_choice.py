@@ -103,7 +103,7 @@ def test_ulfm_gets_mpiexec_even_where_srun_would_work():
 @pytest.mark.parametrize(
     ("mpi", "variables", "answers", "message"),
     [
-        (None, {}, {}, "cannot use hpcdl or mpi4py's MPI: check PYTHON and MODULES\nNo module named mpi4py"),
+        (None, {}, {}, "MODULES; if PYTHON enters a container, use jobs/container.sbatch\nNo module named mpi4py"),
         (OPEN_MPI, {}, PMI2, "there is no mpiexec"),
         (OPEN_MPI, {}, HYDRA, "mpiexec belongs to another MPI"),
         (MPICH, {}, PRTERUN, "mpiexec belongs to another MPI"),

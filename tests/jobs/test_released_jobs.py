@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from job_scripts import ARRAY, JOBS, RELEASES, Run, files_of, finished, install
+from job_scripts import ARRAY, JOBS, RELEASES, Run, files_of, finished, install, template
 from limits import HANG_S
 
 RELEASED = Path(__file__).with_name("released")
@@ -104,6 +104,13 @@ def test_a_pipe_saves_at_the_time_that_the_file_names(tmp_path):
 
 
 @pytest.mark.thorough
+def test_a_program_that_starts_after_the_signal_still_saves(tmp_path):
+    squeue = "until [ -e ready ]; do sleep 0.02; done; echo 0:00"
+    run = finished(tmp_path, script(STRICT, "kill -USR1 $$; run_program wait"), programs={"squeue": squeue})
+    assert (run.status, run.lines[:1], run.requeued) == (0, ["saved"], ["requeue 7"])
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("noise", ["for i in 1 2 3 4; do sleep 0.$((i * 2)) & done", "trap : USR2"], ids=["&", "USR2"])
 def test_nothing_else_that_wakes_the_shell_stops_a_pipe(tmp_path, noise):
     signals = "sleep 0.3; kill -USR2 $$; " * 3 if "USR2" in noise else "sleep 1; "
@@ -121,6 +128,31 @@ def test_train_sbatch_requeues_by_either_env_sh(tmp_path, folder):
         run.until_ready()
         run.process.send_signal(signal.SIGUSR1)
         assert (run.status, run.requeued) == (0, ["requeue 7_1"]), run.log
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("released", ["env.sh", "run.sbatch"])
+@pytest.mark.parametrize("train", [JOBS, RELEASED], ids=["today", "released"])
+def test_a_released_file_beside_the_new_ones_works_or_names_the_remedy(tmp_path, train, released):
+    copy = shutil.copytree(JOBS, tmp_path / "jobs")
+    shutil.copy(files_of("73688df", tmp_path / "old", "jobs") / "jobs" / released, copy)
+    run = finished(tmp_path, (train / "train.sbatch").read_text(), "0", HPCDL_JOBS=str(copy))
+    if (train, released) == (RELEASED, "env.sh"):  # it evaluates today's run.sbatch
+        assert run.status == 1 and run.log.count("\n") == 1 and "replace that by today's jobs/env.sh" in run.log
+    else:
+        assert (run.status, run.lines) == (0, ["exits with 0"]), run.log
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("edit", "is_copied"), [("", False), ("export MINE=1", False), ("export MINE=1", True)])
+@pytest.mark.parametrize("folder", [JOBS, RELEASED], ids=["merged", "released"])
+def test_a_template_names_the_edits_of_env_sh_that_it_lacks(tmp_path, folder, edit, is_copied):
+    (tmp_path / "env.sh").write_text((folder / "env.sh").read_text().replace("\nPYTHON=", f"\n{edit}\nPYTHON="))
+    text = template("train", edit * is_copied)
+    (tmp_path / "train.sbatch").write_text(text)
+    run = finished(tmp_path, text, "0", programs={"scontrol": f"echo JobId=7; echo ' Command={tmp_path}/train.sbatch'"})
+    warnings = [line.partition("env.sh: ")[2] for line in run.log.splitlines() if "warning" in line]
+    assert (run.status, warnings) == (0, [f"copy these lines into it: {edit}"] if edit and not is_copied else [])
 
 
 def test_env_sh_leaves_a_job_its_variables_and_withholds_them_from_the_launcher(tmp_path):

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 from idx import write_images
-from job_scripts import ARRAY, JOBS, Run, finished, install, python_with, template
+from job_scripts import ARRAY, COMMAND, JOBS, Run, finished, install, python_with, template
 
 from hpcdl.cli.main import main
 
@@ -34,7 +34,7 @@ def test_a_template_fits_a_screen_and_hides_nothing(printed):
         code = re.sub(r"(?m)(^| )#.*", "", text)
         assert len(text.splitlines()) <= 37 and "\nset -eo pipefail\n" in code, text
         assert not re.search(r"\b(eval|trap|source|function|sed)\b|\(\)|hpcdl\.cli\.sbatch", code), text
-        assert "--signal=B" not in text and len(re.findall(r"(?m)^(exec|srun) ", code)) == 1, text
+        assert "--signal=B" not in text and len(re.findall(f"(?m)^{COMMAND}", code)) == 1, text
 
 
 def test_the_readme_begins_with_the_whole_template():
@@ -66,10 +66,10 @@ def test_a_copy_of_a_template_alone_starts_its_program(tmp_path, name, words, li
 def test_the_container_job_needs_nothing_on_the_host(tmp_path):
     srun = 'while [[ $1 = -* ]]; do [[ $1 != --container-image=* ]] || PATH=${1#*=}; shift; done; exec "$@"'
     install(tmp_path / "image", inside='echo "$SLURM_MPI_TYPE $*"')
-    options = {"programs": {"srun": srun}, "PYTHON": "inside"}
+    options = {"programs": {"srun": srun}, "PYTHON": "inside", "LAUNCH": ""}
     run = finished(tmp_path, template("container"), "my.py", IMAGE=f"{tmp_path}/image", **options)
     assert (run.status, run.lines) == (0, ["pmix -m hpcdl.run my.py"])
-    run = finished(tmp_path, template("container"), "my.py", IMAGE="", **options)
+    run = finished(tmp_path, template("container"), "my.py", IMAGE="", **options | {"PYTHON": ""})
     assert run.status == 1 and "IMAGE: name an image" in run.log
 
 

@@ -20,6 +20,8 @@ JOBS = ROOT / "jobs"
 RELEASES = ["8368694", "b8bc976", "b33d3a6", "73688df", "45e7756", "216d903"]
 JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "2", "SLURM_JOB_NODELIST": "h1"}
 ARRAY = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
+COMMAND = r'(?:exec|"\$\{launch\[@\]\}") '
+"""How the one command of a template begins."""
 
 STAND_INS = {
     # Real ranks, two of them, which are to find nothing of a SLURM.
@@ -57,7 +59,7 @@ def python_with(vendor):
 
 def template(name, before="", after=None):
     """Return a template with lines before its command. With `after`, the command loses its exec and gets that text."""
-    head, command = re.fullmatch(r"(?s)(.*\n)((?:exec|srun) .*)\n", (JOBS / f"{name}.sbatch").read_text()).groups()
+    head, command = re.fullmatch(rf"(?s)(.*\n)({COMMAND}.*)\n", (JOBS / f"{name}.sbatch").read_text()).groups()
     return f"{head}{before}\n{command if after is None else command.removeprefix('exec ') + after}\n"
 
 

@@ -14,11 +14,12 @@ from importlib.resources import files
 from math import inf
 from pathlib import Path
 
+from hpcdl.cli.slurm import seconds_of
 from hpcdl.cli.start import job
 from hpcdl.cli.start.choice import OPEN_MPI, choose, is_srun, shell_line
 from hpcdl.cli.start.site import JobError, Site
 from hpcdl.cli.start.supervisor import Supervisor
-from hpcdl.cli.start.survivors import run_survivors, time_allowed
+from hpcdl.cli.start.survivors import run_survivors, time_before_limit
 
 
 def main(words: list[str]) -> int:
@@ -36,7 +37,7 @@ def main(words: list[str]) -> int:
             status = run_survivors(Supervisor(), arguments[1:], os.environ, arguments[0])
             Path(os.environ["STATUS"]).write_text(str(status))  # the shell tells it from our own failure
         else:
-            seconds = time_allowed()
+            seconds = time_before_limit(seconds_of(arguments[0]))
             print(0 if seconds == inf else int(seconds))
     except JobError as error:
         job.report(f"job {os.environ['SLURM_JOB_ID']}: {error}")
@@ -99,7 +100,7 @@ def _supervise(vendor: str, stop_file: str, shell_pid: str, script: str, *comman
     """Run a launch line. The shell adds a line to `stop_file` for each SIGUSR1, and reads from its existence `$asked`.
 
     Bash runs no trap until a pipeline has ended. A launch in a subshell therefore gets the `script`, whose --signal
-    says when to stop, and the `shell_pid` to watch; else both are empty.
+    says when to stop, and the `shell_pid` to watch. One that begins after the signal gets only the `script`.
     """
     supervisor = Supervisor()
     supervisor.stop_requests.append(_growth_of(Path(stop_file)))

@@ -108,15 +108,54 @@ wait() {
 hpcdl_read_report
 [[ $(trap -p USR1) = *\'* ]] || trap hpcdl_on_stop USR1
 
+# ---- A Python in a container cannot start the host's mpiexec. These two stand in for supervisor.py and survivors.py.
+hpcdl_run_open_mpi() {                        # in a subshell. This mpiexec may crash or hang after ranks have failed
+    local exited=$hpcdl_files-$BASHPID.exited ticks=0 status=0
+    builtin trap 'kill -USR1 $! 2>/dev/null || :' USR1
+    builtin trap : TERM
+    HPCDL_EXITED=$exited "$@" &
+    while kill -0 $! 2>/dev/null; do
+        sleep 0.2 || :
+        if [ -s "$exited" ] && ((++ticks == 150)); then
+            warn "mpiexec has not exited 30 s after a rank ended with an error status: killing it"
+            kill -KILL $! || :
+        fi
+    done
+    builtin wait $! || status=$?
+    if [[ $status != 0 && ! -s $exited ]]; then sleep 2 || :; fi   # the file is written just after a rank ends
+    if [[ $status -gt 128 && -s $exited ]]; then read -r status <"$exited"; fi
+    rm -f "$exited"
+    return "$status"
+}
+hpcdl_run_survivors() {
+    local try ticks status
+    [ "$mpi" = "Open MPI" ] || fail "only Open MPI's ULFM lets ranks continue without a failed one; mpi4py loads $mpi here"
+    rm -f "$STATUS"
+    for try in 1 2 3 4; do
+        SLURM_NO_KILL=set HPCDL_BEGUN=$STATUS.begun timeout -k 3 "${LIMIT:-$(seconds_left)}" "$@" &
+        ticks=0 status=0
+        while kill -0 $! 2>/dev/null; do
+            sleep 0.2 || :
+            if [ -e "$STATUS" ] && ((++ticks == 50)); then kill $! || :; fi
+        done
+        hpcdl_wait $! || status=$?
+        if rm "$STATUS.begun" 2>/dev/null || [[ -e $STATUS || $status = 2 ]]; then break; fi
+        echo "the ranks have not begun, and mpiexec ended with status $status: try $try of 4" >&2
+    done
+    [ -e "$STATUS" ] || fail "no rank has come to the end; mpiexec ended with status $status"
+}
+
 # Run Python with these arguments on all ranks, and return their status. SIGUSR1 sets $asked, and SIGTERM sets $ended.
 run_ranks() {
-    local status=0 hpcdl_launcher= hpcdl_supervised= line=("${launch[@]}" "$PYTHON" "$@") script= shell=
+    local status=0 hpcdl_launcher= hpcdl_supervised= line=("${launch[@]}" "$PYTHON" "$@") script=${hpcdl_late:+$0} shell=
     if [ "$BASHPID" != $$ ]; then
         script=$0
         [[ $(builtin trap -p USR2 ALRM) = *\'* ]] || shell=$$   # from outside, all trapped signals look the same
     fi
     if [[ ! $hpcdl_in_container && $(type -t "${launch[0]}") = file ]]; then
         hpcdl_supervised=yes line=("$PYTHON" -m hpcdl.cli.sbatch supervise "$mpi" "$hpcdl_files.stop" "$shell" "$script" "${line[@]}")
+    elif [[ $mpi = "Open MPI" && ${launch[*]} != *srun* ]]; then
+        line=(hpcdl_run_open_mpi "${line[@]}")
     fi
     asked= ended=
     rm -f "$hpcdl_files.stop"
@@ -134,7 +173,7 @@ run_ranks() {
 # Run a script, or -m MODULE, over hpcdl.run, and return its status. If it has stopped with status 75, end the job: queued
 # again if it was asked to stop.
 run_program() {
-    local values value status=0
+    local values value status=0 hpcdl_late=
     if [[ ${VALUES-} && ${SLURM_ARRAY_TASK_ID-} ]]; then
         IFS=$' \t\n' read -ra values <<<"$VALUES"
         value=${values[SLURM_ARRAY_TASK_ID]-}
@@ -142,7 +181,10 @@ run_program() {
         set -- "${@//\{\}/"$value"}"
     fi
     [ $# -gt 0 ] || fail "no program is named: sbatch run.sbatch my.py ARGUMENTS"
-    if [[ "$1 ${2-}" != "-m hpcdl" || ${3-} = train ]]; then set -- -m hpcdl.run "$@"; fi
+    if [[ "$1 ${2-}" != "-m hpcdl" || ${3-} = train ]]; then
+        set -- -m hpcdl.run "$@"
+        hpcdl_late=${asked-}                  # SLURM has sent its one signal, so a timer must stop this program
+    fi
     export HPCDL_STOPPED=$PWD/.hpcdl-$SLURM_JOB_ID-$BASHPID.stopped
     run_ranks "$@" || status=$?
     if rm "$HPCDL_STOPPED" 2>/dev/null || [ "$status" = 75 ]; then
@@ -158,7 +200,7 @@ run_program() {
     return "$status"
 }
 
-seconds_left() { "$PYTHON" -m hpcdl.cli.sbatch seconds-left; }
+seconds_left() { "$PYTHON" -m hpcdl.cli.sbatch seconds-left "$(squeue -h -j "$hpcdl_job_id" -o %L 2>/dev/null)"; }
 
 # Run hpcdl train --survive, or $PROGRAM, with mpiexec's options in the array $ulfm.
 run_survivors() {
@@ -166,8 +208,12 @@ run_survivors() {
     export STATUS=$PWD/.$SLURM_JOB_NAME-$SLURM_JOB_ID.status
     program=(-m hpcdl train --survive --status "$STATUS")
     if [ "${PROGRAM-}" ]; then program=("$PROGRAM"); fi
-    LIMIT=${LIMIT-} "$PYTHON" -m hpcdl.cli.sbatch survive "$mpi" "${launch[@]}" "${ulfm[@]}" "$PYTHON" "${program[@]}" "$@" ||
-        hpcdl_exit_job 1
+    set -- "${launch[@]}" "${ulfm[@]}" "$PYTHON" "${program[@]}" "$@"
+    if [ "$hpcdl_in_container" ]; then
+        hpcdl_run_survivors "$@"
+    else
+        LIMIT=${LIMIT-} "$PYTHON" -m hpcdl.cli.sbatch survive "$mpi" "$@" || hpcdl_exit_job 1
+    fi
     status=$(<"$STATUS")
     rm -f "$STATUS"
     hpcdl_note_status "$status"

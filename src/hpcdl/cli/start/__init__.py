@@ -9,6 +9,7 @@ import argparse
 import os
 import resource
 import shlex
+import shutil
 import signal
 import sys
 from collections.abc import Mapping
@@ -21,9 +22,10 @@ from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, parse_seconds
 from hpcdl.cli.start import job
 from hpcdl.cli.start.choice import OPEN_MPI, Launch, choose, is_srun, shell_line
-from hpcdl.cli.start.site import JobError, Site
+from hpcdl.cli.start.site import CONTAINER_REMEDY, JobError, Site
 from hpcdl.cli.start.supervisor import Supervisor, remove, scratch_file
 from hpcdl.cli.start.survivors import run_survivors
+from hpcdl.compat import env_sh
 
 STOPPED = 75
 """The status of a program that has saved its state, and is to be continued."""
@@ -64,7 +66,8 @@ def split_words(words: list[str]) -> tuple[list[str], list[str]]:
 def run(arguments: argparse.Namespace) -> int:
     """Start the ranks, and return their exit status."""
     if "SLURM_JOB_ID" not in os.environ:
-        raise Refused("start runs inside a SLURM job: write one by hpcdl job > run.sbatch, or use hpcdl run")
+        remedy = f"write one by hpcdl job > run.sbatch, or use hpcdl run; {CONTAINER_REMEDY}"
+        raise Refused(f"start runs inside a SLURM job: {remedy}")
     if arguments.batch_per_rank and arguments.program[:3] != TRAIN:
         raise Refused("--batch-per-rank applies only to -m hpcdl train")
     if arguments.stop_before and arguments.survive:
@@ -80,8 +83,9 @@ def _start(arguments: argparse.Namespace) -> int:
     supervisor = Supervisor()  # first, so that no signal is lost while the launcher is chosen
     program = with_array_value(arguments.program, os.environ)
     if not program:
-        raise JobError("no program is named: sbatch run.sbatch my.py ARGUMENTS")
-    variables = {**os.environ, "PYTHON": os.environ.get("PYTHON") or sys.executable}
+        raise JobError(f"no program is named: sbatch run.sbatch my.py ARGUMENTS. {env_sh.REMEDY}")
+    variables = {**os.environ, "PYTHON": _python_of_ranks()}
+    env_sh.warn_of_unused_edits(Site(variables).job_record())
     launch = choose(variables, Site, mpiexec_only=arguments.survive)
     for warning in launch.warnings:
         job.warn(warning)
@@ -104,6 +108,20 @@ def _start(arguments: argparse.Namespace) -> int:
         margin_s = MARGIN_S if arguments.stop_before is None else arguments.stop_before
         return _run_and_requeue(supervisor, command, launch, margin_s)
     return _run(supervisor, command, launch)
+
+
+def _python_of_ranks() -> str:
+    """Return $PYTHON, or this Python where there is no srun. Raise JobError if the job needs srun then.
+
+    If $PYTHON is a wrapper that enters a container, this process is inside it, and can start nothing on the host.
+    """
+    launcher = os.environ.get("LAUNCH", "").split()
+    if shutil.which(launcher[0] if launcher and is_srun(launcher) else "srun"):
+        return os.environ.get("PYTHON") or sys.executable
+    if os.environ.get("SLURM_JOB_NUM_NODES", "1") != "1":
+        raise JobError(f"there is no srun, so the other nodes cannot be reached: {CONTAINER_REMEDY}")
+    job.warn(f"without SLURM's commands the job cannot be requeued, and may not save in time: {CONTAINER_REMEDY}")
+    return sys.executable
 
 
 def _run(supervisor: Supervisor, command: list[str], launch: Launch) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from hpcdl.cli.start.site import JobError, Mpi, Site
+from hpcdl.cli.start.site import CONTAINER_REMEDY, JobError, Mpi, Site
 
 OPEN_MPI = "Open MPI"
 SITE_PLUGINS = ("pspmi", "cray_shasta")
@@ -72,7 +72,7 @@ def choose(
     launcher = variables.get("LAUNCH", "").split()
     is_chosen = not launcher
     if launcher and not site.which(launcher[0]):
-        raise JobError(f'LAUNCH="{variables["LAUNCH"]}": there is no {launcher[0]}')
+        raise JobError(f'LAUNCH="{variables["LAUNCH"]}": there is no {launcher[0]}; {CONTAINER_REMEDY}')
     try:
         mpi = site.mpi()
     except JobError:
@@ -84,7 +84,7 @@ def choose(
     elif is_chosen:
         launcher = _mpich_launcher(variables, site, mpi, ranks, bool(placement))
     if is_chosen and is_srun(launcher) and not site.which("srun"):
-        raise JobError("there is no srun: if PYTHON enters a container, use jobs/container.sbatch")
+        raise JobError(f"there is no srun: {CONTAINER_REMEDY}")
 
     if is_srun(launcher):
         warnings += _hidden_gpu_warnings(variables)
@@ -215,7 +215,7 @@ def _srun(variables: dict[str, str], ranks: int, plugin: str | None = None) -> l
 def _find_mpiexec(site: Site, mpi: Mpi) -> str:
     mpiexec = site.which(f"{mpi.prefix}/bin/mpiexec") or site.which("mpiexec")
     if not mpiexec:
-        raise JobError(f"mpi4py loads {mpi.vendor}, but there is no mpiexec: check MODULES")
+        raise JobError(f"mpi4py loads {mpi.vendor}, but there is no mpiexec: check MODULES; {CONTAINER_REMEDY}")
     if site.is_open_mpi(mpiexec) != (mpi.vendor == OPEN_MPI):
         raise JobError(f"mpi4py loads {mpi.vendor}, but {mpiexec} belongs to another MPI: check MODULES")
     return mpiexec

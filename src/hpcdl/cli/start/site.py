@@ -23,6 +23,7 @@ CHECK_NCCL = """
 from hpcdl import settings
 from hpcdl.arrays import nccl
 assert settings.NCCL is not False and nccl.load()"""
+CONTAINER_REMEDY = "if PYTHON enters a container, use jobs/container.sbatch"
 
 
 class JobError(Exception):
@@ -76,7 +77,8 @@ class Site:
         found = re.search(r"^MPI: (.*)", output, re.MULTILINE)
         if not (succeeded and found):
             reason = output.strip().rpartition("\nTraceback")[2]
-            raise JobError(f"{self.python} cannot use hpcdl or mpi4py's MPI: check PYTHON and MODULES\n{reason}")
+            remedy = f"check PYTHON and MODULES; {CONTAINER_REMEDY}"
+            raise JobError(f"{self.python} cannot use hpcdl or mpi4py's MPI: {remedy}\n{reason}")
         mpi = Mpi(*json.loads(found[1]))
         # From version 4 on, mpi4py takes MVAPICH for MPICH.
         return mpi._replace(vendor="MVAPICH") if "MVAPICH" in mpi.version else mpi

@@ -27,7 +27,13 @@ def time_allowed() -> float:
         if seconds is None:
             raise JobError(f"LIMIT must be a number of seconds, got {text!r}")
         return seconds or inf
-    left = job.seconds_left() or inf
+    return time_before_limit(job.seconds_left())
+
+
+def time_before_limit(left: float | None) -> float:
+    """Return a little less than the seconds that the job has left; infinity if they are unknown or unlimited."""
+    if not left:
+        return inf
     return left - 50 if left > 100 else left // 2 + 1
 
 
