@@ -246,7 +246,7 @@ ALGORITHMS = FLAT | {outer: _bound(outer, BETWEEN_NODES.name, None) for outer in
 
 
 @lru_cache(maxsize=256)
-def _own(function: Function) -> Algorithm:
+def _user_algorithm(function: Function) -> Algorithm:
     """A user's function as an algorithm: always the same one, so that what is kept of it is found again."""
     name: str = getattr(function.func if isinstance(function, partial) else function, "__name__", str(function))
     # A copy of our ring is likely to be called ring, too.
@@ -282,23 +282,23 @@ def find(
             raise ValueError(f"{algorithm} does not support {collective}; its schedules are {', '.join(PREFIX)}")
         return PREFIX[prefix_name]
     if callable(algorithm):
-        own = _own(algorithm)
+        user_defined = _user_algorithm(algorithm)
         if collective != "allreduce":
-            _check_owners(own, size, collective)
-        return own
-    name, (outer, flat) = algorithm, resolve(algorithm)
+            _check_owners(user_defined, size, collective)
+        return user_defined
+    name, (hierarchy, flat) = algorithm, resolve(algorithm)
     found = FLAT[flat]
-    parties, what, prefix = size, "ranks", ""
-    if outer:
-        found = _bound(outer, flat, nodes)
-        parties, what, prefix = len(nodes) if nodes is not None else 1, "nodes", f"{outer}:"
+    participants, unit, prefix = size, "ranks", ""
+    if hierarchy:
+        found = _bound(hierarchy, flat, nodes)
+        participants, unit, prefix = len(nodes) if nodes is not None else 1, "nodes", f"{hierarchy}:"
         if nodes is not None and sum(map(len, nodes)) != size:
             raise ValueError(f"the nodes {nodes} hold {sum(map(len, nodes))} ranks, but {name} is to run on {size}")
-    if not _takes(FLAT[flat], parties):
-        raise ValueError(f"{name} needs 2**k {what}, not {parties}; {prefix}circulant takes any number")
+    if not _supports_size(FLAT[flat], participants):
+        raise ValueError(f"{name} needs 2**k {unit}, not {participants}; {prefix}circulant takes any number")
     if found.whole and collective != "allreduce":
-        others = ", ".join(names(size, collective))
-        raise ValueError(f"{name} exchanges whole vectors and supports allreduce only; {collective} has {others}")
+        alternatives = ", ".join(names(size, collective))
+        raise ValueError(f"{name} exchanges whole vectors and supports allreduce only; {collective} has {alternatives}")
     return found
 
 
@@ -321,9 +321,9 @@ def _able(size: int, collective: str) -> list[str]:
     return [
         algorithm.name
         for algorithm in FLAT.values()
-        if _takes(algorithm, size) and (collective == "allreduce" or not algorithm.whole)
+        if _supports_size(algorithm, size) and (collective == "allreduce" or not algorithm.whole)
     ]
 
 
-def _takes(algorithm: Algorithm, size: int) -> bool:
+def _supports_size(algorithm: Algorithm, size: int) -> bool:
     return algorithm.any_size or not size & (size - 1)

@@ -72,8 +72,8 @@ class ScheduleError(ValueError):
 
 def cut(span: Span, parts: int) -> list[Span]:
     """Split a span into `parts` spans whose sizes differ by at most one element, the longer ones first."""
-    each, longer = divmod(span.size, parts)
-    edges = [span.lo + part * each + min(part, longer) for part in range(parts + 1)]
+    base_size, remainder = divmod(span.size, parts)
+    edges = [span.lo + part * base_size + min(part, remainder) for part in range(parts + 1)]
     return [Span(lo, hi) for lo, hi in pairwise(edges)]
 
 
@@ -124,15 +124,15 @@ def mirror(rounds: Iterable[Round]) -> list[Round]:
 
     Where two ranks exchanged and added the same span, both already have the sum, so that exchange is omitted.
     """
-    turned: dict[type, type[Send] | type[Copy]] = {Send: Copy, Reduce: Send, Copy: Send}
-    handed: list[Round] = []
+    opposite: dict[type, type[Send] | type[Copy]] = {Send: Copy, Reduce: Send, Copy: Send}
+    mirrored: list[Round] = []
     for steps in reversed(list(rounds)):
         # Steps compare as (peer, span), whatever their type.
-        added: set[Step] = {step for step in steps if isinstance(step, Reduce)}
-        if both := added and {step for step in steps if isinstance(step, Send) and step in added}:
-            steps = tuple([step for step in steps if step not in both])
-        handed.append(tuple([turned[type(step)](*step) for step in steps]))
-    return [steps for steps in handed if steps]
+        reduced: set[Step] = {step for step in steps if isinstance(step, Reduce)}
+        if exchanged := reduced and {step for step in steps if isinstance(step, Send) and step in reduced}:
+            steps = tuple([step for step in steps if step not in exchanged])
+        mirrored.append(tuple([opposite[type(step)](*step) for step in steps]))
+    return [steps for steps in mirrored if steps]
 
 
 def as_round(yielded: object) -> Round:

@@ -89,10 +89,10 @@ def program(
     reducing, finished = drain(algorithm.gather(group, me, span))
     if collective == "allreduce":
         return RankSchedule(reducing, finished, mirror(reducing))
-    dealt = _dealt(algorithm, group, me, span, finished, 1 if rooted else size, edges)
+    redistribution = _redistribution_round(algorithm, group, me, span, finished, 1 if rooted else size, edges)
     if collective in ("reduce_scatter", "reduce"):
-        return RankSchedule(reducing, finished, [dealt] if dealt else [])
-    return RankSchedule([], Span(span.lo, span.lo), mirror([*reducing, dealt]))
+        return RankSchedule(reducing, finished, [redistribution] if redistribution else [])
+    return RankSchedule([], Span(span.lo, span.lo), mirror([*reducing, redistribution]))
 
 
 def _scan(algorithm: Algorithm, group: Sequence[int], me: int, span: Span, *, exclusive: bool) -> RankSchedule:
@@ -104,7 +104,7 @@ def _scan(algorithm: Algorithm, group: Sequence[int], me: int, span: Span, *, ex
     return RankSchedule(*drain(algorithm.gather(group[:-1], me, span)), [(Send(group[me + 1], span), *receives)])
 
 
-def _dealt(
+def _redistribution_round(
     algorithm: Algorithm,
     group: Sequence[int],
     me: int,

@@ -95,13 +95,13 @@ class Preemption:
         if self._plan is not None:
             raise RuntimeError("this preemption is already in use: create another one for a nested block")
         ranks = channel(self._comm)
-        self.reason, self._received, refusal = None, 0, None
+        self.reason, self._received, install_error = None, 0, None
         try:
             self._install()
         except (TypeError, ValueError) as error:
-            refusal = error
+            install_error = error
         try:
-            finish(agree(ranks, "preemption", refusal))
+            finish(agree(ranks, "preemption", install_error))
             self._wire: MPI.Intracomm = ranks.wire.Dup()
             self._message = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
             self._plan = plan_allreduce(self._message, self._wire, op="max")
@@ -152,12 +152,12 @@ class Preemption:
     def _finish_round(self) -> bool:
         """Wait for the all-reduce, and set `reason` if there was a signal. Return whether any rank is in its block."""
         self._request.wait()
-        code, inside = self._message.tolist()
-        if code:
-            from_last, number = divmod(code, CODES)
-            rank = self._wire.size - from_last
+        encoded, inside = self._message.tolist()
+        if encoded:
+            ranks_from_end, signal_number = divmod(encoded, CODES)
+            rank = self._wire.size - ranks_from_end
             hostname = self._wire.bcast(host(), rank)
-            self.reason = f"{signal.Signals(number).name} at rank {rank} ({hostname})"
+            self.reason = f"{signal.Signals(signal_number).name} at rank {rank} ({hostname})"
             if self._wire.rank == 0:
                 logger.warning("the ranks were asked to stop: %s", self.reason)
         return bool(inside)

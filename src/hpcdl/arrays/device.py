@@ -328,16 +328,19 @@ class CupyDevice(Device):
     def _current(self) -> Iterator[None]:
         """Make it the current device in the block. Like torch, return to no GPU that this process has not opened."""
         runtime = self._cuda.runtime
-        if returns := (before := runtime.getDevice()) != self.index:
-            returns = self.is_rocm or _has_context(before)
+        if must_switch_back := (previous_index := runtime.getDevice()) != self.index:
+            must_switch_back = self.is_rocm or _has_context(previous_index)
             runtime.setDevice(self.index)
-        restores, _thread.restores_device = _thread.restores_device, True  # a nested block must return to this one
+        may_switch_back, _thread.restores_device = (
+            _thread.restores_device,
+            True,
+        )  # a nested block must return to this one
         try:
             yield
         finally:
-            _thread.restores_device = restores
-            if restores and returns:
-                runtime.setDevice(before)
+            _thread.restores_device = may_switch_back
+            if may_switch_back and must_switch_back:
+                runtime.setDevice(previous_index)
 
     def current_stream(self) -> Stream:
         self._release_freed()  # every call begins here
@@ -415,9 +418,11 @@ def device_of(x: Any) -> Device:
     torch = sys.modules.get("torch")
     cupy = sys.modules.get("cupy")
     if torch is not None and isinstance(x, torch.Tensor | torch.device):
-        place = x.device if isinstance(x, torch.Tensor) else x
-        if place.type == "cuda":
-            return _device(TorchDevice, torch.cuda.current_device() if place.index is None else place.index)
+        torch_device = x.device if isinstance(x, torch.Tensor) else x
+        if torch_device.type == "cuda":
+            return _device(
+                TorchDevice, torch.cuda.current_device() if torch_device.index is None else torch_device.index
+            )
     elif cupy is not None and isinstance(x, cupy.ndarray):
         return _device(CupyDevice, x.device.id)
     return HOST

@@ -91,18 +91,18 @@ class Pool:
                 event.synchronize()
             self._reclaim(0)
 
-    def _reclaim(self, leave: int) -> None:
+    def _reclaim(self, max_retired: int) -> None:
         """Free the oldest returned pieces that the GPU has finished reading, until only `leave` are left."""
-        while len(self._retired) > leave and self._retired[0][0].query():
+        while len(self._retired) > max_retired and self._retired[0][0].query():
             self._release(self._retired.popleft()[1])
 
     def _cut(self, nbytes: int) -> Piece | None:
         """Allocate a piece from the first free range that is long enough. Return None if there is none."""
-        length = max(1, -(-nbytes // ALIGNMENT)) * ALIGNMENT
-        for number, (slab, lo, hi) in enumerate(self._free):
-            if hi - lo >= length:
-                self._free[number : number + 1] = [(slab, lo + length, hi)] if hi - lo > length else []
-                return Piece(self._slabs[slab][lo : lo + nbytes], slab, lo, lo + length)
+        aligned_bytes = max(1, -(-nbytes // ALIGNMENT)) * ALIGNMENT
+        for index, (slab, lo, hi) in enumerate(self._free):
+            if hi - lo >= aligned_bytes:
+                self._free[index : index + 1] = [(slab, lo + aligned_bytes, hi)] if hi - lo > aligned_bytes else []
+                return Piece(self._slabs[slab][lo : lo + nbytes], slab, lo, lo + aligned_bytes)
         return None
 
     def _release(self, piece: Piece) -> None:
@@ -112,6 +112,6 @@ class Pool:
         insort(self._free, (piece.slab, piece.lo, piece.hi))
         merged: list[tuple[int, int, int]] = []
         for slab, lo, hi in self._free:
-            touches = merged and (merged[-1][0], merged[-1][2]) == (slab, lo)
-            merged.append((slab, merged.pop()[1] if touches else lo, hi))
+            is_adjacent = merged and (merged[-1][0], merged[-1][2]) == (slab, lo)
+            merged.append((slab, merged.pop()[1] if is_adjacent else lo, hi))
         self._free = merged

@@ -60,11 +60,11 @@ class Lent:
 
     def __init__(self, flat: Array) -> None:
         self._flat = flat  # keeps the memory
-        kind = np.dtype(_name(flat.dtype))
+        dtype = np.dtype(_name(flat.dtype))
         self.__array_interface__ = {
             "version": 3,
             "shape": (flat.numel(),),
-            "typestr": kind.str,
+            "typestr": dtype.str,
             "data": (flat.data_ptr(), False),
         }
 

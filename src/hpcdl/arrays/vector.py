@@ -45,19 +45,21 @@ def family(x: Array) -> tuple[AnyFamily, Array]:
         scalar = np.array(x)
         scalar.flags.writeable = False
         return NUMPY, scalar
-    kind = f"{type(x).__module__}.{type(x).__qualname__}".removeprefix("builtins.")
+    class_name = f"{type(x).__module__}.{type(x).__qualname__}".removeprefix("builtins.")
     if hasattr(x, "__cuda_array_interface__"):
-        return CUPY, CUPY.adopt(x, kind)
+        return CUPY, CUPY.adopt(x, class_name)
     if hasattr(x, "__dlpack__"):
         try:
             return NUMPY, from_dlpack(x)
         except (BufferError, RuntimeError, TypeError) as error:
-            raise UnsupportedArrayError(f"a {kind} whose memory cannot be accessed through DLPack: {error}") from None
+            raise UnsupportedArrayError(
+                f"a {class_name} whose memory cannot be accessed through DLPack: {error}"
+            ) from None
     try:
         return NUMPY, np.asarray(memoryview(x))
     except (TypeError, ValueError):
         raise UnsupportedArrayError(
-            f"a {kind} is not an array that can be changed in place; pass a NumPy, torch or CuPy array"
+            f"a {class_name} is not an array that can be changed in place; pass a NumPy, torch or CuPy array"
         ) from None
 
 

@@ -146,16 +146,16 @@ def code_of(call: str) -> int:
 class Prepared(NamedTuple):
     """A call without arrays, ready for the kernel's shortcut."""
 
-    work: Program | None
+    program: Program | None
     about: About
-    code: int
+    check_value: int
 
 
 def start_check(
     channel: Any,
     operation: Operation,
-    code: int,
-    work: Routine | Program | None = None,
+    check_value: int,
+    program: Routine | Program | None = None,
     buffers: tuple[Any, ...] = (),
     tag: int = PLAIN_TAG,
     patience_ns: int = 0,
@@ -165,12 +165,12 @@ def start_check(
     `work` is a routine or program that begins with the check of `code`; with None only the check runs. The kernel waits
     for it until nothing has moved for `patience_ns`.
     """
-    if work is None and channel.board is None:
-        work, nbytes = channel.only_check, channel.check.scratch_bytes
+    if program is None and channel.board is None:
+        program, nbytes = channel.only_check, channel.check.scratch_bytes
         buffers = None, None, (spare_scratch(channel.spare, nbytes) or new_scratch(nbytes)) if nbytes else None
     with channel.lock:  # with two threads, the number and the place in the order must go together
         operation[NUMBER] = channel.port.started + 1
-        started: Started = channel.port.start(code, work, buffers, tag, patience_ns)
+        started: Started = channel.port.start(check_value, program, buffers, tag, patience_ns)
     return started
 
 

@@ -79,14 +79,14 @@ def drive_all(but: object = None) -> bool:
         return _drive_all(but)
 
 
-def _drive_all(but: object) -> bool:
+def _drive_all(excluded: object) -> bool:
     moved, operations = False, list(in_flight)
     if len(operations) > 2 * WINDOW:
-        first = WINDOW + next(_turns) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
-        operations = operations[:WINDOW] + operations[first : first + WINDOW]
-    for each in operations:
-        if each is not but:
-            moved |= each.drive()
+        window_start = WINDOW + next(_turns) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
+        operations = operations[:WINDOW] + operations[window_start : window_start + WINDOW]
+    for operation in operations:
+        if operation is not excluded:
+            moved |= operation.drive()
     return moved
 
 
@@ -138,12 +138,12 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     That avoids a deadlock: one rank may wait for A then B, another for B then A.
     """
     if background.nap_s is not None:
-        pauses = Backoff()
+        job_backoff = Backoff()
         while nap_s := background.nap_s():
             is_busy = pump()
             if awaited.Test():
                 return True
-            pauses.pause_in_background(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
+            job_backoff.pause_in_background(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
     backoff = None
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
@@ -175,8 +175,8 @@ class Engine:
         self.unfinished: dict[object, Callable[[], object]] = {}
         """By owner, a function that completes its hidden communication before MPI is finalised."""
         self._asleep, self._stopped = False, False
-        self._lock, self._bell = threading.Lock(), threading.Lock()
-        self._bell.acquire()  # the thread sleeps on it, which costs half of what an Event does
+        self._lock, self._wakeup = threading.Lock(), threading.Lock()
+        self._wakeup.acquire()  # the thread sleeps on it, which costs half of what an Event does
         self._thread: threading.Thread | None = None
         self._urgent: set[object] = set()
         self._jobs: deque[Callable[[], object]] = deque()
@@ -185,7 +185,7 @@ class Engine:
         """Start or wake the thread, so that it scans for neglected calls."""
         self.idle = False
         if self._asleep:
-            self._ring()
+            self._signal_wakeup()
         elif self._thread is None and has_threads():
             with self._lock:
                 if self._thread is None and not self._stopped:
@@ -196,7 +196,7 @@ class Engine:
     def alert(self) -> None:
         """Make the thread scan now."""
         self.wake()
-        self._ring()
+        self._signal_wakeup()
 
     def hurry(self, operation: object) -> None:
         """Drive an operation continuously until it ends, because the rank is blocked on it and cannot drive it."""
@@ -223,16 +223,16 @@ class Engine:
             self.unfinished.popitem()[1]()
         with self._lock:
             self._stopped, thread = True, self._thread
-        self._ring()
+        self._signal_wakeup()
         if thread is not None:
             thread.join(5.0)
 
-    def _ring(self) -> None:
+    def _signal_wakeup(self) -> None:
         with suppress(RuntimeError):  # already released
-            self._bell.release()
+            self._wakeup.release()
 
     def _nap(self, seconds: float) -> None:
-        self._bell.acquire(timeout=seconds)
+        self._wakeup.acquire(timeout=seconds)
 
     def _run(self) -> None:
         scan_s = FIRST_SCAN_S
@@ -253,7 +253,7 @@ class Engine:
                 self._asleep = True
                 # `wake` may not have seen it asleep.
                 if self.idle and not (in_flight or self._jobs or self._stopped):
-                    self._bell.acquire()
+                    self._wakeup.acquire()
                 self._asleep, scan_s = False, FIRST_SCAN_S
 
     def _run_job(self) -> bool:

@@ -103,7 +103,7 @@ def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
     except ValueError:  # the stack is not that deep, as in an exit hook
         frame = sys._getframe()
     if depth is None:
-        frame = _user(frame)
+        frame = _user_frame(frame)
     time = now()
     operation = [about, number, run, frame.f_code, frame.f_lasti, get_ident(), time, 0, time, 0]
     keep(operation)
@@ -119,9 +119,9 @@ def need(operation: Operation) -> None:
 def place(code: CodeType, instruction: int) -> str:
     """Return the file and line of a bytecode offset, such as train.py:17."""
     line = code.co_firstlineno
-    for start, end, number in code.co_lines():
-        if start <= instruction < end and number is not None:
-            line = number
+    for start, end, line_number in code.co_lines():
+        if start <= instruction < end and line_number is not None:
+            line = line_number
     return f"{os.path.basename(code.co_filename)}:{line}"
 
 
@@ -188,14 +188,14 @@ def thread_frames() -> dict[int, FrameType]:
 
 def whereabouts(frame: FrameType) -> str:
     """Describe where a thread is: its innermost frame, and the nearest frame of the user's code."""
-    inner, user = frame, _user(frame)
+    inner, user = frame, _user_frame(frame)
     text = f"in {inner.f_code.co_name} at {place(inner.f_code, inner.f_lasti)}"
     if user is not inner and not _is_library(user.f_code.co_filename):
         text += f", from {user.f_code.co_name} at {place(user.f_code, user.f_lasti)}"
     return text
 
 
-def _user(frame: FrameType) -> FrameType:
+def _user_frame(frame: FrameType) -> FrameType:
     """Return the innermost frame outside any library, or the outermost frame if there is none."""
     while _is_library(frame.f_code.co_filename) and frame.f_back is not None:
         frame = frame.f_back

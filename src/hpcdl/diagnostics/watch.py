@@ -69,7 +69,7 @@ class Watch:
     def __init__(self, rank: int, ranks: int = 1) -> None:
         self.rank, self.pid, self.serial = rank, os.getpid(), 0
         self.host, self.addresses = socket.gethostname().partition(".")[0][:40], addresses()
-        if not (several := spans_nodes(ranks)):
+        if not (is_multi_node := spans_nodes(ranks)):
             self.addresses = [*dict.fromkeys([LOOPBACK[":" in self.addresses[0]], *self.addresses])]
         self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of Counted
         self.client = client.Client((self.host, *self.addresses))
@@ -82,7 +82,7 @@ class Watch:
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
         self._reporters: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop, self._reporting = threading.Event(), threading.Lock()
-        listening = self.addresses if several else self.addresses[:1]
+        listening = self.addresses if is_multi_node else self.addresses[:1]
         lifelines = self.exits.lifelines
         self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening, lifelines.keep)
         os.register_at_fork(after_in_child=self._forget)
@@ -151,13 +151,13 @@ class Watch:
         channel = self._channel(key)
         entered = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
         recorded = [each for each in snapshot() if each[ABOUT].comm == key]
-        same = [each for each in recorded if each[NUMBER] == number and each[RUN] == run]
-        main = thread_frames().get(threading.main_thread().ident or 0)
+        matching = [each for each in recorded if each[NUMBER] == number and each[RUN] == run]
+        main_frame = thread_frames().get(threading.main_thread().ident or 0)
         return {
             "came": entered,
-            "done": entered and bool(same and same[-1][ENDED]),
+            "done": entered and bool(matching and matching[-1][ENDED]),
             "last": describe(recorded[-1]) if recorded else "",
-            "now": whereabouts(main) if main and threading.main_thread().is_alive() else "",
+            "now": whereabouts(main_frame) if main_frame and threading.main_thread().is_alive() else "",
         }
 
     def _channel(self, key: str) -> Counted | None:
@@ -183,12 +183,12 @@ class Watch:
         collectives: dict[str, Operation] = {}
         time_ns, channels = now(), copied(self.channels)
         messages = [(each, channel) for channel in channels for each in copied(channel.messages)]
-        of_messages = {id(each.operation) for each, _ in messages}
+        message_operation_ids = {id(each.operation) for each, _ in messages}
         for operation in in_flight():
             waited_s = (time_ns - operation[WAITS]) / 1e9 if operation[WAITS] else 0.0
             if waited_s >= TICK_S:
                 waiting.setdefault(operation[ABOUT].comm, (operation, waited_s))
-                if id(operation) not in of_messages:
+                if id(operation) not in message_operation_ids:
                     collectives.setdefault(operation[ABOUT].comm, operation)
         self._waiting_comms = {*collectives}
         # Report stalls first: if a host is down, each of the later queries may run into its timeout.
@@ -213,22 +213,26 @@ class Watch:
         """Check whether an operation can never complete, because a rank has ended or is in a different collective."""
         number, run = operation[NUMBER], operation[RUN]
         if ended := self.exits.ended_before(channel, number, run):
-            self._alarm(channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed)
+            self._handle_lost_rank(
+                channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed
+            )
             return
         for predecessor in self.exits.predecessors(channel)[:MOST_INQUIRED]:
             answer = self.exits.inquire(channel, predecessor)
             final = self.exits.final_counts(channel, predecessor, answer)
             if self.exits.has_died(channel, predecessor, answer):
-                self._alarm(channel, predecessor, f"{DIED}, and is awaited in", operation)
+                self._handle_lost_rank(channel, predecessor, f"{DIED}, and is awaited in", operation)
             elif final and final.is_destroyed and final.misses(number, run):
-                self._alarm(channel, predecessor, f"{DESTROYED}, and will not enter", operation, True)
+                self._handle_lost_rank(channel, predecessor, f"{DESTROYED}, and will not enter", operation, True)
             elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
                 deadlock.report_crossed(self.client, channel, (channel.key, number, run))
             elif isinstance(answer, dict) and not answer["waits"]:
                 continue
             return
 
-    def _alarm(self, channel: Counted, rank: int, what: str, operation: Operation, raises: bool = False) -> None:
+    def _handle_lost_rank(
+        self, channel: Counted, rank: int, what: str, operation: Operation, raises: bool = False
+    ) -> None:
         """End the job because of a lost rank. Without an MPI launcher, or with `raises`, the waiting ranks raise."""
         if raises or not ends_job():
             if channel.verdict is None and not operation[ENDED]:
@@ -278,15 +282,15 @@ class Watch:
         if channel is None or not self._is_new(level, identity):
             return
         if level < JOB:
-            other = delegate(self.client, channel, level)
-            ask = partial(self.client.ask, channel.peers[other], "report", request=request, level=level + 1)
-            if other == channel.rank or not isinstance(ask(), dict):
+            delegate_rank = delegate(self.client, channel, level)
+            forward = partial(self.client.ask, channel.peers[delegate_rank], "report", request=request, level=level + 1)
+            if delegate_rank == channel.rank or not isinstance(forward(), dict):
                 self._report(request, level + 1)
             return
         lines = self.surveys.of(channel, range(len(channel.peers)), identity)
-        then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "the ranks keep waiting"
+        consequence = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "the ranks keep waiting"
         waited = f"after {request['waited_s']:g} s of waiting in {request['what']}, of {len(channel.peers)} ranks"
-        self._say(f"{waited}; {then}:\n" + "\n".join(lines))
+        self._say(f"{waited}; {consequence}:\n" + "\n".join(lines))
         if settings.STALL_ABORT:
             end_job()
 
@@ -311,9 +315,9 @@ class Watch:
         """Return the rank that is to print a text that several may have: the first to claim it from the lowest rank."""
         question = {"text": crc32(text.encode(errors="replace")), "for": self.rank}
         peers = {peer.rank: peer for peer in self._peers()}
-        until = time.monotonic() + client.ASK_S
+        deadline = time.monotonic() + client.ASK_S
         for rank in sorted(peers):
-            if rank == self.rank or time.monotonic() > until:
+            if rank == self.rank or time.monotonic() > deadline:
                 break
             answer = self.client.ask(peers[rank], "reporter", **question)
             if isinstance(answer, dict):

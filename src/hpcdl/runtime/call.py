@@ -65,9 +65,9 @@ def steps_of(
     check = None
     try:
         # Check that all ranks make the same call. For host arrays the kernel goes straight on to run the plan.
-        code = call_hash | (MOVABLE if move else location)
+        check_value = call_hash | (MOVABLE if move else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
-        check = start_check(channel, operation, code, compiled.program, buffers, tag, patience_ns)
+        check = start_check(channel, operation, check_value, compiled.program, buffers, tag, patience_ns)
         if check.state == DONE and arrays is None and execution is None and move is None:
             operation[CHECKED] = check.met_ns
             return mark_modified(result)

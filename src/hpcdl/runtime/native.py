@@ -32,10 +32,10 @@ def op_name(op: Any) -> str:
     """Return hpcdl's name of a reduction given as a string or an MPI.Op. Raise ValueError if it is unsupported."""
     if type(op) is str and op in OPS:
         return op
-    name = next((name for name, theirs in OURS.items() if op == theirs), None) if isinstance(op, MPI.Op) else op
+    name = next((name for name, mpi_op in OURS.items() if op == mpi_op), None) if isinstance(op, MPI.Op) else op
     if name not in OPS:
-        theirs = ", ".join(f"MPI.{name.upper()}" for name in OURS)
-        raise ValueError(f"op must be one of {', '.join(OPS)}, or {theirs}; got {_describe_op(op)}")
+        mpi_names = ", ".join(f"MPI.{name.upper()}" for name in OURS)
+        raise ValueError(f"op must be one of {', '.join(OPS)}, or {mpi_names}; got {_describe_op(op)}")
     return name
 
 

@@ -157,11 +157,11 @@ class _KernelPlan(Plan):
         self.runs += 1
         self.state = "in flight"
         try:
-            begun = (
+            started = (
                 None if in_flight else shortcut_plan(self._kernel, self.about, self.number, self.runs, KERNEL_WAIT_NS)
             )
-            if begun is not COMPLETED:
-                self._finish(begun)
+            if started is not COMPLETED:
+                self._finish(started)
             if self.state == "in flight":
                 self.state = "idle"
             return self.result()

@@ -125,13 +125,15 @@ class Rank:
         else:
             cases = self.verdicts.bcast(describe(items) if self.rank == 0 else None)
         # Before other plugins see them: they add marks by name, and act on tests that are not to run here.
-        items[:] = everything = self.reproduced(session, cases, items)
+        items[:] = all_items = self.reproduced(session, cases, items)
         yield
         if self.folder:
-            items[:] = everything
+            items[:] = all_items
         else:
-            places = {item: place for place, item in enumerate(everything)}
-            items[:] = [everything[place] for place in self.verdicts.bcast([places[i] for i in items if i in places])]
+            indices = {item: index for index, item in enumerate(all_items)}
+            items[:] = [
+                all_items[index] for index in self.verdicts.bcast([indices[each] for each in items if each in indices])
+            ]
         for item in items:
             mark = ranks_mark(item)
             if mark and self.size not in counts(self.config, mark):
@@ -144,14 +146,14 @@ class Rank:
         found = reproduce(cases, items)
         errors = "".join(f"\n\n{error}" for error in (*self.errors, *self.skipped_files))
         reasons = {
-            place: f"Rank {self.rank}: {each}{errors}" for place, each in enumerate(found) if isinstance(each, str)
+            index: f"Rank {self.rank}: {each}{errors}" for index, each in enumerate(found) if isinstance(each, str)
         }
-        missing = {place: text for remote in self.verdicts.allgather(reasons) for place, text in remote.items()}
+        missing = {index: text for remote in self.verdicts.allgather(reasons) for index, text in remote.items()}
         chosen = []
-        for place, (case, item) in enumerate(zip(cases, found, strict=True)):
-            if isinstance(item, str) or place in missing:
+        for index, (case, item) in enumerate(zip(cases, found, strict=True)):
+            if isinstance(item, str) or index in missing:
                 item = Missing.from_parent(session, name=case.name, nodeid=case.nodeid)
-                item.problem = missing[place]
+                item.problem = missing[index]
             self.nodeids[item] = case.nodeid
             chosen.append(item)
         return chosen
@@ -252,12 +254,12 @@ class Rank:
         Return whether all ranks have passed or all have skipped this test, and the outcomes of the reported examples.
         """
         case = zlib.crc32(item.nodeid.encode())
-        highest = array("q", [verdict, -verdict, case, -case, *(each is example for each in Outcome)])
-        request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, highest, MPI.MAX), highest)
+        maxima = array("q", [verdict, -verdict, case, -case, *(each is example for each in Outcome)])
+        request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, maxima, MPI.MAX), maxima)
         self.wait_for_all(request, problems, item.nodeid)
-        worst, negated_best, highest_case, negated_lowest_case, *seen = highest
-        is_good = worst == -negated_best < FAILED and highest_case == -negated_lowest_case
-        return is_good, {outcome for outcome, is_seen in zip(Outcome, seen, strict=True) if is_seen}
+        worst, negated_best, highest_case, negated_lowest_case, *seen = maxima
+        is_unanimous = worst == -negated_best < FAILED and highest_case == -negated_lowest_case
+        return is_unanimous, {outcome for outcome, is_seen in zip(Outcome, seen, strict=True) if is_seen}
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Collect the reports that subtests log while a test is running."""
@@ -272,19 +274,19 @@ class Rank:
         Unless all ranks have passed or all have skipped, `reports` are rewritten as one failure that describes the
         problems of all ranks.
         """
-        local = severity(max([*(each for each in subtests if each.failed), *reports], key=severity))
+        local_verdict = severity(max([*(each for each in subtests if each.failed), *reports], key=severity))
         problems = [
             self.describe_problem(report, f"subtest {report.head_line}") for report in subtests if not report.passed
         ]
         problems += [self.describe_problem(report, report.when) for report in reports if not report.passed]
-        is_good, examples = self.exchange(item, problems, verdict=local)
+        is_unanimous, examples = self.exchange(item, problems, verdict=local_verdict)
         while examples:  # other ranks have drawn more of them
-            is_good, examples = self.exchange(item, problems, verdict=local)
-        if is_good:
-            return local
+            is_unanimous, examples = self.exchange(item, problems, verdict=local_verdict)
+        if is_unanimous:
+            return local_verdict
 
         # Every rank is here, so a plain collective is safe.
-        all_ranks = self.verdicts.allgather((local, item.nodeid, problems))
+        all_ranks = self.verdicts.allgather((local_verdict, item.nodeid, problems))
         text = format_problems([problem for _, _, problems in all_ranks for problem in problems], self.size)
         if len({nodeid for _, nodeid, _ in all_ranks}) > 1:
             text += "The ranks ran different tests:\n"

@@ -20,13 +20,13 @@ from torch.utils._python_dispatch import _disable_current_modes, is_in_torch_dis
 from torch.utils._pytree import tree_leaves
 
 
-def at_the_end_of_backward(then: Callable[[], None]) -> None:
+def at_the_end_of_backward(callback: Callable[[], None]) -> None:
     """Call it once when the backward pass that this is called from is over.
 
     Hooks of gradients come before the last one is added up, and know of no end. torch's own DistributedDataParallel and
     FullyShardedDataParallel use this entry.
     """
-    torch.autograd.Variable._execution_engine.queue_callback(then)
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
 class LeafHook:
@@ -164,7 +164,7 @@ class Tree:
         return [each for each in self._values(kind) if each is not None]
 
     def _values(self, kind: str) -> list[Any]:
-        return [each for found in map(attrgetter(kind), self._modules) if found for each in found.values()]
+        return [each for members in map(attrgetter(kind), self._modules) if members for each in members.values()]
 
 
 def without_compiler(method: Any) -> Any:

@@ -70,20 +70,20 @@ def choose(
     ]
 
     launcher = variables.get("LAUNCH", "").split()
-    is_chosen = not launcher
+    is_automatic = not launcher
     if launcher and not site.which(launcher[0]):
         raise JobError(f'LAUNCH="{variables["LAUNCH"]}": there is no {launcher[0]}; {CONTAINER_REMEDY}')
     try:
         mpi = site.mpi()
     except JobError:
-        if is_chosen:
+        if is_automatic:
             raise
         mpi = Mpi("an unknown MPI")  # the user's launcher may start the ranks elsewhere, as in a container
-    if is_chosen and mpi.vendor == OPEN_MPI:
+    if is_automatic and mpi.vendor == OPEN_MPI:
         launcher = _open_mpi_launcher(variables, site, mpi, ranks, bool(placement), mpiexec_only)
-    elif is_chosen:
+    elif is_automatic:
         launcher = _mpich_launcher(variables, site, mpi, ranks, bool(placement))
-    if is_chosen and is_srun(launcher) and not site.which("srun"):
+    if is_automatic and is_srun(launcher) and not site.which("srun"):
         raise JobError(f"there is no srun: {CONTAINER_REMEDY}")
 
     if is_srun(launcher):
@@ -96,7 +96,7 @@ def choose(
     if variables.get("SLURM_JOB_GPUS"):
         warnings += _gpu_warnings(variables, site, mpi)
         # Hydra's mpiexec gives this node's list of GPUs to all ranks.
-        if is_chosen and not is_srun(launcher) and mpi.vendor != OPEN_MPI and _gpus_differ(variables, site):
+        if is_automatic and not is_srun(launcher) and mpi.vendor != OPEN_MPI and _gpus_differ(variables, site):
             launcher = ["env", *(word for name in VISIBLE_GPUS.split() for word in ("-u", name)), *launcher]
     return Launch(launcher, variables, ranks, mpi, warnings)
 

@@ -72,10 +72,12 @@ def compile_call(
     signature.check(position.rank, position.size)
     call = signature.in_bytes(position.size)
     n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
-    named, shown = requested(call, position)
-    is_short = (named is None or named.writer is Writer.RADIX) and can_ride(call, position, n)
-    algorithm = chosen(named, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
-    code = Code(call, position, n, shown, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op))
+    named_algorithm, compared_name = requested(call, position)
+    is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_ride(call, position, n)
+    algorithm = chosen(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
+    code = Code(
+        call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
+    )
     if isinstance(call.algorithm, relay.Relayed):
         assert isinstance(algorithm, Algorithm)
         relay.write(code.script, call, algorithm, n, position.rank, position.size)
@@ -252,10 +254,10 @@ def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
     by_mpi = call.kind == "device" and 2 < size <= messages.PEERS
     if call.kind != "nccl" and not (by_mpi and (adds_in_rank_order or widens(call.dtype, call.op))):
         return False
-    longest = messages.MESSAGE_BYTES if by_mpi else None
+    max_message_bytes = messages.MESSAGE_BYTES if by_mpi else None
     schedule = _rank_schedule(code)
     divisor = divisor_of(call, rank, size)
-    rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, code.position.node, longest)
+    rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, code.position.node, max_message_bytes)
     return True
 
 
@@ -301,14 +303,14 @@ def _pacing(code: Code) -> Pacing:
     call = code.call
     position = code.position
     segment_bytes = None
-    coded = set[int]()
+    coded_peers = set[int]()
     if len(position.nodes) > 1 and call.kind in HOST:
         lanes = min(position.shape.sizes) if code.algorithm.all_lanes else 1
         nbytes = code.n * code.script.itemsize // lanes
         nodes = len(position.nodes)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
         if code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
-            coded = {*range(position.size)} - {*position.node}
+            coded_peers = {*range(position.size)} - {*position.node}
     mirrored = call.collective == "allreduce"
     on_fabric = segment_bytes is not None and not position.over_tcp
-    return Pacing(call.kind == "device", segment_bytes, mirrored, code.ballot, coded, on_fabric)
+    return Pacing(call.kind == "device", segment_bytes, mirrored, code.ballot, coded_peers, on_fabric)

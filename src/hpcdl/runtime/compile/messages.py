@@ -71,37 +71,37 @@ def write(
     Finished sums are divided by `divisor`, and `pacing` sets the segment length. In a pipelined all-reduce (`mirrored`)
     the two phases overlap: finished segments are sent back while later ones still arrive.
     """
-    finished, final = schedule.finished, vectors.target
+    finished, sums_region = schedule.finished, vectors.target
     is_streamed = algorithm.flat.writer is Writer.STREAM
     mirrored = is_streamed and pacing.mirrored
-    longest = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
+    max_message_bytes = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
     if vectors.n * script.itemsize > (pacing.segment_bytes or inf):
         script.ahead = script.ahead or AHEAD
     if not algorithm.own:
-        handing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
-        schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, handing)
+        distributing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
+        schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, distributing)
     if script.op is not None:
         kept = overlap(finished, vectors.held)
         if kept.size < finished.size:
-            final = script.reserve(finished.size, first=finished.lo)
+            sums_region = script.reserve(finished.size, first=finished.lo)
         segment_bytes = MESSAGE_BYTES if pacing.devices else SEGMENT_BYTES
         if is_streamed:
-            stream = StreamWriter(script, vectors.source, final, rank, divisor, pacing)
+            stream = StreamWriter(script, vectors.source, sums_region, rank, divisor, pacing)
             stream.write(schedule.reducing, finished, schedule.handing * mirrored, segment_bytes)
         else:
-            WindowedWriter(script, algorithm, vectors, final, rank, size, divisor, segment_bytes, longest).write(
-                schedule
-            )
-        script.move(vectors.target.at(kept.lo), (final.at(kept.lo),), kept.size)
-    for whole in () if mirrored else schedule.handing:
-        batches = [whole] if algorithm.own else _in_batches([whole], rank, size)
+            WindowedWriter(
+                script, algorithm, vectors, sums_region, rank, size, divisor, segment_bytes, max_message_bytes
+            ).write(schedule)
+        script.move(vectors.target.at(kept.lo), (sums_region.at(kept.lo),), kept.size)
+    for whole_round in () if mirrored else schedule.handing:
+        batches = [whole_round] if algorithm.own else _in_batches([whole_round], rank, size)
         # Each batch fills the link, so a pipeline would gain little; and it takes half of a root's set-up.
         with script.in_lockstep() if len(batches) > 1 else nullcontext():
             for steps in batches:
                 sends, copies = [s for s in steps if isinstance(s, Send)], [s for s in steps if not isinstance(s, Send)]
-                sent = ((peer, (final.at(lo), hi - lo)) for peer, (lo, hi) in sends)
+                sent = ((peer, (sums_region.at(lo), hi - lo)) for peer, (lo, hi) in sends)
                 received = ((peer, (vectors.target.at(lo), hi - lo)) for peer, (lo, hi) in copies)
-                script.wait(post_round(script, sent, received, longest))
+                script.wait(post_round(script, sent, received, max_message_bytes))
 
 
 def send_before_copying(script: Script) -> None:

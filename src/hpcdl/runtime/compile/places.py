@@ -36,8 +36,8 @@ def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, R
 def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
     """Return the source and target regions, and the range of the vector that this rank's result has room for."""
     # The sum that a rank finishes in an exclusive scan is the next rank's result.
-    keeps = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
-    held = Span(0, n if keeps else 0)
+    keeps_result = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
+    held = Span(0, n if keeps_result else 0)
     if call.collective == "reduce_scatter" and call.out is not None:
         held = call.share(n, rank, size)
     return Vectors(n, *regions_of(call, n, rank, size), held)

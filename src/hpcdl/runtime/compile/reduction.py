@@ -52,7 +52,13 @@ class ReductionWriter(ABC, Generic[Where]):
 
         They read the rank's input at `source`, and leave the finished sums, divided by `divisor`, in `final`.
         """
-        self._script, self._start, self._final, self._rank, self._divisor = script, source, final, rank, divisor
+        self._script, self._source_location, self._final, self._rank, self._divisor = (
+            script,
+            source,
+            final,
+            rank,
+            divisor,
+        )
         self._adds_in_float32 = widens(script.dtype, script.op)
 
     def write_stripe(self, reducing: Iterable[Round], finished: Span, stripe: Stripe) -> None:
@@ -64,8 +70,8 @@ class ReductionWriter(ABC, Generic[Where]):
         pieces = [piece for steps in rounds for _, pieces in steps for piece in pieces]
         results = stripe.cut(finished)
         self._edges = sorted({edge for piece in (*pieces, *results) for edge in piece})
-        self._numbers = {edge: number for number, edge in enumerate(self._edges)}
-        self._where: list[Where | None] = [self._start] * len(self._edges)
+        self._edge_index = {edge: number for number, edge in enumerate(self._edges)}
+        self._where: list[Where | None] = [self._source_location] * len(self._edges)
         """Where each interval's newest value is; None once it is final, or is not needed any more."""
         self._uses = [0] * len(self._edges)
         for piece in pieces:
@@ -96,7 +102,7 @@ class ReductionWriter(ABC, Generic[Where]):
 
     def _intervals(self, piece: Span) -> range:
         """Return the indices of the intervals, between consecutive message boundaries, that make up a piece."""
-        return range(self._numbers[piece.lo], self._numbers[piece.hi])
+        return range(self._edge_index[piece.lo], self._edge_index[piece.hi])
 
     def _runs(self, piece: Span, uses: int = -1) -> list[tuple[Span, Where | None, bool]]:
         """Split an index range of the vector into stretches whose current values lie in one buffer.
@@ -104,11 +110,13 @@ class ReductionWriter(ABC, Generic[Where]):
         Return each stretch, that buffer, and whether it is part of this rank's result and has exactly `uses` sends and
         receives left, after which its sum is complete.
         """
-        first, end = self._numbers[piece.lo], self._numbers[piece.hi]
-        edges, where, left, is_result = self._edges, self._where, self._uses, self._is_result
+        first, end = self._edge_index[piece.lo], self._edge_index[piece.hi]
+        edges, where, uses_left, is_result = self._edges, self._where, self._uses, self._is_result
         if end == first + 1:  # the usual case
-            return [(piece, where[first], left[first] == uses and is_result[first])]
-        states = groupby(range(first, end), lambda each: (where[each], left[each] == uses and is_result[each]))
+            return [(piece, where[first], uses_left[first] == uses and is_result[first])]
+        states = groupby(
+            range(first, end), lambda interval: (where[interval], uses_left[interval] == uses and is_result[interval])
+        )
         runs = [([*intervals], state) for state, intervals in states]
         return [(Span(edges[intervals[0]], edges[intervals[-1] + 1]), *state) for intervals, state in runs]
 

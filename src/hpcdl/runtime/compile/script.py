@@ -113,16 +113,16 @@ class Script:
 
         The pieces must have the script's type, not float32 partial sums.
         """
-        lines, before, itemsize, total = self.lines, len(self.lines), self.itemsize, 0
+        lines, lines_before, itemsize, total_elements = self.lines, len(self.lines), self.itemsize, 0
         for peer, ((buffer, lo, _), length) in pieces:
-            total += length
+            total_elements += length
             while length > longest:
                 lines.append(kind(buffer, lo, lo := lo + longest * itemsize, peer))
                 length -= longest
             if length > 0:
                 lines.append(kind(buffer, lo, lo + length * itemsize, peer))
-        self.sent_bytes += total * itemsize if kind is Isend else 0
-        self.messages += len(lines) - before
+        self.sent_bytes += total_elements * itemsize if kind is Isend else 0
+        self.messages += len(lines) - lines_before
 
     def wait(self, messages: Sequence[int]) -> None:
         """Append a wait for the messages with these numbers, if there are any."""

@@ -29,8 +29,8 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
     if name == AUTO:
         return None, AUTO
     if isinstance(name, Relayed):
-        entry, shown = requested(call._replace(collective="allreduce", algorithm=name.algorithm), position)
-        return entry, f"{shown}, relayed"
+        entry, compared_name = requested(call._replace(collective="allreduce", algorithm=name.algorithm), position)
+        return entry, f"{compared_name}, relayed"
     entry = UNSCHEDULED.get(name) or (FLAT.get(name) if call.collective in PAIRWISE else None)
     if call.collective in PAIRWISE and not (entry and entry.pairwise):
         raise ValueError(f"the algorithm of {call.collective} must be auto, shared, radix or direct, got {name!r}")

@@ -146,27 +146,33 @@ class Signature(NamedTuple):
         """Raise ValueError or TypeError if the root, op, counts and shapes of this rank's call are inconsistent."""
         check_root(self.root, size)
         check_op(self.op, str(self.dtype))
-        collective, x = self.collective, prod(self.shape)
-        if collective == "reduce_scatter" and self.counts is not None and sum(self.counts) != x:
-            raise ValueError(f"counts must add up to the {x} elements of x, got {list(self.counts)}")
+        collective, x_size = self.collective, prod(self.shape)
+        if collective == "reduce_scatter" and self.counts is not None and sum(self.counts) != x_size:
+            raise ValueError(f"counts must add up to the {x_size} elements of x, got {list(self.counts)}")
         if collective in ("gatherv", "scatterv"):
-            result = x if self.out is None else prod(self.out)
-            wanted = sum(self.counts) if (collective, rank) == ("gatherv", self.root) else self.counts[rank]
-            if result != wanted:
-                raise ValueError(f"out must have the {wanted} elements that this rank receives, got {result}")
+            result_size = x_size if self.out is None else prod(self.out)
+            expected = sum(self.counts) if (collective, rank) == ("gatherv", self.root) else self.counts[rank]
+            if result_size != expected:
+                raise ValueError(f"out must have the {expected} elements that this rank receives, got {result_size}")
             return
         if self.out is None:
             return
-        out = prod(self.out)
+        out_size = prod(self.out)
         if collective in ("allgather", "reduce_scatter"):
-            name, part, other, whole = ("x", x, "out", out) if collective == "allgather" else ("out", out, "x", x)
+            part_name, part, whole_name, whole = (
+                ("x", x_size, "out", out_size) if collective == "allgather" else ("out", out_size, "x", x_size)
+            )
             if part != (length := self.share(whole, rank, size).size):
-                raise ValueError(f"{name} has {part} elements; this rank's share of {other} has {length}")
+                raise ValueError(f"{part_name} has {part} elements; this rank's share of {whole_name} has {length}")
         elif collective in ("gather", "scatter"):
-            name, part, other, whole = ("x", x, "out", out) if collective == "gather" else ("out", out, "x", x)
+            part_name, part, whole_name, whole = (
+                ("x", x_size, "out", out_size) if collective == "gather" else ("out", out_size, "x", x_size)
+            )
             if whole != size * part:
-                raise ValueError(f"{other} must have {size} ranks times the {part} elements of {name}, got {whole}")
-        elif collective not in ("allgatherv", "alltoallv") and out != x:
+                raise ValueError(
+                    f"{whole_name} must have {size} ranks times the {part} elements of {part_name}, got {whole}"
+                )
+        elif collective not in ("allgatherv", "alltoallv") and out_size != x_size:
             raise ValueError(f"out has the shape {tuple(self.out)}, x {tuple(self.shape)}: their sizes must be equal")
         if collective == "alltoall":
             rows_of_each(self.shape, size)

@@ -45,8 +45,8 @@ class WindowedWriter(ReductionWriter[int]):
         """
         super().__init__(script, SOURCE, final, rank, divisor)
         self._source, self._n, self._is_user_defined = vectors.source, vectors.n, algorithm.own
-        pair = size == 2 and not algorithm.own  # one addition, so there are no partial sums
-        self._sends_float32 = self._adds_in_float32 and (vectors.summed or not (algorithm.raw or pair))
+        is_two_ranks = size == 2 and not algorithm.own  # one addition, so there are no partial sums
+        self._sends_float32 = self._adds_in_float32 and (vectors.summed or not (algorithm.raw or is_two_ranks))
         self._segment = max(1, min(segment_bytes, longest_bytes) // (4 if self._sends_float32 else script.itemsize))
         self._window = WINDOW * min(16, max(1, segment_bytes // longest_bytes))
         self._block, self._stripes = max(1, vectors.n), 1
@@ -55,15 +55,19 @@ class WindowedWriter(ReductionWriter[int]):
             self._partial = vectors.source
         elif not self._adds_in_float32 and vectors.held.size == vectors.n:
             self._partial = vectors.target
-        elif self._adds_in_float32 and not pair and vectors.n > size * (block := WINDOW * max(1, segment_bytes // 4)):
+        elif (
+            self._adds_in_float32
+            and not is_two_ranks
+            and vectors.n > size * (block := WINDOW * max(1, segment_bytes // 4))
+        ):
             self._block, self._stripes = block, -(-vectors.n // (size * block))
-        self._inbox: dict[Operand, None] = {}
+        self._receive_slots: dict[Operand, None] = {}
         """Slots of scratch, for one segment each."""
 
     def write(self, schedule: RankSchedule) -> None:
         """Append all reducing rounds, one stripe (every k-th block) at a time, up to this rank's finished sums."""
-        spans = [step.span.size for steps in schedule.reducing for step in steps if isinstance(step, Reduce)]
-        self._slot_length = min(self._segment, max(spans, default=0))
+        received_lengths = [step.span.size for steps in schedule.reducing for step in steps if isinstance(step, Reduce)]
+        self._slot_length = min(self._segment, max(received_lengths, default=0))
         for number in range(self._stripes):
             stripe = Stripe(number, self._stripes, self._block, self._segment)
             self.write_stripe(schedule.reducing, schedule.finished, stripe)
@@ -76,28 +80,28 @@ class WindowedWriter(ReductionWriter[int]):
         """
         script = self._script
         sends = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
-        leaving = {interval for _, piece in sends for interval in self._intervals(piece)}
+        being_sent = {interval for _, piece in sends for interval in self._intervals(piece)}
         # A sum may be stored as soon as its term is there, unless the old values are still being sent: then it is
         # late. The additions after it are late too, to keep their order.
         receives, late = [], False
         for step, pieces in steps:
             if not isinstance(step, Send):
-                late = late or any(not leaving.isdisjoint(self._intervals(piece)) for piece in pieces)
+                late = late or any(not being_sent.isdisjoint(self._intervals(piece)) for piece in pieces)
                 receives += [(step, piece, late) for piece in pieces]
         # A window keeps a peer waiting until this rank gets to it. The built-in algorithms send all that a round needs
         # at once, so there is no deadlock; a user's need not. And messages between two ranks keep their order, so
         # a peer's segments cannot wait for the window if others of its messages follow them.
         peers = {step.peer for step, _, _ in receives}
-        at_once = {step.peer for step, _, late in receives if late or isinstance(step, Copy)}
-        at_once = peers if self._is_user_defined and len(peers) > 1 else at_once
+        unwindowed = {step.peer for step, _, late in receives if late or isinstance(step, Copy)}
+        unwindowed = peers if self._is_user_defined and len(peers) > 1 else unwindowed
         posted: dict[int, deque[tuple[int, Operand]]] = {peer: deque() for peer in peers}
-        waiting: dict[int, deque[Span]] = {peer: deque() for peer in peers}
+        unposted: dict[int, deque[Span]] = {peer: deque() for peer in peers}
         others, slots = [], self._slots()
 
         def receive(peer: int, piece: Span, slot: Operand) -> None:
             """Append the Irecv of a peer's segment into a slot, and queue it for its addition."""
             if script.ahead:  # the next round begins with the slots that are free first
-                self._inbox[slot] = self._inbox.pop(slot)
+                self._receive_slots[slot] = self._receive_slots.pop(slot)
             posted[peer].append((script.post(Irecv, slot, piece.size, peer), slot))
 
         script.begin_round()
@@ -105,47 +109,47 @@ class WindowedWriter(ReductionWriter[int]):
             if isinstance(step, Copy):
                 others.append(script.post(Irecv, self._place(PARTIAL, piece.lo), piece.size, step.peer))
                 self._note_use(piece, PARTIAL)
-            elif step.peer in at_once or len(posted[step.peer]) < self._window:
+            elif step.peer in unwindowed or len(posted[step.peer]) < self._window:
                 receive(step.peer, piece, next(slots))
             else:
-                waiting[step.peer].append(piece)
+                unposted[step.peer].append(piece)
         others += [script.post(Isend, self._gather_for_send(piece), piece.size, peer) for peer, piece in sends]
-        last = []
+        deferred = []
         # Windowed segments are added first: only they can keep a peer waiting.
         for step, piece, late in receives:
             if isinstance(step, Reduce):
                 message, slot = posted[step.peer].popleft()
                 script.wait((message,))
                 if late:
-                    last.append((step.peer, piece, slot))
+                    deferred.append((step.peer, piece, slot))
                     continue
                 self._add(step.peer, piece, slot)
-                if waiting[step.peer]:
-                    receive(step.peer, waiting[step.peer].popleft(), slot)
+                if unposted[step.peer]:
+                    receive(step.peer, unposted[step.peer].popleft(), slot)
         script.wait(others)
-        for peer, piece, slot in last:
+        for peer, piece, slot in deferred:
             self._add(peer, piece, slot)
 
     def _gather_for_send(self, piece: Span) -> Operand:
         """Append the copies that make a piece contiguous and of the type in which it travels. Return where it lies."""
         runs = self._runs(piece)
         sends_source = self._source.wide == self._sends_float32 and all(where == SOURCE for _, where, _ in runs)
-        to = SOURCE if sends_source else PARTIAL
+        destination = SOURCE if sends_source else PARTIAL
         for (lo, hi), where, _ in runs:
-            if where != to:
-                self._script.move(self._place(to, lo), (self._place(where, lo),), hi - lo)
-        self._note_use(piece, to)
-        return self._place(to, piece.lo)
+            if where != destination:
+                self._script.move(self._place(destination, lo), (self._place(where, lo),), hi - lo)
+        self._note_use(piece, destination)
+        return self._place(destination, piece.lo)
 
     def _add(self, peer: int, piece: Span, slot: Operand) -> None:
         """Add a peer's segment, which has arrived in the slot, to this rank's values. The lower rank's come first."""
         buffer, offset, wide = slot
         for run, where, is_last in self._runs(piece, 1):
-            mine, to = self._place(where, run.lo), None if is_last else PARTIAL
-            theirs = buffer, offset + (run.lo - piece.lo) * (4 if wide else self._script.itemsize), wide
-            terms = (theirs, mine) if peer < self._rank else (mine, theirs)
-            self._script.move(self._place(to, run.lo), terms, run.size, self._divisor if is_last else 1)
-            self._note_use(run, to)
+            local, destination = self._place(where, run.lo), None if is_last else PARTIAL
+            received = buffer, offset + (run.lo - piece.lo) * (4 if wide else self._script.itemsize), wide
+            terms = (received, local) if peer < self._rank else (local, received)
+            self._script.move(self._place(destination, run.lo), terms, run.size, self._divisor if is_last else 1)
+            self._note_use(run, destination)
 
     def _place(self, where: int | None, element: int) -> Operand:
         """Return where an element lies: in the SOURCE, among the PARTIAL sums or, for None, in the result.
@@ -161,8 +165,8 @@ class WindowedWriter(ReductionWriter[int]):
 
     def _slots(self) -> Iterator[Operand]:
         """Yield receive buffers for one segment each, without end: first those of earlier rounds, then new scratch."""
-        yield from [*self._inbox]
+        yield from [*self._receive_slots]
         while True:
             slot = self._script.reserve(self._slot_length, wide=self._sends_float32).at(0)
-            self._inbox[slot] = None
+            self._receive_slots[slot] = None
             yield slot

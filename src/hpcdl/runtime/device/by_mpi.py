@@ -161,13 +161,13 @@ def _staged_bytes(script: Script, links: dict[int, IpcLink]) -> int:
 
     At most PIECES messages per peer and direction hold a buffer. Peers in `links` use CUDA IPC, and need none.
     """
-    rounds = [0]
+    bytes_by_round = [0]
     counts = Counter[tuple[type, int]]()
     for number, post in enumerate(line for line in script.lines if isinstance(line, Post)):
         if number in script.rounds:
-            rounds.append(0)
+            bytes_by_round.append(0)
             counts.clear()
         counts[type(post), post.peer] += 1
         if post.peer not in links and counts[type(post), post.peer] <= PIECES:
-            rounds[-1] += post.hi - post.lo
-    return max(rounds)
+            bytes_by_round[-1] += post.hi - post.lo
+    return max(bytes_by_round)

@@ -77,7 +77,7 @@ class Task:
         operation[NEEDED:] = operation[NEEDED:] or [0]
         self.operation, self.timeout_s, self.missing = operation, timeout_s, missing
         self._lock = threading.Lock()
-        self._then: list[Callable[[], object]] = []
+        self._callbacks: list[Callable[[], object]] = []
 
     def started(self) -> None:
         """Start its timeout, as it has reached the head of its lane."""
@@ -142,7 +142,7 @@ class Task:
         self.operation[ENDED] = now()
         with self._lock:
             self.done = True
-            callbacks, self._then = self._then, []
+            callbacks, self._callbacks = self._callbacks, []
         if self not in _abandoned:
             self._steps, self._awaited = _NO_STEPS, None
         for callback in callbacks:
@@ -152,14 +152,14 @@ class Task:
         """Run a callback on the thread that completes the task, or now if it is complete."""
         with self._lock:
             if not self.done:
-                self._then.append(callback)
+                self._callbacks.append(callback)
                 return
         callback()
 
     @property
     def has_callbacks(self) -> bool:
         """Whether its completion may run the user's code."""
-        return bool(self._then)
+        return bool(self._callbacks)
 
     def waits_for(self) -> str:
         """Describe the call and the ranks that it waits for."""
@@ -254,23 +254,23 @@ class Lane:
         """Advance without blocking, unless another thread does. The kernel may wait for `patience_ns` at a time."""
         if not self._lock.acquire(blocking=False):
             return
-        outer, self._owner = self._owner, get_ident()
+        outer_owner, self._owner = self._owner, get_ident()
         try:
             # Inside a callback, run only the task that it has queued: it may queue another ahead of the rest.
-            while self.tasks and self._advance(self.tasks[0], patience_ns) and not outer:
+            while self.tasks and self._advance(self.tasks[0], patience_ns) and not outer_owner:
                 pass
         finally:
-            self._owner = outer
+            self._owner = outer_owner
             self._lock.release()
 
     def has_passed(self, awaited: Awaited, patience_ns: int) -> bool:
         """Test a request of one of its tasks, and count what has moved."""
         if isinstance(awaited, Queued):
-            there = awaited.Test(patience_ns)
-            self.moves += there or awaited.moved
+            is_complete = awaited.Test(patience_ns)
+            self.moves += is_complete or awaited.moved
         else:
-            self.moves += (there := awaited.Test())
-        return there
+            self.moves += (is_complete := awaited.Test())
+        return is_complete
 
     def _advance(self, task: Task, patience_ns: int) -> bool:
         error: BaseException | None = None
@@ -309,20 +309,20 @@ class Lane:
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
         """Drive the lane until the task is complete. Return False if `limit_s` passes first."""
         need(task.operation)
-        until, backoff = math.inf if limit_s is None else time.monotonic() + limit_s, None
+        deadline, backoff = math.inf if limit_s is None else time.monotonic() + limit_s, None
         self.waiting += 1
         try:
             while not task.done:
-                before = self.moves
+                moves_before = self.moves
                 # Wait in the kernel, as a turn of this loop takes as long as a short call. The engine must not stall.
                 self.advance(0 if (backoff and backoff.is_long) or engine.is_current() else KERNEL_WAIT_NS)
                 if task.done:
                     break
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     return False
                 backoff = backoff or Backoff()
                 # Another rank may need one of this rank's other operations first.
-                backoff.pause(self.moves != before or (len(in_flight) > (self in in_flight) and drive_all(self)))
+                backoff.pause(self.moves != moves_before or (len(in_flight) > (self in in_flight) and drive_all(self)))
         finally:
             self.waiting -= 1
             self._leave_if_empty()
@@ -356,7 +356,7 @@ class Lane:
 
     def drive(self) -> bool:
         """Advance for the progress engine, and return whether anything moved."""
-        before, tasks = self.moves, self.tasks.copy()
+        moves_before, tasks = self.moves, self.tasks.copy()
         if not engine.is_current() and any(task.has_callbacks for task in tasks):
             # A callback must not run inside an unrelated call, whose caller may hold what it needs.
             if engine.attended:
@@ -364,7 +364,7 @@ class Lane:
         elif self._owner != get_ident() and not self.waiting:
             self.advance()
         self._leave_if_empty()
-        return self.moves != before
+        return self.moves != moves_before
 
     def _leave_if_empty(self) -> None:
         if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # another thread has just queued one

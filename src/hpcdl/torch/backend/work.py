@@ -110,7 +110,7 @@ class GroupWork(Work):
     def get_future(self) -> Future[Any]:
         """Return a future of the output tensors. It raises the operation's error, in C++ too."""
         if self._future is None:
-            self._future = _future_of([self], self._value, is_ddps=called_by_ddp())
+            self._future = _future_of([self], self._value, is_for_ddp=called_by_ddp())
         return self._future
 
     def _value(self) -> list[Any]:
@@ -150,33 +150,33 @@ class Together(Work):
         return _future_of(works, lambda: [each for work in works for each in work._value()])
 
 
-def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is_ddps: bool = False) -> Future[Any]:
-    """Return a future of what `value` returns or raises once all works have ended. DDP waits for one that `is_ddps`."""
+def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is_for_ddp: bool = False) -> Future[Any]:
+    """Return a future of what `value` returns or raises once all works have ended. DDP waits for one that `is_for_ddp`."""
     tasks = [work._task for work in works]
     # With devices torch runs callbacks on streams of their own, and orders whoever waits for their results after them.
     devices = {device.name for task in tasks for device in task.devices}
-    over: Future[None] = Future(devices=[*devices])
+    all_done: Future[None] = Future(devices=[*devices])
     # A future that is set to an exception from Python holds it as its value, and C++ would take that for tensors. One
     # whose callback raises fails in C++ as well.
-    future = over.then(lambda _: value())
-    ended = count(1)
+    future = all_done.then(lambda _: value())
+    done_count = count(1)
     for task in tasks:
         if not task.done:
             task.awaited(None)
-        task.when_done(lambda: over.set_result(None) if next(ended) == len(tasks) else None)
+        task.when_done(lambda: all_done.set_result(None) if next(done_count) == len(tasks) else None)
     for work in works:
         # DDP waits for its futures only at the end of backward, which needs the core until then.
         if work._task.done:
             continue
         if not in_backward():
             work._lane.hurry()
-        elif is_ddps:
+        elif is_for_ddp:
             at_the_end_of_backward(partial(_complete, work))
         else:
             work._lane.start(at_once=True)  # a hook may block on it sooner
             at_the_end_of_backward(work._lane.hurry)
     if not tasks:
-        over.set_result(None)
+        all_done.set_result(None)
     return future
 
 

@@ -127,8 +127,8 @@ class StatusExchange:
         name, parameter = self._named[self._count % len(self._named)]
         if status.reduces:
             length = min(SAMPLE_ELEMENTS, parameter.numel())
-            piece = parameter.detach().as_strided(size=[length], stride=[1])
-            status.sample = crc32(lent(as_bytes(piece).cpu()).data)
+            sample = parameter.detach().as_strided(size=[length], stride=[1])
+            status.sample = crc32(lent(as_bytes(sample).cpu()).data)
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:

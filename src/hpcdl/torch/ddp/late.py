@@ -43,15 +43,15 @@ def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -
     reducer.parameter_hooks.remove_before()
     if not global_status.late:
         return
-    late = _diverted_indices(reducer)
-    anywhere = np.zeros(len(reducer.slots), np.uint8)
-    anywhere[list(late)] = 1
-    hpcdl.allreduce(anywhere, reducer.control_comm, op="max")
-    for index in np.flatnonzero(anywhere):
+    late_indices = _diverted_indices(reducer)
+    is_late_anywhere = np.zeros(len(reducer.slots), np.uint8)
+    is_late_anywhere[list(late_indices)] = 1
+    hpcdl.allreduce(is_late_anywhere, reducer.control_comm, op="max")
+    for index in np.flatnonzero(is_late_anywhere):
         slot = reducer.slots[index]
-        gradient = slot.parameter.grad if index in late else None
-        rest = torch.zeros_like(slot.view) if gradient is None else gradient.to_dense()
-        slot.view.add_(hpcdl.allreduce(rest, reducer.control_comm, op=reducer.allreduce.op))
+        gradient = slot.parameter.grad if index in late_indices else None
+        late_gradient = torch.zeros_like(slot.view) if gradient is None else gradient.to_dense()
+        slot.view.add_(hpcdl.allreduce(late_gradient, reducer.control_comm, op=reducer.allreduce.op))
         slot.set_as_gradient()
 
 

@@ -32,9 +32,9 @@ def check_bucket(reducer: ScaledReducer, bucket: Bucket) -> None:
 def report_overflow(reducer: ScaledReducer, status: Status) -> None:
     """Have the scaler check the remaining buckets, and record in the status whether it has found inf or nan."""
     if reducer.scaler is not None and status.reduces:
-        rest = reducer.unstarted_buckets()
-        waits = _can_guard_hook(reducer)
-        status.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), rest, sparse=[], waits=waits)
+        remaining = reducer.unstarted_buckets()
+        needs_result = _can_guard_hook(reducer)
+        status.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), remaining, sparse=[], waits=needs_result)
 
 
 def skip_hook(reducer: BucketReducer, global_status: GlobalStatus) -> bool:

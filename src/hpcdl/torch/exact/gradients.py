@@ -44,13 +44,13 @@ def allot(parts: int, seconds: Sequence[float]) -> list[int]:
 
     `seconds[rank]` is the time that one micro-batch takes on that rank.
     """
-    ready = [(each, rank) for rank, each in enumerate(seconds)]
-    heapify(ready)
+    finish_times = [(each, rank) for rank, each in enumerate(seconds)]
+    heapify(finish_times)
     chosen = []
     for _ in range(parts):
-        end, rank = ready[0]
+        end, rank = finish_times[0]
         chosen.append(rank)
-        heapreplace(ready, (end + seconds[rank], rank))
+        heapreplace(finish_times, (end + seconds[rank], rank))
     return sorted(chosen)
 
 
@@ -280,10 +280,10 @@ class ExactGradients:
         enters `disputed`, so that all ranks compute it in the next attempt, and the majority identifies the faulty
         rank.
         """
-        places = (
+        positions = (
             range(len(members)) if part in disputed else sorted({owner, *auditors(owner, len(members), self.steps)})
         )
-        ranks = [members[place] for place in places]
+        ranks = [members[position] for position in positions]
         table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
         if local is not None and self._among.rank in ranks:
             table[ranks.index(self._among.rank)] = [1, *local]
@@ -294,13 +294,13 @@ class ExactGradients:
             if len(set(map(tuple, rows.values()))) > 1:
                 disputed[part] = rows
             return part not in disputed
-        found = faulty_ranks(disputed.pop(part), rows)
+        faulty = faulty_ranks(disputed.pop(part), rows)
         error = None
-        if (number := found.get(self._among.rank)) is not None:
-            others = "" if len(found) < len(rows) else ", or another one,"
+        if (number := faulty.get(self._among.rank)) is not None:
+            others = "" if len(faulty) < len(rows) else ", or another one,"
             error = FaultyRankError(
                 f"rank {self._among.rank} on {gethostname()}{others} has silent data corruption: in step "
                 f"{self.steps + 1} gradients of {self._sums.named[number][0]} differed"
             )
         self._among.part(error)
-        return not found
+        return not faulty
