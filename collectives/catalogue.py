@@ -286,12 +286,17 @@ def find(
         if collective != "allreduce":
             _check_owners(user_defined, size, collective)
         return user_defined
-    name, (hierarchy, flat) = algorithm, resolve(algorithm)
+    name = algorithm
+    hierarchy, flat = resolve(algorithm)
     found = FLAT[flat]
-    participants, unit, prefix = size, "ranks", ""
+    participants = size
+    unit = "ranks"
+    prefix = ""
     if hierarchy:
         found = _bound(hierarchy, flat, nodes)
-        participants, unit, prefix = len(nodes) if nodes is not None else 1, "nodes", f"{hierarchy}:"
+        participants = len(nodes) if nodes is not None else 1
+        unit = "nodes"
+        prefix = f"{hierarchy}:"
         if nodes is not None and sum(map(len, nodes)) != size:
             raise ValueError(f"the nodes {nodes} hold {sum(map(len, nodes))} ranks, but {name} is to run on {size}")
     if not _supports_size(FLAT[flat], participants):

@@ -32,7 +32,8 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
 
     def owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple[int, Span]]:
         assert algorithm.owners is not None
-        ranks, places = starting_at(order, group[0]), {rank: place for place, rank in enumerate(group)}
+        ranks = starting_at(order, group[0])
+        places = {rank: place for place, rank in enumerate(group)}
         return ((places[ranks[place]], piece) for place, piece in algorithm.owners(ranks, span, part))
 
     return replace(algorithm, gather=gather, owners=owners if algorithm.owners else None, in_order=False)

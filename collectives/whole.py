@@ -84,12 +84,14 @@ def program(
     rooted = collective in ("reduce", "broadcast")
     if rooted:
         # The root comes first: that is where a tree ends.
-        group, me = (*group[root:], *group[:root]), (me - root) % size
+        group = (*group[root:], *group[:root])
+        me = (me - root) % size
 
     reducing, finished = drain(algorithm.gather(group, me, span))
     if collective == "allreduce":
         return RankSchedule(reducing, finished, mirror(reducing))
-    redistribution = _redistribution_round(algorithm, group, me, span, finished, 1 if rooted else size, edges)
+    receivers = 1 if rooted else size
+    redistribution = _redistribution_round(algorithm, group, me, span, finished, receivers, edges)
     if collective in ("reduce_scatter", "reduce"):
         return RankSchedule(reducing, finished, [redistribution] if redistribution else [])
     return RankSchedule([], Span(span.lo, span.lo), mirror([*reducing, redistribution]))

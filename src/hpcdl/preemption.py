@@ -79,7 +79,8 @@ class Preemption:
     """Why the ranks stop, such as "SIGUSR1 at rank 2 (h2)"; equal on all ranks, and None until then."""
 
     def __init__(self, comm: MPI.Comm | None, signals: Iterable[int]) -> None:
-        self._comm, self._signals = comm, signals
+        self._comm = comm
+        self._signals = signals
         self._previous: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
         self._received = 0
         """The first signal that this rank has received, or 0."""
@@ -95,7 +96,9 @@ class Preemption:
         if self._plan is not None:
             raise RuntimeError("this preemption is already in use: create another one for a nested block")
         ranks = channel(self._comm)
-        self.reason, self._received, install_error = None, 0, None
+        self.reason = None
+        self._received = 0
+        install_error = None
         try:
             self._install()
         except (TypeError, ValueError) as error:

@@ -328,13 +328,13 @@ class CupyDevice(Device):
     def _current(self) -> Iterator[None]:
         """Make it the current device in the block. Like torch, return to no GPU that this process has not opened."""
         runtime = self._cuda.runtime
-        if must_switch_back := (previous_index := runtime.getDevice()) != self.index:
+        previous_index = runtime.getDevice()
+        must_switch_back = False
+        if previous_index != self.index:
             must_switch_back = self.is_rocm or _has_context(previous_index)
             runtime.setDevice(self.index)
-        may_switch_back, _thread.restores_device = (
-            _thread.restores_device,
-            True,
-        )  # a nested block must return to this one
+        may_switch_back = _thread.restores_device
+        _thread.restores_device = True  # a nested block must return to this one
         try:
             yield
         finally:

@@ -64,7 +64,7 @@ class Pool:
             self._reclaim(MAX_RETIRED)
             piece = self._cut(nbytes)
             if piece is None:
-                self._reclaim(0)
+                self._reclaim(max_retired=0)
                 piece = self._cut(nbytes)
             if piece is None and urgent and not self._retired:
                 return Piece(np.empty(nbytes, np.uint8))
@@ -112,6 +112,10 @@ class Pool:
         insort(self._free, (piece.slab, piece.lo, piece.hi))
         merged: list[tuple[int, int, int]] = []
         for slab, lo, hi in self._free:
-            is_adjacent = merged and (merged[-1][0], merged[-1][2]) == (slab, lo)
-            merged.append((slab, merged.pop()[1] if is_adjacent else lo, hi))
+            if merged:
+                previous_slab, previous_lo, previous_hi = merged[-1]
+                if previous_slab == slab and previous_hi == lo:
+                    merged[-1] = (slab, previous_lo, hi)
+                    continue
+            merged.append((slab, lo, hi))
         self._free = merged

@@ -40,7 +40,9 @@ class Message:
 
     def __init__(self, request: Any, check_errors: Callable[[], object], *, is_transfer: bool = True) -> None:
         """Without `is_transfer` the request only waits for other ranks to arrive, so its wait may be idle."""
-        self._request, self._check_errors, self._is_transfer = request, check_errors, is_transfer
+        self._request = request
+        self._check_errors = check_errors
+        self._is_transfer = is_transfer
 
     def Test(self) -> bool:
         """Return whether the request is complete. If it is not, raise any error that the watchdog has reported."""
@@ -72,7 +74,9 @@ class Queued:
     """Whether the last test made progress."""
 
     def __init__(self, port: Port, started: Started, poke: Callable[[], object]) -> None:
-        self._port, self._started, self._poke = port, started, poke
+        self._port = port
+        self._started = started
+        self._poke = poke
 
     def Test(self, patience_ns: int = 0) -> bool:
         """Advance the call until nothing has moved for `patience_ns`, and return whether it has ended."""
@@ -166,8 +170,10 @@ def start_check(
     for it until nothing has moved for `patience_ns`.
     """
     if program is None and channel.board is None:
-        program, nbytes = channel.only_check, channel.check.scratch_bytes
-        buffers = None, None, (spare_scratch(channel.spare, nbytes) or new_scratch(nbytes)) if nbytes else None
+        program = channel.only_check
+        nbytes = channel.check.scratch_bytes
+        scratch = (spare_scratch(channel.spare, nbytes) or new_scratch(nbytes)) if nbytes else None
+        buffers = None, None, scratch
     with channel.lock:  # with two threads, the number and the place in the order must go together
         operation[NUMBER] = channel.port.started + 1
         started: Started = channel.port.start(check_value, program, buffers, tag, patience_ns)

@@ -80,7 +80,8 @@ def drive_all(but: object = None) -> bool:
 
 
 def _drive_all(excluded: object) -> bool:
-    moved, operations = False, list(in_flight)
+    moved = False
+    operations = list(in_flight)
     if len(operations) > 2 * WINDOW:
         window_start = WINDOW + next(_turns) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
         operations = operations[:WINDOW] + operations[window_start : window_start + WINDOW]
@@ -148,7 +149,8 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
-        engine.attended, backoff = True, backoff or Backoff()
+        engine.attended = True
+        backoff = backoff or Backoff()
         backoff.pause(drive_all(me) or getattr(awaited, "moved", False))
     awaited.Wait()
     return True
@@ -174,8 +176,10 @@ class Engine:
         """The nanoseconds per byte received from other nodes, once long calls have measured that."""
         self.unfinished: dict[object, Callable[[], object]] = {}
         """By owner, a function that completes its hidden communication before MPI is finalised."""
-        self._asleep, self._stopped = False, False
-        self._lock, self._wakeup = threading.Lock(), threading.Lock()
+        self._asleep = False
+        self._stopped = False
+        self._lock = threading.Lock()
+        self._wakeup = threading.Lock()
         self._wakeup.acquire()  # the thread sleeps on it, which costs half of what an Event does
         self._thread: threading.Thread | None = None
         self._urgent: set[object] = set()
@@ -242,7 +246,8 @@ class Engine:
                 if not self._run_job():
                     return
                 continue
-            self.idle, self.attended = not in_flight, False
+            self.idle = not in_flight
+            self.attended = False
             if not self._is_urgent():
                 self._nap(scan_s)
             scan_s = min(2 * scan_s, LAST_SCAN_S)
@@ -254,12 +259,14 @@ class Engine:
                 # `wake` may not have seen it asleep.
                 if self.idle and not (in_flight or self._jobs or self._stopped):
                     self._wakeup.acquire()
-                self._asleep, scan_s = False, FIRST_SCAN_S
+                self._asleep = False
+                scan_s = FIRST_SCAN_S
 
     def _run_job(self) -> bool:
         """Run the next job, and return whether this is still the engine's thread."""
         job = self._jobs.popleft()
-        self._thread, self.idle = None, True
+        self._thread = None
+        self.idle = True
         if in_flight or self._jobs:
             self.wake()
         job()
@@ -292,9 +299,11 @@ class Engine:
         return now() < self.computing_ns + POLLED_NS
 
     def _drive(self) -> None:
-        backoff, was_urgent = Backoff(self._nap, shares_core=True), False
+        backoff = Backoff(self._nap, shares_core=True)
+        was_urgent = False
         while self._has_work():
-            moved, is_urgent = turn(), self._is_urgent()
+            moved = turn()
+            is_urgent = self._is_urgent()
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
             if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
                 longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)

@@ -101,7 +101,8 @@ class _Abort:
     """
 
     def __init__(self, previous_hook: Any) -> None:
-        self.previous_hook, self.process = previous_hook, os.getpid()
+        self.previous_hook = previous_hook
+        self.process = os.getpid()
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         MPI = sys.modules.get("mpi4py.MPI")

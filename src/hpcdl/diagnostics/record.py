@@ -165,7 +165,8 @@ def copy_to(other: deque[Operation]) -> None:
         remember(operation)
         copy(operation)
 
-    keep, readers[:] = both, [other] if other.maxlen != 0 else []
+    keep = both
+    readers[:] = [other] if other.maxlen != 0 else []
 
 
 _reading_frames = RLock()

@@ -67,8 +67,11 @@ class Watch:
     """The watchdog of one process. `rank` is its rank in the job, and `ranks` the job's size."""
 
     def __init__(self, rank: int, ranks: int = 1) -> None:
-        self.rank, self.pid, self.serial = rank, os.getpid(), 0
-        self.host, self.addresses = socket.gethostname().partition(".")[0][:40], addresses()
+        self.rank = rank
+        self.pid = os.getpid()
+        self.serial = 0
+        self.host = socket.gethostname().partition(".")[0][:40]
+        self.addresses = addresses()
         if not (is_multi_node := spans_nodes(ranks)):
             self.addresses = [*dict.fromkeys([LOOPBACK[":" in self.addresses[0]], *self.addresses])]
         self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of Counted
@@ -81,7 +84,8 @@ class Watch:
         self._stuck_since: dict[str, float] = {}
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
         self._reporters: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
-        self._stop, self._reporting = threading.Event(), threading.Lock()
+        self._stop = threading.Event()
+        self._reporting = threading.Lock()
         listening = self.addresses if is_multi_node else self.addresses[:1]
         lifelines = self.exits.lifelines
         self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening, lifelines.keep)
@@ -181,7 +185,8 @@ class Watch:
     def _tick(self) -> None:
         waiting: dict[str, tuple[Operation, float]] = {}
         collectives: dict[str, Operation] = {}
-        time_ns, channels = now(), copied(self.channels)
+        time_ns = now()
+        channels = copied(self.channels)
         messages = [(each, channel) for channel in channels for each in copied(channel.messages)]
         message_operation_ids = {id(each.operation) for each, _ in messages}
         for operation in in_flight():
@@ -211,7 +216,8 @@ class Watch:
 
     def _check_peers(self, channel: Counted, operation: Operation) -> None:
         """Check whether an operation can never complete, because a rank has ended or is in a different collective."""
-        number, run = operation[NUMBER], operation[RUN]
+        number = operation[NUMBER]
+        run = operation[RUN]
         if ended := self.exits.ended_before(channel, number, run):
             self._handle_lost_rank(
                 channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed
@@ -223,7 +229,7 @@ class Watch:
             if self.exits.has_died(channel, predecessor, answer):
                 self._handle_lost_rank(channel, predecessor, f"{DIED}, and is awaited in", operation)
             elif final and final.is_destroyed and final.misses(number, run):
-                self._handle_lost_rank(channel, predecessor, f"{DESTROYED}, and will not enter", operation, True)
+                self._handle_lost_rank(channel, predecessor, f"{DESTROYED}, and will not enter", operation, raises=True)
             elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
                 deadlock.report_crossed(self.client, channel, (channel.key, number, run))
             elif isinstance(answer, dict) and not answer["waits"]:
@@ -257,7 +263,8 @@ class Watch:
 
     def _stalled(self, channel: Counted | None, operation: Operation) -> None:
         """Request a report on the ranks that a stalled operation waits for. Only one rank prints it."""
-        identity, what = (operation[ABOUT].comm, operation[NUMBER], operation[RUN]), describe(operation)
+        identity = (operation[ABOUT].comm, operation[NUMBER], operation[RUN])
+        what = describe(operation)
         if channel is not None:
             self._report({"operation": identity, "what": what, "waited_s": settings.STALL_S}, RANK)
         elif self._is_new(RANK, identity):  # the ranks have not exchanged their addresses yet
@@ -335,9 +342,10 @@ class Watch:
     def leave(self) -> None:
         """At the program's exit, send this rank's final counts to the others, and then stop answering queries."""
         self._stop.set()
-        for operation in () if ends_job() else in_flight():  # no MPI_Finalize will complete them
-            if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
-                channel.unfinished = channel.unfinished or operation[NUMBER]
+        if not ends_job():
+            for operation in in_flight():  # no MPI_Finalize will complete them
+                if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
+                    channel.unfinished = channel.unfinished or operation[NUMBER]
         self.exits.announce(copied(self.channels))
         if ends_job() and not MPI.Is_finalized() and settings.STALL_S > 0:
             self._report_long_exit()

@@ -71,7 +71,8 @@ def write(
     Finished sums are divided by `divisor`, and `pacing` sets the segment length. In a pipelined all-reduce (`mirrored`)
     the two phases overlap: finished segments are sent back while later ones still arrive.
     """
-    finished, sums_region = schedule.finished, vectors.target
+    finished = schedule.finished
+    sums_region = vectors.target
     is_streamed = algorithm.flat.writer is Writer.STREAM
     mirrored = is_streamed and pacing.mirrored
     max_message_bytes = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
@@ -89,16 +90,20 @@ def write(
             stream = StreamWriter(script, vectors.source, sums_region, rank, divisor, pacing)
             stream.write(schedule.reducing, finished, schedule.handing * mirrored, segment_bytes)
         else:
-            WindowedWriter(
+            windowed = WindowedWriter(
                 script, algorithm, vectors, sums_region, rank, size, divisor, segment_bytes, max_message_bytes
-            ).write(schedule)
+            )
+            windowed.write(schedule)
         script.move(vectors.target.at(kept.lo), (sums_region.at(kept.lo),), kept.size)
-    for whole_round in () if mirrored else schedule.handing:
+    if mirrored:
+        return
+    for whole_round in schedule.handing:
         batches = [whole_round] if algorithm.own else _in_batches([whole_round], rank, size)
         # Each batch fills the link, so a pipeline would gain little; and it takes half of a root's set-up.
         with script.in_lockstep() if len(batches) > 1 else nullcontext():
             for steps in batches:
-                sends, copies = [s for s in steps if isinstance(s, Send)], [s for s in steps if not isinstance(s, Send)]
+                sends = [s for s in steps if isinstance(s, Send)]
+                copies = [s for s in steps if not isinstance(s, Send)]
                 sent = ((peer, (sums_region.at(lo), hi - lo)) for peer, (lo, hi) in sends)
                 received = ((peer, (vectors.target.at(lo), hi - lo)) for peer, (lo, hi) in copies)
                 script.wait(post_round(script, sent, received, max_message_bytes))
@@ -138,7 +143,8 @@ def _in_batches(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:
             continue
         batches = defaultdict[int, list[Step]](list)
         for step in steps:
-            batches[(step.peer - rank if isinstance(step, Send) else rank - step.peer) % size // PEERS].append(step)
+            distance = (step.peer - rank if isinstance(step, Send) else rank - step.peer) % size
+            batches[distance // PEERS].append(step)
         batched += [tuple(batches[number]) for number in sorted(batches)]
     return batched
 

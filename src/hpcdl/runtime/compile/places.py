@@ -50,7 +50,9 @@ def terms_of(call: Signature, rank: int) -> int:
 
 def divisor_of(call: Signature, rank: int, size: int) -> int:
     """Return what this rank divides its finished sums by: the number of their terms for a mean, and else 1."""
-    return 1 if call.op != "mean" else rank + 1 if call.collective in SCANS else size
+    if call.op != "mean":
+        return 1
+    return rank + 1 if call.collective in SCANS else size
 
 
 def by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:

@@ -52,13 +52,11 @@ class ReductionWriter(ABC, Generic[Where]):
 
         They read the rank's input at `source`, and leave the finished sums, divided by `divisor`, in `final`.
         """
-        self._script, self._source_location, self._final, self._rank, self._divisor = (
-            script,
-            source,
-            final,
-            rank,
-            divisor,
-        )
+        self._script = script
+        self._source_location = source
+        self._final = final
+        self._rank = rank
+        self._divisor = divisor
         self._adds_in_float32 = widens(script.dtype, script.op)
 
     def write_stripe(self, reducing: Iterable[Round], finished: Span, stripe: Stripe) -> None:
@@ -110,8 +108,12 @@ class ReductionWriter(ABC, Generic[Where]):
         Return each stretch, that buffer, and whether it is part of this rank's result and has exactly `uses` sends and
         receives left, after which its sum is complete.
         """
-        first, end = self._edge_index[piece.lo], self._edge_index[piece.hi]
-        edges, where, uses_left, is_result = self._edges, self._where, self._uses, self._is_result
+        first = self._edge_index[piece.lo]
+        end = self._edge_index[piece.hi]
+        edges = self._edges
+        where = self._where
+        uses_left = self._uses
+        is_result = self._is_result
         if end == first + 1:  # the usual case
             return [(piece, where[first], uses_left[first] == uses and is_result[first])]
         states = groupby(

@@ -56,7 +56,9 @@ class Script:
 
     def __init__(self, dtype: str, op: str | None) -> None:
         """Start an empty list of one rank's sends, receives, waits and sums, for this element type and reduction."""
-        self.dtype, self.op, self.itemsize = dtype, op, ITEMSIZES[dtype]
+        self.dtype = dtype
+        self.op = op
+        self.itemsize = ITEMSIZES[dtype]
         self.lines: list[Line] = []
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
@@ -79,7 +81,8 @@ class Script:
 
     def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:
         """Reserve scratch for `length` elements of the vector from index `first` on; as float32 if `wide`."""
-        itemsize, start = 4 if wide else self.itemsize, self.scratch_bytes
+        itemsize = 4 if wide else self.itemsize
+        start = self.scratch_bytes
         self.scratch_bytes += whole_lines(length * itemsize)
         return Region(SCRATCH, start - first * itemsize, itemsize, wide)
 
@@ -113,11 +116,16 @@ class Script:
 
         The pieces must have the script's type, not float32 partial sums.
         """
-        lines, lines_before, itemsize, total_elements = self.lines, len(self.lines), self.itemsize, 0
+        lines = self.lines
+        lines_before = len(self.lines)
+        itemsize = self.itemsize
+        total_elements = 0
         for peer, ((buffer, lo, _), length) in pieces:
             total_elements += length
             while length > longest:
-                lines.append(kind(buffer, lo, lo := lo + longest * itemsize, peer))
+                hi = lo + longest * itemsize
+                lines.append(kind(buffer, lo, hi, peer))
+                lo = hi
                 length -= longest
             if length > 0:
                 lines.append(kind(buffer, lo, lo + length * itemsize, peer))

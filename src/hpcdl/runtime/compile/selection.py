@@ -25,7 +25,9 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
     Raises ValueError or UnsupportedArrayError if it cannot serve the call. `Relayed` wraps an all-reduce algorithm
     whose messages carry compressed data.
     """
-    name, size, nodes = call.algorithm, position.size, position.nodes
+    name = call.algorithm
+    size = position.size
+    nodes = position.nodes
     if name == AUTO:
         return None, AUTO
     if isinstance(name, Relayed):
@@ -51,7 +53,8 @@ def chosen(named: Entry | None, call: Signature, position: Position, nbytes: int
     A request for the shared-memory algorithm is also overridden if shared memory cannot be used. `is_short` says that
     the data fits into the messages by which the ranks verify that they make the same call.
     """
-    in_memory, is_pairwise = shares_memory(call, position), call.collective in PAIRWISE
+    in_memory = shares_memory(call, position)
+    is_pairwise = call.collective in PAIRWISE
     if named is not None and (in_memory or named.writer is not Writer.SHARED):
         return named
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):

@@ -113,7 +113,8 @@ class Signature(NamedTuple):
         """Return the signature in bytes if its elements are `Opaque` (only copied, such as records); else unchanged."""
         if not isinstance(self.dtype, Opaque):
             return self
-        itemsize, counts = self.dtype.itemsize, self.counts
+        itemsize = self.dtype.itemsize
+        counts = self.counts
 
         def scaled(lengths: Sequence[int]) -> tuple[int, ...]:
             """Convert lengths in elements to bytes."""
@@ -126,19 +127,25 @@ class Signature(NamedTuple):
         elif self.collective in ("gatherv", "scatterv"):
             counts = scaled(counts)
         shape, out = (None if each is None else (*(each or (1,)), itemsize) for each in (self.shape, self.out))
-        return Signature(self.collective, "uint8", shape or (), out, *self[4:7], counts, self.kind)
+        return Signature(
+            self.collective, "uint8", shape or (), out, self.op, self.algorithm, self.root, counts, self.kind
+        )
 
     def describe(self, algorithm: str, *, with_shape: bool = True) -> str:
         """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto"."""
         if isinstance(self.counts, str):
             return self.counts
-        collective, lengths = self.collective, self.common_shape if with_shape else (prod(self.common_shape),)
+        collective = self.collective
+        lengths = self.common_shape if with_shape else (prod(self.common_shape),)
         shape = str(lengths[0]) if len(lengths) == 1 else "x".join(map(str, lengths)) or "()"
         if collective == "alltoallv":
             shape = f"in pieces of up to {self.counts.longest}"
         elif self.counts is not None:
-            counts, unit = "+".join(map(str, self.counts)), "rows" if collective == "allgatherv" else "elements"
-            shape += f" ({counts if len(counts) < 99 else f'{counts[:80]}... #{crc32(counts.encode()):08x}'} {unit})"
+            counts = "+".join(map(str, self.counts))
+            unit = "rows" if collective == "allgatherv" else "elements"
+            if len(counts) >= 99:
+                counts = f"{counts[:80]}... #{crc32(counts.encode()):08x}"
+            shape += f" ({counts} {unit})"
         root = f", root {self.root:d}" if collective in ROOTED else ""
         return f"{collective} {self.op + ' ' if self.op else ''}of {self.dtype} {shape} by {algorithm}{root}"
 
@@ -146,7 +153,8 @@ class Signature(NamedTuple):
         """Raise ValueError or TypeError if the root, op, counts and shapes of this rank's call are inconsistent."""
         check_root(self.root, size)
         check_op(self.op, str(self.dtype))
-        collective, x_size = self.collective, prod(self.shape)
+        collective = self.collective
+        x_size = prod(self.shape)
         if collective == "reduce_scatter" and self.counts is not None and sum(self.counts) != x_size:
             raise ValueError(f"counts must add up to the {x_size} elements of x, got {list(self.counts)}")
         if collective in ("gatherv", "scatterv"):

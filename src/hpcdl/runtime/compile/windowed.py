@@ -44,23 +44,26 @@ class WindowedWriter(ReductionWriter[int]):
         long vector is then reduced in stripes (every k-th block at a time).
         """
         super().__init__(script, SOURCE, final, rank, divisor)
-        self._source, self._n, self._is_user_defined = vectors.source, vectors.n, algorithm.own
+        self._source = vectors.source
+        self._n = vectors.n
+        self._is_user_defined = algorithm.own
         is_two_ranks = size == 2 and not algorithm.own  # one addition, so there are no partial sums
         self._sends_float32 = self._adds_in_float32 and (vectors.summed or not (algorithm.raw or is_two_ranks))
-        self._segment = max(1, min(segment_bytes, longest_bytes) // (4 if self._sends_float32 else script.itemsize))
+        sent_itemsize = 4 if self._sends_float32 else script.itemsize
+        self._segment = max(1, min(segment_bytes, longest_bytes) // sent_itemsize)
         self._window = WINDOW * min(16, max(1, segment_bytes // longest_bytes))
-        self._block, self._stripes = max(1, vectors.n), 1
+        self._block = max(1, vectors.n)
+        self._stripes = 1
         self._partial: Region | None = None
         if vectors.summed:
             self._partial = vectors.source
         elif not self._adds_in_float32 and vectors.held.size == vectors.n:
             self._partial = vectors.target
-        elif (
-            self._adds_in_float32
-            and not is_two_ranks
-            and vectors.n > size * (block := WINDOW * max(1, segment_bytes // 4))
-        ):
-            self._block, self._stripes = block, -(-vectors.n // (size * block))
+        elif self._adds_in_float32 and not is_two_ranks:
+            block = WINDOW * max(1, segment_bytes // 4)
+            if vectors.n > size * block:
+                self._block = block
+                self._stripes = -(-vectors.n // (size * block))
         self._receive_slots: dict[Operand, None] = {}
         """Slots of scratch, for one segment each."""
 
@@ -83,7 +86,8 @@ class WindowedWriter(ReductionWriter[int]):
         being_sent = {interval for _, piece in sends for interval in self._intervals(piece)}
         # A sum may be stored as soon as its term is there, unless the old values are still being sent: then it is
         # late. The additions after it are late too, to keep their order.
-        receives, late = [], False
+        receives = []
+        late = False
         for step, pieces in steps:
             if not isinstance(step, Send):
                 late = late or any(not being_sent.isdisjoint(self._intervals(piece)) for piece in pieces)
@@ -96,7 +100,8 @@ class WindowedWriter(ReductionWriter[int]):
         unwindowed = peers if self._is_user_defined and len(peers) > 1 else unwindowed
         posted: dict[int, deque[tuple[int, Operand]]] = {peer: deque() for peer in peers}
         unposted: dict[int, deque[Span]] = {peer: deque() for peer in peers}
-        others, slots = [], self._slots()
+        others = []
+        slots = self._slots()
 
         def receive(peer: int, piece: Span, slot: Operand) -> None:
             """Append the Irecv of a peer's segment into a slot, and queue it for its addition."""
@@ -144,8 +149,9 @@ class WindowedWriter(ReductionWriter[int]):
     def _add(self, peer: int, piece: Span, slot: Operand) -> None:
         """Add a peer's segment, which has arrived in the slot, to this rank's values. The lower rank's come first."""
         buffer, offset, wide = slot
-        for run, where, is_last in self._runs(piece, 1):
-            local, destination = self._place(where, run.lo), None if is_last else PARTIAL
+        for run, where, is_last in self._runs(piece, uses=1):
+            local = self._place(where, run.lo)
+            destination = None if is_last else PARTIAL
             received = buffer, offset + (run.lo - piece.lo) * (4 if wide else self._script.itemsize), wide
             terms = (received, local) if peer < self._rank else (local, received)
             self._script.move(self._place(destination, run.lo), terms, run.size, self._divisor if is_last else 1)

@@ -75,13 +75,16 @@ class Task:
             steps, self.devices = on_devices(steps, *tensors)
         self._steps = steps
         operation[NEEDED:] = operation[NEEDED:] or [0]
-        self.operation, self.timeout_s, self.missing = operation, timeout_s, missing
+        self.operation = operation
+        self.timeout_s = timeout_s
+        self.missing = missing
         self._lock = threading.Lock()
         self._callbacks: list[Callable[[], object]] = []
 
     def started(self) -> None:
         """Start its timeout, as it has reached the head of its lane."""
-        self.has_begun, self.deadline = True, time.monotonic() + self.timeout_s
+        self.deadline = time.monotonic() + self.timeout_s
+        self.has_begun = True
         self.operation[WAITS] = self.operation[BEGAN]  # the caller may be blocked on a future, unseen
 
     def awaited(self, limit_s: float | None) -> None:
@@ -254,7 +257,8 @@ class Lane:
         """Advance without blocking, unless another thread does. The kernel may wait for `patience_ns` at a time."""
         if not self._lock.acquire(blocking=False):
             return
-        outer_owner, self._owner = self._owner, get_ident()
+        outer_owner = self._owner
+        self._owner = get_ident()
         try:
             # Inside a callback, run only the task that it has queued: it may queue another ahead of the rest.
             while self.tasks and self._advance(self.tasks[0], patience_ns) and not outer_owner:
@@ -309,7 +313,8 @@ class Lane:
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
         """Drive the lane until the task is complete. Return False if `limit_s` passes first."""
         need(task.operation)
-        deadline, backoff = math.inf if limit_s is None else time.monotonic() + limit_s, None
+        deadline = math.inf if limit_s is None else time.monotonic() + limit_s
+        backoff = None
         self.waiting += 1
         try:
             while not task.done:
@@ -356,7 +361,8 @@ class Lane:
 
     def drive(self) -> bool:
         """Advance for the progress engine, and return whether anything moved."""
-        moves_before, tasks = self.moves, self.tasks.copy()
+        moves_before = self.moves
+        tasks = self.tasks.copy()
         if not engine.is_current() and any(task.has_callbacks for task in tasks):
             # A callback must not run inside an unrelated call, whose caller may hold what it needs.
             if engine.attended:

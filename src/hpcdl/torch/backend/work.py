@@ -44,7 +44,9 @@ class GroupWork(Work):
 
     def __init__(self, lane: Lane, task: Task, outputs: Sequence[Any]) -> None:
         super().__init__()
-        self._lane, self._task, self._outputs = lane, task, outputs
+        self._lane = lane
+        self._task = task
+        self._outputs = outputs
 
     def track(self) -> None:
         """Let torch's `wait_tensor` on an output wait for this work. torch does that only for its backends in C++."""
