@@ -19,7 +19,7 @@ from hpcdl.kernel.instructions import NUMBERED_TAGS, PENDING, PLAIN_TAG, SILENT_
 Started: TypeAlias = "Run | Transfer"
 """A call that a port of the kernel has started."""
 
-LOOKS = 12
+SPIN_POLLS = 12
 """How often to poll before yielding the core between polls. With a core for every rank more polls gain nothing; where
 ranks share cores, with each other or with anything else, they hold up the ranks that they wait for."""
 
@@ -56,7 +56,7 @@ class Message:
     def Wait(self) -> None:
         """Poll until the request is complete. MPI's own Wait would block Ctrl-C and the watchdog's errors."""
         test = self._request.Test
-        for _ in range(LOOKS):
+        for _ in range(SPIN_POLLS):
             if test():
                 return
         backoff = Backoff()

@@ -27,7 +27,7 @@ from hpcdl.runtime.compile.one_node import node_writer, routine_of
 from hpcdl.runtime.compile.pacing import Pacing
 from hpcdl.runtime.compile.places import as_radix, by_peer, divisor_of, vectors_of
 from hpcdl.runtime.compile.script import Script, Vectors, whole_lines
-from hpcdl.runtime.compile.selection import can_ride, chosen, requested, shares_memory
+from hpcdl.runtime.compile.selection import can_piggyback, chosen, requested, shares_memory
 from hpcdl.runtime.compile.signature import Signature
 from hpcdl.tuning.coding import CODED_TYPES
 from hpcdl.tuning.model import HOST
@@ -73,7 +73,7 @@ def compile_call(
     call = signature.in_bytes(position.size)
     n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
     named_algorithm, compared_name = requested(call, position)
-    is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_ride(call, position, n)
+    is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_piggyback(call, position, n)
     algorithm = chosen(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)

@@ -71,7 +71,7 @@ def shares_memory(call: Signature, position: Position) -> bool:
     return position.has_queues and position.memory and call.kind in HOST
 
 
-def can_ride(call: Signature, position: Position, n: int) -> bool:
+def can_piggyback(call: Signature, position: Position, n: int) -> bool:
     """Return whether the call's n elements can travel inside the messages by which the ranks compare their calls."""
     if position.checks_in_memory or call.kind not in HOST or (position.has_queues and not position.memory):
         return False
