@@ -151,12 +151,14 @@ ALIASES = {
 
 
 def resolve(name: str) -> tuple[str, str]:
-    """What a name or alias stands for: by_node, by_master or "", and a flat algorithm. ValueError for another name.
+    """Split an algorithm's name or alias into its hierarchy (by_node, by_master or "") and its flat algorithm.
+
+    Raises ValueError for an unknown name.
 
     >>> resolve("hierarchical:rabenseifner"), resolve("by_master"), resolve("tree")
     (('by_node', 'folded'), ('by_master', 'ring'), ('', 'tree'))
     """
-    # Anything but a ValueError would escape the check of a call's arguments, and hang the other ranks: so str().
+    # str() avoids other errors than ValueError, which would escape the check of arguments and hang the other ranks.
     return _resolved(str(name))
 
 
@@ -247,7 +249,7 @@ ALGORITHMS = FLAT | {outer: _bound(outer, BETWEEN_NODES.name, None) for outer in
 
 @lru_cache(maxsize=256)
 def _user_algorithm(function: Function) -> Algorithm:
-    """A user's function as an algorithm: always the same one, so that what is kept of it is found again."""
+    """Wrap a user's function as an `Algorithm`. The wrapper is cached, so that caches keyed by it are hit again."""
     name: str = getattr(function.func if isinstance(function, partial) else function, "__name__", str(function))
     # A copy of our ring is likely to be called ring, too.
     name += " (own)" if name in ALGORITHMS else ""
@@ -331,4 +333,5 @@ def _able(size: int, collective: str) -> list[str]:
 
 
 def _supports_size(algorithm: Algorithm, size: int) -> bool:
+    """Return whether the algorithm can run on `size` ranks. Some need a power of two."""
     return algorithm.any_size or not size & (size - 1)

@@ -18,19 +18,22 @@ def starting_at(order: tuple[int, ...], root: int) -> tuple[int, ...]:
 
 
 def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: str = "allreduce") -> Algorithm:
-    """Return the algorithm with its places given to the ranks 0, 1, ... in this order, from a group's first rank on.
+    """Return the algorithm with its ranks arranged in `order`, so that its neighbours are close in the network.
 
-    Results still end on the ranks that want them. A scan, a user's function and an algorithm in which all ranks send
-    to all others are returned as they are.
+    `order` is a permutation of the ranks, and is rotated to begin at the group's first rank. Each result still ends on
+    the same rank as without it. Scans, users' functions and algorithms in which every rank sends to every other are
+    returned unchanged.
     """
     if order is None or collective in SCANS or algorithm.own or FLAT[resolve(algorithm.name)[1]].stages is None:
         return algorithm
 
     def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
+        """Return the rounds of the rank at index `me` of the group, at its position in the new order."""
         ranks = starting_at(order, group[0])
         return algorithm.gather(ranks, ranks.index(group[me]), span)
 
     def owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple[int, Span]]:
+        """Return who ends with each piece of `part`, as (index in the original group, piece) pairs."""
         assert algorithm.owners is not None
         ranks = starting_at(order, group[0])
         places = {rank: place for place, rank in enumerate(group)}

@@ -72,9 +72,14 @@ def program(
     root: int = 0,
     edges: Sequence[int] | None = None,
 ) -> RankSchedule:
-    """Return the `RankSchedule` of the rank at index `me` of the group; `root` is an index too.
+    """Derive one rank's schedule for a collective from an algorithm's reduce-scatter.
 
-    In a reduce-scatter or an all-gather with uneven blocks, index r has the elements `edges[r]` to `edges[r + 1]`.
+    The schedule has the reducing rounds, the span that this rank then holds fully reduced, and the rounds that
+    distribute the results. An all-reduce distributes by reversing the reducing rounds; the other collectives use one of
+    the two halves, and a round that moves the blocks to or from the ranks that own them.
+
+    `me` and `root` are indices into `group`. In a reduce-scatter or an all-gather with uneven blocks, index r has the
+    elements `edges[r]` to `edges[r + 1]`.
     """
     size = len(group)
     if collective in SCANS:
@@ -115,7 +120,7 @@ def _redistribution_round(
     takers: int,
     edges: Sequence[int] | None,
 ) -> Round:
-    """The round of `deal` in which the first `takers` places get a block of the span each."""
+    """Return the round that sends the reduced spans to the first `takers` ranks of the group, one block each."""
     nothing = Span(span.hi, span.hi)
     if algorithm.owners is None:
         wanted = blocks(span.hi, takers, edges) if edges else cut(span, takers) + [nothing] * (len(group) - takers)

@@ -79,6 +79,7 @@ class Preemption:
     """Why the ranks stop, such as "SIGUSR1 at rank 2 (h2)"; equal on all ranks, and None until then."""
 
     def __init__(self, comm: MPI.Comm | None, signals: Iterable[int]) -> None:
+        """Store the communicator and the signals to catch. Nothing is installed until the block is entered."""
         self._comm = comm
         self._signals = signals
         self._previous: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
@@ -87,6 +88,10 @@ class Preemption:
         self._plan: Plan | None = None
 
     def __enter__(self) -> Preemption:
+        """Install the signal handlers, and start the first all-reduce of received signals (a collective call).
+
+        If any rank cannot install them, all ranks raise.
+        """
         import numpy as np
 
         from hpcdl.comm.agreement import agree
@@ -129,6 +134,10 @@ class Preemption:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Wait until all ranks have left their blocks or agreed to stop, then restore the previous signal handlers.
+
+        Meanwhile this rank takes part in the other ranks' `stop()` calls. After an exception it does not wait.
+        """
         assert self._plan is not None
         try:
             # After an exception on this rank the others may never join, so the pending all-reduce is abandoned.
@@ -221,5 +230,6 @@ class Preemption:
         self._previous.clear()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """Record the first signal that this rank receives."""
         # A handler can run in the middle of a collective, so it only records the signal.
         self._received = self._received or number

@@ -84,6 +84,11 @@ class CupyFamily(Family):
         return partial(target.__setitem__, ..., source)
 
     def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
+        """Return a function that launches one CUDA kernel: `target` = the reduction of `terms` by `op`, over `divisor`.
+
+        The terms are combined from left to right. If `dtype` is a 16-bit float, any of the arrays may be float32
+        instead.
+        """
         is_float32 = tuple(each.dtype == np.float32 for each in (*terms, target))
         kernel = reduction_kernel(op, dtype, is_float32, divides=divisor != 1)
         return partial(kernel, *terms, np.float32(divisor), target)
@@ -104,6 +109,7 @@ class CupyMemory:
     """The memory of a flat CuPy array, whose device must be the current one."""
 
     def __init__(self, flat: Any) -> None:
+        """Wrap a one-dimensional CuPy array, so that its GPU memory can be addressed by bytes."""
         import cupy
 
         self._cupy = cupy

@@ -183,6 +183,10 @@ class Claim:
     _entered = False
 
     def __init__(self, device: Device, ready: list[Event]) -> None:
+        """Create a collective's entry for the queue of calls that wait to use the GPU's communication stream.
+
+        `ready` are the CUDA events after which its input is computed. It joins the queue only at `enter`.
+        """
         self._claims = device.claims
         self._ready = ready
 
@@ -201,7 +205,7 @@ class Claim:
         return first is self or all(event.query() for event in self._ready)
 
     def leave(self) -> None:
-        """Leave the queue: the call launches nothing more."""
+        """Leave the queue for the GPU's communication stream, once the collective has launched all its work."""
         if self._entered:
             self._entered = False
             self._claims.remove(self)
@@ -287,15 +291,18 @@ class CupyEvent(Event):
     """An event of CuPy's."""
 
     def __init__(self, event: Any) -> None:
+        """Wrap a recorded `cupy.cuda.Event` in the interface that torch's events have."""
         self._event = event
 
     def query(self) -> bool:
+        """Return whether the stream has reached this CUDA event, without blocking."""
         return bool(self._event.done)
 
     def synchronize(self) -> None:
         self._event.synchronize()
 
     def wait(self, stream: Stream) -> None:
+        """Make the later work of `stream` wait for this CUDA event. The host does not wait."""
         stream.wait_event(self._event)
 
 
@@ -326,7 +333,11 @@ class CupyDevice(Device):
 
     @contextmanager
     def _current(self) -> Iterator[None]:
-        """Make it the current device in the block. Like torch, return to no GPU that this process has not opened."""
+        """Make this GPU the thread's current CUDA device inside the block.
+
+        Afterwards switch back to the previous device, but only if the process has a context there: switching would
+        create one. torch does the same. A thread that has called `leave_device_unchosen` stays on this GPU.
+        """
         runtime = self._cuda.runtime
         previous_index = runtime.getDevice()
         must_switch_back = False
@@ -343,6 +354,7 @@ class CupyDevice(Device):
                 runtime.setDevice(previous_index)
 
     def current_stream(self) -> Stream:
+        """Return the calling thread's current CuPy stream on this GPU."""
         self._release_freed()  # every call begins here
         with self._current():
             return self._cuda.get_current_stream()
@@ -355,13 +367,18 @@ class CupyDevice(Device):
         return stream.ptr  # type: ignore[no-any-return]
 
     def _is_capturing(self, stream: Stream) -> bool:
-        return bool(stream.ptr) and not self.is_rocm and stream.is_capturing()  # the default stream cannot be
+        """Return whether the stream is being captured into a CUDA graph."""
+        return bool(stream.ptr) and not self.is_rocm and stream.is_capturing()  # never the default stream
 
     def empty(self, nbytes: int) -> Any:
         with self._current():
             return sys.modules["cupy"].empty(nbytes, np.uint8)
 
     def scratch(self, nbytes: int) -> Any:
+        """Allocate a GPU array of `nbytes` bytes for use on the communication stream.
+
+        CuPy reuses freed memory in the order of the stream that allocated it, so that stream is made current.
+        """
         if self._cuda.runtime.getDevice() != self.index:
             return super().scratch(nbytes)
         with self.communication_stream():  # every plain call comes here, and `on` costs several times as much
@@ -369,10 +386,12 @@ class CupyDevice(Device):
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:
+        """Make this GPU and `stream` the thread's current device and stream inside the block."""
         with self._current(), stream:
             yield
 
     def record(self, stream: Stream) -> Event:
+        """Record and return a CUDA event that follows all work queued on `stream` so far."""
         with self._current():
             return CupyEvent(stream.record(self._cuda.Event(disable_timing=True)))
 
@@ -392,7 +411,11 @@ class CupyDevice(Device):
         self._freed.append((self.record(stream), memory))
 
     def _release_freed(self) -> None:
-        """Return the memory of freed arrays to CuPy's pool, once the streams that `protect` named are done with it."""
+        """Return the memory of freed arrays to CuPy's pool, if the GPU has finished using it.
+
+        `_freed` holds the memory of arrays that another stream might still have been using when they were freed, each
+        with an event on that stream. Dropping the reference releases the memory.
+        """
         with suppress(IndexError):  # another thread is doing the same
             for _ in range(len(self._freed)):
                 event, memory = self._freed.popleft()

@@ -43,7 +43,7 @@ def stream_ordered() -> Iterator[None]:
 
 
 def is_stream_ordered() -> bool:
-    """Return whether this thread is inside `stream_ordered`."""
+    """Return whether this thread is inside `stream_ordered`, where collectives return before their kernels end."""
     return _thread.stream_ordered
 
 

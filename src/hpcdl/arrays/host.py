@@ -125,7 +125,7 @@ class Family:
         return number
 
     def mark_changed(self, x: Array) -> None:
-        """Notify the library that x was modified without its knowledge."""
+        """Notify x's library that its memory was written directly. Only torch needs that, for autograd."""
 
 
 @cache

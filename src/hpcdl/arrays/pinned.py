@@ -43,7 +43,7 @@ class Pool:
         """Returned pieces that a device may still be reading."""
 
     def reserve(self, device: Device, nbytes: int) -> None:
-        """Grow the pool to `nbytes`, or as far as its limit and the system allow."""
+        """Grow the pool of pinned host memory to `nbytes`, slab by slab, as far as its limit and the system allow."""
         with self._lock:
             while len(self._slabs) * SLAB_BYTES < nbytes and len(self._slabs) < self._max_slabs:
                 try:
@@ -71,7 +71,7 @@ class Pool:
             return piece
 
     def give(self, piece: Piece, after: Event | None = None) -> None:
-        """Take a piece back, for reuse once the event has passed."""
+        """Return a buffer to the pool. With `after`, it is reused only once the GPU has reached that event."""
         with self._lock:
             if after is None:
                 self._release(piece)
@@ -92,12 +92,12 @@ class Pool:
             self._reclaim(0)
 
     def _reclaim(self, max_retired: int) -> None:
-        """Free the oldest returned pieces that the GPU has finished reading, until only `leave` are left."""
+        """Free returned buffers that the GPU has finished reading, oldest first, until `max_retired` remain."""
         while len(self._retired) > max_retired and self._retired[0][0].query():
             self._release(self._retired.popleft()[1])
 
     def _cut(self, nbytes: int) -> Piece | None:
-        """Allocate a piece from the first free range that is long enough. Return None if there is none."""
+        """Allocate a pinned buffer from the first free range of a slab that is long enough; None if there is none."""
         aligned_bytes = max(1, -(-nbytes // ALIGNMENT)) * ALIGNMENT
         for index, (slab, lo, hi) in enumerate(self._free):
             if hi - lo >= aligned_bytes:

@@ -59,6 +59,7 @@ class Lent:
     resized ever after, which torch's sharded training does with its own."""
 
     def __init__(self, flat: Array) -> None:
+        """Expose a flat CPU tensor's memory to NumPy through the array interface, without a copy."""
         self._flat = flat  # keeps the memory
         dtype = np.dtype(_name(flat.dtype))
         self.__array_interface__ = {
@@ -70,7 +71,10 @@ class Lent:
 
 
 def lent(flat: Array) -> npt.NDArray[Any]:
-    """The memory of a flat CPU tensor as an array, which keeps the tensor."""
+    """Return a NumPy view of a flat CPU tensor's memory. The view keeps the tensor alive.
+
+    Unlike `Tensor.numpy()`, this leaves the tensor's storage resizable.
+    """
     if not flat.numel():  # it may have no address
         return np.empty(0, _name(flat.dtype))
     return np.asarray(Lent(flat))

@@ -67,6 +67,11 @@ class Vector:
     """A flat array of any library. Its bytes are either in `host`, a NumPy array, or in `device`, on a GPU."""
 
     def __init__(self, flat: Array, dtype: str, library: AnyFamily | None = None) -> None:
+        """Wrap a contiguous one-dimensional NumPy, torch or CuPy array whose element type is named `dtype`.
+
+        `library` is the adapter for the array's library, and is looked up if omitted. Either `host` or `device` gives
+        access to the bytes, depending on where the array lies; the other is None.
+        """
         self.family: AnyFamily = library or family(flat)[0]
         self.flat = flat
         self.dtype = dtype
@@ -96,9 +101,10 @@ class UserArray(Vector):
     """A user's array as a flat vector in C order: a view if it is contiguous, else a `packed` copy."""
 
     def __init__(self, x: Array, *, writable: bool = True, reduced: bool = True) -> None:
-        """Wrap x. Raise UnsupportedArrayError if it must be `writable` or will be `reduced`, and does not allow that.
+        """Wrap a caller's array as a flat vector; one that is not contiguous is copied (packed).
 
-        An array that is only moved may be of any type without objects.
+        Raise UnsupportedArrayError if x must be `writable` or will be `reduced`, and does not allow that. An array that
+        is only transferred, not reduced, may have any type without Python objects.
         """
         self.library, self.array = family(x)
         self.element: str | Opaque
@@ -129,7 +135,7 @@ class UserArray(Vector):
             self.library.put(self._shaped, self.array)
 
     def unpack(self) -> None:
-        """Copy the packed copy, if any, back into the user's array, and mark that as modified for autograd."""
+        """Copy the contiguous working copy, if any, back into the user's array, and mark that modified for autograd."""
         if self.packed:
             self.library.put(self.array, self._shaped)
         self.library.mark_changed(self.array)
@@ -144,7 +150,7 @@ def _reducible(library: AnyFamily, x: Array, name: str) -> str:
         )
     if name not in TYPES:
         raise UnsupportedArrayError(f"an array of type {name}; the supported types are {', '.join(TYPES)}")
-    if library is NUMPY and x.dtype.kind == "V":  # which another package has added, as ml_dtypes bfloat16
+    if library is NUMPY and x.dtype.kind == "V":  # a third-party type, such as ml_dtypes' bfloat16
         raise UnsupportedArrayError(
             f"a NumPy array of type {x.dtype} is not supported: pass it as a torch tensor, or convert it"
         )
@@ -193,7 +199,7 @@ def new_like(x: Array, shape: Sequence[int]) -> Array:
 
 
 def widens(dtype: str, op: str | None) -> bool:
-    """Return whether such numbers are reduced in float32, to be rounded once."""
+    """Return whether this reduction of 16-bit floats is computed in float32, and rounded once at the end."""
     return dtype in HALVES and op in ("sum", "mean", "prod")
 
 

@@ -57,7 +57,11 @@ def uses_gpus(source: str) -> bool:
 
 
 def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
-    """Return the job's sbatch options. Raise Refused if they exceed what the partition has."""
+    """Return the sbatch options for the command line `given`, on the first partition that fits.
+
+    GPUs are requested by --device, or if the program's text `source` uses them and a partition has some. Raise Refused
+    if the request exceeds what the partition has.
+    """
     all_partitions = partitions()
     matching = [each for each in all_partitions if given.partition in (None, each.name) and each.has(given.constraint)]
     gpu = given.device == "gpu" or (not given.device and uses_gpus(source) and any(each.gpus for each in matching))
@@ -153,7 +157,7 @@ def loaded_modules() -> str:
 
 
 def filled(template: str, options: Mapping[str, object], program: Path | None) -> str:
-    """Return the job with the options of sbatch, this Python, the loaded modules and the default program."""
+    """Return the job script: `template` with the sbatch options, this Python, the loaded modules and the program."""
     changes = {
         "${MODULES-}": f"${{MODULES-{shlex.quote(loaded_modules())}}}",
         "${PYTHON:-python3}": f"${{PYTHON:-{shlex.quote(checked('the path of Python', sys.executable))}}}",

@@ -53,9 +53,10 @@ def agree(
 def wait_for_check(
     channel: Channel, operation: Operation, call: str, check: Started
 ) -> Generator[Any, None, tuple[int, int]]:
-    """Wait for a started call, and return the ranks' lowest and highest code. Raise on all if their calls differ.
+    """Wait until the ranks have compared their calls. Raise MismatchError on all ranks if the calls differ.
 
-    The two codes can still differ in the bits that say where the arrays lie.
+    Each rank contributes a hash of its call, whose low WHERE_BITS say in which kind of memory its array lies. Return
+    the lowest and the highest of these values, which can differ only in those bits.
     """
     if check.state == PENDING:
         yield channel.waiting(channel.port, check)

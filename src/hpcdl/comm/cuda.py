@@ -24,7 +24,10 @@ class Awareness(NamedTuple):
 
 
 def mpi_reads_devices(rocm: bool = False) -> bool:
-    """Return whether MPI gets pointers to CUDA memory, or to ROCm memory. Ranks may differ: the bytes sent do not."""
+    """Return whether MPI is given GPU pointers (CUDA, or with `rocm` ROCm): as configured, or else as detected.
+
+    Ranks may differ in this, since the bytes that they send are the same either way.
+    """
     return _detected(rocm).aware if settings.CUDA_AWARE is None else settings.CUDA_AWARE
 
 

@@ -50,6 +50,7 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
         return Launch(UNKNOWN)
 
     def number(*names: str) -> int | None:
+        """Return the value of the first of these environment variables that holds an integer, or None."""
         return next((int(environ[name]) for name in names if environ.get(name, "").isdecimal()), None)
 
     # torchrun comes first: any variables of srun or mpiexec then describe torchrun's process, not this one.
@@ -149,6 +150,7 @@ def crowded(ranks: int, cores: int, vendor: str, environ: Mapping[str, str] = os
 
 
 def _detect(environ: Mapping[str, str]) -> bool:
+    """Return whether the launcher may be detected from the environment: True unless HPCDL_DETECT is off."""
     return truth(environ.get("HPCDL_DETECT", "")) is not False  # settings.py refuses an unknown word
 
 

@@ -39,7 +39,10 @@ class Message:
     """An MPI request that is polled, so that Ctrl-C gets through. `check_errors` raises the watchdog's error."""
 
     def __init__(self, request: Any, check_errors: Callable[[], object], *, is_transfer: bool = True) -> None:
-        """Without `is_transfer` the request only waits for other ranks to arrive, so its wait may be idle."""
+        """Wrap an MPI request for polling. `check_errors` is called between polls, and raises if the call has failed.
+
+        `is_transfer` says that polling moves data, so a waiting thread must stay awake. Otherwise it may sleep.
+        """
         self._request = request
         self._check_errors = check_errors
         self._is_transfer = is_transfer
@@ -143,7 +146,10 @@ UNCHECKED = 0
 
 
 def code_of(call: str) -> int:
-    """Return the hash by which ranks compare a call. Its low bits are free for where the array lies."""
+    """Return the hash of a call's description, by which the ranks check that they make the same call.
+
+    The low WHERE_BITS are left zero, for the caller to add in which kind of memory the array lies.
+    """
     return zlib.crc32(call.encode()) << WHERE_BITS
 
 
@@ -164,17 +170,18 @@ def start_check(
     tag: int = PLAIN_TAG,
     patience_ns: int = 0,
 ) -> Started:
-    """Start the channel's next operation in the kernel, number it in `operation`, and return the started call.
+    """Start the check that all ranks make the same call, in the C kernel. Return the handle of the started call.
 
-    `work` is a routine or program that begins with the check of `code`; with None only the check runs. The kernel waits
-    for it until nothing has moved for `patience_ns`.
+    The ranks compare `check_value`, a hash of the call. `program` begins with that check, and goes on to move the data
+    in `buffers`; with None only the check runs. The call's sequence number is stored in `operation`, its flight
+    recorder entry. The kernel returns when the call has ended, or nothing has moved for `patience_ns`.
     """
     if program is None and channel.board is None:
         program = channel.only_check
         nbytes = channel.check.scratch_bytes
         scratch = (spare_scratch(channel.spare, nbytes) or new_scratch(nbytes)) if nbytes else None
         buffers = None, None, scratch
-    with channel.lock:  # with two threads, the number and the place in the order must go together
+    with channel.lock:  # with two threads, the numbers must follow the order in which the calls start
         operation[NUMBER] = channel.port.started + 1
         started: Started = channel.port.start(check_value, program, buffers, tag, patience_ns)
     return started

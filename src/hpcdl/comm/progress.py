@@ -80,6 +80,10 @@ def drive_all(but: object = None) -> bool:
 
 
 def _drive_all(excluded: object) -> bool:
+    """Advance each operation in flight except `excluded` once, and return whether any made progress.
+
+    Of very many, only the oldest WINDOW and a rotating window of the others are advanced.
+    """
     moved = False
     operations = list(in_flight)
     if len(operations) > 2 * WINDOW:
@@ -92,10 +96,10 @@ def _drive_all(excluded: object) -> bool:
 
 
 def poll() -> bool:
-    """Advance what is in flight between two pieces of computation, as from a gradient's hook. Return whether it moved.
+    """Advance the operations in flight from a computing thread, as in a gradient's hook. Return whether any moved.
 
-    On a busy core that costs less than to wake the thread, which therefore pauses while the polls keep coming. A
-    caller that mostly waits, as for data or a device, leaves the work to the thread, which then does not delay it.
+    On a busy core that costs less than waking the progress thread, which therefore pauses while the polls keep coming.
+    A caller that mostly waits, as for data or a GPU, leaves the work to that thread, which then does not delay it.
     """
     moves = 0
     if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
@@ -106,7 +110,7 @@ def poll() -> bool:
 
 
 def give_way() -> None:
-    """Make the thread wake less often for a while, if the caller is computing. It is for callers that cannot `poll`."""
+    """Make the progress thread wake less often for a while, if the caller is computing and cannot call `poll`."""
     if _caller.is_computing():
         engine.computing_ns = now()
 
@@ -129,14 +133,15 @@ _caller = _Caller()
 
 
 def turn() -> bool:
-    """Let MPI move what it can, then drive what is in flight. Return whether there may be more to do at once."""
+    """Let MPI make progress, then advance the operations in flight. Return whether there may be more to do at once."""
     return pump() | drive_all()
 
 
 def wait(awaited: Awaited, me: object = None) -> Literal[True]:
-    """Wait for a request, and meanwhile drive the operations in flight other than `me`.
+    """Block until a request is complete, and meanwhile advance all non-blocking operations other than `me`.
 
-    That avoids a deadlock: one rank may wait for A then B, another for B then A.
+    That avoids a deadlock: one rank may wait for A then B, another for B then A. A background job sleeps between polls,
+    to leave the core to the computation. Once nothing else is in flight, the request's `Wait` takes over.
     """
     if background.nap_s is not None:
         job_backoff = Backoff()
@@ -168,6 +173,7 @@ class Engine:
     """The background thread. After adding to `in_flight`, call `wake` if `idle` is set."""
 
     def __init__(self) -> None:
+        """Set up the state of the progress thread, which the first `wake` starts."""
         self.idle = True
         self.attended = False
         """Set by another thread that drives all calls, so that this one need not."""
@@ -198,7 +204,7 @@ class Engine:
                     self._thread.start()
 
     def alert(self) -> None:
-        """Make the thread scan now."""
+        """Make the progress thread look for work now, even if it is in a timed sleep."""
         self.wake()
         self._signal_wakeup()
 
@@ -209,10 +215,10 @@ class Engine:
             self.alert()
 
     def run(self, job: Callable[[], object]) -> None:
-        """Have the thread call a function that may block, and raises nothing. Needs `has_threads`.
+        """Queue a job for the progress thread. It may block, but must not raise. Requires MPI_THREAD_MULTIPLE.
 
-        A blocked job must hold up nothing else, as the ranks may wait in different orders. So if there is other
-        work meanwhile, a second thread takes over.
+        A blocked job must hold up nothing else, as the ranks may wait in different orders. So if there is other work
+        meanwhile, a second thread takes over.
         """
         self._jobs.append(job)
         self.alert()
@@ -222,7 +228,7 @@ class Engine:
         return self._thread is threading.current_thread()
 
     def stop(self) -> None:
-        """End the thread, which must not be inside MPI when that is finalised."""
+        """Complete unfinished internal communication, then end the progress thread, before MPI is finalised."""
         while self.unfinished:
             self.unfinished.popitem()[1]()
         with self._lock:
@@ -232,13 +238,20 @@ class Engine:
             thread.join(5.0)
 
     def _signal_wakeup(self) -> None:
+        """End the progress thread's current or next sleep, by releasing the lock that it sleeps on."""
         with suppress(RuntimeError):  # already released
             self._wakeup.release()
 
     def _nap(self, seconds: float) -> None:
+        """Sleep for `seconds`, or until another thread calls `_signal_wakeup`."""
         self._wakeup.acquire(timeout=seconds)
 
     def _run(self) -> None:
+        """Run the progress thread: execute queued jobs, and advance the operations that no thread waits for.
+
+        The interval between scans doubles while there is nothing to do. With nothing in flight, the thread sleeps until
+        it is woken.
+        """
         scan_s = FIRST_SCAN_S
         while self._jobs or not self._stopped:
             leave_device_unchosen()  # also after a job that chose one
@@ -263,7 +276,10 @@ class Engine:
                 scan_s = FIRST_SCAN_S
 
     def _run_job(self) -> bool:
-        """Run the next job, and return whether this is still the engine's thread."""
+        """Run the next queued job, and return whether this is still the progress thread.
+
+        The job may block, so the thread gives up that role meanwhile, and `wake` may start another in its place.
+        """
         job = self._jobs.popleft()
         self._thread = None
         self.idle = True
@@ -276,11 +292,17 @@ class Engine:
             return self.is_current()
 
     def _is_urgent(self) -> bool:
+        """Return whether an operation passed to `hurry` is still in flight, and forget those that have ended."""
         if self._urgent:
             self._urgent.difference_update([each for each in self._urgent.copy() if each not in in_flight])
         return bool(self._urgent)
 
     def _has_work(self) -> bool:
+        """Return whether the progress thread should advance the operations in flight now.
+
+        It should if one is urgent, or if one has had no waiter for a while and no other thread is advancing it. Queued
+        jobs and a request to stop come first.
+        """
         if self._stopped or self._jobs:
             return False
         if self._is_urgent():
@@ -291,7 +313,7 @@ class Engine:
         return any(each.is_neglected(before_ns) for each in list(in_flight))
 
     def is_polled(self) -> bool:
-        """Return whether a caller of `poll` drives what is in flight."""
+        """Return whether a computing thread has recently advanced the operations in flight by calling `poll`."""
         return now() < self.polled_ns + POLLED_NS
 
     def is_computing(self) -> bool:
@@ -299,6 +321,11 @@ class Engine:
         return now() < self.computing_ns + POLLED_NS
 
     def _drive(self) -> None:
+        """Advance the operations in flight for as long as they need the progress thread, sleeping between attempts.
+
+        It does not sleep while an operation is urgent, and sleeps longer while the rank is computing. No sleep outlasts
+        the time that the link needs for NAP_BYTES, so that the link stays busy.
+        """
         backoff = Backoff(self._nap, shares_core=True)
         was_urgent = False
         while self._has_work():
@@ -341,6 +368,7 @@ class Sequel:
     """An action that runs once some operations are no longer in flight."""
 
     def __init__(self, operations: Collection[object], action: Callable[[], object]) -> None:
+        """Schedule `action` to run once none of `operations` is in flight, on whichever thread then makes progress."""
         self._operations, self._action = operations, [action]
         in_flight[self] = None
         engine.wake()
@@ -368,11 +396,15 @@ class Polled:
     """A condition with the `Test` method of an MPI request."""
 
     def __init__(self, condition: Callable[[], object]) -> None:
+        """Make `condition` the `Test` method, so that it can be polled like an MPI request."""
         self.Test = condition
 
 
 def until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
-    """Yield a request that completes once the condition holds."""
+    """Wait, inside a generator, until `condition()` is true: yield a request that polls it, unless it already holds.
+
+    `check_errors` is called between polls, and raises if the collective has failed.
+    """
     if not condition():
         yield Message(Polled(condition), check_errors, is_transfer=False)
 
@@ -390,6 +422,7 @@ def without_blocking(call: Callable[[], Result], check_errors: Callable[[], obje
             future.set_exception(error)
 
     def is_done() -> bool:
+        """Wait briefly for the thread, and return whether the call has ended."""
         thread.join(FIRST_NAP_S)  # which lets it have the GIL
         return future.done()
 

@@ -26,7 +26,10 @@ class Final(NamedTuple):
     """Whether it has destroyed the process group of this communicator."""
 
     def misses(self, number: int, run: int) -> bool:
-        """Return whether that rank has left without doing its part of an operation, or of that run of a plan."""
+        """Return whether the departed rank never did its part of operation `number`, or of that plan's run `run`.
+
+        `run` is 0 for a plain call. If the plan's count of runs is unknown, return False.
+        """
         runs = self.runs.get(str(number))
         return not has_entered(self.last, runs, number, run) and (run == 0 or runs is not None)
 
@@ -50,6 +53,7 @@ class Counted:
     """Whether its waits poll, and so can raise `verdict`. A blocking MPI call cannot."""
 
     def __init__(self) -> None:
+        """Start with no pending messages, no persistent plans, and message counts of zero."""
         self.messages: weakref.WeakSet[Any] = weakref.WeakSet()  # of PendingMessage
         self.sent, self.received = Counter[int](), Counter[int]()
         """The completed messages of a process group, by peer."""
@@ -66,7 +70,7 @@ class Counted:
         return self._closed | {plan.number: plan.runs for plan in copied(self.plans) if plan.about}
 
     def final(self, *, is_destroyed: bool = False) -> Final:
-        """Return the counts with which this rank leaves the communicator."""
+        """Return this rank's counts of operations, plan runs and messages, to announce when it leaves."""
         last = self.unfinished - 1 if self.unfinished else self.begun
         return Final(last, self.plan_runs(), dict(self.sent), dict(self.received), is_destroyed)
 
@@ -105,7 +109,10 @@ def cross(mine: dict[int, int], theirs: dict[str, int]) -> bool:
 
 
 def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
-    """Return whether a rank with these counts has begun the operation, or that run of the plan."""
+    """Return whether a rank has begun operation `number`, or, if `run` is not 0, that run of a persistent plan.
+
+    `last` is the number of the rank's latest operation, and `runs` how often it has run the plan; None if unknown.
+    """
     return last >= number if run == 0 else runs is not None and runs >= run
 
 

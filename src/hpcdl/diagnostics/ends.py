@@ -36,7 +36,7 @@ def also_report_to(descriptor: int, note: str) -> None:
 
 
 def report_to_console(text: str) -> None:
-    """Write to the console if this rank's standard error does not lead there."""
+    """Copy a report to the console, if this rank's standard error is redirected elsewhere."""
     for descriptor, note in _console:
         with suppress(OSError), open(descriptor, "wb", closefd=False) as console:
             console.write(f"{text}{note}".encode(errors="replace"))
@@ -53,7 +53,7 @@ def report(text: str) -> None:
 
 
 def leave_ends_to_launcher() -> None:
-    """From now on raise errors and end no process, as gloo does. For ranks that no MPI launcher has started."""
+    """From now on, raise errors instead of aborting the job, as gloo does. For ranks without an MPI launcher."""
     global _ends_job
     _ends_job = False
 
@@ -101,10 +101,15 @@ class _Abort:
     """
 
     def __init__(self, previous_hook: Any) -> None:
+        """Wrap the previous excepthook, and remember this process's ID to recognise a forked child."""
         self.previous_hook = previous_hook
         self.process = os.getpid()
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        """Print an uncaught exception with this rank's number and host, and abort the MPI job.
+
+        Without other ranks, without an MPI launcher, or in a forked child, only the previous hook is called.
+        """
         MPI = sys.modules.get("mpi4py.MPI")
         has_peers = MPI is not None and MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.size > 1
         if not has_peers or not _ends_job or os.getpid() != self.process:  # a forked child is not a rank

@@ -93,10 +93,11 @@ _LIBRARIES = (_PACKAGE, os.path.dirname(os.__file__) + os.sep, "<frozen")
 
 
 def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
-    """Record the start of an operation, and return its record.
+    """Add an operation that starts now to the flight recorder, and return its entry.
 
-    The call site is `depth` frames above this function's caller. With None it is the innermost frame outside any
-    library, which takes longer to find.
+    `about` describes it, `number` is its sequence number on the communicator, and `run` counts the runs of a persistent
+    plan; both may be 0. The call site is `depth` frames above this function's caller. With None it is the innermost
+    frame outside any library, which takes longer to find.
     """
     try:
         frame = sys._getframe(1) if depth is None else sys._getframe(depth + 1)
@@ -111,7 +112,7 @@ def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
 
 
 def need(operation: Operation) -> None:
-    """Note that the rank stops to wait for an operation that has run while it computed."""
+    """Record when the rank first stopped computing to wait for an overlapped operation. Others have no such field."""
     if operation[NEEDED:] == [0]:
         operation[NEEDED] = now()
 

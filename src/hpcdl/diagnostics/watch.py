@@ -67,6 +67,11 @@ class Watch:
     """The watchdog of one process. `rank` is its rank in the job, and `ranks` the job's size."""
 
     def __init__(self, rank: int, ranks: int = 1) -> None:
+        """Start the watchdog: a server that answers other ranks' queries, and a thread that checks this rank's waits.
+
+        `rank` is the rank in the job, and `ranks` the job's size. A job on one node listens only on the loopback
+        address.
+        """
         self.rank = rank
         self.pid = os.getpid()
         self.serial = 0
@@ -101,7 +106,7 @@ class Watch:
         return json.dumps(peer, separators=(",", ":"))
 
     def follow(self, channel: Counted) -> None:
-        """Watch this communicator too."""
+        """Add a communicator to those watched. If it has ranks on other hosts, listen on all local addresses."""
         if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
             self.server.add(self.addresses)  # the launcher may not have announced other hosts or containers
         self.channels.add(channel)
@@ -110,6 +115,7 @@ class Watch:
     # ---- answering -----------------------------------------------------------------------------------------------
 
     def _answer(self, question: Answer) -> Answer:
+        """Handle one query from another rank's watchdog, and return the reply. `question["ask"]` is its kind."""
         self.exits.callers.add(tuple(question.get("host", ())))
         tracer = self.relay.tracer
         match question["ask"]:
@@ -165,6 +171,7 @@ class Watch:
         }
 
     def _channel(self, key: str) -> Counted | None:
+        """Return the watched communicator with this key, or None if this rank has none."""
         return next((each for each in copied(self.channels) if each.key == key), None)
 
     def _peers(self) -> Iterator[Peer]:
@@ -174,6 +181,10 @@ class Watch:
     # ---- checking this rank's operations -------------------------------------------------------------------------
 
     def _check_regularly(self) -> None:
+        """Run the watchdog thread: check this rank's waits at every tick until it is stopped, and report a crash.
+
+        While a peer is suspected of having died, the next check comes sooner.
+        """
         try:
             while not self._stop.wait(SECOND_TRY_S if self.exits.suspects else TICK_S):
                 self.exits.suspects = False
@@ -183,6 +194,10 @@ class Watch:
                 self._say(f"the watchdog of rank {self.rank} has failed, and has stopped:\n{traceback.format_exc()}")
 
     def _tick(self) -> None:
+        """Check once all operations that this rank has been waiting in for at least a tick.
+
+        Report those that have stalled, and query the peers to find collectives and messages that can never complete.
+        """
         waiting: dict[str, tuple[Operation, float]] = {}
         collectives: dict[str, Operation] = {}
         time_ns = now()
@@ -239,7 +254,11 @@ class Watch:
     def _handle_lost_rank(
         self, channel: Counted, rank: int, what: str, operation: Operation, raises: bool = False
     ) -> None:
-        """End the job because of a lost rank. Without an MPI launcher, or with `raises`, the waiting ranks raise."""
+        """React to a rank that `operation` waits for in vain; `what` says what has happened to it.
+
+        Under an MPI launcher, print this rank's stack and end the job. Without one, or with `raises`, make the waiting
+        ranks raise an error instead, and end the process only if it stays stuck in MPI for STUCK_S.
+        """
         if raises or not ends_job():
             if channel.verdict is None and not operation[ENDED]:
                 text = f"{name_of(channel, rank)} {what} {describe(operation)}"
@@ -277,6 +296,7 @@ class Watch:
                 end_job()
 
     def _is_new(self, level: int, identity: Identity) -> bool:
+        """Return whether this is the first request at this level to report a stalled operation, and remember it."""
         with self._reporting:
             is_new = (level, identity) not in self._reported
             self._reported.add((level, identity))
@@ -308,7 +328,7 @@ class Watch:
         return self.surveys.of(channel, range(len(channel.peers)), identity)
 
     def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
-        """Return lines on what these ranks, or all others, are doing, for a wait outside a collective. Can be slow."""
+        """Return lines that say what these ranks, or all others, are doing now. It queries them, which can be slow."""
         if ranks is None and len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, (channel.key, NEVER, 0))
         others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
@@ -316,10 +336,14 @@ class Watch:
 
     @staticmethod
     def _say(text: str) -> None:
+        """Print a message of the watchdog to standard error, with the package's name in front."""
         report(f"hpcdl: {text}\n")
 
     def reporter(self, text: str) -> int:
-        """Return the rank that is to print a text that several may have: the first to claim it from the lowest rank."""
+        """Return which rank prints an error text that several ranks may have, so that it appears once.
+
+        The lowest rank that can be reached arbitrates: the first rank to claim the text gets it.
+        """
         question = {"text": crc32(text.encode(errors="replace")), "for": self.rank}
         peers = {peer.rank: peer for peer in self._peers()}
         deadline = time.monotonic() + client.ASK_S
@@ -332,7 +356,7 @@ class Watch:
         return int(self._answer({"ask": "reporter", **question})["rank"])
 
     def trace_to(self, file: str, barrier: Callable[[], object]) -> None:
-        """End the trace, and begin another if a file is named. A collective call."""
+        """Finish the current trace, and start a new one in `file` unless that is empty. A collective call."""
         self.relay.flush(last=True)
         barrier()
         record.copy_to(deque(maxlen=0))

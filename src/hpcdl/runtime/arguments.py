@@ -48,10 +48,11 @@ _buffer_at = MPI.buffer.fromaddress
 def bind(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
-    """Return a call's buffers and its plan, which is compiled unless the channel has cached it.
+    """Bind a collective call to its arrays: return (compiled plan, buffers, kind of memory, result, wrapped arrays).
 
-    Contiguous NumPy arrays and CPU tensors are handled here. All other arrays go to `bind_any`, which also raises
-    ValueError or TypeError if this rank's arguments are invalid.
+    The plan is compiled unless the channel has cached it. Contiguous NumPy arrays and CPU tensors are handled here, and
+    need no wrapper. All other arrays go to `bind_any`, which also raises ValueError or TypeError if this rank's
+    arguments are invalid.
     """
     root = root if type(root) is int else checked_root(root)
     source = x
@@ -130,9 +131,10 @@ def bind_any(
 def bind_later(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Callable[[], Bound]:
-    """Wrap the arrays now, on the caller's thread and stream. Return a function that finds the plan and binds the call.
+    """Validate a collective's options and wrap its arrays now, on the caller's thread and CUDA stream.
 
-    That function may run later, when the communicator's set-up has ended.
+    Return a function that finds the compiled plan and the buffers. It may run later, when the communicator's set-up has
+    ended.
     """
     op = _check_options(collective, op, algorithm)
     if type(root) is not int:
@@ -144,10 +146,10 @@ def bind_later(
 def _bind_arrays(
     channel: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
-    """Find the plan for a call on wrapped arrays, and return the bound call.
+    """Find the plan of a call on wrapped arrays. Return (plan, buffers, location, None, arrays).
 
-    For GPU arrays, its location also encodes whether this rank can use CUDA IPC and NCCL. A transport is used only if
-    the check finds that all ranks can.
+    The location is the kind of memory that the ranks compare. GPU arrays, which have a `turn`, get no host buffers, and
+    their location also encodes whether this rank can use CUDA IPC and NCCL. A transport is used only if all ranks can.
     """
     source = arrays.x
     kind = "device" if source.device else "private"
@@ -246,7 +248,11 @@ class Arrays:
     """The caller's out and a turn on its GPU, if that is not the GPU of x. It gets a copy of the result."""
 
     def __init__(self, channel: Channel, collective: str, x: Array, out: Array, root: int) -> None:
-        """Wrap x and out for this rank's role. Raise ValueError or TypeError if they cannot be used."""
+        """Wrap a collective's input x and output `out` as flat vectors. Raise ValueError or TypeError if unusable.
+
+        Which arrays this rank reads and writes depends on the collective and the root. Without `out` the call is in
+        place, and `target` is `x`. For GPU arrays, `turn` orders the collective after the caller's kernels.
+        """
         x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
         self._result = None
         if has_result:
@@ -262,7 +268,7 @@ class Arrays:
         self._share: slice | None = None
         if out is not None:
             self.target = as_user_array(out, is_read=False, reduced=reduced)
-            # MPI's in-place forms: the root's piece lies in the whole.
+            # As in MPI's in-place forms, the root's piece may be part of the whole array: then work on a copy.
             if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
                 self.x = as_user_array(staged(x), is_read=True)
             elif collective in ("scatter", "scatterv") and shares_memory(self.x, self.target):
@@ -301,7 +307,10 @@ class Arrays:
             raise ValueError("out overlaps x: pass an array that does not, or no out")
 
     def result(self) -> Any:
-        """Copy a packed result back into the caller's array, and return the call's result."""
+        """Return the collective's result, after copying it into the caller's array if that is not contiguous.
+
+        An in-place reduce-scatter returns only this rank's shard. For GPU arrays `deliver` has already done both.
+        """
         result = self._result
         if self.turn is not None:
             return self._device_result

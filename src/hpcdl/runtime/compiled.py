@@ -58,7 +58,12 @@ class Compiled:
 
     @_gc_paused()
     def __init__(self, channel: Channel, signature: Signature) -> None:
-        """Compile the signature for this rank. Raise ValueError or TypeError if the call cannot be served."""
+        """Compile the plan of a collective call for this rank. Raise ValueError or TypeError if the call is invalid.
+
+        The plan is a routine in shared memory, a script whose shares adapt to the network (`ballot`), data that
+        piggybacks on the ranks' check of their calls, or else a plain script, which `program` loads at first use.
+        `about` describes the call for the flight recorder, and `call_hash` is what the ranks compare.
+        """
         position = channel.position
         self._code = code = compile_call(signature, position)
         self.signature = signature
@@ -88,7 +93,10 @@ class Compiled:
 
     @cached_property
     def script(self) -> Script | None:
-        """This rank's script without the check; None if the call is a routine in shared memory."""
+        """This rank's sends, receives and additions, without the check that the ranks' calls match.
+
+        It is None for a routine in shared memory. A plan whose data travels in the check's messages is compiled again.
+        """
         if self.piggybacks:
             return compile_call(self.signature, self._code.position, persistent=True).script
         return None if self.routine else self._code.script
@@ -102,7 +110,11 @@ class Compiled:
     @cached_property
     @_gc_paused()
     def program(self) -> Routine | Program | None:
-        """The kernel routine or program that each call starts, check included; None for the check alone."""
+        """What the C kernel executes for each call: the check that the ranks' calls match, then the collective.
+
+        A plain script is loaded here, at first use. For GPU arrays and MPI's native all-reduce the kernel runs only the
+        check, so this is None, or a program that skips the check if checks are off.
+        """
         if self._balanced is not None:
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()

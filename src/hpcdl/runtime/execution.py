@@ -29,7 +29,10 @@ class Execution:
     def __init__(
         self, channel: Channel, form: str, compiled: Compiled, buffers: tuple[Any, ...], arrays: Arrays | None
     ) -> None:
-        """Allocate the script's scratch, on the arrays' device or on the host."""
+        """Prepare the part of a collective that Python drives after the ranks' check, and allocate its scratch.
+
+        GPU arrays get a `DeviceCall`. Host arrays get a scratch buffer, and `native` if MPI's all-reduce is to be used.
+        """
         script = compiled.script
         assert script is not None
         self._channel = channel
@@ -48,11 +51,14 @@ class Execution:
         """Choose the transport of GPU arrays, connecting it at first use, and note it in the flight recorder."""
         if self.device is not None:
             yield from self.device.prepare()
-            old = operation[ABOUT]  # other calls share it
+            old = operation[ABOUT]  # shared with other calls, so it is copied
             operation[ABOUT] = About(old.call, old.comm, old.nbytes, old.algorithm, old.bucket, self.device.route)
 
     def run(self, tag: int) -> Steps:
-        """Return the steps of one run of the script, with this message tag. The script must not use shared memory."""
+        """Return a generator that runs the collective once with this MPI tag, and yields the requests to wait for.
+
+        The plan must not use shared memory.
+        """
         if self.device is not None:
             return self.device.run(tag)
         steps = programs.run(

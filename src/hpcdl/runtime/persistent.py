@@ -145,7 +145,11 @@ class _KernelPlan(Plan):
         self._kernel: Any = None if arrays.x.packed else (port, *call)
 
     def __call__(self) -> Any:
-        """Run the plan to its end, directly in the kernel unless x must be packed, and return the result."""
+        """Run the persistent collective once, block until it ends, and return the result.
+
+        It runs directly in the C kernel, unless x must first be copied to contiguous memory. The kernel's shortcut is
+        not used while other calls are in flight, since only Python advances those.
+        """
         if self.state != "idle":
             self._refuse()
         if self._kernel is None:

@@ -55,6 +55,10 @@ class Rank:
     """The plugin that a pytest process registers when it runs as an MPI rank."""
 
     def __init__(self, config: pytest.Config, terminal: int) -> None:
+        """Set up the plugin in one MPI rank: a communicator for verdicts, stack dumps, and a time limit (collective).
+
+        `terminal` is the file descriptor of the uncaptured standard error.
+        """
         self.config = config
         self.terminal = terminal
         """The file descriptor of standard error from before pytest captured it."""
@@ -249,9 +253,10 @@ class Rank:
     def exchange(
         self, item: pytest.Item, problems: list[Problem], *, verdict: int = PASSED, example: Outcome | None = None
     ) -> tuple[bool, set[Outcome]]:
-        """Report the outcome of an example, or else the test's verdict (a collective call).
+        """All-reduce this rank's `verdict` on a test, or the outcome of one hypothesis `example` (a collective call).
 
-        Return whether all ranks have passed or all have skipped this test, and the outcomes of the reported examples.
+        Return whether all ranks have passed or all have skipped this same test, and the outcomes of the reported
+        examples. `problems` are printed if the other ranks do not arrive.
         """
         case = zlib.crc32(item.nodeid.encode())
         maxima = array("q", [verdict, -verdict, case, -case, *(each is example for each in Outcome)])

@@ -31,6 +31,7 @@ class Starter:
     """The plugin that a pytest process registers when it does not run under mpiexec itself."""
 
     def __init__(self, config: pytest.Config) -> None:
+        """Set up the plugin with no mpiexec jobs yet, and decide whether jobs may start ahead of their tests."""
         self.config = config
         self.rank_jobs: dict[int, RankJob] = {}
         self.jobs = 1
@@ -128,6 +129,10 @@ class RankJob:
     """One mpiexec that runs the given tests in order, and the results that it has reported so far."""
 
     def __init__(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        """Start one mpiexec that runs pytest on these tests, all of which need the same number of ranks.
+
+        The tests and options go to the ranks, and their results come back, through files in a new folder.
+        """
         self.config = config
         self.waiting = [item.nodeid for item in items]
         self.started: set[str] = set()
@@ -218,7 +223,10 @@ class RankJob:
         return f"The {ranks_of(item)} ranks ended {began}, with status {status}.\n\n{self.diagnostics()}"
 
     def check_exit(self) -> str | None:
-        """Wait for the job to exit after its last test. Describe a bad exit, unless a failed test may explain it."""
+        """Wait for the job to exit after its last test. Return the text of an error if it exits badly, else None.
+
+        A bad exit is ignored if a test has failed, which may explain it.
+        """
         try:
             status: int | str = self.job.process.wait(START_LIMIT_S)
         except subprocess.TimeoutExpired:
@@ -241,7 +249,7 @@ class RankJob:
 
 
 def concurrent_jobs(config: pytest.Config) -> int:
-    """Read the setting `ranks_jobs`."""
+    """Return the setting `ranks_jobs`: how many mpiexec jobs may run at once. Raise UsageError if it is invalid."""
     text = str(config.getini("ranks_jobs"))
     if not text.isdecimal() or int(text) < 1:
         raise pytest.UsageError(f"ranks_jobs must be a positive integer, got {text!r}")

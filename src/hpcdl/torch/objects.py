@@ -261,7 +261,7 @@ def batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
-    """The elements in C order, as bytes: they travel whatever their type."""
+    """Return a tensor's elements in C order as a flat uint8 tensor, which can be sent whatever their type."""
     flat: Tensor = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8)  # a single element is contiguous with any stride
 

@@ -21,10 +21,10 @@ from torch.utils._pytree import tree_leaves
 
 
 def at_the_end_of_backward(callback: Callable[[], None]) -> None:
-    """Call it once when the backward pass that this is called from is over.
+    """Have autograd call `callback` once, when the running backward pass ends. Call this during that pass.
 
-    Hooks of gradients come before the last one is added up, and know of no end. torch's own DistributedDataParallel and
-    FullyShardedDataParallel use this entry.
+    A gradient's hook cannot tell whether it is the last one. torch's DistributedDataParallel and
+    FullyShardedDataParallel use the same private function.
     """
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
@@ -88,7 +88,7 @@ def in_backward() -> bool:
 
 
 def version(tensor: torch.Tensor) -> int:
-    """How often it was changed in place."""
+    """Return the tensor's version counter, which autograd increments at each in-place change."""
     return tensor._version
 
 
@@ -157,13 +157,17 @@ class Tree:
         self._children: list[Any] = []
 
     def tensors(self, root: torch.nn.Module, kind: str) -> list[torch.Tensor]:
-        """Return the "_parameters" or "_buffers" of the root and of all modules in it. A shared one comes again."""
+        """Return the parameters or buffers of `root` and all its submodules; a shared tensor appears repeatedly.
+
+        `kind` is "_parameters" or "_buffers". The list of submodules is cached until any module's children change.
+        """
         if self._modules[:1] != [root] or self._children != self._values("_modules"):
             self._modules = list(root.modules())
             self._children = self._values("_modules")
         return [each for each in self._values(kind) if each is not None]
 
     def _values(self, kind: str) -> list[Any]:
+        """Return the values of the dict attribute `kind`, such as "_parameters", of all cached modules in one list."""
         return [each for members in map(attrgetter(kind), self._modules) if members for each in members.values()]
 
 

@@ -80,6 +80,10 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _start(arguments: argparse.Namespace) -> int:
+    """Choose the launcher, run the program on all ranks of the SLURM job, and return the exit status.
+
+    With --dry-run, only print the launch line. Raise JobError if the ranks cannot be started.
+    """
     supervisor = Supervisor()  # first, so that no signal is lost while the launcher is chosen
     program = with_array_value(arguments.program, os.environ)
     if not program:
@@ -125,13 +129,18 @@ def _python_of_ranks() -> str:
 
 
 def _run(supervisor: Supervisor, command: list[str], launch: Launch) -> int:
+    """Run the launch command and return its status. Open MPI's mpiexec is also watched for a hang after a failure."""
     if launch.mpi.vendor == OPEN_MPI and not is_srun(launch.launcher):
         return supervisor.run_open_mpi(command, launch.variables)
     return supervisor.run(command, launch.variables)
 
 
 def _run_and_requeue(supervisor: Supervisor, command: list[str], launch: Launch, margin_s: float) -> int:
-    """Run a program that may stop on request. Return 75 also after a requeue, so that `set -e` ends the script."""
+    """Run a program that saves and exits on SIGUSR1, and requeue the job if it has stopped on such a request.
+
+    The signal is sent `margin_s` before the time limit, or when a stop file appears. Return the program's status, which
+    is 75 after a stop, also if the job was requeued, so that `set -e` ends the script.
+    """
     # A launcher may report the status of a rank that it has killed, so hpcdl.run reports status 75 by this file.
     stopped_file = scratch_file("stopped")
     launch.variables["HPCDL_STOPPED"] = str(stopped_file)
@@ -155,7 +164,7 @@ def _run_and_requeue(supervisor: Supervisor, command: list[str], launch: Launch,
 
 
 def _is_tool(program: list[str]) -> bool:
-    """Return whether it is a command of hpcdl that trains nothing, such as bench. Those do not run over hpcdl.run."""
+    """Return whether the program is one of hpcdl's commands other than train, such as bench, which save nothing."""
     return program[:2] == TRAIN[:2] and program[:3] != TRAIN
 
 

@@ -58,7 +58,11 @@ class Launch:
 def choose(
     job: Mapping[str, str], make_site: Callable[[dict[str, str]], Site], *, mpiexec_only: bool = False
 ) -> Launch:
-    """Return the launch for a job with these variables. Raise JobError if there is none."""
+    """Return how to start the ranks of a SLURM job with the environment `job`. Raise JobError if there is no way.
+
+    The launcher is $LAUNCH if that is set, and otherwise the srun or mpiexec that suits the MPI. `make_site` creates
+    the object that queries the cluster, and `mpiexec_only` rules out srun for Open MPI.
+    """
     variables = dict(job)
     site = make_site(variables)  # its commands see the changes below
     record = site.job_record()
@@ -114,6 +118,7 @@ def shell_line(command: list[str], variables: Mapping[str, str], current: Mappin
 
 
 def _drop(variables: dict[str, str], patterns: str) -> None:
+    """Delete the variables whose names match any of the space-separated shell patterns."""
     for name in list(variables):
         if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
             del variables[name]
@@ -137,7 +142,7 @@ def _drop_inherited(variables: dict[str, str], site: Site, record: str) -> None:
 
 
 def _set_defaults(variables: dict[str, str], site: Site) -> list[str]:
-    """Add what every launcher needs, and return warnings."""
+    """Set the variables that every launcher needs, such as OMP_NUM_THREADS, and return any warnings."""
     variables["SLURM_EXPORT_ENV"] = "ALL"  # else srun repeats sbatch's --export, and the ranks lack what the job sets
     if site.is_root:
         variables |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
@@ -168,7 +173,11 @@ def _count_ranks(variables: dict[str, str], site: Site, record: str) -> int:
 def _open_mpi_launcher(
     variables: dict[str, str], site: Site, mpi: Mpi, ranks: int, has_placement: bool, mpiexec_only: bool
 ) -> list[str]:
-    """Use srun only with PMIx: under --mpi=pmi2 each process of Open MPI would be rank 0 of 1."""
+    """Return the launch command for Open MPI: srun with PMIx if that is configured or needed, else mpiexec.
+
+    `has_placement` says that the job has binding options that only srun applies. Under srun --mpi=pmi2 each process of
+    Open MPI would be rank 0 of 1.
+    """
     plugin = variables.get("SLURM_MPI_TYPE", "")
     if not mpiexec_only and "pmix" in plugin:
         return _srun(variables, ranks, plugin)
@@ -178,7 +187,10 @@ def _open_mpi_launcher(
 
 
 def _mpich_launcher(variables: dict[str, str], site: Site, mpi: Mpi, ranks: int, has_placement: bool) -> list[str]:
-    """Choose for MPICH and the libraries that derive from it."""
+    """Return the launch command for MPICH or a library derived from it: srun with a suitable plugin, or mpiexec.
+
+    `has_placement` says that the job has binding options that only srun applies. Raise JobError for an unknown MPI.
+    """
     if not re.search("MPICH|MVAPICH|Intel|ParaStation", mpi.vendor):
         raise JobError(
             f'how {mpi.vendor} is started here is not known: say it, as in LAUNCH="srun --mpi=pmix" sbatch ...'
@@ -208,11 +220,13 @@ def _mpich_launcher(variables: dict[str, str], site: Site, mpi: Mpi, ranks: int,
 
 
 def _srun(variables: dict[str, str], ranks: int, plugin: str | None = None) -> list[str]:
+    """Return an srun command for `ranks` tasks with this MPI plugin. By default one failed task ends them all."""
     kill = f"--kill-on-bad-exit={variables.get('SLURM_KILL_BAD_EXIT') or 1}"
     return ["srun", "-n", str(ranks), *([f"--mpi={plugin}"] if plugin else []), kill]
 
 
 def _find_mpiexec(site: Site, mpi: Mpi) -> str:
+    """Return the path of the mpiexec beside Python or on PATH. Raise JobError if it is missing or of another MPI."""
     mpiexec = site.which(f"{mpi.prefix}/bin/mpiexec") or site.which("mpiexec")
     if not mpiexec:
         raise JobError(f"mpi4py loads {mpi.vendor}, but there is no mpiexec: check MODULES; {CONTAINER_REMEDY}")
@@ -222,6 +236,7 @@ def _find_mpiexec(site: Site, mpi: Mpi) -> str:
 
 
 def _hidden_gpu_warnings(variables: dict[str, str]) -> list[str]:
+    """Return a warning if srun binds GPUs to tasks, which hides the other ranks' GPUs from NCCL."""
     names = ("SLURM_GPU_BIND", "SLURM_TRES_BIND", "SLURM_GPUS_PER_TASK")
     binding = next(filter(None, map(variables.get, names)), "none")
     if binding.endswith("none"):
@@ -233,6 +248,7 @@ def _hidden_gpu_warnings(variables: dict[str, str]) -> list[str]:
 
 
 def _gpu_warnings(variables: dict[str, str], site: Site, mpi: Mpi) -> list[str]:
+    """Return warnings for a job with GPUs: a torch that finds none, or an MPI whose GPU support is set wrongly."""
     warnings = []
     if mpi.prefix and site.torch_lacks_gpus():
         finding = f"the torch of {site.python} finds none and will compute on the CPU"

@@ -50,6 +50,7 @@ def is_ending() -> bool:
 
 
 def _squeue(field: str) -> str:
+    """Return one field of this job, given as a format of squeue such as "%T"; empty if squeue fails."""
     return output_of("squeue", "-h", "-j", job_id(), "-o", field).strip()
 
 
@@ -64,7 +65,10 @@ def requeue() -> bool:
 
 
 def alarm_before_limit(margin_s: float) -> Callable[[], bool]:
-    """Return a function that is true once, `margin_s` before the limit. A thread waits, since squeue may be slow."""
+    """Return a function to poll, which returns True once when the job's time limit is `margin_s` away.
+
+    A thread does the waiting, since squeue may be slow.
+    """
     alarm = threading.Semaphore(0)
 
     def wait() -> None:
@@ -76,7 +80,10 @@ def alarm_before_limit(margin_s: float) -> Callable[[], bool]:
 
 
 def wait_until_near_limit(margin_s: float) -> None:
-    """Return `margin_s` before the job's limit, which is read again before returning: limits get extended."""
+    """Sleep until `margin_s` before the job's time limit. The limit is read repeatedly, as it may be extended.
+
+    Ranks that start close to the limit still get some time to install their signal handlers.
+    """
     started = time.monotonic()
     # SLURM sets this from 23.02 on, and does not update it.
     end = started + float(os.environ.get("SLURM_JOB_END_TIME") or inf) - time.time()

@@ -44,6 +44,7 @@ class Site:
     """The node of the batch script. Every question runs a command, with the environment `variables`."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
+        """Prepare to query SLURM and this node by commands that run in the environment `variables`."""
         self.variables = variables
         self.python = variables["PYTHON"]
         self.is_root = os.geteuid() == 0

@@ -37,7 +37,7 @@ def remove(file: Path) -> bool:
 
 
 def lasted(condition: Callable[[], bool], seconds: float) -> Callable[[], bool]:
-    """Return a function that is true from `seconds` after it first found the condition true."""
+    """Return a function to poll, which returns True once `seconds` have passed since it first saw `condition` hold."""
     since = None
 
     def has_lasted() -> bool:
@@ -53,6 +53,7 @@ class Supervisor:
     """Catches this process's signals from its creation on, and passes them to the launcher that it runs."""
 
     def __init__(self) -> None:
+        """Install handlers that queue signals for the launcher. Ignored signals stay ignored, except SIGUSR1."""
         self.stop_requests: list[Callable[[], bool]] = []
         """Polled while the launcher runs. Each time that one returns True, the ranks get SIGUSR1."""
         self.stop_requested_after_s: float | None = None
@@ -65,6 +66,7 @@ class Supervisor:
                 signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """Queue a signal for the launcher. Any but SIGUSR1 and SIGUSR2 also marks the job as cancelled."""
         self._pending.append(number)
         self.is_cancelled |= number not in (signal.SIGUSR1, signal.SIGUSR2)
 
@@ -91,6 +93,10 @@ class Supervisor:
         return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
     def _forward_signals(self, process: subprocess.Popen[bytes], running_s: float) -> None:
+        """Send the queued signals to the launcher, unless it has received them directly.
+
+        At the first SIGUSR1, record `running_s`, the time for which the launcher has run.
+        """
         while self._pending:
             number = self._pending.pop(0)
             if number == signal.SIGUSR1 and self.stop_requested_after_s is None:
@@ -101,10 +107,15 @@ class Supervisor:
                 process.send_signal(number)
 
     def run_open_mpi(self, command: list[str], variables: Mapping[str, str]) -> int:
-        """Run Open MPI's mpiexec, which may crash or deadlock after ranks have failed. They also report in a file."""
+        """Run Open MPI's mpiexec, and return the ranks' exit status.
+
+        After a rank has failed, mpiexec may crash or deadlock. So failing ranks also write their status to a file, and
+        an mpiexec that outlives that by HUNG_AFTER_S is killed.
+        """
         exited = scratch_file("exited")
 
         def reported() -> list[str]:
+            """Return the exit statuses that failed ranks have written to the file so far."""
             with suppress(OSError):
                 return exited.read_text().split()
             return []
@@ -112,6 +123,7 @@ class Supervisor:
         is_overdue = lasted(lambda: bool(reported()), HUNG_AFTER_S)
 
         def is_hung() -> bool:
+            """Return whether mpiexec has outlived a failed rank for too long, and warn if so."""
             if not is_overdue():
                 return False
             job.warn(f"mpiexec has not exited {HUNG_AFTER_S:g} s after a rank ended with an error status: killing it")
@@ -129,6 +141,7 @@ class Supervisor:
 
 
 def _has_ended(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
+    """Wait up to `timeout_s` for the process, and return whether it has exited."""
     with suppress(subprocess.TimeoutExpired):
         process.wait(timeout_s)
     return process.returncode is not None

@@ -67,6 +67,7 @@ def run_survivors(supervisor: Supervisor, command: list[str], variables: Mapping
 
 
 def _run_once(supervisor: Supervisor, command: list[str], variables: Mapping[str, str], status_file: Path) -> int:
+    """Run mpiexec once, and return its status. End it at the deadline, or if it lingers after the ranks finish."""
     deadline = time.monotonic() + time_allowed()
     has_finished = lasted(status_file.exists, LINGER_S)
     return supervisor.run(command, variables, is_hung=lambda: has_finished() or time.monotonic() > deadline)

@@ -63,11 +63,11 @@ class Code:
 def compile_call(
     signature: Signature, position: Position, *, persistent: bool = False, spared: Mapping[int, str] | None = None
 ) -> Code:
-    """Choose a call's algorithm, and return the instructions of the rank at this position.
+    """Choose a collective's algorithm, and return the instructions for the rank at `position` in the topology.
 
-    Raises ValueError or TypeError if it cannot be served. A `persistent` plan does not compare the ranks' calls in each
-    run, so its data cannot travel in those messages. `spared` are the nodes that get no part of a streamed all-reduce
-    to add, by their numbers, each with the reason: "slow" or "late".
+    Raises ValueError or TypeError for an invalid call. Short data may travel inside the messages by which the ranks
+    compare their calls, but not in a `persistent` plan, which does not compare them in each run. `spared` maps the
+    nodes that get no share of a streamed all-reduce's additions to the reason: "slow" or "late".
     """
     signature.check(position.rank, position.size)
     call = signature.in_bytes(position.size)
@@ -87,7 +87,10 @@ def compile_call(
 
 
 def write_messages(code: Code) -> None:
-    """Write the call into `code.script` as point-to-point messages, by its algorithm's schedule."""
+    """Append a collective's point-to-point messages and additions to `code.script`, by its algorithm's schedule.
+
+    On the host, a built-in algorithm starts its sends before the local copy of the input, so that the two overlap.
+    """
     if code.call.collective in PAIRWISE:
         _write_pairwise(code)
         return
@@ -299,7 +302,10 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
 
 
 def _pacing(code: Code) -> Pacing:
-    """Return the call's pipelining options, such as the segment length. Only host arrays between nodes get one."""
+    """Return how the call's messages are pipelined. Only host arrays on several nodes are cut into segments.
+
+    For the algorithm `stream` it also lists the peers on other nodes, whose messages may be compressed losslessly.
+    """
     call = code.call
     position = code.position
     segment_bytes = None

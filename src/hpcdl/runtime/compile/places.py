@@ -19,9 +19,10 @@ _WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
 
 
 def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, Region]:
-    """Return the mappings from an index of the collective's whole vector to a byte of the input, and of the output.
+    """Return the input's and the output's `Region`, which maps an index of the whole vector to a byte of a buffer.
 
-    They are shifted for an array that holds only this rank's part, and identical for an in-place call.
+    The vector has `n` elements. An all-gather's input and a reduce-scatter's output hold only this rank's share, so
+    their origin is shifted. An in-place call has one region for both.
     """
     itemsize = ITEMSIZES[call.dtype]
     source = _WHOLE_X[itemsize]
@@ -34,7 +35,7 @@ def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, R
 
 
 def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
-    """Return the source and target regions, and the range of the vector that this rank's result has room for."""
+    """Return where a rank's input and result lie, and which of the vector's `n` elements its result has room for."""
     # The sum that a rank finishes in an exclusive scan is the next rank's result.
     keeps_result = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
     held = Span(0, n if keeps_result else 0)

@@ -60,9 +60,11 @@ class ReductionWriter(ABC, Generic[Where]):
         self._adds_in_float32 = widens(script.dtype, script.op)
 
     def write_stripe(self, reducing: Iterable[Round], finished: Span, stripe: Stripe) -> None:
-        """Append the reducing rounds for one stripe (every k-th block) of the vector.
+        """Append the sends, receives and additions that reduce one stripe (every k-th block) of the vector.
 
-        They leave the stripe's part of the span `finished`, fully summed, in the result region.
+        The stripe is cut into intervals at the ends of all messages. For each interval the writer tracks where its
+        newest value lies and how many messages still use it, so that the last addition can write straight into the
+        result. Whatever of this rank's span `finished` is not there by the end is copied there.
         """
         rounds = [[(step, stripe.cut(step.span)) for step in steps] for steps in reducing]
         pieces = [piece for steps in rounds for _, pieces in steps for piece in pieces]

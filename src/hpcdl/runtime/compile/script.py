@@ -31,7 +31,7 @@ class Region(NamedTuple):
     """Whether it holds float32 sums of 16-bit floats."""
 
     def at(self, element: int) -> Operand:
-        """Return the buffer and the byte at which an element of the vector lies."""
+        """Return the operand for an element of the vector: its buffer, its byte offset, and whether it is float32."""
         return self.buffer, self.origin + element * self.itemsize, self.wide
 
 
@@ -76,11 +76,14 @@ class Script:
 
     @property
     def length(self) -> int:
-        """The number of instructions in the executable program, counting one wait for each message."""
+        """The number of instructions in the executable program, where a wait for k messages becomes k instructions."""
         return len(self.lines) - self._waits + self.messages
 
     def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:
-        """Reserve scratch for `length` elements of the vector from index `first` on; as float32 if `wide`."""
+        """Reserve a scratch region for `length` elements of the vector, from index `first` on, and return it.
+
+        With `wide` they are float32 partial sums of 16-bit floats, of 4 bytes each.
+        """
         itemsize = 4 if wide else self.itemsize
         start = self.scratch_bytes
         self.scratch_bytes += whole_lines(length * itemsize)
@@ -100,8 +103,8 @@ class Script:
     def post(self, kind: type[Post], place: Operand, length: int, peer: int, *, codable: bool = False) -> int:
         """Append an Isend or Irecv of `length` elements at `place`, and return the message's number.
 
-        It counts 4 bytes an element if `place` holds float32 partial sums of 16-bit floats. If it is `codable`, the
-        sender may code it losslessly.
+        An element has 4 bytes if `place` holds float32 partial sums of 16-bit floats. If the message is `codable`, the
+        sender may compress it losslessly.
         """
         buffer, lo, wide = place
         nbytes = length * (4 if wide else self.itemsize)
@@ -141,7 +144,11 @@ class Script:
     def move(
         self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1, how: int = PLAIN
     ) -> None:
-        """Append a copy, or a reduction of several sources, unless it would change nothing."""
+        """Append an instruction that copies one source, or reduces several, into `target`, and divides by `divisor`.
+
+        Each has `length` elements. `how` selects the kernel's way of copying. Nothing is appended if it would change
+        nothing.
+        """
         if length and (sources != (target,) or divisor != 1):
             self.lines.append(Move(target, sources, length, divisor, how))
 

@@ -81,7 +81,7 @@ class Signature(NamedTuple):
 
     @property
     def common_shape(self) -> tuple[int, ...]:
-        """The shape that all ranks must have in common."""
+        """The shape of the collective's whole vector, which the ranks compare; their arrays' shapes may differ."""
         if self.collective == "alltoallv":
             return ()
         if self.collective == "allgatherv":
@@ -110,7 +110,10 @@ class Signature(NamedTuple):
         return blocks(n, size, self.edges)
 
     def in_bytes(self, size: int) -> Signature:
-        """Return the signature in bytes if its elements are `Opaque` (only copied, such as records); else unchanged."""
+        """Return the same call on bytes if its type is `Opaque` (only copied, such as records), and else this one.
+
+        The shapes get a last dimension of the item size, and the counts are scaled. `size` is the number of ranks.
+        """
         if not isinstance(self.dtype, Opaque):
             return self
         itemsize = self.dtype.itemsize

@@ -136,7 +136,11 @@ class WindowedWriter(ReductionWriter[int]):
             self._add(peer, piece, slot)
 
     def _gather_for_send(self, piece: Span) -> Operand:
-        """Append the copies that make a piece contiguous and of the type in which it travels. Return where it lies."""
+        """Return the buffer and offset from which a range of the vector can be sent as one message.
+
+        It is sent straight from the input if it is all still there, in the type in which it travels. Otherwise this
+        appends copies that collect it among the partial sums.
+        """
         runs = self._runs(piece)
         sends_source = self._source.wide == self._sends_float32 and all(where == SOURCE for _, where, _ in runs)
         destination = SOURCE if sends_source else PARTIAL
@@ -147,7 +151,11 @@ class WindowedWriter(ReductionWriter[int]):
         return self._place(destination, piece.lo)
 
     def _add(self, peer: int, piece: Span, slot: Operand) -> None:
-        """Add a peer's segment, which has arrived in the slot, to this rank's values. The lower rank's come first."""
+        """Append the addition of a peer's segment, received in `slot`, to this rank's values of `piece`.
+
+        The lower rank's term comes first, so that both ranks get the same bits. An element's last addition divides and
+        writes to the result; earlier ones write to the partial sums.
+        """
         buffer, offset, wide = slot
         for run, where, is_last in self._runs(piece, uses=1):
             local = self._place(where, run.lo)

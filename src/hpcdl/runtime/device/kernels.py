@@ -43,7 +43,11 @@ class Kernels:
         scratch_bytes: int,
         allocate: Callable[[int], DeviceMemory],
     ) -> None:
-        """Bind the script to its input and output, and `allocate` its `scratch_bytes` and any accumulator."""
+        """Prepare the GPU kernels for a script's copies and reductions on the input `x` and the output `out`.
+
+        It calls `allocate` once, for `scratch_bytes` and for an accumulator if some sum has too many terms for one
+        kernel.
+        """
         self._script = script
         self._family = x.family
         needs = _needs_of(script, x.family)
@@ -114,7 +118,11 @@ class Kernels:
 
 
 def _needs_of(script: Script, family: AnyFamily) -> _Needs:
-    """Return what a library needs for a script's moves. It is computed once, as a plain call would pay for it."""
+    """Return the accumulator size and the divisor that a script's reductions need with this array library.
+
+    Sums of more terms than one kernel takes are added in pairs, and may need an accumulator. The result is cached,
+    since every call would otherwise scan the script.
+    """
     try:
         return _needs[script][family]
     except KeyError:

@@ -120,7 +120,7 @@ class Staged(MpiLane):
         self._copying: deque[DeviceMessage] = deque()
 
     def _copy(self, message: DeviceMessage) -> None:
-        """Launch the copy between a message's GPU memory and its pinned buffer. `transfer.event` then marks its end."""
+        """Launch the copy between a message's GPU memory and its pinned buffer. `message.event` then marks its end."""
         stream = self._device.stream("downloads" if message.sends else "uploads")
         copy = message.memory.download if message.sends else message.memory.upload
         with self._device.on(stream):

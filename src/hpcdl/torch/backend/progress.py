@@ -70,7 +70,11 @@ class Task:
         missing: Callable[[Operation], list[str]],
         *tensors: Any,
     ) -> None:
-        """`tensors` are its inputs and outputs. The steps are ordered after the caller's kernels on them."""
+        """Create an operation of a process group from `steps`, a generator that yields the requests to wait for.
+
+        `operation` is its flight recorder entry, and `missing` describes the absent ranks after `timeout_s`. `tensors`
+        are its inputs and outputs: on a GPU, the steps are ordered after the caller's kernels on them.
+        """
         if any_gpu_in_use():
             steps, self.devices = on_devices(steps, *tensors)
         self._steps = steps
@@ -82,20 +86,20 @@ class Task:
         self._callbacks: list[Callable[[], object]] = []
 
     def started(self) -> None:
-        """Start its timeout, as it has reached the head of its lane."""
+        """Start the task's timeout, now that all earlier tasks of its queue have ended."""
         self.deadline = time.monotonic() + self.timeout_s
         self.has_begun = True
         self.operation[WAITS] = self.operation[BEGAN]  # the caller may be blocked on a future, unseen
 
     def awaited(self, limit_s: float | None) -> None:
-        """Tell the watchdog that a thread waits for it, for `limit_s` or until it completes."""
+        """Record for the watchdog that a thread now waits for the task, for `limit_s` or until it completes."""
         self.operation[WAITS] = self.operation[WAITS] or now()
 
     def left(self) -> None:
-        """Note that a wait has reached its own timeout."""
+        """Handle a `wait(timeout)` that has given up. This does nothing for a collective; messages override it."""
 
     def close(self) -> None:
-        """Release what a task holds when it is abandoned."""
+        """Release what an abandoned task holds. This does nothing for a collective; messages override it."""
 
     def lost(self, channel: Counted) -> RankEndedError | None:
         """Return the watchdog's error if a rank that this task needs has left."""
@@ -112,7 +116,10 @@ class Task:
                 raise  # the user's Ctrl-C
 
     def go_on_from(self, awaited: Awaited | None, error: BaseException | None) -> None:
-        """Take over steps that were begun without a task, and wait for a request or have raised."""
+        """Continue an operation whose steps have already begun: they wait for `awaited`, or have raised `error`.
+
+        The error is kept for `ended` to raise; an interrupt such as Ctrl-C is kept as a DistBackendError.
+        """
         self.started()
         self._awaited = awaited
         self._first_error = (
@@ -180,11 +187,11 @@ class MessageTask(Task):
         return self.pending.error if self.pending else None
 
     def around(self, outer: Callable[[Steps], Steps]) -> None:
-        """Wrap all its steps, the wait for the communication stream included."""
+        """Replace the task's generator by `outer(generator)`, which also encloses its wait for the CUDA stream."""
         self._steps = outer(self._steps)
 
     def started(self) -> None:
-        """Note that the message is posted."""
+        """Note that the send or receive is posted. Its timeout starts only when a thread waits for it."""
         self.has_begun = True
 
     def awaited(self, limit_s: float | None) -> None:
@@ -194,7 +201,7 @@ class MessageTask(Task):
             self.deadline = min(self.deadline, time.monotonic() + self.timeout_s)
 
     def left(self) -> None:
-        """Tell the watchdog that the wait has ended, unless another has no limit."""
+        """After a `wait(timeout)` has given up, clear the watchdog's record of it, unless another wait goes on."""
         if self.deadline == math.inf:
             self.operation[WAITS] = 0
 
@@ -217,6 +224,7 @@ class Lane:
     """Tasks that run one after the other."""
 
     def __init__(self, health: Health) -> None:
+        """Create an empty queue of operations that run in order. `health` says whether their group is still usable."""
         self.health = health
         self.tasks: deque[Task] = deque()
         self.moves = 0
@@ -249,12 +257,15 @@ class Lane:
         return True
 
     def release(self) -> None:
-        """End a reservation."""
+        """End the exclusive use of the lane that `reserve` has granted to this thread."""
         self._owner = 0
         self._lock.release()
 
     def advance(self, patience_ns: int = 0) -> None:
-        """Advance without blocking, unless another thread does. The kernel may wait for `patience_ns` at a time."""
+        """Run the queued tasks in order until one has to wait. Do nothing if another thread is running them.
+
+        The C kernel may wait up to `patience_ns` for each request.
+        """
         if not self._lock.acquire(blocking=False):
             return
         outer_owner = self._owner
@@ -268,7 +279,10 @@ class Lane:
             self._lock.release()
 
     def has_passed(self, awaited: Awaited, patience_ns: int) -> bool:
-        """Test a request of one of its tasks, and count what has moved."""
+        """Return whether a task's request is complete, and count any progress in `moves`.
+
+        A request of the C kernel may wait up to `patience_ns`.
+        """
         if isinstance(awaited, Queued):
             is_complete = awaited.Test(patience_ns)
             self.moves += is_complete or awaited.moved
@@ -277,6 +291,11 @@ class Lane:
         return is_complete
 
     def _advance(self, task: Task, patience_ns: int) -> bool:
+        """Advance the first task of the queue, and return whether it has ended, by success, error or timeout.
+
+        An error that leaves the operation half done makes the process group unusable, and fails all queued tasks. The
+        exception is a message whose peer has left: messages to other ranks still work.
+        """
         error: BaseException | None = None
         try:
             if not task.ended(self, patience_ns):
@@ -307,6 +326,7 @@ class Lane:
         return True
 
     def _abandon(self, task: Task) -> None:
+        """Keep a failed task alive, as MPI may still write to its buffers, and record it as unfinished."""
         _abandoned.append(task)
         self.health.channel.unfinished = self.health.channel.unfinished or task.operation[NUMBER]
 
@@ -346,9 +366,9 @@ class Lane:
             engine.wake()
 
     def hurry(self) -> None:
-        """Prepare for the rank to block on a future of this lane, which drives nothing.
+        """Make sure that the queued tasks advance while the rank blocks on a future, which advances nothing itself.
 
-        The caller completes a single short call whose peers are there. The engine's thread gets all others.
+        The calling thread tries to complete a single short call on the host. The progress thread gets whatever remains.
         """
         tasks = self.tasks.copy()
         for task in tasks:
@@ -373,6 +393,7 @@ class Lane:
         return self.moves != moves_before
 
     def _leave_if_empty(self) -> None:
+        """Remove the lane from the progress engine if it has no tasks; put it back if one was queued meanwhile."""
         if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # another thread has just queued one
             in_flight[self] = None
             engine.alert()
@@ -382,7 +403,7 @@ class Lane:
         return not self.waiting and now() > self._neglected_ns
 
     def abort(self, why: str) -> None:
-        """Fail all tasks of the lane."""
+        """Mark the process group as unusable for the reason `why`, and fail all queued tasks with DistBackendError."""
         self.health.broken = self.health.broken or why
         with self._lock:
             while self.tasks:

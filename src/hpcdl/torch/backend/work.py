@@ -43,6 +43,7 @@ class GroupWork(Work):
     _tracked: Sequence[tuple[int, Tensor]] = ()
 
     def __init__(self, lane: Lane, task: Task, outputs: Sequence[Any]) -> None:
+        """Wrap `task`, an operation in the queue `lane`, as a torch `Work` whose result is `outputs`."""
         super().__init__()
         self._lane = lane
         self._task = task
@@ -57,7 +58,10 @@ class GroupWork(Work):
             track_work(tensor, self)
 
     def _untrack(self) -> None:
-        """Make torch release this work. It can only release all works of a storage, so the last of them does that."""
+        """Make torch drop its reference to this work, which `track` has registered for `wait_tensor`.
+
+        torch can only drop all works of a storage at once, so this happens when the last of them is done.
+        """
         tracked, self._tracked = self._tracked, ()
         for address, tensor in tracked:
             if address in _tracked and all(task.done for task in _tracked[address]):
@@ -116,6 +120,7 @@ class GroupWork(Work):
         return self._future
 
     def _value(self) -> list[Any]:
+        """Return the output tensors of the finished operation, or raise its error."""
         if self._task.error is not None:
             raise self._task.error
         return list(self._outputs)
@@ -125,6 +130,7 @@ class Together(Work):
     """One work that stands for several, as after a coalesced batch."""
 
     def __init__(self, works: Sequence[GroupWork]) -> None:
+        """Combine several works into one, which is complete when all of them are."""
         super().__init__()
         self._works = list(works)
 
@@ -153,7 +159,11 @@ class Together(Work):
 
 
 def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is_for_ddp: bool = False) -> Future[Any]:
-    """Return a future of what `value` returns or raises once all works have ended. DDP waits for one that `is_for_ddp`."""
+    """Return a future that, once all works have ended, holds what `value()` returns or raises.
+
+    Blocking on a future advances nothing, so this also arranges for the works to be advanced: by the progress thread,
+    or, with `is_for_ddp`, by the caller at the end of backward, where DistributedDataParallel waits for them.
+    """
     tasks = [work._task for work in works]
     # With devices torch runs callbacks on streams of their own, and orders whoever waits for their results after them.
     devices = {device.name for task in tasks for device in task.devices}

@@ -30,7 +30,11 @@ dimensions, plus NEW_GRADIENT if the gradient has arrived since the last reducti
 
 
 def sparse_dims(usage: list[int]) -> dict[int, int]:
-    """Return, by index, the number of sparse dimensions of the parameters whose usage code has any."""
+    """Return the number of sparse dimensions of each sparse gradient, by the parameter's index.
+
+    `usage` has a code for each parameter: 0 without a gradient, else DENSE plus the number of sparse dimensions, plus
+    NEW_GRADIENT if the gradient is new.
+    """
     return {index: code % NEW_GRADIENT - DENSE for index, code in enumerate(usage) if code % NEW_GRADIENT > DENSE}
 
 
@@ -67,7 +71,7 @@ class Status:
 
     @property
     def reduces(self) -> bool:
-        """Whether this rank is about to reduce its gradients."""
+        """Whether this rank is about to reduce its gradients: backward has not raised, and no layer has changed."""
         return not (self.raised or self.changed)
 
 
@@ -123,7 +127,11 @@ class StatusExchange:
         return global_status
 
     def _sample(self, status: Status) -> str:
-        """Put a checksum of one parameter into the status, and return its name. Each exchange takes the next one."""
+        """Put a checksum of one parameter's first elements into the status, to detect ranks that have diverged.
+
+        Return its name; each exchange takes the next parameter. The status also says whether this rank has modified it
+        since the previous exchange, for the error message.
+        """
         name, parameter = self._named[self._count % len(self._named)]
         if status.reduces:
             length = min(SAMPLE_ELEMENTS, parameter.numel())

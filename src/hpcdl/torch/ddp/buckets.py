@@ -194,7 +194,7 @@ class SmallGradients:
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
 
     def defer_copy(self, index: int, gradient: Tensor | None) -> bool:
-        """Return whether the copy of this gradient can be deferred, and if so, record that it is.
+        """Return whether a small gradient's copy into its bucket can wait for the bucket's fused copy; if so, note it.
 
         It cannot if another deferred gradient has the same storage, which may differ from pass to pass.
         """
@@ -204,7 +204,10 @@ class SmallGradients:
         return owner == index
 
     def classify(self, index: int, slot: Slot) -> None:
-        """Decide from a parameter's first gradient whether the copies of its later ones can be deferred."""
+        """Decide from a parameter's first gradient whether later ones can wait for their bucket's fused copy.
+
+        They can if they are small, dense and on the CPU, and share their storage with no other parameter's gradient.
+        """
         gradient = slot.parameter.grad
         if index in self._seen or gradient is None:
             return

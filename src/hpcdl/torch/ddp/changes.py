@@ -33,25 +33,30 @@ class Wrapped:
 
     @property
     def module(self) -> nn.Module:
+        """The module that the DistributedDataParallel wrapper currently holds."""
         module: nn.Module = self._children["module"]
         return module
 
     def parameters(self) -> list[Tensor]:
+        """Return the module's parameters except the ignored ones. A shared parameter may appear more than once."""
         if self._ignored:
             return [each for _, each in self.named_parameters()]
         return self._tree.tensors(self.module, "_parameters")
 
     def buffers(self) -> list[Tensor]:
+        """Return the module's buffers except the ignored ones, each once."""
         if self._ignored:
             return [each for _, each in self.named_buffers()]
         return list({id(each): each for each in self._tree.tensors(self.module, "_buffers")}.values())
 
     def named_parameters(self) -> Named:
+        """Return the module's initialised parameters with their names, except the ignored ones."""
         # torch.func.functional_call puts plain tensors in the parameters' places for one call.
         named = [(name, each) for name, each in self.module.named_parameters() if each.is_leaf and not is_lazy(each)]
         return [(name, each) for name, each in named if name not in self._ignored]
 
     def named_buffers(self) -> Named:
+        """Return the module's buffers with their names, except the ignored ones."""
         return [(name, each) for name, each in self.module.named_buffers() if name not in self._ignored]
 
 
@@ -83,12 +88,15 @@ class Changes:
         return known is not None and known == self._describe(parameter)
 
     def may_have_new(self) -> bool:
-        """Return whether a trainable parameter may be unknown: a cheaper check than `find`, without conversions."""
+        """Return whether the model has a trainable parameter without a bucket. Unlike `find`, ignore conversions."""
         known = self._descriptions
         return any(each.requires_grad for each in self.source.parameters() if id(each) not in known)
 
     def find(self) -> Named:
-        """Return the trainable parameters that are not covered."""
+        """Return, with their names, the trainable parameters that have no bucket, or whose type or layout has changed.
+
+        It runs in every step, so the cheapest checks come first.
+        """
         if self._are_unconverted() and not self.may_have_new():
             return []
         if all(self.is_covered(each) for each in self.source.parameters() if each.requires_grad):

@@ -32,14 +32,18 @@ def _can_divert(reducer: BucketReducer) -> bool:
 
 
 def report_late_gradients(reducer: BucketReducer, status: Status) -> None:
-    """Record in the status that this rank has late gradients, and that their parameters were used."""
+    """Record in this rank's status any gradients that arrived after their bucket's all-reduce had started."""
     for index in _diverted_indices(reducer):
         status.late = True
         status.usage[index] = DENSE
 
 
 def reduce_late_gradients(reducer: BucketReducer, global_status: GlobalStatus) -> None:
-    """Remove the hooks. If any rank has late gradients, reduce them and add them to their slots (collective)."""
+    """All-reduce the gradients that arrived after their bucket had started, and add them to it (collective).
+
+    A reentrant checkpoint can cause such late gradients. The hooks that diverted them are removed first. A rank without
+    a late gradient for a parameter contributes zeros.
+    """
     reducer.parameter_hooks.remove_before()
     if not global_status.late:
         return
@@ -83,5 +87,5 @@ def _divert(reference: weakref.ref[BucketReducer], parameter_id: int, _: Tensor)
 
 
 def _diverted_indices(reducer: BucketReducer) -> set[int]:
-    """Return the indices of the parameters that have a late gradient on this rank."""
+    """Return the indices of the parameters whose gradient arrived on this rank after their bucket had started."""
     return reducer.scheduler.diverted if reducer.scheduler else set()

@@ -30,7 +30,10 @@ def check_bucket(reducer: ScaledReducer, bucket: Bucket) -> None:
 
 
 def report_overflow(reducer: ScaledReducer, status: Status) -> None:
-    """Have the scaler check the remaining buckets, and record in the status whether it has found inf or nan."""
+    """Have the gradient scaler check the unstarted buckets for inf and nan, and put its finding in the status.
+
+    It waits for a GPU's answer only if an overflow would skip a custom communication hook.
+    """
     if reducer.scaler is not None and status.reduces:
         remaining = reducer.unstarted_buckets()
         needs_result = _can_guard_hook(reducer)

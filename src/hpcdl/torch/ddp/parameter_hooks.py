@@ -41,7 +41,7 @@ class ParameterHooks:
             self._guarded[hook] = parameter
 
     def remove_before(self) -> None:
-        """Remove the hooks of `add_before`."""
+        """Remove the hooks that `add_before` has attached, which run before a gradient is accumulated."""
         while self._guarded:
             hook, parameter = self._guarded.popitem()
             hook.detach(parameter)

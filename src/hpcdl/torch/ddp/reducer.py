@@ -216,9 +216,9 @@ class Reducer(overflow.ScaledReducer):
 
 
 def _restore_storage(reducer: Reducer, _: GlobalStatus) -> None:
-    """After the sum, point each bucket at the memory in which its plan has left the result.
+    """After the all-reduce, point each bucket back at the memory in which its persistent plan left the result.
 
-    The thread of a multiprocessing queue may have moved the bucket's storage meanwhile.
+    If a gradient was sent to another process meanwhile, torch has moved the bucket's storage to shared memory.
     """
     if reducer.hook is reducer.allreduce:
         for bucket in reducer.buckets:

@@ -85,7 +85,11 @@ class BucketReduction:
 
     @torch.no_grad()
     def reduce_buckets(self, status: Status) -> None:
-        """Exchange the ranks' status, reduce the buckets that have not started, and wait for all (collective)."""
+        """Finish a step's gradient reduction: reduce the buckets that have not started, and wait for all (collective).
+
+        The ranks first exchange their status: which parameters they have used, and whether backward raised, which
+        aborts the reduction. `extensions` are the callbacks of features such as sparse gradients and loss scaling.
+        """
         remaining = self.unstarted_buckets()
         for bucket in remaining:
             bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
@@ -123,9 +127,9 @@ class BucketReduction:
                 self.hook(bucket)
 
     def exchange_status(self, status: Status) -> GlobalStatus:
-        """Fill in this rank's status, and return the maximum over all ranks (a collective call).
+        """Exchange which parameters have a gradient and whether a bucket has started (a collective call).
 
-        Raises MismatchError if the ranks have diverged.
+        Return the maximum of each field of the status over all ranks. Raises MismatchError if the ranks have diverged.
         """
         status.started = bool(self.scheduler and self.scheduler.started)
         status.usage = [parameter.grad is not None for _, parameter in self.named]

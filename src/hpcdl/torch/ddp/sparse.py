@@ -43,7 +43,11 @@ class SparseGradients:
         self.dimensions[parameter] = dims
 
     def store_gradient(self, slot: Slot, will_reduce: bool) -> None:
-        """Call `Slot.store_gradient`. For a sparse gradient, do so only if `will_reduce`, and save its indices."""
+        """Copy a parameter's gradient into its slot of a bucket, as a dense tensor.
+
+        A sparse gradient is copied only if this pass `will_reduce`. Its indices are saved, to make the result sparse
+        again.
+        """
         gradient = slot.parameter.grad
         if gradient is not None and gradient.is_sparse:
             if not will_reduce:
@@ -52,7 +56,10 @@ class SparseGradients:
         slot.store_gradient()
 
     def report_sparse_dims(self, reducer: BucketReducer, status: Status) -> None:
-        """Add to the usage codes the sparse dimensions of the gradients that were made dense for this reduction."""
+        """Add each sparse gradient's number of sparse dimensions to its parameter's code in `status.usage`.
+
+        From that all ranks learn which gradients were sparse before they were made dense for the all-reduce.
+        """
         for parameter, indices in self._local_indices.items():
             index = reducer.index_of.get(id(parameter))
             if index is not None and status.usage[index]:

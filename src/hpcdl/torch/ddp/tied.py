@@ -72,13 +72,21 @@ class TiedEmbeddings:
         return bool(scheduler and hook is reducer.allreduce and scheduler.is_non_blocking(hook) and not reducer.scaler)
 
     def _active_tables(self, reducer: ScaledReducer) -> dict[int, Table]:
-        """Return the tables by parameter index, after dropping all if the reducer's hook or scaler now forbids them."""
+        """Return the tied embedding tables whose all-reduce may start before their gradient is complete, by index.
+
+        All are dropped if the reducer has since been given a custom hook or a gradient scaler, which need whole
+        gradients.
+        """
         if self._tables and not self._can_start_early(reducer):
             self._tables = {}
         return self._tables
 
     def hook_output_layer(self, reducer: ScaledReducer) -> None:
-        """As backward begins, hook the autograd node that will compute the first part of each table's gradient."""
+        """As backward begins, hook the autograd node that computes the output layer's gradient of each tied embedding.
+
+        That dense part comes first, so the embedding's all-reduce can start with it, long before the lookup's part
+        arrives.
+        """
         if not reducer.sync.enabled or not self._active_tables(reducer):
             return
         unhooked = set(self._tables)
@@ -134,7 +142,10 @@ class TiedEmbeddings:
                 table.sent.copy_(bucket.slots[0].view.detach())
 
     def find_changed_rows(self, reducer: ScaledReducer, status: Status) -> None:
-        """Find the rows that have changed on this rank since each table was sent, and add the tables to the status."""
+        """Find the rows of each tied embedding's gradient that have changed here since its all-reduce started early.
+
+        Also put into the status which embeddings are treated so, and whether any has started, for the ranks to compare.
+        """
         status.tables = hash(tuple(self._active_tables(reducer))) % 2**32
         status.provisional = bool(reducer.scheduler and reducer.scheduler.provisional)
         if not status.reduces:
@@ -146,7 +157,10 @@ class TiedEmbeddings:
             table.changed = changed_rows(_local_gradient(reducer, index, table), table.sent)
 
     def check_same_tables(self, reducer: ScaledReducer, _: Status, global_status: GlobalStatus) -> None:
-        """Drop all tables unless every rank has the same ones. Raises MismatchError if one has already started."""
+        """Stop starting tied embeddings' all-reduces early unless all ranks do so for the same embeddings.
+
+        If they differ and one has already started, abort the reduction and raise MismatchError.
+        """
         if global_status.tables != global_status.lowest.tables:
             self._tables = {}
             if global_status.provisional:
@@ -155,7 +169,10 @@ class TiedEmbeddings:
                 raise in_step(MismatchError(problem))
 
     def reduce_changed_rows(self, reducer: ScaledReducer, _: GlobalStatus) -> None:
-        """Reduce again the rows that have changed on any rank, and write them into the bucket (a collective call)."""
+        """Correct each tied embedding's early all-reduce: reduce again the rows that changed on any rank (collective).
+
+        If too many rows change in MOST_MISSES consecutive steps, that embedding no longer starts early.
+        """
         for index, table in list(self._active_tables(reducer).items()):
             (slot,) = table.bucket.slots
             rows = hpcdl.allreduce(table.changed, reducer.control_comm, op="max").nonzero()[:, 0]
@@ -170,7 +187,7 @@ class TiedEmbeddings:
         self.set_gradients(reducer)
 
     def set_gradients(self, reducer: ScaledReducer) -> None:
-        """Make `.grad` of each table that started early a view of its bucket again."""
+        """Make `.grad` of each tied embedding whose all-reduce started early a view of its bucket again."""
         if reducer.scheduler is None:
             return
         for index in reducer.scheduler.provisional:

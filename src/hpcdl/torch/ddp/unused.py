@@ -8,7 +8,10 @@ from hpcdl.torch.ddp.core import BucketReducer
 
 
 def expose_residuals(reducer: BucketReducer, _: GlobalStatus) -> None:
-    """Give an unused parameter a gradient if a compressing hook has put a residual of earlier steps into its slot."""
+    """Give an unused parameter a gradient if a compression hook has written non-zero values into its slot.
+
+    Error feedback can send a residual of earlier steps, which the optimiser would miss if `.grad` stayed None.
+    """
     if reducer.hook is reducer.allreduce:
         return
     unused = [slot for slot in reducer.slots if slot.parameter.grad is None and slot.parameter.requires_grad]

@@ -122,7 +122,11 @@ class ExactGradients:
         """Iterates over this rank's part indices in each attempt. A replacement may raise to abandon the step."""
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
-        """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all."""
+        """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all.
+
+        Each attempt assigns the micro-batches by the ranks' speeds, yields this rank's and those that it audits, and
+        all-reduces the fixed-point sums. It is repeated if a scale did not fit, an audit disagreed, or a rank was lost.
+        """
         done = False
         sums = self._sums
         audited = audited_parts(self.audit, len(given), self.seed, self.steps)
