@@ -70,12 +70,10 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
         known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in all_partitions)
         raise Refused(f"no partition fits --partition, --constraint and --device: there are {known}")
     partition = found or Partition(given.partition, 2, 2, 1, math.inf)
-    node_sizes = given.nodes or (partition.gpus if gpu else min(2, partition.cpus),) * min(2, partition.nodes)
+    sizes = given.nodes or (partition.gpus if gpu else min(2, partition.cpus),) * min(2, partition.nodes)
     seconds = math.ceil(given.time or min(3600, partition.limit_s))
-    if len(set(node_sizes)) > 1:
-        raise Refused(
-            f"all nodes of a job must have the same number of ranks: write --nodes {len(node_sizes)}x{max(node_sizes)}"
-        )
+    if len(set(sizes)) > 1:
+        raise Refused(f"all nodes of a job must have the same number of ranks: write --nodes {len(sizes)}x{max(sizes)}")
     # Sites such as Perlmutter choose the partition from these two options, and refuse a job that names one.
     site_picks_partition = bool(given.constraint or given.qos) and not given.partition
     if found:
@@ -83,28 +81,26 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
         description = (
             f"partition {found.name} has {found.nodes} nodes of {found.cpus} cores and {found.gpus} GPUs, and {limit}"
         )
-        if not site_picks_partition and (len(node_sizes) > found.nodes or seconds > found.limit_s):
-            raise Refused(f"{description}: {len(node_sizes)} nodes for {seconds / 60:g}min do not fit")
-        if node_sizes[0] > (most := found.most_gpus if gpu else found.most_cpus):
+        if not site_picks_partition and (len(sizes) > found.nodes or seconds > found.limit_s):
+            raise Refused(f"{description}: {len(sizes)} nodes for {seconds / 60:g}min do not fit")
+        if sizes[0] > (most := found.most_gpus if gpu else found.most_cpus):
             raise Refused(
-                f"{description}: --nodes can have at most {most} ranks a node{', a GPU each' * gpu}, got {node_sizes[0]}"
+                f"{description}: --nodes can have at most {most} ranks a node{', a GPU each' * gpu}, got {sizes[0]}"
             )
     note(description if found else "sinfo shows no partition here, so the sizes are not checked")
-    note(
-        f"the job has --nodes {len(node_sizes)}x{node_sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min"
-    )
+    note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
     cores, has_threads = usable_cores(partition) if gpu else (0, False)
     options: dict[str, object] = {
         "account": given.account,
         "partition": given.partition if site_picks_partition or partition.is_default else partition.name,
         "qos": given.qos,
         "constraint": given.constraint,
-        "nodes": len(node_sizes),
-        "ntasks-per-node": node_sizes[0],
-        "cpus-per-task": gpu and max(1, cores // max(partition.gpus, node_sizes[0])),
+        "nodes": len(sizes),
+        "ntasks-per-node": sizes[0],
+        "cpus-per-task": gpu and max(1, cores // max(partition.gpus, sizes[0])),
         "threads-per-core": has_threads and 1,  # else --cpus-per-task counts hardware threads
         "mem": given.mem,
-        "gpus-per-node": gpu and node_sizes[0],
+        "gpus-per-node": gpu and sizes[0],
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
     }
     return accepted(options, found.name) if found else options
