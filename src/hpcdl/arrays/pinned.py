@@ -64,7 +64,7 @@ class Pool:
             self._reclaim(MAX_RETIRED)
             piece = self._cut(nbytes)
             if piece is None:
-                self._reclaim(max_retired=0)
+                self._reclaim(leave=0)
                 piece = self._cut(nbytes)
             if piece is None and urgent and not self._retired:
                 return Piece(np.empty(nbytes, np.uint8))
@@ -91,9 +91,9 @@ class Pool:
                 event.synchronize()
             self._reclaim(0)
 
-    def _reclaim(self, max_retired: int) -> None:
-        """Free returned buffers that the GPU has finished reading, oldest first, until `max_retired` remain."""
-        while len(self._retired) > max_retired and self._retired[0][0].query():
+    def _reclaim(self, leave: int) -> None:
+        """Free returned buffers that the GPU has finished reading, oldest first, until only `leave` remain."""
+        while len(self._retired) > leave and self._retired[0][0].query():
             self._release(self._retired.popleft()[1])
 
     def _cut(self, nbytes: int) -> Piece | None:
