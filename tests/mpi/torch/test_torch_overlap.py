@@ -54,7 +54,7 @@ def all_in_backward(monkeypatch):
 
     def arrive_and_wait(ahead, number):
         arrived(ahead, number)
-        until(lambda: ahead._present is None or ahead._present.is_completed())
+        until(lambda: ahead._barrier_work is None or ahead._barrier_work.is_completed())
 
     monkeypatch.setattr(Ahead, "on_gradient", arrive_and_wait)
 
