@@ -32,7 +32,10 @@ MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    """Add the ini keys and the fixture `comm`, unless a plugin has them; one that is loaded later overrides them."""
+    """Add the ini keys for tests on MPI ranks, and the fixture `comm`, unless another plugin has defined them.
+
+    A plugin that is loaded later and defines the same names overrides these.
+    """
     if not others_provide_comm(pluginmanager):
         pluginmanager.register(Fixtures(), "hpcdl-fixtures")
     keys: list[tuple[str, str, Any, Any]] = [
@@ -48,7 +51,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests() -> None:
-    """In a rank, add the import path of the pytest process that has started it."""
+    """In an MPI rank that a parent pytest has started, put the parent's `sys.path` first, so imports match.
+
+    The parent has pickled it into the folder that the environment variable `FOLDER` names. Only its ranks have that
+    variable.
+    """
     if FOLDER in os.environ:
         path = pickle.loads(Path(os.environ[FOLDER], "path").read_bytes())
         sys.path[:0] = [each for each in path if each not in sys.path]
@@ -60,6 +67,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", MARK)
     if not config.pluginmanager.hasplugin("timeout"):
         config.addinivalue_line("markers", "timeout(seconds): how long the test may take")
+    # Set only in ranks that a parent pytest has started; it names the folder with the parent's options.
     if FOLDER in os.environ:
         from hpcdl.testing.options import read_options
 
@@ -67,9 +75,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Under the user's mpiexec, buffer the output of all ranks but 0 until it is known if any test uses ranks."""
+    """Under the user's mpiexec, buffer the output of all ranks but 0 until it is known if any test uses ranks.
+
+    If one does, the ranks run the tests together and only rank 0 reports. Otherwise the buffer is printed after
+    collection.
+    """
     config = session.config
     if FOLDER in os.environ:
+        # A parent pytest has started this rank, so ranks are needed: start MPI and register the plugin now.
         role(config)
     elif any(os.environ.get(name, "0") != "0" for name in RANK_VARIABLES) and config.pluginmanager.hasplugin(
         "terminal"
@@ -81,7 +94,11 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Parametrize a test that has the mark `ranks` or the fixture `comm` with its numbers of ranks."""
+    """Parametrize a test that has the mark `ranks` or the fixture `comm` with its numbers of ranks.
+
+    `RANKS_PARAMETER` names the fixture that holds the number; `comm` depends on it. In a process that is already an MPI
+    rank, the only number is the size of its job.
+    """
     mark = ranks_mark(metafunc.definition)
     if mark or RANKS_PARAMETER in metafunc.fixturenames:
         counts = role(metafunc.config).counts(mark)
@@ -96,7 +113,8 @@ def pytest_make_collect_report(
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     """Run the marked methods of a unittest.TestCase on ranks, for which pytest does not call `pytest_generate_tests`.
 
-    A rank that could not collect a file also joins the others here: they may have found tests on ranks in it.
+    Each such method is replaced by one test for each number of ranks. A rank that could not collect a file also starts
+    MPI here, by `role`: the others may have found tests on ranks in it, and would wait for this rank.
     """
     report = yield
     if not report.passed and is_rank() and may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
@@ -116,7 +134,10 @@ def pytest_make_collect_report(
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Fail a test that has the mark `ranks`, and is about to run on another number of ranks than it names."""
+    """Fail a test that has the mark `ranks`, and is about to run on another number of ranks than it names.
+
+    That happens if the mark is in a place where collection did not see it, so the test was not parametrized.
+    """
     if mark := ranks_mark(item):
         from hpcdl.testing.asked import counts
 
@@ -135,6 +156,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """If no test uses ranks, each process runs independently: print its buffered output, and stop buffering."""
+    # ROLE is stored once a test needs ranks. MUTED_OUTPUT is stored when a rank other than 0 starts buffering.
     if ROLE not in session.config.stash and (kept := session.config.stash.get(MUTED_OUTPUT, None)):
         del session.config.stash[MUTED_OUTPUT]
         writer, file, text = kept
@@ -144,7 +166,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Print the buffered output of a process that has collected nothing, as the controller of pytest-xdist."""
+    """Print any output that is still buffered because it was not yet known whether a test uses MPI ranks.
+
+    This is for a process that never finishes a collection, such as the controller of pytest-xdist.
+    """
     pytest_collection_finish(session)
 
 
@@ -164,7 +189,10 @@ def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
 
 
 def may_use_ranks(collector: pytest.Collector) -> bool:
-    """Return whether a file that was not collected, or a conftest.py above it, mentions the mark or the fixture."""
+    """Return whether a file that failed to collect, or a conftest.py above it, seems to have tests on MPI ranks.
+
+    Its text is searched for the mark `ranks`, and for an argument `comm` unless that is another plugin's fixture.
+    """
     is_ours = not others_provide_comm(collector.config.pluginmanager)
     pattern = rb"mark\.ranks\b" + (rb"|def \w+\([^)]*\bcomm\b" if is_ours else b"")
     path = collector.path
@@ -174,14 +202,20 @@ def may_use_ranks(collector: pytest.Collector) -> bool:
 
 def is_rank() -> bool:
     """Return whether a launcher has started this process as a rank, judged by the environment alone."""
+    # A parent pytest sets FOLDER for its ranks; mpiexec and srun set one of RANK_VARIABLES.
     return FOLDER in os.environ or any(name in os.environ for name in RANK_VARIABLES)
 
 
 def role(config: pytest.Config) -> Any:
-    """Return the plugin for this process, a `Rank` or a `Starter`. The first call creates and registers it."""
+    """Return the plugin for this process, a `Rank` or a `Starter`. The first call creates and registers it.
+
+    A `Rank` runs tests as one rank of an MPI job. A `Starter`, in an ordinary pytest process, launches mpiexec for the
+    tests that need ranks.
+    """
     if ROLE not in config.stash:
         if is_rank():
-            # The import starts MPI, which would hang if another rank never does the same.
+            # The import starts MPI, which would hang if another rank never does the same. So set a timer that dumps the
+            # stack to the uncaptured standard error and exits; `Rank` cancels it.
             capture = config.pluginmanager.getplugin("capturemanager")
             with capture.global_and_fixture_disabled() if capture else nullcontext():
                 terminal = os.dup(2)
@@ -199,7 +233,7 @@ def role(config: pytest.Config) -> Any:
 
 @pytest.fixture
 def hpcdl_ranks(request: pytest.FixtureRequest) -> int:
-    """The number of ranks that run this test."""
+    """The number of MPI ranks that run this test, as parametrized during collection; 0 if it was not."""
     return getattr(request, "param", 0)
 
 
@@ -209,5 +243,6 @@ class Fixtures:
     @pytest.fixture
     def comm(self, request: pytest.FixtureRequest, hpcdl_ranks: int) -> MPI.Intracomm:
         """A new communicator of all ranks that run this test."""
+        # Depending on `hpcdl_ranks` is what makes collection parametrize the test with its numbers of ranks.
         communicator: MPI.Intracomm = role(request.config).communicator(request.node)
         return communicator

@@ -55,6 +55,7 @@ class CupyFamily(Family):
 
     def layout_of(self, x: Array) -> Layout:
         """Return the type, shape and memory layout of x."""
+        # CuPy has no read-only flag, so views of another library's read-only memory are marked by a subclass.
         read_only = type(x) is _read_only_class()
         return Layout(type_name(x.dtype), x.shape, x.strides, x.itemsize, x.data.ptr, read_only, x.flags.c_contiguous)
 
@@ -86,8 +87,8 @@ class CupyFamily(Family):
     def reducer(self, op: str, dtype: str, target: Array, terms: Sequence[Array], divisor: int) -> Action:
         """Return a function that launches one CUDA kernel: `target` = the reduction of `terms` by `op`, over `divisor`.
 
-        The terms are combined from left to right. If `dtype` is a 16-bit float, any of the arrays may be float32
-        instead.
+        The input arrays `terms` are combined element by element, from left to right; `divisor` turns a sum into a mean.
+        If `dtype` is a 16-bit float, any of the arrays may be float32 instead, to hold unrounded partial results.
         """
         is_float32 = tuple(each.dtype == np.float32 for each in (*terms, target))
         kernel = reduction_kernel(op, dtype, is_float32, divides=divisor != 1)

@@ -102,7 +102,7 @@ class Device:
         return self._streams["communication"] if "communication" in self._streams else self.stream("communication")
 
     def stream(self, purpose: str) -> Stream:
-        """Return hpcdl's stream for a purpose, such as "downloads"."""
+        """Return this GPU's dedicated CUDA stream for a purpose, such as "downloads", created at first use."""
         if purpose not in self._streams:
             with _lock:
                 if purpose not in self._streams:
@@ -123,6 +123,7 @@ class Device:
                 f"the current stream of {self} is being captured into a CUDA graph, and a collective cannot be: the "
                 "host takes part in each. Capture the computation alone, and call collectives between the graphs"
             )
+            # `in_step` marks the error as leaving the communicator usable: nothing has been sent yet.
             raise in_step(UnsupportedArrayError(message))
         return self.record(stream)
 
@@ -197,7 +198,11 @@ class Claim:
             self._claims.append(self)
 
     def is_due(self) -> bool:
-        """Return whether the call may use the stream: it is first in the queue, or its input is already computed."""
+        """Return whether the call may use the stream: it is first in the queue, or its input is already computed.
+
+        Making the shared communication stream wait for unfinished input would hold up the earlier collectives in the
+        queue.
+        """
         try:
             first = self._claims[0]
         except IndexError:  # another thread has finished the call
@@ -336,7 +341,8 @@ class CupyDevice(Device):
         """Make this GPU the thread's current CUDA device inside the block.
 
         Afterwards switch back to the previous device, but only if the process has a context there: switching would
-        create one. torch does the same. A thread that has called `leave_device_unchosen` stays on this GPU.
+        create one. torch does the same. A thread that has called `leave_device_unchosen`, as the progress thread does,
+        has no device of its own and stays on this GPU.
         """
         runtime = self._cuda.runtime
         previous_index = runtime.getDevice()
@@ -355,7 +361,7 @@ class CupyDevice(Device):
 
     def current_stream(self) -> Stream:
         """Return the calling thread's current CuPy stream on this GPU."""
-        self._release_freed()  # every call begins here
+        self._release_freed()  # every collective passes here, so this is where freed memory is reclaimed
         with self._current():
             return self._cuda.get_current_stream()
 
@@ -381,7 +387,7 @@ class CupyDevice(Device):
         """
         if self._cuda.runtime.getDevice() != self.index:
             return super().scratch(nbytes)
-        with self.communication_stream():  # every plain call comes here, and `on` costs several times as much
+        with self.communication_stream():  # the GPU is already current; `on` would cost several times as much
             return sys.modules["cupy"].ndarray(nbytes, np.uint8)
 
     @contextmanager

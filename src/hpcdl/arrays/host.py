@@ -55,6 +55,7 @@ class Layout(NamedTuple):
         """Return whether two elements may share memory, as in a broadcast array. In doubt, return True."""
         if self.contiguous:
             return False
+        # From the smallest stride up, each must step past the `extent` bytes that the smaller dimensions span.
         extent = self.itemsize
         dimensions = sorted((abs(stride), length) for stride, length in zip(self.strides, self.shape, strict=True))
         for stride, length in dimensions:

@@ -55,10 +55,11 @@ class Pool:
                     self._free.append((len(self._slabs) - 1, 0, SLAB_BYTES))
 
     def take(self, nbytes: int, *, urgent: bool) -> Piece | None:
-        """Return a buffer of `nbytes`, or None if the caller should try again later.
+        """Return `nbytes` of pinned host memory to stage a GPU message, or None if the caller should try again later.
 
-        An urgent caller never waits for memory that other messages hold: those may be waiting for a rank that is
-        waiting for this one. It gets pageable memory instead.
+        An urgent caller, which holds no buffer yet, never waits for memory that other messages hold: those may be
+        waiting for a rank that is waiting for this one. It gets pageable memory instead. It does wait for `_retired`
+        buffers, which have been returned and only await the end of a GPU copy.
         """
         with self._lock:
             self._reclaim(MAX_RETIRED)
@@ -107,6 +108,7 @@ class Pool:
 
     def _release(self, piece: Piece) -> None:
         """Add a pinned piece to the free ranges, and merge those that are adjacent."""
+        # A negative slab number marks pageable memory, which is not part of the pool.
         if piece.slab < 0:
             return
         insort(self._free, (piece.slab, piece.lo, piece.hi))

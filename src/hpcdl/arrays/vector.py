@@ -29,9 +29,10 @@ TORCH, CUPY = TorchFamily(), CupyFamily()
 
 
 def family(x: Array) -> tuple[AnyFamily, Array]:
-    """Return the library that handles x, and x as an array of that library: itself, or a view of its memory.
+    """Return the adapter (NumPy, torch or CuPy) for x, and x as that library's array: itself, or a view of its memory.
 
-    Raise UnsupportedArrayError if x exposes no memory.
+    Other objects are viewed through the CUDA array interface, DLPack or the buffer protocol. A NumPy scalar becomes a
+    read-only copy. Raise UnsupportedArrayError if x exposes no memory.
     """
     if isinstance(x, np.ndarray):
         return NUMPY, x
@@ -113,6 +114,7 @@ class UserArray(Vector):
             self.layout = self.library.layout_of(self.array)
             self.element = _reducible(self.library, self.array, self.layout.dtype)
         else:
+            # A type that torch cannot copy is viewed as integers of the same size; `element` keeps the real type.
             self.array, self.element = _movable(self.library, self.array)
             self.layout = self.library.layout_of(self.array)
         if writable and self.layout.read_only:
@@ -127,6 +129,7 @@ class UserArray(Vector):
         flat, self.packed = self.library.flat(self.array)
         super().__init__(flat, self.layout.dtype, NUMPY if type(flat) is np.ndarray else self.library)
         if self.packed:
+            # The contiguous copy in the original shape, from which `unpack` writes the result back.
             self._shaped = self.library.shaped(self.flat, self.layout.shape)
 
     def pack(self) -> None:

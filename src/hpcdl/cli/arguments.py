@@ -103,7 +103,7 @@ def parse_bytes(text: str) -> int:
     try:
         value = quantity(text, _BYTES, f"size {SIZES}")
     except argparse.ArgumentTypeError:
-        # Also accept the spellings of earlier releases.
+        # Also accept the spellings of earlier releases, such as 1G or 25mb: any case, and powers of 1024.
         if len(text) > MOST_CHARACTERS or (old := binary_size(text)) is None:
             raise
         value = old

@@ -82,18 +82,21 @@ def check_topology(cabled: Topology | None, clusters: Iterable[tuple[int, ...]])
 
 
 def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]:
-    """Return the shapes of the described clusters, and a table with their links and topology. Does not start MPI.
+    """Return the node layouts of the clusters on the command line, and a table of their link costs and topology.
 
-    If no link option is given, the table is based on the user's tuning table, and may be None.
+    If no link option is given, the table is based on the user's tuning table, and may be None. Otherwise missing values
+    come from the built-in costs. Does not start MPI.
     """
     clusters = shapes(arguments.nodes)
     check_topology(arguments.topology, arguments.nodes)
     given = [getattr(arguments, name) for name in LINKS]
     if all(value is None for value in given):
         return clusters, tuning.with_topology(_tuned(), arguments.topology)
+    # alpha is the latency, beta the seconds per byte sent, and gamma per byte added; "near" is inside a node.
     alpha, beta, near_alpha, near_beta, gamma = given
     between = Link(*map(_first, (alpha, beta, gamma), BUILT_IN.between))
     links = {"between": between}
+    # Messages and shared memory inside a node default to at least NEARER times faster than between nodes.
     for name, link in (("inside", BUILT_IN.inside), ("memory", BUILT_IN.memory)):
         alpha = _first(near_alpha, min(link.alpha, between.alpha / NEARER))
         beta = _first(near_beta, min(link.beta, between.beta / NEARER))
@@ -102,28 +105,39 @@ def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]
 
 
 def gpu_links(arguments: argparse.Namespace) -> tuple[Link, Link]:
-    """Return the links inside and between nodes for --model.
+    """Return the link costs inside and between nodes, for simulating the training of --model on GPUs.
 
-    Values that are not given default to GPU_LINK between nodes, and inside a node to those between nodes.
+    Each has a latency, and times per byte sent and per byte added. Values that are not given default to GPU_LINK
+    between nodes, and inside a node to those between nodes.
     """
     between = Link(*map(_first, (arguments.latency, arguments.bandwidth, arguments.sum_rate), GPU_LINK))
     return Link(*map(_first, (arguments.node_latency, arguments.node_bandwidth, None), between)), between
 
 
 def shapes(clusters: Sequence[tuple[int, ...]]) -> list[Shape]:
-    """Return the shapes of clusters with these node sizes. Raises Refused if they are too large."""
+    """Return a layout for the performance model of each cluster, given as the number of ranks on each node.
+
+    The ranks of a node are assumed to share memory. Raises Refused if the clusters are too large to model.
+    """
     _check_size(sum(map(sum, clusters)), sum(map(len, clusters)), len(clusters))
     return [Shape(sizes, memory=True) for sizes in clusters]
 
 
 def filled(counts: Sequence[int], node: int) -> list[tuple[int, ...]]:
-    """Return the node sizes for each count of ranks, on nodes of `node`. Raises Refused if they are too large."""
+    """For each count of ranks, return the ranks on each node when nodes of `node` ranks are filled in turn.
+
+    10 ranks on nodes of 4 give (4, 4, 2). Raises Refused if the clusters are too large to model.
+    """
     _check_size(sum(counts), sum(-(-ranks // node) for ranks in counts), len(counts))
     return [on_nodes(ranks, node) for ranks in counts]
 
 
 def _check_size(ranks: int, nodes: int, clusters: int) -> None:
-    """Raise Refused if a model of this many ranks and nodes exceeds the limits or the available memory."""
+    """Raise Refused if a model of this many ranks and nodes exceeds the limits or the available memory.
+
+    `ranks` and `nodes` are totals over the `clusters` that are simulated, so more nodes than clusters means that one
+    has several nodes.
+    """
     if ranks > MOST_RANKS or nodes > MOST_NODES:
         raise Refused(f"the model takes {LIMITS}, got {ranks:,} on {nodes:,}")
     # Measured: 40 bytes a rank on one node, and 440 on nodes of 8.

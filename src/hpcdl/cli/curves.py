@@ -58,6 +58,7 @@ def read_epochs(path: Path) -> dict[int, dict[str, float]]:
     If the run was resumed from an earlier step, the epochs logged after that step are discarded. Raise Refused if no
     epoch is left.
     """
+    # Each epoch's last step and its metrics. A "start" record has the step from which the run began or resumed.
     by_epoch: dict[int, tuple[int, dict[str, float]]] = {}
     for values in read_entries(path):
         if values["kind"] == "start":

@@ -176,8 +176,10 @@ def run(arguments: argparse.Namespace) -> int:
     output_format = arguments.format
     init_command(comm)
     # The defaults of --buffers and --algorithms depend on the nodes and on the other options.
+    # `channel` is hpcdl's state for the communicator; its `nodes` lists the ranks of each node.
     has_one_node = len(channel(comm).nodes) == 1
     on_host = [name for name in names(ON_HOST) if has_one_node or name != "shared"]
+    # --routes compares the transports of GPU arrays: host staging, CUDA-aware MPI, CUDA IPC and NCCL.
     by_routes = arguments.routes
     arguments.buffers = arguments.buffers or ("device" if by_routes else "both" if arguments.overlap else "private")
     requested = arguments.algorithms or (["auto"] if by_routes else None)
@@ -197,6 +199,7 @@ def run(arguments: argparse.Namespace) -> int:
     cores_of_ranks = binding(comm)
     with ExitStack() as stack:
         peer = stack.enter_context(gloo(comm, options.op, options.dtype)) if arguments.peer else None
+        # `compete` times all algorithms at one size. --peer adds gloo, and --floor a lower bound.
         compete = partial(compete_at, peer=peer, floor_cores=header["cores"] if arguments.floor else None)
         if gpu:
             # A missing NCCL is only an error if --algorithms was given. The ranks must agree on that, and one of them
@@ -239,7 +242,8 @@ def run(arguments: argparse.Namespace) -> int:
 def run_routes(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOptions, header: Row) -> int:
     """Run hpcdl bench --routes: time every route of GPU arrays, and write the results on rank 0.
 
-    `header` describes the run, and gets the GPUs and the unavailable routes added. Return the exit status.
+    A route is a transport: staging on the host, CUDA-aware MPI, CUDA IPC or NCCL. `header` describes the run, and gets
+    the GPUs and the unavailable routes added. Return the exit status.
     """
     gpus, problems = routes.gpus_of(comm, options)
     rows, missing = routes.measure_routes(comm, options, gpus, sizes_to_time(arguments))
@@ -273,6 +277,7 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOp
     # --peer and --floor share one more array, and --floor needs a second one when it runs out of place.
     extra_arrays = bool(arguments.peer or arguments.floor) + (arguments.floor and not options.in_place)
     on_gpu = options.buffers in ON_GPU
+    # The last argument is the number of host arrays of --max bytes that a rank will hold.
     check_sizes(comm, arguments, PINNED_ARRAYS if on_gpu else 1 if arguments.overlap else options.arrays + extra_arrays)
     if on_gpu and (arguments.overlap or arguments.floor or arguments.peer):
         raise Refused(

@@ -46,7 +46,7 @@ class BenchOptions(NamedTuple):
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """The kinds of buffer to time, with "both" expanded."""
+        """The kinds of buffer to time; "both" means ordinary ("private") and shared-memory arrays."""
         return ("private", "shared") if self.buffers == "both" else (self.buffers,)
 
     @property
@@ -87,6 +87,7 @@ def compete_at(
             # With more ranks than cores, wall time would include other ranks' work, which `floor` already accounts for.
             clock = perf_counter if comm.size <= floor_cores else thread_time
             out = x if options.in_place else new_array(comm, contents)
+            # The bound's two parts are timed separately: one rank's additions and copies, and two barriers.
             work = contents.competitor(partial(add_and_copy, options.op, x, out, comm.size), x)
             entries[WORK] = Competitor(work.call, work.prepare, clock=clock)
             entries[BARRIERS] = Competitor(partial(two_barriers, comm))
@@ -99,9 +100,10 @@ def compete_at(
 def competitors(
     comm: MPI.Intracomm, options: BenchOptions, contents: Contents, plans: ExitStack
 ) -> dict[Name, Competitor]:
-    """Allocate the buffers, and return a checked call for each requested algorithm and kind of buffer.
+    """Allocate host arrays, and return an all-reduce to time and check for each algorithm and kind of array.
 
-    Persistent plans are registered with `plans`, which frees them.
+    The kinds are ordinary and shared memory, and `contents` is the test data. "native" is MPI_Allreduce, which is timed
+    both in place and out of place. hpcdl's persistent plans are registered with `plans`, which frees them.
     """
     from mpi4py import MPI
 
@@ -162,8 +164,9 @@ def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
 def row(contents: Contents, name: Name, timing: Timed, native: Timed | None) -> Row:
     """Return the result row of one timing: its percentiles, bandwidths, wrong elements, and ratio to `native`.
 
-    The ratio is the median of the ratios in each round, since the timings of one round share the same noise. The bus
-    bandwidth is defined as in nccl-tests.
+    `native` is the timing of MPI_Allreduce, if any. The ratio is the median of the ratios in each round, since the
+    timings of one round share the same noise. The bus bandwidth is defined as in nccl-tests; `contents.size` is the
+    number of ranks.
     """
     nbytes = contents.count * contents.dtype.itemsize
     median_s, p10, p90 = np.percentile(timing.seconds, (50, 10, 90)).tolist()

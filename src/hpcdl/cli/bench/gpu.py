@@ -69,6 +69,7 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
     """
     from hpcdl.comm.channel import channel
 
+    # hpcdl's state for the communicator. This rank's index in its `node` is the local rank.
     world_channel = channel(comm)
     problems = []
     for library in allowed:
@@ -92,6 +93,7 @@ def _by_cupy(local_rank: int, dtype: str) -> Gpu:
     card = cupy.cuda.Device(_device_index(local_rank, runtime.getDeviceCount()))
     card.use()
     model = runtime.getDeviceProperties(card.id)["name"].decode(errors="replace")
+    # This tells which ranks share a GPU, even if their device indices differ. The tests' emulator uses the index.
     identity = str(card.id) if is_emulated(model) else card.pci_bus_id
     device = _checked_device(cupy.asarray(np.ones(1, dtype)))
     return Gpu("cupy", cupy.__version__, model, identity, card.mem_info[0], device, cupy.empty)
@@ -104,6 +106,7 @@ def _by_torch(local_rank: int, dtype: str) -> Gpu:
     index = _device_index(local_rank, torch.cuda.device_count() if torch.cuda.is_available() else 0)
     torch.cuda.set_device(index)
     card = torch.cuda.get_device_properties(index)
+    # `identity` tells which ranks share a GPU, even if their device indices differ. The tests' emulator uses the index.
     if is_emulated(card.name):
         identity = str(index)
         free = card.total_memory
@@ -177,7 +180,8 @@ def uses_nccl(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
 def uses_ipc(comm: MPI.Intracomm, gpu: Gpu, dtype: str) -> bool:
     """Return whether all-reduces of GPU arrays use CUDA IPC (a collective call).
 
-    A small all-reduce runs first, to trigger IPC's self-check. IPC is used if all ranks offer it and that check passed.
+    A small all-reduce runs first, to trigger IPC's self-check. IPC is used if that check passed, and every rank's
+    settings and GPU allow it (`ipc.offer`).
     """
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.device import ipc

@@ -63,8 +63,10 @@ def timed(
 ) -> dict[Key, Timed]:
     """Time the competitors for about `seconds` in total, and return their timings (a collective call).
 
-    A pilot round determines the calls per block (at most `most_calls`) and the number of rounds (within `rounds`). A
-    competitor that is more than `hopeless` times slower than the fastest keeps its pilot timing, and is not run again.
+    A competitor is a call to time, such as one all-reduce algorithm; in each round it runs one block of consecutive
+    calls. A pilot round determines the calls per block (at most `most_calls`) and the number of rounds (within
+    `rounds`). A competitor that is more than `hopeless` times slower than the fastest keeps its pilot timing, and is
+    not run again.
     """
     began = perf_counter()
     fewest, most_rounds = rounds
@@ -73,6 +75,7 @@ def timed(
     round_s = max(watched(comm).allgather(perf_counter() - began)) / 2
     fastest_s = min(timing.seconds[0] for timing in pilot.values())
     contenders = {key: each for key, each in competitors.items() if pilot[key].seconds[0] <= hopeless * fastest_s}
+    # Aim for blocks of BLOCK_S seconds, or shorter if the fewest rounds would not fit into `seconds`.
     block_s, max_repeat = min(BLOCK_S, seconds / fewest / len(contenders)), min(most_calls, MOST_CALLS)
     repeat = {key: int(max(1, min(max_repeat, block_s / max(pilot[key].seconds[0], 1e-9)))) for key in contenders}
     round_s += sum((calls - 1) * pilot[key].seconds[0] for key, calls in repeat.items())
@@ -90,7 +93,8 @@ def measure(
     """Time the competitors in interleaved rounds, and check their results (a collective call).
 
     In each round, each competitor runs a block of `repeat` calls after a barrier. Interleaving exposes all of them to
-    the same noise, so their ratios are reliable. The `warm_up` rounds are checked but not timed.
+    the same noise, so their ratios are reliable. The `warm_up` rounds are checked but not timed. A round's time is the
+    mean call on the slowest rank.
     """
     from mpi4py import MPI
 
@@ -104,8 +108,8 @@ def measure(
             clock = competitor.clock
             calls = repeat if isinstance(repeat, int) else repeat[key]
             competitor.prepare()
-            # Register the block with the watchdog, which cannot see MPI's or gloo's calls. Lossless coding is paused,
-            # since it would compress this artificial data unrealistically well.
+            # Register the block with the watchdog, which cannot see MPI's or gloo's calls. Lossless compression of
+            # messages is paused, since it would shrink this artificial data unrealistically well.
             with waiting(comm, f"a block of {calls} calls of {key}"), coding.paused():
                 comm.Barrier()
                 began = clock()
@@ -166,6 +170,11 @@ class Contents:
     """The test data for one buffer size: each rank's input, and the expected result after repeated all-reduces."""
 
     def __init__(self, comm: MPI.Intracomm, nbytes: int, dtype: str, op: str) -> None:
+        """Describe the test data for all-reduces of `nbytes` with `op`. Nothing is allocated yet.
+
+        `size` is the number of ranks, and `count` that of elements. `after(calls)` gives the start of the expected
+        result of that many in-place all-reduces, and is cached.
+        """
         self.rank = comm.rank
         self.size = comm.size
         self.dtype = np.dtype(dtype)
@@ -174,7 +183,11 @@ class Contents:
         self.after = cache(self._after)
 
     def drawn(self, rank: int) -> NumPyArray:
-        """Return the start of a rank's input: up to 64 periods, as longer pieces are faster to write and compare."""
+        """Return the start of a rank's test input, which is repeated to fill its array.
+
+        The data has a period of PERIOD elements. Up to 64 periods are returned, as longer pieces are faster to write
+        and compare.
+        """
         return np.resize(drawn(self.dtype.name, self.op, rank, self.size), min(self.count, 64 * PERIOD))
 
     def _after(self, calls: int) -> NumPyArray:

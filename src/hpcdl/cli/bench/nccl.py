@@ -46,6 +46,7 @@ def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> 
         raise Refused("torch.distributed has no all-reduce out of place")
     with ExitStack() as stack:
         communicator = (_by_cupy if gpu.library == "cupy" else _by_torch)(comm, gpu, op, dtype, stack)
+        # Try a one-element all-reduce. `bind` returns the function that launches it.
         x = gpu.empty(1, dtype)
         _run_or_refuse(comm, communicator.bind(x, x))
         _run_or_refuse(comm, gpu.device.synchronize)

@@ -34,14 +34,19 @@ MOST_RANKS_IN_FLOAT16 = 16
 def usual_algorithms(size: int, dtype: str) -> list[str]:
     """Return the default algorithms to time on GPUs.
 
-    Where halving does not support `size` ranks, folded replaces it. MPI's all-reduce ("native") has no float16.
+    Where recursive halving does not support `size` ranks, its variant "folded" replaces it. MPI's all-reduce ("native")
+    has no float16.
     """
     halving = "halving" if serves("halving", "allreduce", Shape((size,), memory=False), "device") else "folded"
     return ["ring", halving, "binary_blocks", "auto", *(["native"] if dtype != "float16" else []), "nccl"]
 
 
 def device_arrays(options: BenchOptions) -> float:
-    """Return how many arrays of the measured size a GPU must hold: input, output, and each plan's scratch."""
+    """Return how many arrays of the measured size a GPU must hold: input, output, and each plan's scratch.
+
+    Each of hpcdl's persistent plans is counted as half an array, and all scratch together as at least one. MPI's and
+    NCCL's all-reduces (BASELINES) have no plan.
+    """
     plans = len(set(options.algorithms) - set(BASELINES)) if options.form == "plan" else 0
     return 2 + max(1, plans / 2)
 
@@ -56,6 +61,8 @@ def begin_on_device(
     """
     from hpcdl.runtime.device import routes
 
+    # "path" is the transport of hpcdl's own algorithms, such as ring: MPI, unless NCCL or CUDA IPC is found below.
+    # "auto" is that of algorithm="auto", and "native" that of MPI_Allreduce.
     header = {"gpu": describe(comm, gpu), "path": message_path(comm, gpu)}
     peer = None
     hpcdl.allreduce(gpu.empty(1, options.dtype), comm)  # the first call checks whether NCCL works
@@ -87,7 +94,11 @@ class Mirrored:
     """A GPU array with a copy in pinned host memory, which is used to fill it, check it and stage it for MPI."""
 
     def __init__(self, gpu: Gpu, contents: Contents) -> None:
-        """Allocate both arrays for `contents`. `upload()` and `download()` start a copy from one to the other."""
+        """Allocate a GPU array and a pinned host array, each with the length and type of the test data `contents`.
+
+        `upload()` and `download()` start a copy from one to the other. `pointer` is the GPU memory as a buffer for a
+        CUDA-aware MPI, and `address` as an integer for NCCL.
+        """
         self.array = gpu.empty(contents.count, contents.dtype.name)
         nbytes = contents.count * contents.dtype.itemsize
         memory = family(self.array)[0].device(self.array)
@@ -104,7 +115,8 @@ def compete_on_device(
 ) -> list[Row]:
     """Time the requested algorithms on GPU arrays of `nbytes`, and return a row for each (a collective call).
 
-    All of them use the same two arrays. `peer` adds NCCL's all-reduce.
+    All of them use the same two arrays, each with a pinned host copy to fill and check it. "native" is MPI_Allreduce,
+    timed both in place and out of place. `peer` adds NCCL's all-reduce.
     """
     from hpcdl.runtime.device import routes
 
@@ -125,10 +137,12 @@ def compete_on_device(
             for name, target in ((NATIVE, x), (OUT_OF_PLACE, second)):
                 call = _native(comm, gpu, options.op, x, target, aware=aware)
                 competitors[name._replace(buffers="device" if aware else "staged")] = checked_competitor(target, call)
+        # Repeated in-place sums grow, so limit the calls in a row to those whose result can be checked exactly.
         most_calls = contents.exact_calls()
         if peer:
             competitors[Name("nccl", "device")] = checked_competitor(out, peer.bind(x.array, out.array))
             if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16:
+                # NCCL rounds every partial sum to float16.
                 most_calls = 1
         times = timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)
     return rows(contents, times)

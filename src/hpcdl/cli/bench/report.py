@@ -39,7 +39,8 @@ def shown(value: object) -> str:
 def label(row: Row) -> str:
     """Return a row's name for plots and messages, such as "ring" or "ring@shared".
 
-    The kind of buffer is added unless it is private. Rows of --routes also get their route and their group of ranks.
+    The kind of buffer is added unless it is an ordinary host array ("private"). Rows of --routes also get their GPU
+    transport and their group of ranks.
     """
     name: str = row["algorithm"] if row["buffers"] == "private" else f"{row['algorithm']}@{row['buffers']}"
     return f"{name} ({row['route']}, {row['ranks']})" if "route" in row else name

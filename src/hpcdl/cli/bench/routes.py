@@ -67,7 +67,11 @@ def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
 
 @contextmanager
 def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
-    """Within the block, make new plans for GPU arrays use `route` if possible, by disabling those preferred to it."""
+    """Within the block, make new plans for GPU arrays use `route` if possible, by disabling those preferred to it.
+
+    The routes are NCCL, CUDA IPC, device pointers given to a CUDA-aware MPI, and staging through host memory. The
+    warning about staging is silenced, also after the block.
+    """
     from hpcdl.runtime.device import ipc, routes
 
     routes.stay_quiet()
@@ -83,7 +87,8 @@ def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
 def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:
     """Return an all-reduce plan for `x` that uses `route` on all ranks, or else a string that says why it cannot.
 
-    This is a collective call. `options` are passed to `hpcdl.plan_allreduce`.
+    A plan is a persistent collective, and a route its transport for GPU data: NCCL, CUDA IPC, device pointers given to
+    MPI, or staging on the host. This is a collective call. `options` are passed to `hpcdl.plan_allreduce`.
     """
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.device import routes
@@ -111,8 +116,9 @@ def compete_on_routes(
 ) -> list[Row]:
     """Time each algorithm on every available route at one size, and return the rows (a collective call).
 
-    If NCCL is available, its all-reduce is timed too. A row's "buffers" holds its route. For each unavailable route,
-    the reason is stored in `missing`.
+    A route is a transport for GPU arrays. If NCCL is available, its own all-reduce is timed too, through hpcdl
+    (BY_NAME) and directly. A row's "buffers" holds its route. For each unavailable route, the reason is stored in
+    `missing`.
     """
     from mpi4py import MPI
 
@@ -136,6 +142,7 @@ def compete_on_routes(
             launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
             # Also call ncclAllReduce directly, on hpcdl's NCCL communicator, to show the overhead of the plan.
             communicator = channel(comm).nccl.outcome.communicator
+            # Nothing polls the direct calls for NCCL's errors, so `unattended` has a background thread watch them.
             stream = gpu.device.handle(gpu.device.current_stream())
             plans.enter_context(
                 communicator.unattended(f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce", gpu.device)
@@ -151,6 +158,7 @@ def compete_on_routes(
             )
             launches[Name("nccl", DIRECTLY)] = partial(communicator.api.all_reduce, *arguments)
         competitors = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
+        # Limit the calls in a row to those with exact sums. NCCL rounds every partial sum to float16.
         most_calls = 1 if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16 else contents.exact_calls()
         return rows(
             contents, timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)
@@ -160,7 +168,7 @@ def compete_on_routes(
 def measure_routes(
     comm: MPI.Intracomm, options: BenchOptions, gpus: Sequence[Gpu], sizes: Sequence[int]
 ) -> tuple[list[Row], dict[str, str]]:
-    """Time all routes for each group of ranks, array library and size (a collective call).
+    """Time all GPU transports (routes) for each group of ranks, array library and size (a collective call).
 
     The groups run one after another, while the other ranks sleep. Return, on all ranks, the result rows and the reason
     for each route that no group could use.
@@ -173,6 +181,7 @@ def measure_routes(
         if comm.rank in ranks:
             for gpu, nbytes in product(gpus, sizes):
                 timings = compete_on_routes(group, options, nbytes, gpu, missing)  # type: ignore[arg-type]
+                # These timings have their route under "buffers": move it, and put the library there.
                 group_rows += [
                     {"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library} for row in timings
                 ]

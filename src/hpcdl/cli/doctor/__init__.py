@@ -67,8 +67,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run the checks in a forked child, so that the parent can report it if MPI crashes or hangs.
 
-    Both processes return from the fork here: the child runs the checks, and the parent gets the child's `End`. Each
-    returns its exit status.
+    Both processes return from the fork here. The child runs the checks. The parent waits, gets an `End` that says how
+    and in which phase the child ended, and reports a crash or hang. Each returns its exit status.
     """
     child = in_child()
     if isinstance(child, End):
@@ -101,6 +101,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     launcher = classify()
     size = comm.size
     mpi = f"{vendor} {'.'.join(map(str, number))}"
+    # Set if the launcher describes several processes, but each is alone in its COMM_WORLD.
     isolated = launch.alone(launcher, size, vendor)
 
     def run_check(check: Callable[..., Iterable[Finding]], *inputs: Any) -> None:
@@ -117,6 +118,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     child.tell("gathering what each rank sees")
     ranks: list[Rank] = watched(comm).allgather(about_rank(comm, mpi))
     hosts = list(dict.fromkeys(rank.host for rank in ranks))
+    # A node is a group of ranks that can share memory. `rest` is a barrier that sleeps instead of spinning.
     nodes = group_by([rank.node for rank in ranks])
     node_ranks = next(each for each in nodes if comm.rank in each)
     child.tell("computing")
@@ -152,6 +154,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     findings = [finding._replace(host=platform.node()) for finding in findings]
     child.tell("agreeing on a library for the GPUs")
     rest(comm)
+    # The libraries that can compute on a GPU on every node. `max` below prefers torch.
     usable = {"torch", "cupy"}.intersection(
         *map(routes.usable_libraries, filter(None, watched(comm).allgather(device_facts)))
     )
@@ -159,6 +162,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         run_check(routes.about_routes, comm, max(usable), child)
     child.tell("comparing what torch computes")
     rest(comm)
+    # Each node's hash of a fixed CPU computation, to find nodes that round differently.
     bits = watched(comm).gather(device_facts.get("torch", {}).get("bits")) or []
     # Rank 0 checks the job as a whole.
     if comm.rank == 0:
@@ -193,7 +197,11 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
 
 
 def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
-    """Return this rank's host, cores, versions and HPCDL_ variables (without secrets). `mpi` names the library."""
+    """Return this rank's host, cores, versions and HPCDL_ variables (without secrets). `mpi` names the library.
+
+    Also return a label that is equal on ranks that can share memory, and a warning or None on whether RANK and
+    WORLD_SIZE contradict MPI.
+    """
     from hpcdl.comm.memory import label
 
     cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)]
@@ -228,6 +236,7 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     node_comm = watched(comm).Split(node_ranks[0], comm.rank)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
+        # Set up hpcdl's state for this node's ranks, and read why they have no shared memory, if so.
         reason = channel(node_comm).no_memory
     node_comm.Free()
     detached = f"ranks on {', '.join(split_hosts)} do not see each other's memory" if split_hosts else ""

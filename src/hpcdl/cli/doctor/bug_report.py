@@ -53,8 +53,9 @@ def write(
 ) -> list[Finding]:
     """Time the GPU routes on all ranks, and write the anonymised report on rank 0. Return the findings that this adds.
 
-    `seen` is the result of `devices.ask`, and `began` is the doctor's start time. The file is rewritten after each
-    size, so that it is useful even if a route crashes.
+    A route is a transport for GPU arrays, such as NCCL. `seen` has the GPU libraries' facts from `devices.ask`, `child`
+    announces each phase to the watching parent process, and `began` is the doctor's start time. The file is rewritten
+    after each size, so that it is useful even if a route crashes.
     """
     from hpcdl.cli.bench import routes
 
@@ -95,6 +96,8 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
     order = [(ranks, gpu.library) for ranks in routes.groups_of(comm) for gpu in gpus]
     for nbytes in SIZES:
         start = time.monotonic()
+        # Extrapolate from the last size. It must fit the total limit, and half the time after which the parent process
+        # takes a phase for hung.
         is_late = bool(rows) and seconds_per_byte * nbytes > min(began + LIMIT_S - start, PHASE_S / 2)
         if any(watched(comm).allgather(is_late or any(ARRAYS * nbytes > gpu.free_bytes for gpu in gpus))):
             yield rows, [*notes, f"{show_bytes(nbytes)} and more: not timed, for lack of time or GPU memory"]
@@ -105,6 +108,7 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
             new_rows, missing = routes.measure_routes(comm, options, gpus, [nbytes])
         if not rows:
             notes += [f"{route}: not timed: {reason}" for route, reason in missing.items()]
+        # The first size's time includes connecting, so it predicts nothing.
         seconds_per_byte = (time.monotonic() - start) / nbytes if rows else 0.0
         rows = sorted(rows + new_rows, key=lambda row: order.index((row["ranks"], row["buffers"])))
         yield rows, notes
@@ -120,7 +124,8 @@ def _header(comm: MPI.Intracomm, seen: Mapping[str, Any], *, has_gpus: bool) -> 
     libraries["driver"] = _nvidia_smi(comm, "--query-gpu=driver_version", "--format=csv,noheader").partition("\n")[0]
     yield ", ".join([*(f"{name} {version}" for name, version in (versions() | libraries).items() if version), mpi()])
     launcher = f"{classify().by}{' under SLURM' * ('SLURM_JOB_ID' in os.environ)}"
-    ranks = channel(comm).shape if has_gpus else several(comm.size, "rank")  # a channel needs a valid HPCDL_NODES
+    # `shape` prints the ranks and their nodes. It needs a valid HPCDL_NODES, which `has_gpus` implies.
+    ranks = channel(comm).shape if has_gpus else several(comm.size, "rank")
     yield f"{ranks}, {platform.system()} {platform.machine()}, launcher: {launcher}"
     adapters = [each.name for each in (*ADAPTERS.glob("*"), *Path("/dev").glob("cxi[0-9]*"))]
     yield f"RDMA adapters: {' '.join(sorted(adapters)) or 'none'}"

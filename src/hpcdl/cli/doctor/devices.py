@@ -25,10 +25,12 @@ GPU_SWITCHES = ("MV2_USE_CUDA", "MV2_USE_ROCM", "MV2_USE_GPUDIRECT", "MV2_USE_GD
 
 
 def ask() -> dict[str, Any]:
-    """Run `probe_all` in a subprocess outside the MPI job, and return what it found before it exited or timed out.
+    """Probe MPI, torch, CuPy and NCCL in a subprocess, and return what it found before it exited or timed out.
 
-    In the result, "at" is the last stage that it reached, and "ended" says how it failed, or is "".
+    The result has an entry for each library, in lower case. "at" is the last stage that it reached, and "ended" says
+    how it failed, or is "".
     """
+    # Drop the launchers' variables, or the subprocess's MPI would try to join this job. Keep MVAPICH's GPU settings.
     kept = [name for name in os.environ if name.startswith(GPU_SWITCHES) or not name.startswith(LAUNCHERS)]
     environ = {name: os.environ[name] for name in kept}
     command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.probe_all()"]

@@ -60,6 +60,7 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
         yield about_locked_memory()
     if used.is_rdma:
         yield from about_forks((PROCESS / "smaps").read_text(errors="replace"), platform.release())
+    # `known` is the table from hpcdl tune, by which algorithm="auto" chooses; None if there is none.
     if (used.is_rdma or (speed or 0) > FAST_GBIT * GBIT) and not known():
         seen = "without a table, auto chooses its algorithms as for 1 Gbit/s, and this network is faster"
         yield Finding(NOTE, "tuning", seen, "Measure once, on the nodes and ranks of your jobs", "mpiexec hpcdl tune")
@@ -71,6 +72,7 @@ def about_transport(used: Transport, adapter: Adapter | None, speed: float | Non
     That is judged by `speed` in bytes per second if it was measured, and otherwise by whether RDMA is used.
     """
     seen = f"{'RDMA' if used.is_rdma else 'TCP'} between nodes ({used.reason})"
+    # The fraction of the adapter's rate below which the link counts as slow.
     share = RDMA_SHARE if used.is_rdma else TCP_SHARE
     if adapter is None or (used.is_rdma if speed is None else speed >= share * adapter.gbit * GBIT):
         return Finding(OK, "network", seen)
@@ -89,6 +91,7 @@ def about_locked_memory() -> Finding:
     """Report whether `ulimit -l` is high enough for the memory that MPI registers with an RDMA adapter."""
     soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     seen = f"ulimit -l is {'unlimited' if soft < 0 else f'{soft >> 10:,} KiB'}"
+    # A negative limit means unlimited.
     if not 0 <= soft < LOCKED_BYTES:
         return Finding(OK, "locked memory", seen)
     seen += ": with RDMA, MPI may fail at its start or at a long message"

@@ -47,7 +47,8 @@ def loaded(maps: str) -> list[str]:
 def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, str] = ("", "")) -> Iterator[Finding]:
     """Report which launcher started the ranks, and whether it matches the MPI library `vendor`.
 
-    `size` is that of COMM_WORLD. `mpiexec` is the path and the vendor of the mpiexec on the PATH.
+    `launch` is what the environment says of the launcher, and `size` is that of COMM_WORLD. `mpiexec` is the path and
+    the vendor of the mpiexec on the PATH, which is checked if no MPI launcher has started this process.
     """
     if launch.by == UNKNOWN:
         yield Finding(NOTE, "launcher", "HPCDL_DETECT=0: the variables of launchers and SLURM are ignored")

@@ -56,8 +56,9 @@ def about_wheels() -> Iterator[Finding]:
 def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Finding]:
     """Run a test all-reduce of GPU arrays by NCCL and, if MPI is CUDA-aware, by device pointers (a collective call).
 
-    Only rank 0 yields findings. Each step is announced through `child`, with the advice to print if it crashes or
-    hangs.
+    Device pointers are passed to MPI directly. Only rank 0 yields findings, which also warn of a slow NCCL and say how
+    GPU arrays travel by default. Each step is announced to the parent process through `child`, with the advice to print
+    if it crashes or hangs.
     """
     from hpcdl import settings
     from hpcdl.cli.bench.gpu import find_gpu
@@ -78,6 +79,7 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             plan = plan_on(comm, gpu, route, x, algorithm=algorithm)
+        # A string is the reason why this transport is unavailable. Only NCCL's absence is reported.
         if isinstance(plan, str):
             level = ERROR if settings.NCCL_REQUIRED else WARNING
             if route == routes.NCCL:
@@ -87,6 +89,7 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
             right = all(watched(comm).allgather(np.array_equal(read(plan()), values * comm.size)))
         seen = f"a sum of {library} arrays on all ranks by {route} is {'right' if right else 'wrong'}"
         findings.append(Finding(OK, "GPU route", seen) if right else Finding(ERROR, "GPU route", seen, do))
+    # The result of setting up NCCL for this communicator, if that was tried.
     outcome = channel(comm).nccl and channel(comm).nccl.outcome
     if outcome and outcome.slowness:
         findings.append(Finding(WARNING, "NCCL", outcome.slowness))
