@@ -110,6 +110,7 @@ def run(arguments: argparse.Namespace) -> int:
     from hpcdl.train.evaluation.prediction_files import write_predictions
 
     outputs: list[tuple[Any, int]] = []
+    # FirstStep turns an error in the user's task into a message without a traceback.
     with FirstStep(comm, task):
         metrics = _evaluate(comm, request, task, arguments.source, outputs if file else None)
     if comm.rank == 0:
@@ -130,7 +131,9 @@ def _only_for_training(line: CommandLine, request: Request) -> str | None:
 
     Keys of a --config file are not checked, so that the training's file can be reused.
     """
+    # OURS is the prefix "hpcdl.", which marks a flag as the trainer's even if the task has one of that name.
     names = [name.removeprefix(OURS) for name in line.flags if name not in request.task_options]
+    # TRAIN_OPTIONS are the trainer's options that an evaluation uses too, such as the device.
     unused = [flag(name) for name in names if name in request.given and name not in TRAIN_OPTIONS]
     return f"hpcdl evaluate does not take {listed(unused)}, which only training needs" if unused else None
 
@@ -160,6 +163,7 @@ def _evaluate(
     try:
         device = open_device(config.device, comm)
         torch.manual_seed(config.seed)  # as in training: an adapter's folder lacks the frozen weights
+        # `told` turns an error in the user's task file into a DataError that names the line.
         with raise_on_all_ranks(comm), told(str(task.path)):
             if not isinstance(model := task.make(), torch.nn.Module):
                 raise TypeError(f"the model must be a torch.nn.Module, got {type(model).__name__}")
@@ -168,6 +172,7 @@ def _evaluate(
         logger.addFilter(_mute)  # training batches are only built to check the loss, so hide their notes
         try:
             with closing(make_batches(placed, config, comm.rank, comm.size, group=group)) as batches:
+                # Try the task's loss on a few samples, to learn how to weight it across batches and ranks.
                 loss = check_task(placed, model, batches, group)
                 batch_size = eval_batch_size(task, config, batches)
                 if any(map(torch.nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
@@ -179,6 +184,7 @@ def _evaluate(
     except (HpcdlError, CheckpointError) as error:  # the same on all ranks
         raise Refused(str(error)) from error
     if comm.rank == 0:
+        # Warn if the checkpoint was trained with other task options or another seed.
         if changes := loaded.other_options({**task.options, "seed": config.seed}):
             logger.warning("%s was trained with %s", loaded.path, changes)
         print(f"hpcdl evaluate: ranks {comm.size}, {loaded}, device {device.name}, {config.precision}")

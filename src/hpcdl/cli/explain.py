@@ -38,10 +38,12 @@ def run(arguments: argparse.Namespace) -> int:
     nbytes = arguments.bytes
     collective = arguments.collective
     dtype = arguments.dtype
+    # From --buffers: ordinary arrays, arrays in shared memory, or GPU arrays.
     kind = arguments.kind
     if arguments.nodes:
         cluster.shapes(arguments.nodes)  # raises on every rank if a cluster is too large
         cluster.check_topology(arguments.topology, arguments.nodes)
+        # Print once, even under a launcher. This reads the rank from the launcher's variables.
         if not classify().rank:
             shapes, table = cluster.described(arguments)
             explanations = [explained(collective, nbytes, shape, dtype, kind, table) for shape in shapes]

@@ -69,7 +69,9 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
     if all_partitions and not found:
         known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in all_partitions)
         raise Refused(f"no partition fits --partition, --constraint and --device: there are {known}")
+    # Without an answer from sinfo, assume 2 nodes of 2 CPUs and 1 GPU, and no time limit.
     partition = found or Partition(given.partition, 2, 2, 1, math.inf)
+    # The number of ranks on each node: by default up to 2 nodes, with a rank per GPU or else up to 2 ranks.
     sizes = given.nodes or (partition.gpus if gpu else min(2, partition.cpus),) * min(2, partition.nodes)
     seconds = math.ceil(given.time or min(3600, partition.limit_s))
     if len(set(sizes)) > 1:
@@ -90,6 +92,7 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
     note(description if found else "sinfo shows no partition here, so the sizes are not checked")
     note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
     cores, has_threads = usable_cores(partition) if gpu else (0, False)
+    # None and False keep the template's line as it is. A GPU job gives each rank one GPU's share of the cores.
     options: dict[str, object] = {
         "account": given.account,
         "partition": given.partition if site_picks_partition or partition.is_default else partition.name,
@@ -107,7 +110,11 @@ def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
 
 
 def accepted(options: dict[str, object], partition: str) -> dict[str, object]:
-    """Return options that sbatch accepts, trying fewer cores and an explicit partition. Warn if there are none."""
+    """Return options that sbatch accepts, trying fewer cores and an explicit partition. Warn if there are none.
+
+    `options` are tested with `sbatch --test-only`, and returned unchanged if no variant passes. `partition` is the name
+    to try if they leave the partition to the site.
+    """
     cores = options["cpus-per-task"]
     assert isinstance(cores, int)
     reason = None
@@ -154,6 +161,7 @@ def loaded_modules() -> str:
 
 def filled(template: str, options: Mapping[str, object], program: Path | None) -> str:
     """Return the job script: `template` with the sbatch options, this Python, the loaded modules and the program."""
+    # Each key is a piece of the template, and its value is the replacement.
     changes = {
         "${MODULES-}": f"${{MODULES-{shlex.quote(loaded_modules())}}}",
         "${PYTHON:-python3}": f"${{PYTHON:-{shlex.quote(checked('the path of Python', sys.executable))}}}",
@@ -162,8 +170,10 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
         if value or value == "":
             line = f"#SBATCH --{name}={sbatch_quote(checked(f'--{name}', str(value)))}"
             changes[re.findall(rf"#+SBATCH --{name}=\S+ +", template)[0]] = f"{line:33} "
+    # By default the ranks are asked to save MARGIN_S before the limit. A short job uses a quarter of its time.
     if (margin_s := int(seconds_of(str(options["time"])) or 0) // 4) < MARGIN_S:
         changes['start "$@"'] = f'start --stop-before {max(1, margin_s)}s "$@"'
+    # After the loop that loads the modules, make the program the default for a job submitted without arguments.
     if program:
         path = checked("the program's path", str(program.resolve()))
         changes["\ndone\n"] = f"\ndone\n[ $# -gt 0 ] || set -- {shlex.quote(path)}\n"
@@ -172,8 +182,9 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the job."""
+    """Print the SLURM job script, run.sbatch, filled in for this cluster and the optional program. Return 0."""
     program, template = arguments.program, files("hpcdl.cli").joinpath("run.sbatch").read_text()
+    # `more` holds the words that argparse did not recognise.
     if arguments.more:
         words = shlex.join([str(program), *arguments.more]) if program and program.is_file() else "my.py ARGUMENTS"
         raise Refused(

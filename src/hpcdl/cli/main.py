@@ -63,7 +63,11 @@ class Parser(argparse.ArgumentParser):
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command named in `argv` (by default sys.argv), and return the exit status."""
+    """Run the command named in `argv` (by default sys.argv), and return the exit status.
+
+    `run` and `start` launch a user's program, and handle their own errors. For other commands, a usage error is printed
+    once for all ranks, and an unexpected exception aborts them all. `several()` is true if there are other ranks.
+    """
     words = [*(sys.argv[1:] if argv is None else argv)]
     if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):
         import_module("hpcdl.launch").main(words[1:])
@@ -91,6 +95,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError as error:  # as in hpcdl explain | head
         if several():
             return die(error)
+        # Python flushes standard output at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except BaseException as error:
@@ -98,7 +103,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _start(words: Sequence[str]) -> int:
-    """Run hpcdl start. It is never a rank, even in a job that has inherited the variables of one."""
+    """Run hpcdl start, which launches the ranks of a SLURM job, and return the exit status.
+
+    This process is never a rank, even if the job has inherited the variables of one. So errors are printed without MPI.
+    """
     try:
         status: int = import_module("hpcdl.cli.start").run(parse(words))
     except (UsageError, Refused, VariableError) as error:
@@ -120,12 +128,13 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             module.add_arguments(command)
             command.set_defaults(run=partial(run, name))
             active_parser = command
+            # A user's program may follow the command's options. Keep its words away from argparse.
             if hasattr(module, "split_words") and argv[0] == name:
                 options, program = module.split_words([*argv[1:]])
                 command.set_defaults(program=program)
                 argv = [name, *options]
     arguments, unknown = parser.parse_known_args(argv)
-    if hasattr(arguments, "more"):  # a program has options of its own
+    if hasattr(arguments, "more"):  # the command handles unknown words itself
         arguments.more = unknown
     elif unknown:
         active_parser.error(f"unrecognised argument {' '.join(unknown)}")
@@ -144,7 +153,9 @@ def run(name: str, arguments: argparse.Namespace) -> int:
         if name != "doctor" and several():  # the doctor first checks that MPI starts, and makes this call later
             from mpi4py import MPI
 
+            # This matches the collective call by which a rank with invalid arguments reports them in `main`.
             refuse_if(MPI.COMM_WORLD, None)
+            # ALONE lists the commands that need only one process, so rank 0 runs them.
             if name in ALONE and MPI.COMM_WORLD.rank:
                 return 0
         status: int = command.run(arguments)
@@ -187,7 +198,7 @@ def die(error: BaseException) -> int:
     comm = world()
     prefix = speaker(comm) if comm else ""
     if watch := sys.modules.get("hpcdl.diagnostics.watch"):
-        watch.flush()
+        watch.flush()  # write the buffered HPCDL_TRACE events, which an abort would lose
     if isinstance(error, KeyboardInterrupt):
         text, status = "interrupted", 130
     elif isinstance(error, VariableError):
@@ -201,6 +212,6 @@ def die(error: BaseException) -> int:
             # Show the cursor again: rank 0's progress bar may have hidden it, and rank 0 is about to be killed.
             sys.stderr.write("\033[?25h")
             sys.stderr.flush()
-        wait_until_read()
+        wait_until_read()  # an abort discards output that the launcher has not forwarded yet
         comm.Abort(status)
     return status

@@ -67,6 +67,7 @@ def allowances() -> Iterator[Allowance]:
     for controllers, path in re.findall(
         r"^\d+:([^:]*):/(.*)$", _read_or_empty(ROOT / "proc/self/cgroup"), re.MULTILINE
     ):
+        # For cgroup v1 or v2: the mount point, the limit's file, and the memory.stat fields of unreclaimable memory.
         for mount, file, used in (_CGROUPS[name] for name in controllers.split(",") if name in _CGROUPS):
             for folder in (ROOT / mount / each for each in (Path(path), *Path(path).parents)):
                 if (limit := _read_or_empty(folder / file).strip()).isdecimal():

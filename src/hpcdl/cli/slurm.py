@@ -25,14 +25,23 @@ class Partition(NamedTuple):
     """The name of a representative node, with GPUs if any has them."""
 
     def has(self, constraint: str | None) -> bool:
-        """Return whether some node may satisfy the constraint. Only a single feature is checked; sbatch checks more."""
+        """Return whether some node of this partition may satisfy a --constraint of sbatch.
+
+        Only a single feature name is checked. No constraint, an expression such as "a&b", or unknown features give
+        True.
+        """
         plain = constraint is not None and re.fullmatch(r"[\w.-]+", constraint)
         return not plain or self.features is None or constraint in self.features
 
 
 def partitions() -> list[Partition]:
-    """Return the partitions, the default one first."""
+    """Return the partitions that sinfo lists, the default one first. Without SLURM the list is empty.
+
+    sinfo prints a line for each kind of node, and these are merged. `cpus` and `gpus` are the smallest numbers per node
+    (ignoring nodes without GPUs for the latter), and `most_cpus` and `most_gpus` the largest.
+    """
     found: dict[str, Partition] = {}
+    # The columns: name (* marks the default), nodes, CPUs (+ means "or more"), limit, GRES, features, node names.
     lines = re.findall(
         r"^(\S+) (\d+) (\d+)(\+?) (\S+) (\S+)(?: (\S+) (\S+))?",
         output_of("sinfo", "-h", "-o", "%P %D %c %l %G %f %N"),
@@ -66,6 +75,7 @@ def usable_cores(partition: Partition) -> tuple[int, bool]:
         return (partition.cpus, False) if partition.cpus <= 64 else (partition.cpus * 7 // 16, True)
     total = int(fields["CPUTot"])
     cores = int(fields["Sockets"]) * int(fields["CoresPerSocket"])
+    # CPUEfctv counts the CPUs that are left for jobs, and CoreSpecCount the cores that are reserved for the system.
     effective = cores * int(fields.get("CPUEfctv", total)) // total
     return min(partition.cpus, effective, cores - int(fields.get("CoreSpecCount", 0))), total > cores
 
@@ -93,6 +103,7 @@ def output_of(*command: str) -> str:
 
 
 def _run(*command: str) -> subprocess.CompletedProcess[str] | None:
+    """Run a command and capture its output. Return None if it cannot be started, or takes more than 30 s."""
     try:
         return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=30)
     except (OSError, subprocess.TimeoutExpired):

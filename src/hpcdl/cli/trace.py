@@ -67,6 +67,8 @@ def summarise(trace: Trace) -> Row:
         # began to wait for its result.
         stops = [(each, each.start) for each in blocking[rank]]
         stops += [(each, each.end - each.exposed) for each in in_background[rank]]
+        # Exposed is the time for which calls blocked the rank, and hidden the time for which they ran while it
+        # computed. `length` is the total time that a set of intervals covers.
         exposed, hidden = exposure(Call(each.start, stop, each.end, each.nbytes) for each, stop in stops)
         waiting = length((stop, each.start + each.waited) for each, stop in stops if stop < each.start + each.waited)
         rows.append(
@@ -90,6 +92,7 @@ def summarise(trace: Trace) -> Row:
         "operations": len(complete),
         "slowest": lateness.slowest(rows),
         "left_out": left_out,
+        # Messages on which nodes got a smaller share of the streamed all-reduces, and why.
         "shares": [*shares],
         "saved_bytes": saved_bytes,
     }
@@ -115,6 +118,7 @@ class Lateness:
         """Start with no operations. `others` is the number of ranks minus one, over which waits are averaged."""
         self.others = others
         self.times = Counter[int]()
+        """How many operations each rank entered last."""
         self._waits: defaultdict[tuple[int, str], list[tuple[int, Span]]] = defaultdict(list)
         """For each late rank and call site: the ranks that waited, and their time spans."""
 
@@ -208,6 +212,7 @@ def table(file: str, report: Row) -> str:
         cells.append((row["collective"], row["algorithm"] or "-", row["size"], row["calls"], *times))
     lines += [*columns(cells, left=3), *omitted_note(kinds, "kinds of call")]
     lines += ["calls and times are those of all ranks together", "", communication(report), slowest(report)]
+    # Messages on which nodes got a smaller share of the streamed all-reduces, and why.
     lines += report["shares"]
     if report["saved_bytes"]:
         lines.append(f"lossless coding saved {report['saved_bytes'] / 1e6:,.1f} MB, on all ranks together")

@@ -100,6 +100,7 @@ def trace_of(entries: list[Any]) -> Trace:
     """
     main_threads: dict[int, int] = {}
     spans = [each for each in entries if each["ph"] == "X"]
+    # Use the spans of the category "collective" or, if there are none, those without a category.
     collectives = [each for each in spans if each.get("cat") == "collective"] or [
         each for each in spans if "cat" not in each
     ]
@@ -111,9 +112,11 @@ def trace_of(entries: list[Any]) -> Trace:
     for each in metadata:
         if each["name"] == "process_name" and (each["pid"] in names or len(collectives) == len(spans)):
             names[each["pid"]] = str(each["args"]["name"])
+    # How many of each rank's calls did not fit into the file.
     left_out = {each["pid"]: each["args"]["events"] for each in metadata if each["name"] == "hpcdl_left_out"}
+    # Messages on which nodes got a smaller share of the streamed all-reduces.
     changes = (str(each["name"]) for each in entries if each["ph"] == "i" and each.get("cat") == "shares")
-    saved: dict[object, int] = {}  # each rank's counter only grows
+    saved: dict[object, int] = {}  # each rank's bytes saved by lossless coding; the counter only grows
     for each in entries:
         if each["ph"] == "C" and each.get("cat") == "coding":
             saved[each["pid"]] = max(saved.get(each["pid"], 0), int(each["args"]["bytes"]))
@@ -139,6 +142,7 @@ def _event(entry: dict[str, Any], main_threads: dict[int, int]) -> Event:
         in_background=bool(args.get("started")) or thread != main_threads.setdefault(rank, thread),
         kind=(name, str(args["algorithm"]), size),
         comm=str(args["comm"]),
+        # Equal on all ranks: the call's number and, for a persistent collective, which run of it this is.
         operation=(name, int(args["number"]), int(args.get("run", 0))),
         at=str(args["at"]),
         nbytes=args["bytes"],

@@ -12,7 +12,7 @@ from hpcdl.switches import truth
 
 
 def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
-    """Yield a finding for each HPCDL_ variable that is invalid or unknown.
+    """Yield a finding for each HPCDL_ variable that is invalid or unknown, and for an unwritable trace folder.
 
     An invalid value is also removed from this process's environment or settings, so that the other checks can run.
     """
@@ -29,6 +29,7 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
     from hpcdl.diagnostics.addresses import addresses
 
     try:
+        # This raises if no network interface that HPCDL_INTERFACE names has an address.
         addresses()
     except ValueError as error:
         yield Finding(ERROR, "settings", str(error), "hpcdl refuses to start with it", "unset HPCDL_INTERFACE")

@@ -44,13 +44,15 @@ def start_mpi(child: Child) -> None:
 def report(end: End, as_object: bool) -> int:
     """In the parent process, return the child's exit status if it started MPI and exited by itself.
 
-    Otherwise print why it failed, crashed or hung, as JSON if `as_object`, and return 1.
+    Otherwise print why it failed, crashed or hung, as JSON if `as_object`, and return 1. `end` describes the forked
+    child that ran the checks, and `end.told` holds the facts that it sent.
     """
     started = STARTED in end.told
     rank = classify().rank
     if started and end.status is not None and end.status >= 0:
         return end.status
     findings = [finding := explain(end, classify())]
+    # With an RDMA adapter, a low limit on locked memory (ulimit -l) may be the cause.
     if fastest_adapter() and (locked := about_locked_memory()).level != OK:
         findings.append(locked)
     if rank in (None, 0):
@@ -66,7 +68,11 @@ def report(end: End, as_object: bool) -> int:
 
 
 def explain(end: End, launch: Launch) -> Finding:
-    """Return an error finding with the likely cause and remedy for a child that failed, in or after MPI's start."""
+    """Return an error finding with the likely cause and remedy for a child that failed, in or after MPI's start.
+
+    `end.told` holds what the child sent before it ended: whether MPI had started, the MPI's "vendor", the error that
+    made mpi4py "unusable", and advice for its last phase ("do"). `launch` describes the launcher.
+    """
     if STARTED in end.told:
         seen = f"this rank {end.how} while it was at: {end.phase}"
         do = "If it concerns messages: is a firewall between the hosts, which interface does MPI use?"
@@ -75,6 +81,7 @@ def explain(end: End, launch: Launch) -> Finding:
         return unusable(end.told["unusable"])
     vendor = end.told.get("vendor", "")
     seen = f"{vendor or 'MPI'} {end.how} in its start"
+    # Open MPI needs a launcher that speaks PMIx, and the other MPIs usually need PMI-1 or PMI-2.
     if launch.by in LAUNCHERS and vendor and (launch.pmi == "pmix") != (vendor == "Open MPI"):
         seen = f"{launch.by} ({launch.pmi or 'no PMI'}) has started processes of {vendor}. {seen}"
         return Finding(ERROR, "launcher", seen, launcher_for(vendor))
@@ -97,6 +104,7 @@ def unusable(error: str) -> Finding:
         do = "If a module or PYTHONPATH puts that one first, unload or remove it. Else upgrade it"
         return Finding(ERROR, "MPI", seen, do, "pip install --upgrade 'mpi4py>=4.1'")
     mpicc = shutil.which("mpicc")
+    # These variables tell mpi4py which MPI library to load. If one is at fault, rebuilding mpi4py would not help.
     is_misdirected = "MPI4PY_MPIABI" in os.environ or not os.path.exists(os.environ.get("MPI4PY_LIBMPI", "/"))
     if mpicc and not is_misdirected:
         do = f"Its wheel does not fit every MPI. Build it against the MPI of {mpicc}"

@@ -43,6 +43,7 @@ class Child:
     """The child's end of the pipe to its watching parent."""
 
     def __init__(self, watcher: Connection) -> None:
+        """Keep the sending end of the pipe on which the forked child reports its progress to the parent."""
         self._watcher = watcher
 
     def tell(self, phase: str, **facts: Any) -> None:
@@ -55,6 +56,7 @@ def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
     """Fork. In the child, return a `Child` at once. In the parent, wait for the child to end, and return its `End`.
 
     The parent kills the child if MPI has not started within `start_s` seconds, or if a later phase exceeds `phase_s`.
+    The child runs the doctor's checks, so that the parent can still report a crash or hang in MPI.
     """
     receiver, sender = Pipe(duplex=False)
     sys.stdout.flush()

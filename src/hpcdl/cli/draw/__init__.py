@@ -58,7 +58,7 @@ def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) ->
 
 
 def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the keyword arguments for `schedule` from the parsed command line.
+    """Return the keyword arguments for `schedule`, which lists an algorithm's messages, from the command line.
 
     Raise ValueError if the algorithm has no schedule, or if the options contradict each other.
     """
@@ -97,7 +97,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def requested_schedule(arguments: argparse.Namespace) -> Schedule:
-    """Build the schedule that the command line selects.
+    """Build the schedule (every rank's messages, round by round) that the command line selects.
 
     Raise ValueError if it does not exist, has too many ranks to draw, or is not supported by --html.
     """
@@ -110,6 +110,7 @@ def requested_schedule(arguments: argparse.Namespace) -> Schedule:
             raise ValueError(f"the page does not have {name}: draw it as text, or with --svg")
     if arguments.algorithm == "radix":
         return radix_schedule(size, size if arguments.n is None else arguments.n, **options)
+    # Without --n, use the shortest vector that the algorithm splits into equal pieces.
     if arguments.n is None:
         return evenly(arguments.algorithm, size, **options)
     return schedule(arguments.algorithm, size, arguments.n, **options)

@@ -101,7 +101,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run the selected cases on all ranks, and print the results on rank 0.
 
-    Return the exit status, which is the same on all ranks: 1 if a case failed, and otherwise 0.
+    Return the exit status, which is the same on all ranks: 1 if a case failed, and otherwise 0. A case is one call of a
+    collective, whose result is compared with the exact one.
     """
     from mpi4py import MPI
 
@@ -157,6 +158,7 @@ def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
     layouts = [each for each in layouts_by_rank[0] if all(each in other for other in layouts_by_rank)]
     if missing := sorted({layout for rank_layouts in layouts_by_rank for layout in rank_layouts} - set(layouts)):
         logger.info(f"not all ranks can make arrays of {', '.join(missing)}, so these are left out")
+    # The channel is the library's state for `comm`. `nodes` lists each node's ranks, and `node` those of this one.
     world_channel = channel(comm)
     cases.use_device(layouts, world_channel.node.index(world_channel.rank))
     return Here(comm.size, len(world_channel.nodes), layouts)
@@ -176,6 +178,7 @@ def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
     uses_nccl = any(not why_not_nccl(None, case.algorithm) for case in on_gpus)
     if not any(watched(comm).allgather(uses_nccl)):  # the ranks' variables may differ
         return
+    # A first all-reduce, of one element on the GPU, makes the library start and check NCCL.
     x = Shelf(comm, comm.size).arrange(on_gpus[0].layout, "float32", 1)
     x.write(None)
     # The watchdog must not report NCCL's start as a stall. 0 means that it is off.
@@ -207,6 +210,7 @@ def check_all(
     counts = Counter[tuple[str, str, str]]()
     failures = list[Failure]()
     timer = CaseTimer(comm, limit_s)
+    # Also time the set-up: `new_shelf` duplicates the communicator, runs a barrier, and returns an array allocator.
     timer.begin(Case("barrier"))
     timer.start()
     shelf = new_shelf(comm)
@@ -217,6 +221,7 @@ def check_all(
             timer.begin(case)
             finding = cases.check(case, shelf)
             timer.problem = finding.problem
+            # All ranks get the same verdict and rank 0's clock, so that they leave the loop together.
             is_ok, clock_s = exchange(comm, finding, time.monotonic() - began)
             outcome = FAILED if not is_ok else REFUSED if finding.refused else PASSED
             counts[row(case), case.dtype, outcome] += 1
@@ -292,7 +297,7 @@ class CaseTimer(threading.Thread):
         self.finished = threading.Event()
 
     def begin(self, case: Case) -> None:
-        """Restart the timer for a new case."""
+        """Restart the time limit for a new case, and clear the problem that this rank found in the previous one."""
         self.problem = ""
         self.began = time.monotonic()
         self.case = case
@@ -303,6 +308,7 @@ class CaseTimer(threading.Thread):
             # A rank that found a problem reports earlier, since that problem is probably why the others hang.
             problem = self.problem
             case = self.case
+            # `patience_s` is the limit, plus a little on ranks other than 0, so that normally only rank 0 reports.
             if time.monotonic() - self.began > (self.limit_s * 0.8 if problem else self.patience_s):
                 what = problem or f"took longer than {self.limit_s:g} s"
                 line = (

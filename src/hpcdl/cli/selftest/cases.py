@@ -58,7 +58,11 @@ class Case(NamedTuple):
     form: str = "plain"
 
     def words(self) -> str:
-        """Return the value of --only that selects this case."""
+        """Return the value of --only that selects this case.
+
+        That is its non-empty fields, joined by commas. A barrier has no algorithm, and only needs its form: "plain"
+        (blocking), "i" (non-blocking) or "plan" (persistent).
+        """
         return ",".join(str(word) for word in self if word != "") if self.algorithm else f"barrier,{self.form}"
 
     def __str__(self) -> str:
@@ -79,7 +83,10 @@ class Here(NamedTuple):
 
     @property
     def algorithms(self) -> tuple[str, ...]:
-        """All algorithm names. On several nodes this includes by_node with each other algorithm between the nodes."""
+        """All algorithm names. On several nodes this includes by_node with each other algorithm between the nodes.
+
+        by_node is the hierarchical all-reduce. Plain "by_node" already uses the ring between the nodes.
+        """
         flat = [name for name in FLAT if name != "ring"] if self.nodes > 1 else []
         return (*hpcdl.algorithms(), *(f"by_node:{name}" for name in flat))
 
@@ -109,7 +116,8 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
     """Return the cases that match all `words` of --only, where a number sets the array length.
 
     Each combination of collective, algorithm, type, operation and layout gets one pseudo-random length and form. The
-    list is shuffled identically on all ranks, so that a run that is cut short still covers a bit of everything.
+    list is shuffled identically on all ranks, so that a run that is cut short still covers a bit of everything. The
+    form is blocking, non-blocking or persistent. Matching barrier cases come first.
     """
     length = next((int(word) for word in words if word.isdecimal()), None)
     forms = [word for word in words if word in FORMS] or FORMS
@@ -135,8 +143,10 @@ def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
 
     Combinations that the library rejects are included, since the rejection is tested too.
     """
+    # "random" stands for random values, which test that all ranks round their sums identically.
     if layout == "random":
         return op in ("sum", "mean") and dtype.startswith(("float", "complex"))
+    # Only torch has bfloat16. The layout "cuda" is a torch tensor on a GPU.
     if dtype == "bfloat16" and layout not in (*TORCH, "cuda"):
         return False
     # A GPU divides complex numbers differently from NumPy, so a mean is only exact if the ranks are a power of two.
@@ -148,7 +158,11 @@ def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
 
 
 def input_period(case: Case, rank: int, size: int) -> NumPyArray:
-    """Return one period of a rank's repeating input: exactly reducible values, or random ones for that layout."""
+    """Return the short pattern that is repeated to fill a rank's input array.
+
+    Its values reduce exactly in any order. For the layout "random" they are instead random and of varying magnitude, so
+    that the rounding depends on the order of the additions.
+    """
     if case.layout != "random":
         return drawn(case.dtype, case.op or "sum", rank, size)
     numbers = np.random.default_rng(rank).standard_normal(PERIOD) * np.exp2(np.arange(PERIOD) % 9)
@@ -157,7 +171,10 @@ def input_period(case: Case, rank: int, size: int) -> NumPyArray:
 
 @lru_cache(maxsize=256)
 def reduced(dtype: str, op: str, size: int) -> NumPyArray:
-    """Return one period of the exact result of reducing the test data of `size` ranks."""
+    """Return the exact result of reducing the test data of `size` ranks with `op`.
+
+    Each rank's input repeats a short pattern, from `drawn`. The result repeats too, so only one period is returned.
+    """
     return combined([drawn(dtype, op, rank, size) for rank in range(size)], dtype, op)
 
 
@@ -176,7 +193,8 @@ class Expectation(NamedTuple):
 def expectation(case: Case, rank: int, size: int) -> Expectation:
     """Compute the input and the expected result of a case for `rank`, out of `size` ranks."""
     n = case.length
-    shares = collectives.cut(Span(0, n), size)
+    shares = collectives.cut(Span(0, n), size)  # each rank's index range in an allgather or reduce-scatter
+    # A rank's input is a short pattern, repeated to the full length.
     given = tile(input_period(case, rank, size), 0, n)
     if case.collective == "broadcast":
         return Expectation(given, tile(input_period(case, root(case, size), size), 0, n))
@@ -202,7 +220,10 @@ class Arranged:
     """A test array inside a larger buffer, whose other elements are guards that the collective must not change."""
 
     def __init__(self, base: Any, x: Any, around: NumPyArray) -> None:
-        """Store the view `x` of the buffer `base`. `around` is a boolean mask of the guard elements in `base`."""
+        """Store the view `x` of the buffer `base`. `around` is a boolean mask of the guard elements in `base`.
+
+        The guards surround `x`, and hold a known value, so that a write outside of `x` is detected.
+        """
         self.base = base
         self.x = x
         self._around = around
@@ -226,12 +247,19 @@ class Shelf:
     """
 
     def __init__(self, comm: MPI.Intracomm, ranks: int) -> None:
+        """Prepare to allocate test arrays for `comm`, which has `ranks` ranks.
+
+        Buffers in shared memory are cached by layout and type, since allocating one is a collective call.
+        """
         self.comm = comm
         self.ranks = ranks
         self._shared = dict[tuple[str, str], Any]()
 
     def arrange(self, layout: str, dtype: str, n: int) -> Arranged:
-        """Return an uninitialised array of `n` elements in the given layout, with guard elements around it."""
+        """Return an uninitialised array of `n` elements in the given layout, with guard elements around it.
+
+        The guards are EDGE spare elements on each side, and the gaps of a strided array. They reveal stray writes.
+        """
         kind, _, order = layout.partition("_")
         base = self._base(layout, dtype, 2 * n if layout == "strided" else n)
         size = int(base.shape[0])
@@ -251,6 +279,7 @@ class Shelf:
     def _base(self, layout: str, dtype: str, n: int) -> Any:
         """Return a flat buffer for `n` elements plus the guards, from the library and memory that `layout` selects."""
         size = n + 2 * EDGE
+        # Allocating the node's shared memory is a collective call, so reuse one buffer that fits the longest case.
         if layout in SHARED:
             key = (layout, dtype)
             longest = max(size, lengths(self.ranks, dtype)[-1] + 2 * EDGE)
@@ -319,7 +348,8 @@ def check(case: Case, shelf: Shelf) -> Finding:
 def _check(case: Case, shelf: Shelf) -> Finding:
     """Set up a case's arrays, call its collective, and compare each result with the expected one.
 
-    If the library rejects the call, that counts as a refusal, provided that the input is unchanged.
+    If the library rejects the call, that counts as a refusal, provided that the input is unchanged. `shelf` allocates
+    the arrays, and has the communicator. Guard elements around each array reveal stray writes.
     """
     comm = shelf.comm
     expected = expectation(case, comm.rank, comm.size)
@@ -357,7 +387,8 @@ def _results(
 ) -> Iterator[Any]:
     """Call the case's collective on `x` in the case's form, and yield the result.
 
-    A plan yields two results, from a blocking call and from `start()`. `write` restores the input between them.
+    The form is "plain" (blocking), "i" (non-blocking) or "plan" (a persistent collective). A plan yields two results,
+    from a blocking call and from `start()`. `write` restores the input between them.
     """
     if case.form == "plan":
         with getattr(hpcdl, f"plan_{case.collective}")(x, comm, **options) as plan:

@@ -141,6 +141,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def check(arguments: argparse.Namespace) -> None:
     """Raise Refused for options that conflict or would have no effect, and for output files that cannot be written."""
+    # TRAINING names the options that are only for --model, and COLLECTIVES those only for single all-reduces.
     unused: Sequence[str] = TRAINING
     reason = "requires --model"
     if arguments.headline:
@@ -152,6 +153,7 @@ def check(arguments: argparse.Namespace) -> None:
     for name in unused:
         if getattr(arguments, name) not in (None, []):
             raise Refused(f"--{name.replace('_', '-')} {reason}")
+    # Slow ranks, slow links and jitter need the built-in simulator, which does not model a topology.
     for name in NEED_FLAT_NETWORK:
         if (arguments.simgrid or arguments.topology) and getattr(arguments, name) not in (None, []):
             raise Refused(f"--{name.replace('_', '-')} cannot be combined with --simgrid or --topology")
@@ -174,9 +176,10 @@ def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
     stragglers = (tuple(arguments.late), tuple(arguments.slow))
     slow_links = tuple(arguments.slow_link)
     jitter = (arguments.latency_jitter, arguments.seed or 0) if arguments.latency_jitter else ()
-    # Without stragglers, slow links and jitter, this equals CALM.
+    # Without stragglers, slow links and jitter, this equals CALM, the undisturbed cluster.
     trouble = Trouble(*stragglers, slow_links, *jitter)
     arguments.nodes = arguments.nodes or CLUSTERS
+    # A shape is a cluster's number of ranks on each node. The tuning table, if any, has the costs of the links.
     shapes, table = cluster.described(arguments)
 
     def predict_all(sizes: Sequence[int]) -> dict[Shape, list[Row]]:
@@ -223,6 +226,7 @@ def rows(
         defaults = (*(choose_for("allreduce", n, shape, kind=kind, table=table) for n in sizes), "native")
         timer = timers.in_simgrid(shape, kind, links, trouble)
     else:
+        # Stragglers and slow links need the simulation of each message, which does not support radix.
         defaults = defaults if trouble == CALM else tuple(name for name in defaults if name != "radix")
         timer = timers.by_model(shape, kind, links, trouble)
     only_custom = all(".py:" in each for each in requested)
@@ -233,6 +237,7 @@ def rows(
             notes[name] = str(error)
     for index, n in enumerate(sizes):
         times = {name: each[index] for name, each in seconds.items()}
+        # The row to mark: the fastest algorithm or, on an undisturbed cluster, the one that algorithm="auto" chooses.
         best = min(times, key=times.__getitem__, default="")
         if trouble == CALM:
             best = choose_for("allreduce", n, shape, kind=kind, table=table)

@@ -23,7 +23,9 @@ class NotSimulated(Exception):
 def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
     """Return a Timer that uses the cost model of `auto` where it applies, and otherwise simulates each message.
 
-    The cost model covers only the candidates of `auto`, and no stragglers or slow links (`trouble` must be CALM).
+    The cost model covers only the candidates of `auto`, and no stragglers or slow links (`trouble` must be CALM). A
+    Timer maps an algorithm's name to a function from bytes to seconds. `shape` has the ranks on each node, `kind` is
+    the arrays' kind of memory, and `links` has the latencies and bandwidths.
     """
 
     def timer(name: str) -> Callable[[int], float]:
@@ -32,7 +34,9 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
             return lambda nbytes: predict(name, "allreduce", nbytes, shape, kind, links)
         if name in ("shared", "radix"):
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
+        # The cost of a message inside a node, which is that of shared memory if this algorithm can use it.
         node_link = inside(name, shape, kind, links)
+        # `clock` builds the simulator that times each message. It does not model a topology, so `predicted` does that.
         simulation = clock(named(name), shape.sizes, trouble)
         if trouble == CALM and links.topology:  # `clock` has already validated the schedule and its size
             return lambda nbytes: predicted(named(name), nbytes, shape.sizes, node_link, links.between, links.topology)
@@ -44,7 +48,8 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
 def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
     """Return a Timer that replays each algorithm's messages in SimGrid.
 
-    Raise ValueError if SimGrid is not installed or cannot model this cluster.
+    Raise ValueError if SimGrid is not installed or cannot model this cluster. A Timer maps an algorithm's name to a
+    function from bytes to seconds. Of the disturbances in `trouble`, only the ranks that start late are simulated.
     """
     cluster = simgrid.Cluster(shape.sizes, links.topology or SWITCH, links.inside, links.between)
     late = dict(trouble.late)

@@ -63,6 +63,7 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
         allreduce = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology)
         gpus = sum(sizes)
         step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
+        # The time of all all-reduces, and the part that computation does not hide: the step minus that of a lone GPU.
         times = map(show_seconds, (step.communication, step.step - step.alone))
         algorithms = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
         rates = f"{step.efficiency:.1%}", f"{gpus * batch / step.step:,.0f}"
@@ -116,6 +117,7 @@ def allreduce_on(
     The cluster has `sizes` ranks on its nodes, with the links `inside` and `between` them. The candidates are `names`,
     or the built-in algorithms if that is empty.
     """
+    # For each user's algorithm (FILE.py:NAME), build the simulator that times each of its messages.
     custom_clocks = {name: clock(named(name), sizes) for name in names if callable(named(name))}
 
     def seconds(name: str, nbytes: int) -> float:
@@ -145,6 +147,7 @@ def headline() -> Iterator[str]:
             f"{published:{form}} / {prediction:{form}}" * bool(published) for published, prediction, form in figures
         )
         rows.append((run.who, run.model, f"{run.devices} {run.device}", minutes, images, efficiency))
+        # The published efficiency is relative to `run.against` devices. `run.alone` is one device's speed and source.
         against = f"; efficiency is against {run.against}" if run.against > 1 else ""
         notes.append(
             f"\n    {run.source}; {run.batch} images on each{against}"

@@ -56,7 +56,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def split_words(words: list[str]) -> tuple[list[str], list[str]]:
-    """Split a command line into our options and the program, whose words argparse must not interpret."""
+    """Split a command line into the leading options of hpcdl start, and the user's program with its arguments.
+
+    argparse must not interpret the latter. SWITCHES are the options without a value, and VALUED those with one.
+    """
     end = 0
     while end < len(words) and words[end].partition("=")[0] in (*SWITCHES, *VALUED):
         end += 2 if words[end] in VALUED else 1
@@ -89,12 +92,15 @@ def _start(arguments: argparse.Namespace) -> int:
     if not program:
         raise JobError(f"no program is named: sbatch run.sbatch my.py ARGUMENTS. {env_sh.REMEDY}")
     variables = {**os.environ, "PYTHON": _python_of_ranks()}
+    # Earlier releases' job scripts sourced env.sh. Warn if the user's edits there no longer take effect.
     env_sh.warn_of_unused_edits(Site(variables).job_record())
     launch = choose(variables, Site, mpiexec_only=arguments.survive)
     for warning in launch.warnings:
         job.warn(warning)
     if arguments.batch_per_rank:
         program = with_batch_size(program, arguments.batch_per_rank * launch.ranks)
+    # A program that can save a checkpoint on SIGUSR1 runs under hpcdl.run, and its job is requeued after such a stop.
+    # That excludes --survive, and tools such as hpcdl bench.
     can_save = not (arguments.survive or _is_tool(program))
     launch.launcher += arguments.launcher_args
     command = [*launch.launcher, variables["PYTHON"], *(["-m", "hpcdl.run"] if can_save else []), *program]
@@ -115,9 +121,10 @@ def _start(arguments: argparse.Namespace) -> int:
 
 
 def _python_of_ranks() -> str:
-    """Return $PYTHON, or this Python where there is no srun. Raise JobError if the job needs srun then.
+    """Return the Python that the ranks run: $PYTHON if it is set and srun is available, and otherwise this one.
 
-    If $PYTHON is a wrapper that enters a container, this process is inside it, and can start nothing on the host.
+    A missing srun suggests that $PYTHON is a wrapper that enters a container. This process is then inside it, and can
+    start nothing on the host. So raise JobError if the job has several nodes, and warn if it has one.
     """
     launcher = os.environ.get("LAUNCH", "").split()
     if shutil.which(launcher[0] if launcher and is_srun(launcher) else "srun"):
@@ -152,6 +159,7 @@ def _run_and_requeue(supervisor: Supervisor, command: list[str], launch: Launch,
         supervisor.stop_requests.append(job.alarm_before_limit(margin_s))
     status = _run(supervisor, command, launch)
     requested_after_s = supervisor.stop_requested_after_s
+    # Ranks that SIGUSR1 killed soon after their start had no handler yet, and have lost no work: that is a stop too.
     died_early = status == 128 + signal.SIGUSR1 and requested_after_s is not None and requested_after_s < EARLY_S
     if not (remove(stopped_file) or status == STOPPED or died_early):
         return status
@@ -169,7 +177,10 @@ def _is_tool(program: list[str]) -> bool:
 
 
 def with_array_value(program: list[str], variables: Mapping[str, str]) -> list[str]:
-    """Replace {} by this array task's word of $VALUES. Raise JobError if there are too few."""
+    """In a SLURM job array, replace {} in the program's arguments by this task's word of $VALUES.
+
+    The task's index selects the word. Raise JobError if there are too few. Without an array or $VALUES, change nothing.
+    """
     values = variables.get("VALUES", "").split()
     task = variables.get("SLURM_ARRAY_TASK_ID")
     if not values or not task:

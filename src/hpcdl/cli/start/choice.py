@@ -69,6 +69,7 @@ def choose(
     _drop_inherited(variables, site, record)
     warnings = _set_defaults(variables, site)
     ranks = _count_ranks(variables, site, record)
+    # The job's options for distribution and binding, which only srun can apply. "block" is the default.
     placement = [
         f"{name}={variables[name]}" for name in PLACEMENT.split() if variables.get(name, "") not in ("", "block")
     ]
@@ -96,10 +97,11 @@ def choose(
         if placement:
             remedy = 'give it its own options, or use srun, by LAUNCH="..."'
             warnings.append(f"{launcher[0]} cannot apply {' '.join(placement)}: {remedy}")
+        # mpiexec starts one SLURM task on each node, which needs the resources of all ranks there, not those of one.
         _drop(variables, PER_TASK)
     if variables.get("SLURM_JOB_GPUS"):
         warnings += _gpu_warnings(variables, site, mpi)
-        # Hydra's mpiexec gives this node's list of GPUs to all ranks.
+        # Hydra's mpiexec gives this node's list of GPUs to all ranks, so unset it if other nodes have other GPUs.
         if is_automatic and not is_srun(launcher) and mpi.vendor != OPEN_MPI and _gpus_differ(variables, site):
             launcher = ["env", *(word for name in VISIBLE_GPUS.split() for word in ("-u", name)), *launcher]
     return Launch(launcher, variables, ranks, mpi, warnings)
@@ -125,14 +127,21 @@ def _drop(variables: dict[str, str], patterns: str) -> None:
 
 
 def _drop_inherited(variables: dict[str, str], site: Site, record: str) -> None:
-    """Remove what the job has inherited from the job that submitted it. The site's settings and the user's stay."""
+    """Remove from `variables` what the job has inherited from the job that submitted it.
+
+    srun would take those variables as options. The site's settings and the user's stay. `record` is the output of
+    `scontrol show job`, or empty if that failed.
+    """
+    # A step ID means that sbatch was called inside a job step: drop that step's binding and PMI variables.
     if variables.get("SLURM_STEP_ID") or variables.get("SLURM_STEPID"):
         _drop(variables, OF_A_STEP)
         if variables.get("SLURM_MEM_BIND_TYPE"):
             _drop(variables, "SLURM_MEM_BIND*")
+        # Keep the MPI plugin only if it is one that a site installs for its own MPICH, or if a module sets it.
         if not variables.get("SLURM_MPI_TYPE", "").startswith(SITE_PLUGINS) and not site.module_sets("SLURM_MPI_TYPE"):
             _drop(variables, "SLURM_MPI_TYPE")
     _drop(variables, "SLURM_MEM_PER_* SLURM_NPROCS SLURM_PROCID SLURM_LOCALID")  # srun takes the job's memory
+    # Drop the variables of GPU and task options that the record does not show for this job.
     if record:
         for names, pattern in OPTIONS_IN_RECORD.items():
             if not re.search(pattern, record, re.DOTALL):
@@ -155,9 +164,13 @@ def _set_defaults(variables: dict[str, str], site: Site) -> list[str]:
 
 
 def _count_ranks(variables: dict[str, str], site: Site, record: str) -> int:
-    """Return as many ranks as plain srun would start, and make the variables that launchers read agree with that."""
+    """Return as many ranks as plain srun would start, and make the variables that launchers read agree with that.
+
+    `record` is the output of `scontrol show job`. It has "NtasksPerN:B:S:C=0:" if the job has no --ntasks-per-node.
+    """
     requested = variables.pop("SLURM_NTASKS", "")
     layout = variables.get("SLURM_TASKS_PER_NODE") or requested or "1"
+    # The tasks that the allocation has room for. A layout of "2(x3),1" is three nodes of 2 tasks and one of 1.
     slots = sum(int(tasks) * int(nodes or 1) for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", layout))
     # Given both --ntasks and --ntasks-per-node, SLURM fills the slots from the second, and srun follows the first.
     # Without the second, the slots are right, and SLURM_NTASKS may be inherited.
@@ -206,6 +219,7 @@ def _mpich_launcher(variables: dict[str, str], site: Site, mpi: Mpi, ranks: int,
         variables["MPIR_CVAR_CH4_NETMOD"] = variables.get("MPIR_CVAR_CH4_NETMOD") or "ofi"
         return _srun(variables, ranks, "pmi2")
 
+    # Prefer srun: with the plugin that the job names, then a site's default made for its MPICH, then PMI-2.
     plugin = variables.get("SLURM_MPI_TYPE", "")
     is_intel = mpi.vendor.startswith("Intel")
     pmi_library = variables.get("I_MPI_PMI_LIBRARY", "")  # Intel MPI needs it under srun
@@ -215,6 +229,7 @@ def _mpich_launcher(variables: dict[str, str], site: Site, mpi: Mpi, ranks: int,
         return _srun(variables, ranks)
     if (not is_intel or site.exists(pmi_library)) and site.has_plugin("pmi2"):
         return _srun(variables, ranks, "pmi2")
+    # Fall back to mpiexec, under which Intel MPI must not load SLURM's PMI library.
     _drop(variables, "I_MPI_PMI_LIBRARY")
     return [_find_mpiexec(site, mpi), "-n", str(ranks)]
 
@@ -250,10 +265,12 @@ def _hidden_gpu_warnings(variables: dict[str, str]) -> list[str]:
 def _gpu_warnings(variables: dict[str, str], site: Site, mpi: Mpi) -> list[str]:
     """Return warnings for a job with GPUs: a torch that finds none, or an MPI whose GPU support is set wrongly."""
     warnings = []
+    # The prefix is empty if the ranks' Python could not be queried.
     if mpi.prefix and site.torch_lacks_gpus():
         finding = f"the torch of {site.python} finds none and will compute on the CPU"
         warnings.append(f"this job has GPUs, but {finding}: see hpcdl doctor")
-    # The switch is left to the user: Cray MPICH aborts with it if its GPU library is not linked.
+    # `switch` is the variable that makes this MPI GPU-aware. Setting it is left to the user: Cray MPICH aborts with it
+    # if its GPU library is not linked.
     if "CRAY MPICH" in mpi.version:
         switch = "MPICH_GPU_SUPPORT_ENABLED"
     elif mpi.vendor.startswith("MVAPICH"):

@@ -32,7 +32,10 @@ def warn(text: str) -> None:
 
 
 def job_id() -> str:
-    """Return the ID that names this job alone. The last task of an array has the number of the whole array."""
+    """Return the ID by which SLURM's commands address only this job: ARRAY_TASK in a job array, such as 123_4.
+
+    SLURM_JOB_ID is not enough there: for the last task it equals the ID of the whole array.
+    """
     if task := os.environ.get("SLURM_ARRAY_TASK_ID"):
         return f"{os.environ.get('SLURM_ARRAY_JOB_ID', os.environ['SLURM_JOB_ID'])}_{task}"
     return os.environ["SLURM_JOB_ID"]
@@ -72,6 +75,7 @@ def alarm_before_limit(margin_s: float) -> Callable[[], bool]:
     alarm = threading.Semaphore(0)
 
     def wait() -> None:
+        """Sleep until the limit is near, and then let one poll succeed."""
         wait_until_near_limit(margin_s)
         alarm.release()
 
@@ -97,6 +101,7 @@ def wait_until_near_limit(margin_s: float) -> None:
             failures += 1
             if failures == 2:
                 warn("squeue does not give the job's time limit, so the program may not be asked to stop before it")
+        # Wait at least STARTUP_S from the start, or half of the time that was left then, if that is less.
         due = max(end - margin_s, started + min(STARTUP_S, (end - started) / 2))
         if due - now < 1:  # SLURM counts whole seconds
             return

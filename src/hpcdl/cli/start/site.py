@@ -69,11 +69,14 @@ class Site:
         return shutil.which(program, path=self.variables.get("PATH"))
 
     def exists(self, path: str) -> bool:
-        """Return whether the node has this file."""
+        """Return whether this node has the file. It is a method so that tests can substitute a simulated cluster."""
         return os.path.exists(path)
 
     def mpi(self) -> Mpi:
-        """Return the ranks' MPI. Raise JobError if their Python cannot load it."""
+        """Return the vendor and version of the MPI that the ranks' Python loads, and that Python's prefix.
+
+        A subprocess reports them without initialising MPI. Raise JobError if it cannot import hpcdl or mpi4py's MPI.
+        """
         succeeded, output = self.run(self.python, "-c", DESCRIBE_MPI)
         found = re.search(r"^MPI: (.*)", output, re.MULTILINE)
         if not (succeeded and found):

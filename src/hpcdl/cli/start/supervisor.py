@@ -41,6 +41,7 @@ def lasted(condition: Callable[[], bool], seconds: float) -> Callable[[], bool]:
     since = None
 
     def has_lasted() -> bool:
+        """Return whether `seconds` have passed since the condition was first seen, even if it no longer holds."""
         nonlocal since
         if since is None and condition():
             since = time.monotonic()
@@ -71,7 +72,11 @@ class Supervisor:
         self.is_cancelled |= number not in (signal.SIGUSR1, signal.SIGUSR2)
 
     def run(self, command: list[str], variables: Mapping[str, str], is_hung: Callable[[], bool] = lambda: False) -> int:
-        """Run the launcher, and return its status as a shell would. It is ended once `is_hung` is true."""
+        """Run the launcher, and return its status as a shell would. It is ended once `is_hung` is true.
+
+        While it runs, forward this process's signals to it, and send SIGUSR1 (save and stop) whenever a function in
+        `stop_requests` returns True. If the job has already been cancelled, start nothing.
+        """
         if self.is_cancelled:
             return 128 + signal.SIGTERM
         try:
@@ -134,6 +139,7 @@ class Supervisor:
         deadline = time.monotonic() + 2  # the file is written just after a rank ends
         while status and not reported() and time.monotonic() < deadline:
             time.sleep(0.05)
+        # If mpiexec crashed or had to be killed, its status says nothing: use that of the first rank that failed.
         if reported() and (status > 128 or is_overdue()):
             status = int(reported()[0])
         remove(exited)

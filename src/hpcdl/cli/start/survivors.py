@@ -21,7 +21,10 @@ USAGE_ERROR = 2
 
 
 def time_allowed() -> float:
-    """Return the seconds until frozen ranks are ended: $LIMIT, or a little less than the job has left."""
+    """Return the seconds after which the mpiexec of a --survive job is ended, in case its ranks hang.
+
+    That is $LIMIT, where 0 means never, or else a little less than the job has left.
+    """
     if text := os.environ.get("LIMIT"):
         seconds = in_seconds(text) or in_seconds(f"{text}s")
         if seconds is None:
@@ -48,6 +51,7 @@ def run_survivors(supervisor: Supervisor, command: list[str], variables: Mapping
     if not variables.get("STATUS"):
         raise JobError("--survive needs the variable STATUS: the file to which the program writes its exit status")
     status_file = Path(variables["STATUS"]).absolute()
+    # Rank 0 creates this file, named by HPCDL_BEGUN, once all ranks have connected.
     connected_file = Path(f"{status_file}.begun")
     # Without SLURM_NO_KILL, the first lost node would end the step that holds mpiexec's daemons on the other nodes.
     variables = {**variables, "SLURM_NO_KILL": "set", "HPCDL_BEGUN": str(connected_file)}

@@ -42,6 +42,7 @@ def before_mpi(arguments: argparse.Namespace) -> None:
     Importing `hpcdl.survive.pulse` does both.
     """
     with suppress(ConfigError):  # `run` reports it, once for all ranks
+        # The flag without a value has an empty tuple. `provisional` also reads a value, or a --config file.
         if arguments.line.flags.get("survive") == () or provisional(arguments.line).given.get("survive"):
             from hpcdl.survive import pulse  # noqa: F401
 
@@ -63,6 +64,7 @@ def run(arguments: argparse.Namespace) -> int:
     from hpcdl.cli.train.first_step import FirstStep  # imports torch
 
     try:
+        # Until the first step has finished, an error in the user's task becomes a message without a traceback.
         with FirstStep(comm, task) as first_step:
             return _fit(comm, request, build(comm, request, task, watchers=[first_step]))
     except Refused:
@@ -77,6 +79,7 @@ def _fit(comm: MPI.Intracomm, request: Request, training: Run) -> int:
     """
     try:
         with ctrl_c_saves(training.config.checkpoint is not None):
+            # In a fault-tolerant mode some ranks may be dead, so this one exits without waiting for the others.
             if training.strategy.fails_alone:
                 return fit_alone(training)
             result = training.fit()

@@ -42,6 +42,7 @@ class Recent:
         """Start measuring from now, and from the run's current progress, which is not zero after a resumption."""
         self._began = perf_counter()
         self._done_before = fraction_done(run)
+        # Sliding windows over the last steps: (time, samples so far) for the speed, and (loss sum, count) for the loss.
         self._samples = deque([(self._began, run.progress.samples)], RECENT_STEPS + 1)
         self._losses = deque[tuple[float, float]](maxlen=RECENT_STEPS)
 
