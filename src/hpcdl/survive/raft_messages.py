@@ -20,13 +20,20 @@ class Membership(_Members):
     stands_in: StandIns = ()
 
     def __new__(cls, epoch: int, members: tuple[int, ...], stands_in: StandIns = ()) -> Membership:
-        """Create the pair (epoch, members), and attach `stands_in` as an attribute outside the tuple."""
+        """Create the pair (epoch, members), and attach `stands_in` as an attribute outside the tuple.
+
+        `stands_in` pairs each rank that has left with its first surviving backup, or None. Comparisons ignore it.
+        """
         membership = super().__new__(cls, epoch, members)
         membership.stands_in = stands_in
         return membership
 
     def _replace(self, **changes: Any) -> Membership:
-        """Return a copy with some fields changed. Unlike NamedTuple's method, this preserves `stands_in`."""
+        """Return a copy with some fields changed.
+
+        Unlike NamedTuple's method, this preserves `stands_in`, the backups of the ranks that have left, which is an
+        attribute outside the tuple.
+        """
         return Membership(**{**self._asdict(), "stands_in": self.stands_in, **changes})
 
 

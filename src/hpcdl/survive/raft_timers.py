@@ -18,7 +18,8 @@ class Timers:
     """The ticks remaining until a node's next retry and its next election."""
 
     def __init__(self, members: int, position: int, random: Random) -> None:
-        """Start both timers for the rank at index `position` in a sorted group of `members` ranks."""
+        """Start Raft's resend and election timers for the rank at index `position` among `members` sorted ranks."""
+        # All time-outs grow with the group, because the leader's broadcast takes longer.
         self._scale = -(-members // RANKS_PER_TICK)
         # With hundreds of ranks, many random time-outs would expire during one broadcast and split the vote. So the
         # time-out also grows with the logarithm of the position, and only a few ranks have the shortest ones.
@@ -30,7 +31,7 @@ class Timers:
         self.reset()
 
     def reset(self) -> None:
-        """Restart both timers."""
+        """Restart the timer for resending messages and the timer for starting an election."""
         self.reset_retry()
         self.reset_election()
 
@@ -39,7 +40,10 @@ class Timers:
         self.retry = RETRY_TICKS * self._scale
 
     def reset_election(self) -> None:
-        """Restart the election timer with a random time-out, which backs off exponentially after failed elections."""
+        """Restart the election timer with a random time-out, which backs off exponentially after failed elections.
+
+        `_scale` lengthens it in large groups. There `_tier` delays the higher ranks, so that few are candidates.
+        """
         ticks = ELECTION_TICKS * self._scale
         spread = ticks << min(self.failed_elections, MAX_DOUBLINGS)
         self.election = ticks * self._tier + self._random.randrange(spread, 2 * spread)

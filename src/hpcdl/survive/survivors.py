@@ -158,13 +158,18 @@ class Survivors:
         algorithm: str = "binary_blocks",
         faults: Iterable[Fault] = (),
     ) -> None:
-        """Validate the arguments and form a group of all ranks in `comm`. This is a collective call."""
+        """Validate the arguments and form a group of all ranks in `comm`. This is a collective call.
+
+        `policy` says whether a failed rank's input still counts ("exact", from one of its `copies` backups on other
+        ranks), is left out ("survivors"), or causes an error ("raise"). `faults` are failures to inject, for tests.
+        """
         _check_ulfm()
         comm = MPI.COMM_WORLD if comm is None else comm
         if policy not in get_args(Policy):
             raise ValueError(f"policy must be one of {', '.join(get_args(Policy))}, got {policy!r}")
         if copies < 1 and policy == "exact":
             raise ValueError(f"policy exact needs at least one copy of each rank's input, got {copies}")
+        # Three nodes of one rank each stand for an irregular group, as failures may leave it.
         try:
             collectives.find(algorithm, 3, nodes=((0,), (1,), (2,)))
         except ValueError as error:
@@ -184,6 +189,7 @@ class Survivors:
         self.policy, self._copies, self.algorithm, self._operations, lost = state
         self.lost = list(lost)
         self._members = members
+        # Only tests pass faults: this proxy of the communicator counts messages, to inject each at the right one.
         self._messages = CountingComm(faults, members.rank) if (faults := [*faults]) else None
         self._exchanges: dict[tuple[object, ...], Exchange] = {}
         """Exchanges cached for reuse by operation and array type and size, the least recently used first."""
@@ -217,7 +223,7 @@ class Survivors:
 
     @property
     def messages(self) -> int:
-        """The number of messages that this rank has posted, as `Fault` counts them; 0 if no faults were given."""
+        """The number of messages that this rank has posted, by which a `Fault` is timed; 0 without faults."""
         return self._messages.posted if self._messages else 0
 
     # ---- the all-reduce ----------------------------------------------------------------------------------------------
@@ -265,7 +271,11 @@ class Survivors:
         return x if out is None else out
 
     def _prepare(self, operation: _Operation, x: Vector, op: str) -> None:
-        """Get an exchange for `x` from the LRU cache, or create one, and copy `x` into its buffers."""
+        """Get an exchange for `x` from the LRU cache, or create one, and copy `x` into its buffers.
+
+        An exchange is a persistent all-reduce of its buffer `work`, which also sends the unreduced input, `source`, to
+        this rank's backups. `operation` keeps it for the first attempt.
+        """
         key = op, x.dtype, x.size, x.family
         exchange = self._exchanges.pop(key, None)
         if exchange is None:
@@ -300,6 +310,7 @@ class Survivors:
         context = ExchangeContext(comm, members.data_comm.rank, members.ranks, input_count)
         nodes = group_by(members.hosts)
         algorithm = collectives.find(self.algorithm, self.size, nodes=nodes)
+        # The transfers between ranks after which each input has `_copies` backup copies.
         moves = placement(holders, members.backups, self._copies, stand_ins)
         return Exchange(context, algorithm, op, work, inputs, moves, nodes)
 
@@ -307,6 +318,9 @@ class Survivors:
         """Run the all-reduce protocol: entry vote, exchange, then commit vote, with a recovery after each failed vote.
 
         Return the result, or raise the error on which all members have agreed.
+
+        The first vote checks that all members are in the same call, and the second that all have the result. A recovery
+        shrinks the communicator to the survivors, who then keep the result, repeat the data exchange or fail.
         """
         exchange = operation.first_exchange  # None if this rank's arguments are invalid
         all_entered = self._vote(exchange is not None, operation.signature)
@@ -317,6 +331,7 @@ class Survivors:
             before = self.members
             self._exchanges.clear()
             self._members.recover()
+            # Count the consecutive recoveries in which no rank had failed: too many mean a broken network.
             repeats = repeats + 1 if before == self.members else 0
             done, error = self._continue_after_recovery(operation, repeats)
         if error is not None:
@@ -325,9 +340,13 @@ class Survivors:
         return operation.result
 
     def _try_exchange(self, operation: _Operation, exchange: Exchange) -> bool:
-        """Run an exchange, store its result and the received backups in `operation`, and return whether it completed.
+        """Run one attempt at the all-reduce, and return whether it completed.
 
         On an MPI error, revoke the communicator so that no other member waits for this one.
+
+        Store its result, and the backup copies received of other ranks' inputs, in `operation`. On an MPI error, revoke
+        the communicator so that no other member waits for this one. `retain` keeps the buffers of unfinished transfers
+        alive, since MPI may still access them.
         """
         try:
             exchange.start()
@@ -444,7 +463,10 @@ class Survivors:
         return True
 
     def _status(self, operation: _Operation) -> _Status:
-        """Return this rank's progress in `operation`, to be sent to the other members after a recovery."""
+        """Return this rank's progress in `operation`, to be sent to the other members after a recovery.
+
+        It tells which call this is, whether this rank has the result, and whose inputs it holds.
+        """
         return _Status(
             operation.number,
             operation.signature,
@@ -523,6 +545,7 @@ class Survivors:
         if self._members.fatal_error is None:
             with self._members.collective_call():
                 all_here = self._vote(True, "close")
+        # MPI_Finalize could hang waiting for ranks that are gone.
         if self.lost or not all_here:
             ending.skip_finalize()
         else:
@@ -602,6 +625,10 @@ def _argument_error(statuses: Mapping[int, _Status]) -> Exception | None:
 
 
 def _all_finished(statuses: Mapping[int, _Status]) -> bool:
-    """Return whether all members have completed the exchange, in the same generation of the communicator."""
+    """Return whether all members have completed the exchange, in the same generation of the communicator.
+
+    The generation counts how often the communicator has been replaced; -1 means unfinished. Results of different
+    generations may include different ranks.
+    """
     finished_generation = {status.finished_generation for status in statuses.values()}
     return len(finished_generation) == 1 and finished_generation != {-1}

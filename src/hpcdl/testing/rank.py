@@ -57,7 +57,8 @@ class Rank:
     def __init__(self, config: pytest.Config, terminal: int) -> None:
         """Set up the plugin in one MPI rank: a communicator for verdicts, stack dumps, and a time limit (collective).
 
-        `terminal` is the file descriptor of the uncaptured standard error.
+        `terminal` is the file descriptor of the uncaptured standard error. The "starter" is the pytest process that has
+        launched these ranks by mpiexec, if any; the two exchange files in `folder`.
         """
         self.config = config
         self.terminal = terminal
@@ -81,6 +82,7 @@ class Rank:
         faulthandler.cancel_dump_traceback_later()
         self.set_timeout(START_LIMIT_S, "the start of the tests")
 
+        # By signals, a waiting rank can ask this node's other ranks whether they are still computing.
         node = self.world.Split_type(MPI.COMM_TYPE_SHARED)
         self.probe = BusyProbe(set(node.allgather(os.getpid())))
         node.Free()
@@ -115,7 +117,11 @@ class Rank:
     def pytest_collection_modifyitems(
         self, session: pytest.Session, items: list[pytest.Item]
     ) -> Generator[None, None, None]:
-        """Make all ranks run the same tests in the same order: those that the starter has selected, or rank 0's."""
+        """Make all ranks run the same tests in the same order, and skip those written for another number of ranks.
+
+        If a parent pytest process has launched the ranks, its selection is in `folder`. Under the user's own mpiexec
+        rank 0's selection holds, and the plugin removes itself if no test needs ranks.
+        """
         if self.folder:
             session.testsfailed = 0  # a file that cannot be imported here fails only its own tests
         else:
@@ -134,6 +140,7 @@ class Rank:
         if self.folder:
             items[:] = all_items
         else:
+            # Other plugins have now deselected and reordered tests: adopt rank 0's outcome.
             indices = {item: index for index, item in enumerate(all_items)}
             items[:] = [
                 all_items[index] for index in self.verdicts.bcast([indices[each] for each in items if each in indices])
@@ -146,7 +153,11 @@ class Rank:
         return None
 
     def reproduced(self, session: pytest.Session, cases: list[Case], items: list[pytest.Item]) -> list[pytest.Item]:
-        """Return this rank's item for each case. If any rank lacks one, all get an item that fails with the reason."""
+        """Return this rank's item for each case. If any rank lacks one, all get an item that fails with the reason.
+
+        A case describes a test as the selecting process has collected it; `items` are the tests that this rank has
+        collected. It is a collective call.
+        """
         found = reproduce(cases, items)
         errors = "".join(f"\n\n{error}" for error in (*self.errors, *self.skipped_files))
         reasons = {
@@ -182,6 +193,7 @@ class Rank:
         all_ranks = self.world.allgather(self.errors)
         if any(all_ranks) and not all(all_ranks):
             rank, error = next((rank, errors[0]) for rank, errors in enumerate(all_ranks) if errors)
+            # Only the lowest rank without an error includes the details, so that they appear once.
             is_reporter = all_ranks.index([]) == self.rank
             raise pytest.UsageError(
                 f"rank {rank} cannot read its tests{':' if is_reporter else ''}\n{error if is_reporter else ''}"
@@ -196,13 +208,17 @@ class Rank:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
-        """Run one test under its time limit, agree on the verdict with the other ranks, and report it."""
+        """Run one test under its time limit, agree on the verdict with the other ranks, and report it.
+
+        The events tell the pytest process that has launched the ranks, if any, that the test began and how it ended.
+        """
         self.write_event(case=self.nodeids[item])
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
         self.set_timeout(time_limit_s(item), item.nodeid)
         reports, subtests = self.run(item, nextitem)
         outcome = self.agree_on_verdict(item, reports, subtests)
         comm = item.stash.get(COMM, None)
+        # After a failure, messages may still be pending on the test's communicator.
         if comm and outcome != FAILED:
             comm.Free()
         self.set_timeout(START_LIMIT_S, f"what follows {item.nodeid}")
@@ -246,7 +262,10 @@ class Rank:
         return None
 
     def exchange_example(self, item: pytest.Item, outcome: Outcome, failure: str) -> set[Outcome]:
-        """Return the outcomes that an example of hypothesis has had on the ranks (a collective call)."""
+        """Return the outcomes that an example of hypothesis has had on the ranks (a collective call).
+
+        `failure` is this rank's error text, if any, to be printed if the other ranks do not arrive.
+        """
         problems = [Problem(self.rank, "call", "", "", failure)] if failure else []
         return self.exchange(item, problems, example=outcome)[1]
 
@@ -259,6 +278,7 @@ class Rank:
         examples. `problems` are printed if the other ranks do not arrive.
         """
         case = zlib.crc32(item.nodeid.encode())
+        # With MAX, a negated value yields the minimum, and one flag per outcome yields the set of outcomes.
         maxima = array("q", [verdict, -verdict, case, -case, *(each is example for each in Outcome)])
         request = keep_alive(self.verdicts.Iallreduce(MPI.IN_PLACE, maxima, MPI.MAX), maxima)
         self.wait_for_all(request, problems, item.nodeid)
@@ -285,7 +305,7 @@ class Rank:
         ]
         problems += [self.describe_problem(report, report.when) for report in reports if not report.passed]
         is_unanimous, examples = self.exchange(item, problems, verdict=local_verdict)
-        while examples:  # other ranks have drawn more of them
+        while examples:  # other ranks are still running examples of hypothesis: match their all-reduces
             is_unanimous, examples = self.exchange(item, problems, verdict=local_verdict)
         if is_unanimous:
             return local_verdict
@@ -322,7 +342,11 @@ class Rank:
     # Hangs and timeouts
 
     def wait_for_all(self, request: MPI.Request, problems: list[Problem], nodeid: str) -> None:
-        """Wait for the other ranks without spinning. After a failure or a skip, end the job if they do not come."""
+        """Wait for the other ranks without spinning. After a failure or a skip, end the job if they do not come.
+
+        `problems` are this rank's failures and skips. If it has only skipped, it probes this node's other ranks by a
+        signal, and extends the deadline while one replies that it is still computing.
+        """
         # The ranks give up one after the other, so that only the first prints its report.
         grace_s = GRACE_S + 2 * STACKS_S * self.rank
         deadline = time.monotonic() + grace_s
@@ -343,7 +367,10 @@ class Rank:
             pause_s = min(2 * pause_s, 0.002)
 
     def abort_job(self, text: str) -> None:
-        """Report `text`, have this node's other ranks dump their stacks, and abort the job."""
+        """Report `text`, have this node's other ranks dump their stacks, and abort the job.
+
+        The text goes to a file for the pytest process that has launched the ranks, or else to standard error.
+        """
         if self.folder:
             (self.folder / f"failed-{self.rank}").write_text(text)
         else:
@@ -354,7 +381,11 @@ class Rank:
         self.world.Abort(1)
 
     def set_timeout(self, seconds: float, what: str) -> None:
-        """Restart the timer: after `seconds`, this process reports its stack and exits. `what` names the activity."""
+        """Restart the timer: after `seconds`, this process reports its stack and exits. `what` names the activity.
+
+        The stack goes to a file in `folder` if a parent pytest process has launched the ranks, and else to the
+        terminal. SIGALRM then kills the process, even inside an MPI call.
+        """
         if self.folder:
             faulthandler.dump_traceback_later(seconds, file=self.stacks)
         # Every rank has its stacks written before the first one ends, since mpiexec then kills the others.
@@ -367,7 +398,10 @@ class Rank:
             self.timer.start()
 
     def report_hang(self, seconds: float, what: str) -> None:
-        """Print the main thread's stack in a single write, bypassing pytest's capture."""
+        """Print the main thread's stack in a single write, bypassing pytest's capture.
+
+        The activity `what` has exceeded its limit of `seconds`. The frames of pytest's own code are left out.
+        """
         frame = thread_frames()[threading.main_thread().ident or 0]
         stack = [each for each in traceback.extract_stack(frame) if not any(part in each.filename for part in PYTESTS)]
         text = f"\nRank {self.rank} of {self.size} is still at {what} after {seconds:g} s:\n"
@@ -375,7 +409,10 @@ class Rank:
         os.write(self.terminal, text.encode())
 
     def write_event(self, **fields: Any) -> None:
-        """Append an event to the file that the starter reads. Only rank 0 of a started job has that file."""
+        """Append a line of JSON to the file from which the pytest process that launched the ranks reads their progress.
+
+        Only rank 0 has that file, and no rank does under the user's own mpiexec.
+        """
         if self.events:
             self.events.write(json.dumps(fields, default=str) + "\n")
 
@@ -383,7 +420,10 @@ class Rank:
 
     @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_runtestloop(self) -> Generator[None, object, object]:
-        """After the last test, wait until the next higher rank has finished its session."""
+        """After the last test, wait until the next higher rank has finished its session.
+
+        The ranks thus finish in descending order, so that rank 0 can combine the others' coverage data.
+        """
         done = yield
         self.finished = True  # otherwise no rank receives the message of pytest_sessionfinish
         if self.rank < self.size - 1:
@@ -392,7 +432,7 @@ class Rank:
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
-        """Let the next lower rank finish its session."""
+        """Let the next lower rank finish its session. Rank 0 comes last, to combine the others' coverage data."""
         if self.finished and self.rank > 0:
             keep_alive(self.verdicts.isend(None, self.rank - 1))
 

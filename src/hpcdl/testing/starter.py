@@ -33,6 +33,7 @@ class Starter:
     def __init__(self, config: pytest.Config) -> None:
         """Set up the plugin with no mpiexec jobs yet, and decide whether jobs may start ahead of their tests."""
         self.config = config
+        # The mpiexec job for each number of ranks, and how many of them may run at once.
         self.rank_jobs: dict[int, RankJob] = {}
         self.jobs = 1
         self.sizes: list[int] = []
@@ -46,14 +47,21 @@ class Starter:
         return counts(self.config, mark)
 
     def communicator(self, item: pytest.Item) -> NoReturn:
-        """Fail the test: it has requested `comm` too late to be run on ranks."""
+        """Fail a test that requests the fixture `comm` only at run time: this process is not an MPI rank.
+
+        Tests are assigned to mpiexec jobs during collection, by their arguments and marks.
+        """
         pytest.fail(
             f"{item.name} is not known to need ranks: name comm among its arguments, or mark it ranks(n)", False
         )
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec."""
+        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec.
+
+        Also record each MPI test's time limit. Raise UsageError now if there is no mpiexec, or if such a test needs a
+        fixture that exists only in this process.
+        """
         for item in items:
             if ranks_of(item):
                 refuse_plugin_objects(self.config, item)
@@ -82,6 +90,7 @@ class Starter:
             return None
         item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
         if size not in self.rank_jobs or not self.rank_jobs[size].covers(item):
+            # Tests are sorted by number of ranks, so smaller jobs are over. One new job runs the rest of this size.
             self.end(size)
             items = item.session.items
             rest = [other for other in items[items.index(item) :] if ranks_of(other) == size]
@@ -105,7 +114,10 @@ class Starter:
         return hasattr(self.config, "workerinput")
 
     def run_ahead(self, current: pytest.Item) -> None:
-        """Start the jobs of upcoming tests early, until `ranks_jobs` of them are running."""
+        """Start the jobs of upcoming tests early, until `ranks_jobs` of them are running.
+
+        There is one mpiexec job for each number of ranks, in ascending order. `self.jobs` holds that ini setting.
+        """
         items = current.session.items
         running = 0
         for size in (size for size in self.sizes if size >= ranks_of(current)):
@@ -165,11 +177,13 @@ class RankJob:
 
     def reports(self, item: pytest.Item) -> list[pytest.TestReport]:
         """Wait for the ranks' verdict on a test, and return its reports. If the job has died, they are a failure."""
+        # First wait for the job to begin any test, so that its start-up does not count against this test's limit.
         self.wait(lambda: bool(self.started), START_LIMIT_S)
         self.wait(lambda: item.nodeid in self.verdicts, item.stash[LIMIT_S] + START_LIMIT_S)
         self.waiting.remove(item.nodeid)
         if item.nodeid not in self.verdicts:
             return self.failure_reports(item, self.describe_crash(item))
+        # The job's last test also fails if the ranks then exit badly.
         if not self.waiting and (problem := self.check_exit()):
             return self.failure_reports(item, problem)
         return self.verdicts[item.nodeid]
@@ -183,7 +197,7 @@ class RankJob:
         ]
 
     def wait(self, condition: Callable[[], bool], limit_s: float) -> None:
-        """Read events until the condition holds or the job has ended. After `limit_s` seconds, kill the job."""
+        """Read rank 0's progress reports until the condition holds or the job has ended. Kill it after `limit_s`."""
         deadline = time.monotonic() + limit_s
         while True:
             ended = self.job.process.poll() is not None  # checked first, so that its last events are read
@@ -195,7 +209,10 @@ class RankJob:
             time.sleep(0.05)  # the ranks may need this core
 
     def read_events(self) -> None:
-        """Read the new complete lines of the events file. It is reopened each time, for network file systems."""
+        """Read the new complete lines of the events file. It is reopened each time, for network file systems.
+
+        Rank 0 appends a line of JSON when a test begins ("case") and one with its reports when it ends ("verdict").
+        """
         with suppress(FileNotFoundError), open(self.folder / "events", "rb") as file:
             file.seek(self.events_offset)
             for line in file:

@@ -80,7 +80,10 @@ class Rule(NamedTuple):
 
     @property
     def key(self) -> tuple[object, ...]:
-        """The case that this rule applies to: (collective, nodes, dtype, kind)."""
+        """The case that this rule applies to: (collective, nodes, dtype, kind).
+
+        `nodes` has the number of ranks on each node. `kind` is the arrays' memory: a rank's own, shared, or a GPU's.
+        """
         return self[:4]
 
     def algorithm(self, nbytes: int) -> str | None:
@@ -132,7 +135,11 @@ class Table:
         return f"The tuning table {self.source} ({self.made['date']}, {self.made['mpi']} on {self.made['host']})"
 
     def rule(self, collective: str, nodes: tuple[int, ...], dtype: str, kind: str) -> Rule | None:
-        """Return the rule for this case, falling back to the rule for float32, or None if there is neither."""
+        """Return the rule for this case, falling back to the rule for float32, or None if there is neither.
+
+        A rule names the fastest algorithm for each size. `nodes` has the number of ranks on each node, and `kind` is
+        the arrays' memory: "private" to each rank, "shared" within the node, or "device".
+        """
         rules = {rule.key: rule for rule in self.rules}
         return rules.get((collective, nodes, dtype, kind)) or rules.get((collective, nodes, "float32", kind))
 
@@ -148,6 +155,7 @@ class Table:
             {**rule._asdict(), "sizes": [{"from_bytes": start, "algorithm": name} for start, name in rule.sizes]}
             for rule in self.rules
         ]
+        # Format 1 has link costs and rules; format 2 adds the CUDA IPC results, and format 3 the topology.
         links = {name: link._asdict() for name, link in self.fitted.items()}
         format_name = WITH_TOPOLOGY if self.topology else WITH_IPC if self.ipc else FORMAT
         topology_entry = {"topology": str(self.topology)} if self.topology else {}
@@ -255,6 +263,8 @@ def parse(text: str, source: str = "?") -> Table:
             )
         raise ValueError(f'it lacks "format": "{FORMAT}"')
     try:
+        # "made": where and when it was measured. "links": the alpha-beta-gamma costs inside a node, between nodes
+        # and in shared memory. "rules": the fastest algorithms. Format 2 adds "cuda_ipc", and format 3 "topology".
         made = data["made"] | {key: str(data["made"][key]) for key in ("date", "host", "mpi")}
         fitted = {name: Link(*(float(link[key]) for key in Link._fields)) for name, link in data["links"].items()}
         rules = [_parse_rule(**entry) for entry in data["rules"]]
@@ -304,6 +314,7 @@ def _parse_rule(collective: str, nodes: Any, dtype: str, kind: str, sizes: Any, 
     _check_nodes(label, nodes)
     if collective not in COLLECTIVES or dtype not in TYPES or kind not in KINDS:
         raise ValueError(f"{label}: unknown collective, type or kind of array")
+    # `memory=True` assumes that a node's ranks share memory, so that the algorithms that need it are accepted.
     shape = Shape(tuple(nodes), memory=True)
     thresholds = [(each["from_bytes"], each["algorithm"]) for each in sizes]
     for _, name in thresholds:
@@ -354,7 +365,7 @@ def sizes_of(measured: Measured) -> list[tuple[int, str]]:
     """
     times: dict[int, dict[str, float]] = {}
     for name, points in measured.items():
-        if name in FOR_COMPARISON:
+        if name in FOR_COMPARISON:  # the library's own collective, measured only as a baseline
             continue
         for nbytes, seconds in points:
             times.setdefault(nbytes, {})[name] = seconds

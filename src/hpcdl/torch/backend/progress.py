@@ -78,6 +78,7 @@ class Task:
         if any_gpu_in_use():
             steps, self.devices = on_devices(steps, *tensors)
         self._steps = steps
+        # Add the entry's optional last field: when the rank stopped computing to wait for it, or 0 until then.
         operation[NEEDED:] = operation[NEEDED:] or [0]
         self.operation = operation
         self.timeout_s = timeout_s
@@ -89,7 +90,8 @@ class Task:
         """Start the task's timeout, now that all earlier tasks of its queue have ended."""
         self.deadline = time.monotonic() + self.timeout_s
         self.has_begun = True
-        self.operation[WAITS] = self.operation[BEGAN]  # the caller may be blocked on a future, unseen
+        # Tell the hang watchdog that it has been awaited since its call: a wait on a future cannot be observed.
+        self.operation[WAITS] = self.operation[BEGAN]
 
     def awaited(self, limit_s: float | None) -> None:
         """Record for the watchdog that a thread now waits for the task, for `limit_s` or until it completes."""
@@ -102,11 +104,11 @@ class Task:
         """Release what an abandoned task holds. This does nothing for a collective; messages override it."""
 
     def lost(self, channel: Counted) -> RankEndedError | None:
-        """Return the watchdog's error if a rank that this task needs has left."""
+        """Return the error that the watchdog thread has set for the group if a rank has exited, or None."""
         return channel.verdict if isinstance(channel.verdict, RankEndedError) else None
 
     def begin(self) -> None:
-        """Run the steps up to their first request. An error is kept for `ended` to raise."""
+        """Run the operation's generator up to its first request. An error is kept for `ended` to raise."""
         try:
             with without_dispatch_modes():
                 self.go_on_from(next(self._steps, None), None)
@@ -116,7 +118,7 @@ class Task:
                 raise  # the user's Ctrl-C
 
     def go_on_from(self, awaited: Awaited | None, error: BaseException | None) -> None:
-        """Continue an operation whose steps have already begun: they wait for `awaited`, or have raised `error`.
+        """Take over an operation whose generator has already run: it waits for `awaited`, or has raised `error`.
 
         The error is kept for `ended` to raise; an interrupt such as Ctrl-C is kept as a DistBackendError.
         """
@@ -127,7 +129,12 @@ class Task:
         )
 
     def ended(self, lane: Lane, patience_ns: int) -> bool:
-        """Run the steps until a request is still pending after `patience_ns`. Return whether the task has ended."""
+        """Advance the operation's generator, and return whether it has ended. Raise its error if it fails.
+
+        The generator yields requests. `lane`, the task's queue, tests each, for up to `patience_ns`; the first that is
+        still pending ends this call.
+        """
+        # The progress thread has a current CUDA device of its own.
         if self.devices and engine.is_current():
             self.devices[0].use()  # MPI's calls and the future's callbacks would else open GPU 0
         if not self.has_begun:
@@ -153,6 +160,7 @@ class Task:
         with self._lock:
             self.done = True
             callbacks, self._callbacks = self._callbacks, []
+        # Release the generator and its buffers, unless the task failed half-way and MPI may still write to them.
         if self not in _abandoned:
             self._steps, self._awaited = _NO_STEPS, None
         for callback in callbacks:
@@ -172,7 +180,7 @@ class Task:
         return bool(self._callbacks)
 
     def waits_for(self) -> str:
-        """Describe the call and the ranks that it waits for."""
+        """Describe the call and the ranks that it waits for, for the message of a timeout."""
         return "\n".join([self.operation[ABOUT].call, *self.missing(self.operation)])
 
 
@@ -183,7 +191,7 @@ class MessageTask(Task):
     """The record by which the watchdog reports that the peer has left."""
 
     def lost(self, channel: Counted) -> RankEndedError | None:
-        """Return the watchdog's error if the peer has left."""
+        """Return the error that the watchdog thread has set if this message's peer has exited, or None."""
         return self.pending.error if self.pending else None
 
     def around(self, outer: Callable[[Steps], Steps]) -> None:
@@ -202,11 +210,12 @@ class MessageTask(Task):
 
     def left(self) -> None:
         """After a `wait(timeout)` has given up, clear the watchdog's record of it, unless another wait goes on."""
+        # Only a wait without a limit of its own sets the deadline.
         if self.deadline == math.inf:
             self.operation[WAITS] = 0
 
     def close(self) -> None:
-        """End its steps, which cancels a receive."""
+        """Close the generator of an abandoned send or receive, which cancels a pending receive."""
         self._steps.close()
 
 
@@ -228,14 +237,15 @@ class Lane:
         self.health = health
         self.tasks: deque[Task] = deque()
         self.moves = 0
-        """A count of steps, by which callers see progress."""
+        """Grows whenever a request completes or advances, so that callers can tell progress from idling."""
         self.waiting = 0
         """The number of threads that wait for its tasks, and drive them."""
         self._lock = threading.RLock()
+        # The thread that is running the tasks, or 0; and the time from which the progress thread may take over.
         self._owner = self._neglected_ns = 0
 
     def put(self, task: Task) -> None:
-        """Queue a task after the earlier ones."""
+        """Queue a task after the earlier ones. If a callback of this queue's tasks adds it, run it now instead."""
         if self.health.broken:
             raise DistBackendError(self.health.broken)
         if self._owner != get_ident():
@@ -247,7 +257,10 @@ class Lane:
         self.wait(task)
 
     def reserve(self) -> bool:
-        """Return whether the lane is empty and usable. If so, it runs nothing until this thread calls `release`."""
+        """Try to take exclusive use of the queue, so that this thread can begin an operation without queueing it.
+
+        Return False if it has tasks, is in use, or its process group has failed. After True, call `release`.
+        """
         if not self._lock.acquire(blocking=False):
             return False
         if self.tasks or self._owner or self.health.broken:
@@ -257,17 +270,18 @@ class Lane:
         return True
 
     def release(self) -> None:
-        """End the exclusive use of the lane that `reserve` has granted to this thread."""
+        """End the exclusive use of the queue that `reserve` has granted to this thread."""
         self._owner = 0
         self._lock.release()
 
     def advance(self, patience_ns: int = 0) -> None:
         """Run the queued tasks in order until one has to wait. Do nothing if another thread is running them.
 
-        The C kernel may wait up to `patience_ns` for each request.
+        A request of the C extension may block for up to `patience_ns`; an MPI request is only tested.
         """
         if not self._lock.acquire(blocking=False):
             return
+        # Nonzero if this call is nested in another of the same thread, as from a task's callback.
         outer_owner = self._owner
         self._owner = get_ident()
         try:
@@ -279,9 +293,9 @@ class Lane:
             self._lock.release()
 
     def has_passed(self, awaited: Awaited, patience_ns: int) -> bool:
-        """Return whether a task's request is complete, and count any progress in `moves`.
+        """Return whether a task's request is complete. Increment the counter `moves` if it has made any progress.
 
-        A request of the C kernel may wait up to `patience_ns`.
+        A request of the C extension (`Queued`) may block for up to `patience_ns`; an MPI request is only tested.
         """
         if isinstance(awaited, Queued):
             is_complete = awaited.Test(patience_ns)
@@ -326,20 +340,27 @@ class Lane:
         return True
 
     def _abandon(self, task: Task) -> None:
-        """Keep a failed task alive, as MPI may still write to its buffers, and record it as unfinished."""
+        """Keep a failed task alive, as MPI may still write to its buffers, and record it as unfinished.
+
+        The communicator's state keeps the sequence number of the first operation that this rank has given up.
+        """
         _abandoned.append(task)
         self.health.channel.unfinished = self.health.channel.unfinished or task.operation[NUMBER]
 
     def wait(self, task: Task, limit_s: float | None = None) -> bool:
-        """Drive the lane until the task is complete. Return False if `limit_s` passes first."""
-        need(task.operation)
+        """Run the queued tasks on this thread until `task` is complete. Return False if `limit_s` passes first.
+
+        Between polls it also advances the rank's other operations in flight, and backs off while none makes progress.
+        """
+        need(task.operation)  # for traces: the rank stops computing here
         deadline = math.inf if limit_s is None else time.monotonic() + limit_s
         backoff = None
         self.waiting += 1
         try:
             while not task.done:
                 moves_before = self.moves
-                # Wait in the kernel, as a turn of this loop takes as long as a short call. The engine must not stall.
+                # Block briefly in the C extension, as a turn of this loop takes as long as a short collective. The
+                # progress thread (`engine`) only polls, since it serves other operations too.
                 self.advance(0 if (backoff and backoff.is_long) or engine.is_current() else KERNEL_WAIT_NS)
                 if task.done:
                     break
@@ -354,7 +375,10 @@ class Lane:
         return True
 
     def start(self, *, at_once: bool) -> None:
-        """Have the progress engine drive the lane while no thread waits for it: at once, or if none comes soon."""
+        """Register this queue with the progress thread (`engine`), which advances it while no thread waits for it.
+
+        That begins now if `at_once`, and else after NEGLECTED_NS, since the caller often comes to wait by itself.
+        """
         if self._owner == get_ident():  # in a callback, whose task has run already
             return
         if at_once or self not in in_flight:
@@ -372,7 +396,7 @@ class Lane:
         """
         tasks = self.tasks.copy()
         for task in tasks:
-            need(task.operation)
+            need(task.operation)  # for traces: the rank stops computing here
         if len(tasks) == 1 and not (self._owner or task.devices) and task.operation[ABOUT].nbytes <= QUICK_BYTES:
             self.advance(KERNEL_WAIT_NS)
             self._leave_if_empty()
@@ -380,7 +404,11 @@ class Lane:
             engine.hurry(self)
 
     def drive(self) -> bool:
-        """Advance for the progress engine, and return whether anything moved."""
+        """Advance the queued tasks without blocking, and return whether any made progress.
+
+        The progress thread (`engine`) calls this, and so does a thread that waits for some other operation. The latter
+        leaves tasks with callbacks to the progress thread, and alerts that if it is standing by (`attended`).
+        """
         moves_before = self.moves
         tasks = self.tasks.copy()
         if not engine.is_current() and any(task.has_callbacks for task in tasks):
@@ -393,13 +421,16 @@ class Lane:
         return self.moves != moves_before
 
     def _leave_if_empty(self) -> None:
-        """Remove the lane from the progress engine if it has no tasks; put it back if one was queued meanwhile."""
+        """Remove an empty queue from `in_flight`, the progress thread's work; put it back if a task came meanwhile."""
         if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # another thread has just queued one
             in_flight[self] = None
             engine.alert()
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether no thread waits for the lane, and the delay that `start` has set is over."""
+        """Return whether the progress thread should take over: no thread waits, and the delay set by `start` is over.
+
+        `before_ns` belongs to the interface of all operations in flight, and is not needed here.
+        """
         return not self.waiting and now() > self._neglected_ns
 
     def abort(self, why: str) -> None:

@@ -53,6 +53,7 @@ class GroupWork(Work):
         """Let torch's `wait_tensor` on an output wait for this work. torch does that only for its backends in C++."""
         dense = [each for each in tensors_in(self._outputs) if each.layout is torch.strided]
         self._tracked = [(each.untyped_storage().data_ptr(), each) for each in dense]
+        # torch registers works by storage, so `_untrack` must know all tasks that write to each.
         for address, tensor in self._tracked:
             _tracked.setdefault(address, []).append(self._task)
             track_work(tensor, self)
@@ -90,10 +91,12 @@ class GroupWork(Work):
         """
         if not self._task.done:
             limit_s = timeout.total_seconds() if timeout > NO_LIMIT else None
+            # Tell the hang watchdog of this wait; `left` takes that back for a send or receive.
             self._task.awaited(limit_s)
             if not self._lane.wait(self._task, limit_s):
                 self._task.left()
                 raise DistBackendError(f"not complete after {limit_s:g} s, and still running: {self._task.waits_for()}")
+        # Drop the reference that torch holds for `wait_tensor`.
         if self._tracked:
             self._untrack()
         if self._task.error is not None:
@@ -180,6 +183,7 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is
         # DDP waits for its futures only at the end of backward, which needs the core until then.
         if work._task.done:
             continue
+        # `hurry` has the progress thread advance the work's queue continuously; `start` only registers it there.
         if not in_backward():
             work._lane.hurry()
         elif is_for_ddp:
@@ -193,7 +197,10 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is
 
 
 def _complete(work: GroupWork) -> None:
-    """Drive one of DDP's works to its end, just before DDP would block on its future."""
+    """Drive one of DDP's works to its end, just before DDP would block on its future.
+
+    If an outer backward pass is still running, do not block it: leave the work to the progress thread.
+    """
     if running_node() is None:
         work._lane.wait(work._task)
     else:  # only the inner pass of a reentrant checkpoint has ended

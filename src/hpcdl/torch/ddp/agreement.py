@@ -109,6 +109,7 @@ class StatusExchange:
         self._count += 1
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = [getattr(status, name) for name in FIELD_NAMES]
+        # One code per parameter, nonzero if it has a gradient. The message is: fields, negated fields, codes.
         usage = [
             code + NEW_GRADIENT if code and index in new_gradients else code for index, code in enumerate(status.usage)
         ]
@@ -118,6 +119,7 @@ class StatusExchange:
         lowest = Status(*[-each for each in maxima[len(scalars) : FLAGS]])
         global_status = GlobalStatus(*maxima[: len(scalars)], lowest=lowest)
         global_status.usage = maxima[FLAGS:]
+        # `in_step` marks an error that all ranks raise, so the communicator stays usable.
         if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
@@ -136,7 +138,7 @@ class StatusExchange:
         if status.reduces:
             length = min(SAMPLE_ELEMENTS, parameter.numel())
             sample = parameter.detach().as_strided(size=[length], stride=[1])
-            status.sample = crc32(lent(as_bytes(sample).cpu()).data)
+            status.sample = crc32(lent(as_bytes(sample).cpu()).data)  # `lent` gives a NumPy view
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:

@@ -136,9 +136,10 @@ class Bucket:
         ]
 
     def restore_storage(self, *, copy: bool) -> None:
-        """Point the bucket at `plan_memory` again, if torch has moved its storage. With `copy`, keep its values.
+        """Point the bucket back at the memory that its persistent all-reduce uses, if torch has moved its storage.
 
-        torch moves the whole storage to shared memory when one gradient is sent to another process.
+        torch moves the whole storage to shared memory when one gradient is sent to another process. With `copy`, the
+        current values are kept. The parameters' views and `.grad` are pointed back too.
         """
         if self.plan_memory is None or self.flat.data_ptr() == self.plan_memory.data_ptr():
             return
@@ -158,7 +159,7 @@ class Bucket:
         Dense gradients of the bucket's type take one fused copy; the slots of all others go to `store_gradient`.
         Parameters without a gradient are skipped unless `will_reduce`, when their slots must be zeroed.
         """
-        self.restore_storage(copy=True)
+        self.restore_storage(copy=True)  # in case torch has moved the bucket to shared memory
         dtype = self.flat.dtype
         targets: list[_CachedSlot] = []
         gradients: list[Tensor] = []
@@ -174,7 +175,7 @@ class Bucket:
         if targets:
             torch._foreach_copy_([target.view for target in targets], gradients)
         for _, parameter, view, _, alias in targets:
-            # The program may have modified the alias while it was the gradient of an earlier step.
+            # `alias` is a cached `view.detach()`. The user may have modified it while it was an earlier step's `.grad`.
             parameter.grad = alias if alias.is_set_to(view) and not alias.requires_grad else view.detach()
 
 

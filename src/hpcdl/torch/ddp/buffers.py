@@ -30,7 +30,11 @@ class Buffers:
         self._are_plain = True
 
     def checksum(self) -> int:
-        """Return a checksum of the buffers' names, shapes and types, for the ranks to compare before `broadcast`."""
+        """Return a checksum of the buffers' names, shapes and types, for the ranks to compare before `broadcast`.
+
+        It is recomputed only when a shape or type changes. For `broadcast`, also keep the list of buffers, and whether
+        all are ordinary dense tensors that can be written to (`_are_plain`).
+        """
         self._tensors = self._wrapped.buffers()
         if (shapes := [(each.shape, each.dtype) for each in self._tensors]) != self._shapes:
             kinds = self._kinds()
@@ -40,7 +44,10 @@ class Buffers:
         return self._checksum
 
     def broadcast(self, *, same_layout: bool) -> None:
-        """Give all ranks the root's buffers (a collective call). `same_layout`: all ranks had the same `checksum`."""
+        """Give all ranks the root's buffers (a collective call). `same_layout`: all ranks had the same `checksum`.
+
+        If they differ, or one is not an ordinary dense tensor, `_common` first finds those that can be broadcast.
+        """
         tensors = self._tensors if same_layout and self._are_plain else self._common()
         self._tensors = []
         if tensors:

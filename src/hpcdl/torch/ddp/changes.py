@@ -88,7 +88,7 @@ class Changes:
         return known is not None and known == self._describe(parameter)
 
     def may_have_new(self) -> bool:
-        """Return whether the model has a trainable parameter without a bucket. Unlike `find`, ignore conversions."""
+        """Return whether the model has a trainable parameter without a bucket. Unlike `find`, ignore changed types."""
         known = self._descriptions
         return any(each.requires_grad for each in self.source.parameters() if id(each) not in known)
 
@@ -97,6 +97,7 @@ class Changes:
 
         It runs in every step, so the cheapest checks come first.
         """
+        # One quick check that no known parameter has changed its type or layout; `is_covered` checks a single one.
         if self._are_unconverted() and not self.may_have_new():
             return []
         if all(self.is_covered(each) for each in self.source.parameters() if each.requires_grad):

@@ -54,15 +54,20 @@ class BucketReducer(BucketReduction):
         self.parameter_hooks.add(parameter for _, parameter in named)
 
     def begin_backward(self, *_: object) -> None:
-        """Queue `_end_backward` for the end of the running backward pass. Later calls in the same pass do nothing."""
+        """Queue `_end_backward` for the end of the running backward pass. Later calls in the same pass do nothing.
+
+        First abort the reduction of an earlier pass that raised, and run the features' `before_pass` callbacks.
+        """
         if self.final_callback() is not None:
             return
         self.prepare_pass()
         for extension in self.extensions.before_pass:
             extension(self)
+        # Reduce outside `no_sync()`, if `require_backward_grad_sync` is set now or was set during forward.
         will_reduce = self.sync.enabled and (self.sync.required or self.sync.requested)
         callback = partial(self._end_backward, will_reduce=will_reduce)
         at_the_end_of_backward(callback)
+        # Only autograd holds the callback, so this reference dies when the pass ends, even by an exception.
         self.final_callback = weakref.ref(callback)
         self._reduction_pending = will_reduce
 
@@ -79,15 +84,18 @@ class BucketReducer(BucketReduction):
         self = reference()
         if self is None:  # the wrapper was dropped
             return
+        # No end-of-backward callback is queued yet, so this is the pass's first gradient.
         if self.final_callback() is None:
             self._on_first_gradient(parameter)  # which may make new buckets
         index = self.index_of.get(id(parameter))
         if index is None:
             return
         self._new_gradients.add(index)
+        # There is a scheduler only if all-reduces overlap backward. A gradient too late for its bucket is sent later.
         scheduler = self.scheduler
         if scheduler and scheduler.started and scheduler.arrived_after_start(index):
             return
+        # Small gradients wait for one fused copy per bucket.
         if not self._small_gradients.defer_copy(index, parameter.grad):
             self._store_gradient(index)
         if scheduler and self._reduction_pending and scheduler.count_gradient(index):
@@ -101,7 +109,10 @@ class BucketReducer(BucketReduction):
             self.begin_backward()
 
     def _store_gradient(self, index: int) -> None:
-        """Copy the gradient of the parameter with this index into its bucket, by way of `Slot.store_gradient`."""
+        """Copy the gradient of the parameter with this index into its bucket, by way of `Slot.store_gradient`.
+
+        `classify` notes whether its later gradients can wait for a fused copy. The extension handles sparse gradients.
+        """
         slot = self.slots[index]
         self._small_gradients.classify(index, slot)
         self.extensions.store_gradient(slot, self._reduction_pending)

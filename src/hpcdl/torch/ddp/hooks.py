@@ -38,6 +38,10 @@ class AllReduce:
     def __init__(
         self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], wire_dtype: torch.dtype | None, *, average: bool
     ) -> None:
+        """Configure the all-reduce of gradient buckets; `bind` then plans it.
+
+        `wire_dtype` is a 16-bit type in which gradients are sent between nodes. On a single node it is not used.
+        """
         self.wire_dtype = wire_dtype if wire_dtype and spans_nodes(comm) else None
         self.algorithm = algorithm
         self.requested_dtype = wire_dtype
@@ -46,7 +50,10 @@ class AllReduce:
         self.op = "mean" if average else "sum"
 
     def bind(self, buckets: Sequence[Bucket]) -> None:
-        """Plan the all-reduce of these buckets (a collective call)."""
+        """Create the persistent collectives (plans) that all-reduce these buckets (a collective call).
+
+        With `wire_dtype` they send 16 bits between nodes. Also decide whether ranks may start buckets in any order.
+        """
         self._half_precision: list[HalfPrecisionAllReduce] = []
         self._plans: list[Plan] = []
         if self.wire_dtype:
@@ -117,6 +124,7 @@ class CommHook:
     """Adapts a hook in torch's form: `function(state, bucket)` returns the reduced tensor, or a future of it."""
 
     def __init__(self, state: Any, function: Callable[[Any, GradBucket], Any]) -> None:
+        """Wrap a user's communication hook, which is called as `function(state, bucket)`, as in torch's DDP."""
         self._state = state
         self._function = function
 
@@ -161,9 +169,15 @@ class HalfPrecisionAllReduce:
         *,
         average: bool,
     ) -> None:
+        """Plan a reduce-scatter in the node, an all-reduce of each shard in the 16-bit `dtype`, and an all-gather.
+
+        It is a collective call. The shard is divided by `_divisor` before it is rounded, and the result is multiplied
+        by `_factor`.
+        """
         from hpcdl.runtime.compile.relay import UNSCHEDULED, relayed
 
         intra_node, inter_node, algorithm = _two_levels(comm, algorithm)
+        # `plan_memory` is where the collectives work, even if torch later moves the storage of `flat`.
         memory = bucket.flat if bucket.plan_memory is None else bucket.plan_memory
         self._flat = bucket.flat
         self._shard = memory[hpcdl.share(len(memory), intra_node)]
@@ -172,10 +186,12 @@ class HalfPrecisionAllReduce:
         # The mean travels even if the sum is wanted, since a sum might overflow 16 bits.
         self._factor = 1 if average else comm.size
         if algorithm in UNSCHEDULED:
+            # No fixed message pattern was named, as with "auto": send the ranks' values only, never a partial sum.
             self._divisor = intra_node.size
             op = "mean"
             algorithm = of_raw_terms(self._half_shard, inter_node, algorithm)
         else:
+            # Follow the named pattern, such as a ring: add in float32, and round each partial sum that is sent.
             self._divisor = comm.size
             op = "sum"
             algorithm = relayed(algorithm)
@@ -187,7 +203,11 @@ class HalfPrecisionAllReduce:
         self.plans = [_label_for_trace(bucket, plan) for plan in plans]
 
     def stages(self) -> Iterator[Plan]:
-        """Yield the three collectives, and convert the shard between them."""
+        """Yield the reduce-scatter in the node, the 16-bit all-reduce between nodes, and the all-gather in the node.
+
+        The caller completes each before taking the next. This rank's shard is divided before it is rounded, so that the
+        mean travels and cannot overflow; `_factor` turns that into the sum if one is wanted.
+        """
         reduce_scatter, allreduce, allgather = self.plans
         yield reduce_scatter
         self._half_shard.copy_(self._shard.div_(self._divisor))
@@ -201,7 +221,11 @@ class HalfPrecisionAllReduce:
 def _two_levels(
     comm: MPI.Intracomm, algorithm: str | Callable[..., Any]
 ) -> tuple[MPI.Intracomm, MPI.Intracomm, str | Callable[..., Any]]:
-    """Return the ranks that sum in full precision, those that then sum in 16 bits, and the latter's algorithm."""
+    """Return the ranks that sum in full precision, those that then sum in 16 bits, and the latter's algorithm.
+
+    These are a node's ranks and their peers on the other nodes, for "by_node" and for algorithms without a fixed
+    message pattern (UNSCHEDULED). Any other runs among all ranks, and the first group is then this rank alone.
+    """
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.compile.relay import UNSCHEDULED
 
@@ -212,6 +236,7 @@ def _two_levels(
         outer, between_nodes = resolve(algorithm)
         if outer == "by_node" and intra_node.size > 1:
             return intra_node, inter_node, between_nodes
+    # `other` creates the communicator once, and caches it with `comm` under this name.
     single_rank = channel(comm).other("alone", lambda: cast("MPI.Intracomm", comm.Split(color=comm.rank)))
     return single_rank, comm, algorithm
 
@@ -231,6 +256,7 @@ def node_communicators(comm: Any) -> tuple[MPI.Intracomm, ...]:
     """
     from hpcdl.comm.channel import channel
 
+    # The state cached on `comm`: the ranks of each node, those of this node, and derived communicators by name.
     state = channel(comm)
     same_size = len({len(node) for node in state.nodes}) == 1
     color = state.node[0] if same_size else comm.rank

@@ -32,7 +32,10 @@ def _can_divert(reducer: BucketReducer) -> bool:
 
 
 def report_late_gradients(reducer: BucketReducer, status: Status) -> None:
-    """Record in this rank's status any gradients that arrived after their bucket's all-reduce had started."""
+    """Record in this rank's status any gradients that arrived after their bucket's all-reduce had started.
+
+    Each such parameter counts as having a dense gradient. The ranks then exchange the status, and reduce them apart.
+    """
     for index in _diverted_indices(reducer):
         status.late = True
         status.usage[index] = DENSE

@@ -187,6 +187,7 @@ class Reducer(overflow.ScaledReducer):
 
         If there were, it is a collective call.
         """
+        # `changes` tracks which parameters have a bucket, and with what type and layout.
         if self.changes is None:
             return False
         changed = self.changes.find()
@@ -194,6 +195,7 @@ class Reducer(overflow.ScaledReducer):
             return False
         rebuild.check_same_changes(self, changed)
         self._rebuild(self.changes, changed)
+        # Record the new state as the one to compare with, and notify the wrapper.
         self.changes.cover(list(self.named))
         self.on_change(changed)
         return True
@@ -226,12 +228,18 @@ def _restore_storage(reducer: Reducer, _: GlobalStatus) -> None:
 
 
 def _report_buffers(reducer: Reducer, status: Status) -> None:
-    """Add a checksum of the buffers' names, shapes and types to the status."""
+    """Add a checksum of the module buffers' names, shapes and types to the status that the ranks exchange.
+
+    If it is the same on all ranks, the buffers can be broadcast without comparing them one by one.
+    """
     if reducer.buffers and status.reduces:
         status.buffers = reducer.buffers.checksum()
 
 
 def _broadcast_buffers(reducer: Reducer, global_status: GlobalStatus) -> None:
-    """Give all ranks the root's buffers (a collective call)."""
+    """Give all ranks the root's buffers (a collective call).
+
+    These are the module's buffers. All ranks have the same shapes if their highest and lowest checksums are equal.
+    """
     if reducer.buffers:
         reducer.buffers.broadcast(same_layout=global_status.buffers == global_status.lowest.buffers)

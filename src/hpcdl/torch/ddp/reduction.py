@@ -77,7 +77,10 @@ class BucketReduction:
             self.scheduler.reset()
 
     def reduce(self) -> None:
-        """Reduce all gradients now, inside or outside a backward pass (a collective call)."""
+        """Reduce all gradients now, inside or outside a backward pass (a collective call).
+
+        `before_pass` are the callbacks that prepare a pass, such as the one that gives new parameters their buckets.
+        """
         if not self._reduction_pending:  # otherwise these have run when backward began
             for extension in self.extensions.before_pass:
                 extension(self)
@@ -100,6 +103,7 @@ class BucketReduction:
         if not any(should_skip(self, global_status) for should_skip in self.extensions.skip_sum):
             self._sum_buckets(remaining)
         if self.scheduler:
+            # Remember how many gradients each parameter got, to know when its bucket is full in later passes.
             self.scheduler.learn_counts()
         for extension in self.extensions.after_sum:
             extension(self, global_status)
@@ -133,13 +137,15 @@ class BucketReduction:
         """
         status.started = bool(self.scheduler and self.scheduler.started)
         status.usage = [parameter.grad is not None for _, parameter in self.named]
+        # Features such as loss scaling add their fields here, and check the combined status at the end.
         for extension in self.extensions.before_exchange:
             extension(self, status)
         global_status = self._status_exchange.exchange(
             status, self._new_gradients, compare_parameters=self.compare_parameters
         )
         if status.reduces:
-            # A pass of torch.autograd.grad accumulates no gradient, so it leaves a request for a reduction open.
+            # A forward pass requests a reduction. That is fulfilled only if some rank has a new gradient, which a pass
+            # of torch.autograd.grad does not accumulate.
             if self._new_gradients or max(global_status.usage, default=0) >= NEW_GRADIENT:
                 self.sync.requested = False
             self._new_gradients = set()

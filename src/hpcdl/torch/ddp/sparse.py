@@ -66,7 +66,10 @@ class SparseGradients:
                 status.usage[index] += len(indices)  # one row of indices for each sparse dimension
 
     def exchange_touched_rows(self, reducer: BucketReducer, global_status: GlobalStatus) -> None:
-        """For each gradient that was sparse on any rank, find the rows that any rank has touched (collective)."""
+        """For each gradient that was sparse on any rank, find the rows that any rank has touched (collective).
+
+        Such gradients were all-reduced as dense tensors. These masks of rows allow making them sparse again.
+        """
         local_indices = self._local_indices
         self._local_indices = {}
         self._touched = {}

@@ -152,6 +152,7 @@ class TiedEmbeddings:
             return
         for index, table in self._tables.items():
             assert reducer.scheduler
+            # It has not started here, but may have elsewhere: save the gradient, since some rows may be needed again.
             if not reducer.scheduler.has_started(index):
                 self.save_sent_gradient(reducer, table.bucket)
             table.changed = changed_rows(_local_gradient(reducer, index, table), table.sent)
@@ -161,6 +162,7 @@ class TiedEmbeddings:
 
         If they differ and one has already started, abort the reduction and raise MismatchError.
         """
+        # The maximum and the minimum over the ranks of a checksum of those embeddings.
         if global_status.tables != global_status.lowest.tables:
             self._tables = {}
             if global_status.provisional:
@@ -175,9 +177,11 @@ class TiedEmbeddings:
         """
         for index, table in list(self._active_tables(reducer).items()):
             (slot,) = table.bucket.slots
+            # The early all-reduce had only the output layer's gradient; `changed` marks the rows altered since.
             rows = hpcdl.allreduce(table.changed, reducer.control_comm, op="max").nonzero()[:, 0]
             table.misses = table.misses + 1 if len(rows) > MOST_ROWS * len(slot.view) else 0
             if len(rows):
+                # Repeat some rows to round the length up, since each distinct length needs its own all-reduce plan.
                 rows = torch.cat([rows, rows[: padding(len(rows))]])
                 values = _local_gradient(reducer, index, table)[rows].contiguous()
                 op = reducer.allreduce.op
@@ -187,7 +191,10 @@ class TiedEmbeddings:
         self.set_gradients(reducer)
 
     def set_gradients(self, reducer: ScaledReducer) -> None:
-        """Make `.grad` of each tied embedding whose all-reduce started early a view of its bucket again."""
+        """Make `.grad` of each tied embedding whose all-reduce started early a view of its bucket again.
+
+        Autograd has accumulated outside the bucket meanwhile. `provisional` holds the indices of those parameters.
+        """
         if reducer.scheduler is None:
             return
         for index in reducer.scheduler.provisional:

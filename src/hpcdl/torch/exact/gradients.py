@@ -95,6 +95,11 @@ class ExactGradients:
         compare_parameters: bool = True,
         algorithm: Any = "auto",
     ) -> None:
+        """Create the fixed-point gradient sums, and the check that all ranks hold the same model (collective).
+
+        `audit` is the fraction of micro-batches (parts) that a second rank recomputes, to detect silent corruption.
+        `among` is a group whose members may change; without it, all ranks of `comm` start from rank 0's model.
+        """
         from mpi4py import MPI
 
         comm = comm or MPI.COMM_WORLD
@@ -103,6 +108,7 @@ class ExactGradients:
         self.seed = seed
         self.audit = audit
         self.steps = 0
+        # Whether the current part is only being recomputed, and the parts that this rank has added to the sum.
         self.again = False
         self.counted: list[int] = []
         self.weight = 0.0
@@ -144,6 +150,7 @@ class ExactGradients:
                     n for n in audited if n in disputed or position in auditors(owners[n], len(members), self.steps)
                 ]
                 local = sorted({*self.counted, *checked})
+                # If forward changes parameters, an idle rank must run it too, or its model would fall behind.
                 if not local and self._repeats:
                     local = [0]
                 hashes = {part: [0] * len(sums.named) for part in audited if part in local}
@@ -156,9 +163,12 @@ class ExactGradients:
                     self._hashes = hashes.get(part)
                     self.again = owners[part] != position
                     yield given[part]
+                    # Undo what the micro-batch did to the model's custom buffers; the mean change is applied at the
+                    # end.
                     changes = self._guard.custom_buffers.take()
                     sums.add_changes({} if self.again else changes)
                     sums.end_part(counts=not self.again)
+                    # A buffer that changes for the first time is classified by repeating the micro-batch, uncounted.
                     for _ in self._guard.custom_buffers.examine():
                         seed_all(seed)
                         self._hashes = None
@@ -174,7 +184,7 @@ class ExactGradients:
                 done = done and all(
                     self._audit_part(part, members, owners[part], hashes.get(part), disputed) for part in audited
                 )
-        sums.hand_over()
+        sums.hand_over()  # sets `.grad`, and updates the buffers
         self.weight = sums.weight()
         self.steps += 1
 
@@ -191,11 +201,17 @@ class ExactGradients:
             self._sums.weigh(float(count))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state that a checkpoint needs to resume bitwise identically on any number of ranks."""
+        """Return the state that a checkpoint needs to resume bitwise identically on any number of ranks.
+
+        "grids" are the fixed-point scales of the tensors, and "seconds" each rank's estimated time per micro-batch.
+        """
         return {"version": VERSION, "steps": self.steps, "grids": [*self._sums.grids], "seconds": {**self._seconds}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a `state_dict()`. ValueError if it has a newer format, or is of another model."""
+        """Resume from a `state_dict()`. ValueError if it has a newer format, or is of another model.
+
+        It restores the step count, each tensor's fixed-point scale ("grids"), and each rank's time per micro-batch.
+        """
         version_of(state, "the state of ExactGradients")
         if len(state["grids"]) != len(self._sums.grids):
             raise ValueError(
@@ -208,7 +224,11 @@ class ExactGradients:
         self._guard.is_first_step = True
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> WholeSums:
-        """Create the fixed-point accumulators, on the model's device if the all-reduce can use it."""
+        """Create the fixed-point accumulators, on the model's device if the all-reduce can use it.
+
+        Gradients of up to SHORT elements stay floats until the step's scale is known. `in_memory` lets the ranks of a
+        single node add their sums directly in shared memory.
+        """
         # The fault-tolerant all-reduce supports only host memory, and the native one may too.
         make = HostSums if among or algorithm == "native" else sums_for
         return make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
@@ -225,7 +245,10 @@ class ExactGradients:
             yield
 
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
-        """Move a new gradient into the sums while it is still in the CPU's cache, and hash it if it is audited."""
+        """Move a new gradient into the sums while it is still in the CPU's cache, and hash it if it is audited.
+
+        `number` is the parameter's index. A micro-batch that is only being recomputed (`again`) is not added.
+        """
         assert parameter.grad is not None
         if self._hashes is not None:
             self._hashes[number] = crc32(floats(parameter.grad).data, self._hashes[number])
@@ -239,6 +262,7 @@ class ExactGradients:
         Return False if the micro-batches must be computed again: a rank was lost, the model check needs it, or a
         fixed-point scale does not fit the gradients.
         """
+        # One all-reduce with "max" carries it all: `-parts` yields the minimum, and each rank fills only its own time.
         times = [seconds * (rank == self._among.rank) for rank in range(max(self._among.members) + 1)]
         message = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
         if not self._among.reduce(message, "max"):
@@ -251,6 +275,7 @@ class ExactGradients:
             raise in_step(MismatchError(f"{problem}: all must pass the whole batch, split identically"))
         if not parts:
             raise ValueError("a batch must have at least 1 part, got 0")
+        # Update each rank's estimated time by a geometric moving average.
         for rank, measured_s in enumerate(maxima[: len(times)]):
             if estimate_s := self._seconds.get(rank, measured_s):
                 # The decay ensures that an idle rank eventually gets a part again.
@@ -260,7 +285,12 @@ class ExactGradients:
         return self._check_state(state, parts) and self._sums.fit(maxima[len(times) :], parts)
 
     def _check_state(self, state: Summary, parts: int) -> bool:
-        """Check that all ranks hold the same model. Return False if the micro-batches must be computed again."""
+        """Check that all ranks hold the same model. Return False if the micro-batches must be computed again.
+
+        That is so if forward has changed parameters, which all ranks must then show to do identically, or if a rank was
+        lost. With audits, a rank whose model differs from the majority's is faulty: `among.part` raises its error on
+        all ranks, or excludes it from a group that can shrink.
+        """
         among = self._among
         if self._guard.needs_repetition(state, parts) and not self._repeats:
             self._repeats = True
@@ -288,6 +318,7 @@ class ExactGradients:
             range(len(members)) if part in disputed else sorted({owner, *auditors(owner, len(members), self.steps)})
         )
         ranks = [members[position] for position in positions]
+        # Gather by summing: each rank that computed it fills its own row with a 1 and its gradients' hashes.
         table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
         if local is not None and self._among.rank in ranks:
             table[ranks.index(self._among.rank)] = [1, *local]
@@ -306,5 +337,6 @@ class ExactGradients:
                 f"rank {self._among.rank} on {gethostname()}{others} has silent data corruption: in step "
                 f"{self.steps + 1} gradients of {self._sums.named[number][0]} differed"
             )
+        # Raise a faulty rank's error on all ranks, or exclude that rank from a group that can shrink.
         self._among.part(error)
         return not faulty
