@@ -153,7 +153,8 @@ ALIASES = {
 def resolve(name: str) -> tuple[str, str]:
     """Split an algorithm's name or alias into its hierarchy (by_node, by_master or "") and its flat algorithm.
 
-    Raises ValueError for an unknown name.
+    A hierarchy reduces within each node first, and runs the flat algorithm between the nodes. Raises ValueError for an
+    unknown name.
 
     >>> resolve("hierarchical:rabenseifner"), resolve("by_master"), resolve("tree")
     (('by_node', 'folded'), ('by_master', 'ring'), ('', 'tree'))
@@ -279,6 +280,7 @@ def find(
 
     Raises ValueError for an unknown name, or if it does not support `size` ranks. By default all ranks are on one node.
     """
+    # scan and exscan have their own algorithms, the prefix sums in PREFIX.
     if collective in SCANS:
         if not isinstance(algorithm, str) or (prefix_name := ALIASES.get(algorithm, algorithm)) not in PREFIX:
             raise ValueError(f"{algorithm} does not support {collective}; its schedules are {', '.join(PREFIX)}")
@@ -286,9 +288,10 @@ def find(
     if callable(algorithm):
         user_defined = _user_algorithm(algorithm)
         if collective != "allreduce":
-            _check_owners(user_defined, size, collective)
+            _check_owners(user_defined, size, collective)  # each element must end up reduced on exactly one rank
         return user_defined
     name = algorithm
+    # A hierarchical algorithm runs a flat one between the nodes, so the limits on size apply to the number of nodes.
     hierarchy, flat = resolve(algorithm)
     found = FLAT[flat]
     participants = size

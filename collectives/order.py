@@ -24,6 +24,7 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
     the same rank as without it. Scans, users' functions and algorithms in which every rank sends to every other are
     returned unchanged.
     """
+    # `own` marks a user's function. A built-in algorithm without `stages`, its traffic pattern, is all-to-all.
     if order is None or collective in SCANS or algorithm.own or FLAT[resolve(algorithm.name)[1]].stages is None:
         return algorithm
 
@@ -39,4 +40,5 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
         places = {rank: place for place, rank in enumerate(group)}
         return ((places[ranks[place]], piece) for place, piece in algorithm.owners(ranks, span, part))
 
+    # `gather` generates the reduce-scatter. `in_order` would promise that it leaves block r at index r.
     return replace(algorithm, gather=gather, owners=owners if algorithm.owners else None, in_order=False)

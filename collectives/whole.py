@@ -92,6 +92,7 @@ def program(
         group = (*group[root:], *group[:root])
         me = (me - root) % size
 
+    # `gather` generates the reduce-scatter's rounds, and returns the span that this rank has then fully reduced.
     reducing, finished = drain(algorithm.gather(group, me, span))
     if collective == "allreduce":
         return RankSchedule(reducing, finished, mirror(reducing))
@@ -99,6 +100,7 @@ def program(
     redistribution = _redistribution_round(algorithm, group, me, span, finished, receivers, edges)
     if collective in ("reduce_scatter", "reduce"):
         return RankSchedule(reducing, finished, [redistribution] if redistribution else [])
+    # An all-gather is a reduce-scatter run backwards, and a broadcast is a reduce run backwards.
     return RankSchedule([], Span(span.lo, span.lo), mirror([*reducing, redistribution]))
 
 

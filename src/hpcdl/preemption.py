@@ -82,10 +82,11 @@ class Preemption:
         """Store the communicator and the signals to catch. Nothing is installed until the block is entered."""
         self._comm = comm
         self._signals = signals
+        # For each signal, its earlier Python handler and C sigaction.
         self._previous: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
         self._received = 0
         """The first signal that this rank has received, or 0."""
-        self._plan: Plan | None = None
+        self._plan: Plan | None = None  # the persistent all-reduce of signals, while inside the block
 
     def __enter__(self) -> Preemption:
         """Install the signal handlers, and start the first all-reduce of received signals (a collective call).
@@ -109,12 +110,13 @@ class Preemption:
         except (TypeError, ValueError) as error:
             install_error = error
         try:
-            finish(agree(ranks, "preemption", install_error))
+            finish(agree(ranks, "preemption", install_error))  # raises on all ranks if any has an error
+            # A communicator of its own, so that these all-reduces need no order with the program's collectives.
             self._wire: MPI.Intracomm = ranks.wire.Dup()
             self._message = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
             self._plan = plan_allreduce(self._message, self._wire, op="max")
             assert self._plan.about is not None
-            self._plan.about.call = "stop() of hpcdl.preemption"
+            self._plan.about.call = "stop() of hpcdl.preemption"  # its name in stall reports
             self._start_round(inside=True)
         except BaseException:
             self._restore()
@@ -122,7 +124,11 @@ class Preemption:
         return self
 
     def __call__(self) -> bool:
-        """Return whether the ranks must stop. This is a collective call, with the same result on all ranks."""
+        """Return whether the ranks must stop. This is a collective call, with the same result on all ranks.
+
+        It completes the all-reduce of received signals that the previous call started, and starts the next, which
+        overlaps the training step. So the answer is one call late.
+        """
         if self._plan is None:
             raise RuntimeError("stop() must be called inside the block: with hpcdl.preemption(comm) as stop: ...")
         if self.reason is None:
@@ -166,6 +172,7 @@ class Preemption:
         self._request.wait()
         encoded, inside = self._message.tolist()
         if encoded:
+            # The maximum of (size - rank) * CODES + signal: the lowest rank that has received one.
             ranks_from_end, signal_number = divmod(encoded, CODES)
             rank = self._wire.size - ranks_from_end
             hostname = self._wire.bcast(host(), rank)
@@ -175,7 +182,11 @@ class Preemption:
         return bool(inside)
 
     def _install(self) -> None:
-        """Install the signal handlers. Raise ValueError or TypeError if the signals cannot be caught."""
+        """Install the signal handlers. Raise ValueError or TypeError if the signals cannot be caught.
+
+        Also patch multiprocessing to start children with these signals blocked, since SLURM sends them to every
+        process, and DataLoader workers must outlive them.
+        """
         start: Any = BaseProcess.start
         self._start = start
         # A plain function binds to the process; our bound method would not receive it as an argument.
@@ -195,14 +206,14 @@ class Preemption:
             if each == signal.SIGINT:
                 raise ValueError("SIGINT is Ctrl-C and remains KeyboardInterrupt: use SIGTERM, SIGUSR1 or others")
             action = ctypes.create_string_buffer(SIGACTION_BYTES)
-            libc.sigaction(int(each), None, action)
+            libc.sigaction(int(each), None, action)  # save the C handler, such as MPICH's, which Python cannot see
             try:
                 signal.signal(each, self._on_signal)
             except OSError:
                 raise ValueError(f"{each.name} cannot be caught: use SIGTERM, SIGUSR1 or others") from None
             signal.siginterrupt(each, False)  # restart system calls, so that file I/O is not interrupted
             self._previous.setdefault(each, (handler, action))
-            if each in _early_signals:
+            if each in _early_signals:  # it arrived before this block
                 _early_signals.remove(each)
                 self._on_signal(each, None)
 

@@ -106,7 +106,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Time the candidate algorithms at each size and for each kind of array, and save the winners in the tuning table.
 
-    All ranks measure, and rank 0 prints and writes. Return 1 if an algorithm gave a wrong result, and otherwise 0.
+    All ranks measure, and rank 0 prints and writes. Return 1 if an algorithm gave a wrong result, and otherwise 0. The
+    kinds are "private" (ordinary host arrays), "shared" (in a node's shared memory), "device" (GPU arrays sent as
+    messages or by NCCL) and "ipc" (GPU arrays over CUDA IPC). The table also gets the latency and bandwidth of the
+    links, for the cost model.
     """
     from mpi4py import MPI
 
@@ -121,8 +124,8 @@ def run(arguments: argparse.Namespace) -> int:
     file = Path(arguments.output) if arguments.output else tuning.default_path()
     old_table = prepare(comm, arguments, file)
     hpcdl.zeros(1, dtype, comm)  # the first allocation finds out whether shared memory works
-    world_channel = channel(comm)
-    shape = world_channel.shape
+    world_channel = channel(comm)  # the package's state for this communicator
+    shape = world_channel.shape  # the ranks per node, and whether they can share memory
     cluster.check_topology(arguments.topology, [shape.sizes])
     requested_kinds = HOST if arguments.buffers in (None, "both") else (arguments.buffers,)
     kinds = [kind for kind in HOST if kind in requested_kinds and (kind == "private" or shape.memory)]
@@ -154,7 +157,8 @@ def run(arguments: argparse.Namespace) -> int:
             on_gpu = None if kind in HOST else gpu
             seconds = remaining_s / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
-            # radix is only a candidate if the array is short enough to be sent with the consistency check.
+            # The algorithm radix sends its data inside the messages by which the ranks check that they make the same
+            # call, so it is only a candidate if the array is short enough for that.
             names = tuple(
                 name
                 for name in names
@@ -223,7 +227,7 @@ def usable_gpu(comm: MPI.Intracomm, arguments: argparse.Namespace, allowed: tupl
     # The default table may also be read on nodes with real GPUs, so it must not get an emulator's times.
     if any(watched(comm).allgather(is_emulated(gpu.model))) and not watched(comm).bcast(arguments.output):
         raise Refused("the times of an emulated GPU do not go into your own table: name another with --output")
-    check_sizes(comm, arguments, PINNED_ARRAYS)
+    check_sizes(comm, arguments, PINNED_ARRAYS)  # host memory, for the pinned staging copies
     check_device_memory(comm, gpu, arguments.max, device_arrays(BenchOptions([])))
     return gpu
 
@@ -290,7 +294,8 @@ def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: 
 
     The result is only complete on rank 0. It has "inside" and "memory" for messages and shared memory on the largest
     node, and "between" for messages between nodes. A link that these ranks do not have is missing. `largest` caps the
-    array size in bytes.
+    array size in bytes. A link is a latency, a time per byte sent and a time per byte added. `world_channel` tells
+    which ranks share a node.
     """
     from mpi4py import MPI
 
@@ -306,6 +311,7 @@ def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: 
         node_links["inside"] = tuning.fit(
             sample_costs(node, options._replace(algorithms=modelled_algorithms(node.size)), message_sizes)
         )
+        # The shared-memory all-reduce, if this node can run it, on both ordinary arrays and shared ones.
         if serves("shared", "allreduce", channel(node).shape, "private"):
             node_links["memory"] = tuning.fit(
                 chain(*(sample_costs(node, options._replace(buffers=kind), message_sizes) for kind in HOST))
@@ -326,6 +332,8 @@ def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: 
 
 def modelled_algorithms(size: int) -> list[str]:
     """Return the message-based all-reduces for `size` ranks whose time the cost model predicts well."""
+    # The candidates for ordinary host arrays on one node without shared memory. BY_RULE marks those that the model
+    # misjudges.
     names = candidates("allreduce", Shape((size,), memory=False), "private")
     return [name for name in names if entry_of(name).auto is not Auto.BY_RULE]
 
@@ -359,12 +367,16 @@ def format_row(kind: str, nbytes: int, times: Mapping[str, float]) -> str:
 
 
 def summary(rules: Sequence[tuning.Rule], fitted: Mapping[str, Link]) -> Iterator[str]:
-    """Yield the closing lines: which algorithm `auto` will use from which size, and each link's latency and rates."""
+    """Yield the closing lines: which algorithm `auto` will use from which size, and each link's latency and rates.
+
+    "A flag in memory" is the latency of shared memory: the time to see a flag that another rank has set.
+    """
     for rule in rules:
         steps = [f"{name} from {show_bytes(start)}" for start, name in rule.sizes]
         yield f"{rule.kind} arrays: {', '.join(steps)}"
     unit = {"inside": "a message in a node", "between": "a message between nodes", "memory": "a flag in memory"}
     for name, link in fitted.items():
+        # beta is the link's seconds per byte moved, gamma those per byte added, and alpha its latency.
         rates = [
             f"{what} at {1e-9 / cost:.3g} GB/s" for what, cost in (("moved", link.beta), ("added", link.gamma)) if cost
         ]

@@ -41,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
     ranks = arguments.ranks
     if arguments.compiled:
         return run_compiled(arguments)
-    if arguments.collective in PAIRWISE:
+    if arguments.collective in PAIRWISE:  # gather, scatter and all-to-all have no schedule
         raise Refused(f"--collective {arguments.collective} requires --compiled")
     if algorithm in ("auto", "shared"):
         raise Refused(
@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if ranks > MOST_RANKS:
         raise Refused(f"verify takes at most {MOST_RANKS:,} ranks, got {ranks:,}")
-    elements = ranks * (2 * ranks + 1 if arguments.n is None else arguments.n)
+    elements = ranks * (2 * ranks + 1 if arguments.n is None else arguments.n)  # by default each rank has 2 * ranks + 1
     if elements > MOST_ELEMENTS:
         remedy = "use fewer ranks or a smaller --n"
         raise Refused(f"verify takes at most {MOST_ELEMENTS:,} elements on all ranks, got {elements:,}: {remedy}")
@@ -75,7 +75,8 @@ def run_compiled(arguments: argparse.Namespace) -> int:
     """Run hpcdl verify --compiled: verify the code that an algorithm is compiled to, instead of its schedule.
 
     Print what was proved, with a count for each compiled form. Return 0 if the code is correct and 1 if not. Raise
-    Refused if the arguments are invalid or too large.
+    Refused if the arguments are invalid or too large. In the output, a script is the list of messages and local
+    operations that a rank's schedule is compiled to, and a plan is a persistent collective.
     """
     from hpcdl.runtime.compile.signature import ROOTED
     from hpcdl.runtime.proof.cases import WITH_COUNTS, has_other_choice, prove_algorithm
@@ -105,7 +106,7 @@ def run_compiled(arguments: argparse.Namespace) -> int:
         raise Refused(str(error)) from error
     name = algorithm if isinstance(algorithm, str) else find(algorithm).name
     properties = "every term once and in order, no data race, no deadlock"
-    if collective in WITH_COUNTS:
+    if collective in WITH_COUNTS:  # alltoallv and the other collectives with a count for each rank
         print(f"a call of {collective} on host arrays is not proved: it can take a fast path that runs no script")
         print(f"the scripts of {name} on {ranks} ranks, which its plans and GPU arrays run, have {properties}")
     elif name == "auto" and has_other_choice():
@@ -132,4 +133,5 @@ def check_size(requested: Schedule) -> None:
             messages //= 2
     if messages > MOST_MESSAGES:
         raise Refused(f"verify takes at most {MOST_MESSAGES:,} messages, but {what} sends about {messages:,}")
+    # Estimate 100 bytes for each element on each rank, and 200 for each message.
     check_memory(f"the proof of {what}", 100 * size * requested.n + 200 * messages, "use fewer ranks or a smaller --n")

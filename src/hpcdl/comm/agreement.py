@@ -56,11 +56,13 @@ def wait_for_check(
     """Wait until the ranks have compared their calls. Raise MismatchError on all ranks if the calls differ.
 
     Each rank contributes a hash of its call, whose low WHERE_BITS say in which kind of memory its array lies. Return
-    the lowest and the highest of these values, which can differ only in those bits.
+    the lowest and the highest of these values, which can differ only in those bits. `check` is that comparison, started
+    in the C kernel, and `call` describes this rank's call for the error. This generator yields requests for the caller
+    to complete.
     """
     if check.state == PENDING:
-        yield channel.waiting(channel.port, check)
-    operation[CHECKED] = check.met_ns
+        yield channel.waiting(channel.port, check)  # the port is the kernel's queue of this communicator's calls
+    operation[CHECKED] = check.met_ns  # for the flight recorder: when all ranks had arrived
     lowest = check.lowest
     highest = check.highest
     if (lowest ^ highest) >> WHERE_BITS:

@@ -45,7 +45,11 @@ class Launch(NamedTuple):
 
 
 def classify(environ: Mapping[str, str] = os.environ) -> Launch:
-    """Return this process's launcher. A SLURM job's name is not used, since users also name jobs bash."""
+    """Return this process's launcher. A SLURM job's name is not used, since users also name jobs bash.
+
+    The result also has the job's size, this process's rank and the process management interface, as far as the
+    environment gives them.
+    """
     if not _detect(environ):
         return Launch(UNKNOWN)
 
@@ -54,18 +58,20 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
         return next((int(environ[name]) for name in names if environ.get(name, "").isdecimal()), None)
 
     # torchrun comes first: any variables of srun or mpiexec then describe torchrun's process, not this one.
+    # The command hpcdl run sets that variable too, but repeats its value in OWN_RUN_ID.
     if environ.get("TORCHELASTIC_RUN_ID") not in (None, environ.get(OWN_RUN_ID)):
         return Launch(TORCHRUN, number("WORLD_SIZE"), number("RANK"))
     if "OMPI_COMM_WORLD_RANK" in environ:
         return Launch(OPEN_MPI, number("OMPI_COMM_WORLD_SIZE"), number("OMPI_COMM_WORLD_RANK"), "pmix")
     if "PMI_RANK" in environ:
         size, rank = number("PMI_SIZE"), number("PMI_RANK")
+        # MPICH's and Intel's mpiexec (Hydra) set MPI_LOCALNRANKS; srun's pmi2 plugin does not.
         if "PMI_JOBID" in environ and "MPI_LOCALNRANKS" not in environ:
             return Launch(SRUN, size, rank, "pmi2")
         intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
         return Launch(INTEL if intel else HYDRA, size, rank, "pmi1")
     step, size = number("SLURM_STEP_ID"), number("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
-    if step is not None and step not in NO_STEPS:
+    if step is not None and step not in NO_STEPS:  # NO_STEPS: the IDs of the batch script and salloc's shell
         return Launch(SRUN, size, number("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
     if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
         return Launch(OPEN_MPI, None, number("PMIX_RANK"), "pmix")

@@ -62,7 +62,7 @@ class Message:
         for _ in range(SPIN_POLLS):
             if test():
                 return
-        backoff = Backoff()
+        backoff = Backoff()  # from here on, yield or sleep between polls, and check for errors
         while not self.Test():
             backoff.pause()
 
@@ -174,8 +174,12 @@ def start_check(
 
     The ranks compare `check_value`, a hash of the call. `program` begins with that check, and goes on to move the data
     in `buffers`; with None only the check runs. The call's sequence number is stored in `operation`, its flight
-    recorder entry. The kernel returns when the call has ended, or nothing has moved for `patience_ns`.
+    recorder entry. The kernel returns when the call has ended, or nothing has moved for `patience_ns`. `channel` is the
+    state of the communicator, and its `port` the kernel's queue of its calls. A program is a compiled list of
+    instructions for the kernel.
     """
+    # On one node the ranks compare in shared memory (`board`), without a program. Otherwise they exchange messages,
+    # which need a scratch buffer.
     if program is None and channel.board is None:
         program = channel.only_check
         nbytes = channel.check.scratch_bytes

@@ -51,7 +51,10 @@ class Memory(mmap.mmap):
     """The processes of the communicator for which it was allocated, by rank."""
 
     def file(self, rank: int) -> mmap.mmap:
-        """Return the mapping that contains `rank`'s part. In this class, one mapping contains all parts."""
+        """Return the mapping that contains `rank`'s part. In this class, one mapping contains all parts.
+
+        Its counterpart for torch's gradient buckets has one mapping for each rank.
+        """
         return self
 
 
@@ -78,7 +81,7 @@ def unsupported() -> str:
 def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generator[MPI.Request, None, list[str]]:
     """All-gather one string from each rank, truncated to `nbytes`, and return the strings in rank order.
 
-    This generator yields the MPI request for the caller to complete.
+    This generator yields the MPI request for the caller to complete. `wire` is the communicator.
     """
     local_text = np.array([text.encode()], f"S{nbytes}")
     rows = np.zeros(wire.size, f"S{nbytes}")
@@ -104,7 +107,7 @@ def allocate(
 
     This generator yields MPI requests for the caller to complete. Either all ranks of `wire` get their node's `Memory`,
     or all get a message that says why one of them failed. A rank that already knows it cannot take part passes the
-    reason as `problem`.
+    reason as `problem`. `wire` is the communicator, which may span several nodes.
     """
     # Round up to whole pages.
     part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
@@ -143,7 +146,7 @@ def allocate(
         return problem
     memory.ranks = ranks
     memory.part = part
-    memory.token = json.loads(announcements[0])[3]
+    memory.token = json.loads(announcements[0])[3]  # rank 0's random number: the allocation's ID on all nodes
     memory.places = {rank: number * part for number, rank in enumerate(ranks)}
     return memory
 

@@ -55,7 +55,10 @@ class Driven(Protocol):
         """Advance without blocking, and return whether anything moved. Raise nothing but KeyboardInterrupt."""
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether it began before that time, and nobody waits for it."""
+        """Return whether this operation began before the time `before_ns`, and no thread waits for it.
+
+        The progress thread advances such operations in the background.
+        """
 
 
 in_flight: dict[Any, object] = {}
@@ -73,6 +76,7 @@ def drive_all(but: object = None) -> bool:
 
     If there are very many, drive the oldest and a rotating window of the others.
     """
+    # `hidden` has the operations that hpcdl has started by itself, which the user's signal handlers must not interrupt.
     if not hidden:
         return _drive_all(but)
     with signals_postponed():
@@ -87,6 +91,7 @@ def _drive_all(excluded: object) -> bool:
     moved = False
     operations = list(in_flight)
     if len(operations) > 2 * WINDOW:
+        # `_turns` grows by WINDOW at each call. Advancing thousands at every call would take quadratic time.
         window_start = WINDOW + next(_turns) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
         operations = operations[:WINDOW] + operations[window_start : window_start + WINDOW]
     for operation in operations:
@@ -102,6 +107,8 @@ def poll() -> bool:
     A caller that mostly waits, as for data or a GPU, leaves the work to that thread, which then does not delay it.
     """
     moves = 0
+    # At most once in POLL_NS, and for at most TURNS rounds of progress. Without MPI_THREAD_MULTIPLE there is no
+    # progress thread, so any caller polls.
     if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
         while moves < TURNS and turn():
             moves += 1
@@ -110,7 +117,11 @@ def poll() -> bool:
 
 
 def give_way() -> None:
-    """Make the progress thread wake less often for a while, if the caller is computing and cannot call `poll`."""
+    """Make the progress thread wake less often for a while, if the caller is computing and cannot call `poll`.
+
+    That thread advances non-blocking operations in the background, and each of its wake-ups takes the core and the GIL
+    from the computation.
+    """
     if _caller.is_computing():
         engine.computing_ns = now()
 
@@ -120,7 +131,10 @@ class _Caller(threading.local):
     _is_computing = True
 
     def is_computing(self) -> bool:
-        """Return whether this thread has used the processor for most of the recent time."""
+        """Return whether this thread has used the processor for most of the recent time.
+
+        Its CPU time is compared with the wall time at most once in POLLED_NS; in between, the last answer is reused.
+        """
         if (wall_ns := now() - self._wall_ns) > POLLED_NS:
             cpu_ns = time.thread_time_ns() - self._cpu_ns
             self._is_computing = 2 * cpu_ns > wall_ns
@@ -143,6 +157,7 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     That avoids a deadlock: one rank may wait for A then B, another for B then A. A background job sleeps between polls,
     to leave the core to the computation. Once nothing else is in flight, the request's `Wait` takes over.
     """
+    # This thread runs a background job. `nap_s()` is its longest sleep, or 0 once it should wait like any caller.
     if background.nap_s is not None:
         job_backoff = Backoff()
         while nap_s := background.nap_s():
@@ -154,7 +169,7 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
-        engine.attended = True
+        engine.attended = True  # tells the progress thread that it need not advance them
         backoff = backoff or Backoff()
         backoff.pause(drive_all(me) or getattr(awaited, "moved", False))
     awaited.Wait()
@@ -174,25 +189,28 @@ class Engine:
 
     def __init__(self) -> None:
         """Set up the state of the progress thread, which the first `wake` starts."""
-        self.idle = True
+        self.idle = True  # whether the thread must be woken for a new operation
         self.attended = False
         """Set by another thread that drives all calls, so that this one need not."""
-        self.polled_ns = self.computing_ns = 0
+        self.polled_ns = self.computing_ns = 0  # when the rank last called `poll`, and last was seen computing
         self.link_ns = float("inf")
         """The nanoseconds per byte received from other nodes, once long calls have measured that."""
         self.unfinished: dict[object, Callable[[], object]] = {}
-        """By owner, a function that completes its hidden communication before MPI is finalised."""
-        self._asleep = False
+        """By owner, a function that completes its background communication before MPI is finalised."""
+        self._asleep = False  # whether it sleeps without a timeout
         self._stopped = False
         self._lock = threading.Lock()
         self._wakeup = threading.Lock()
         self._wakeup.acquire()  # the thread sleeps on it, which costs half of what an Event does
         self._thread: threading.Thread | None = None
-        self._urgent: set[object] = set()
-        self._jobs: deque[Callable[[], object]] = deque()
+        self._urgent: set[object] = set()  # the operations that the rank is blocked on
+        self._jobs: deque[Callable[[], object]] = deque()  # functions that the thread is to run
 
     def wake(self) -> None:
-        """Start or wake the thread, so that it scans for neglected calls."""
+        """Start or wake the progress thread, so that it advances the non-blocking calls that no thread waits for.
+
+        Without MPI_THREAD_MULTIPLE no thread is started.
+        """
         self.idle = False
         if self._asleep:
             self._signal_wakeup()
@@ -209,7 +227,10 @@ class Engine:
         self._signal_wakeup()
 
     def hurry(self, operation: object) -> None:
-        """Drive an operation continuously until it ends, because the rank is blocked on it and cannot drive it."""
+        """Make the progress thread advance an operation without sleeping, until it ends.
+
+        This is for a rank that is blocked on the operation, but cannot advance it itself.
+        """
         if operation not in self._urgent:
             self._urgent.add(operation)
             self.alert()
@@ -224,7 +245,7 @@ class Engine:
         self.alert()
 
     def is_current(self) -> bool:
-        """Return whether this is the engine's thread, outside a job."""
+        """Return whether the caller is the progress thread. While that runs a queued job, it does not count as such."""
         return self._thread is threading.current_thread()
 
     def stop(self) -> None:
@@ -254,7 +275,8 @@ class Engine:
         """
         scan_s = FIRST_SCAN_S
         while self._jobs or not self._stopped:
-            leave_device_unchosen()  # also after a job that chose one
+            # Never switch this thread back to GPU 0, which would create a CUDA context there. A job may undo this.
+            leave_device_unchosen()
             if self._jobs:
                 if not self._run_job():
                     return
@@ -269,7 +291,7 @@ class Engine:
                 scan_s = LAST_SCAN_S if self.is_polled() else FIRST_SCAN_S
             elif self.idle:
                 self._asleep = True
-                # `wake` may not have seen it asleep.
+                # Check again: a `wake` just before `_asleep` was set has sent no wake-up.
                 if self.idle and not (in_flight or self._jobs or self._stopped):
                     self._wakeup.acquire()
                 self._asleep = False
@@ -307,8 +329,10 @@ class Engine:
             return False
         if self._is_urgent():
             return True
+        # A waiting thread is advancing all operations, or a computing one has just done so by `poll`.
         if self.attended or now() < self.polled_ns + BACKLOG_POLLED_NS:
             return False
+        # While such polls keep coming, step in only for an operation that is so old that they evidently fall behind.
         before_ns = now() - (BACKLOG_NS if self.is_polled() else NEGLECTED_NS)
         return any(each.is_neglected(before_ns) for each in list(in_flight))
 
@@ -324,7 +348,8 @@ class Engine:
         """Advance the operations in flight for as long as they need the progress thread, sleeping between attempts.
 
         It does not sleep while an operation is urgent, and sleeps longer while the rank is computing. No sleep outlasts
-        the time that the link needs for NAP_BYTES, so that the link stays busy.
+        the time that the link needs for NAP_BYTES, so that the link stays busy. An operation is urgent if the rank is
+        blocked on it.
         """
         backoff = Backoff(self._nap, shares_core=True)
         was_urgent = False
@@ -332,6 +357,8 @@ class Engine:
             moved = turn()
             is_urgent = self._is_urgent()
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
+            # Back off from short sleeps, unless nothing has moved and the rank has computed within the last
+            # STAND_IN_NS.
             if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
                 longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)
                 backoff.pause_in_background(moved or is_urgent > was_urgent, longest_s)
@@ -368,7 +395,10 @@ class Sequel:
     """An action that runs once some operations are no longer in flight."""
 
     def __init__(self, operations: Collection[object], action: Callable[[], object]) -> None:
-        """Schedule `action` to run once none of `operations` is in flight, on whichever thread then makes progress."""
+        """Schedule `action` to run once none of `operations` is in flight, on whichever thread then makes progress.
+
+        It registers itself as an operation in flight, so that every waiting thread and the progress thread poll it.
+        """
         self._operations, self._action = operations, [action]
         in_flight[self] = None
         engine.wake()
@@ -388,7 +418,10 @@ class Sequel:
         return True
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether the action is due. No thread ever waits for it."""
+        """Return whether the awaited operations have ended, so that the progress thread should run the action.
+
+        No thread ever waits for the action, so its age, and hence `before_ns`, does not matter.
+        """
         return not any(each in in_flight for each in self._operations)
 
 
@@ -410,7 +443,10 @@ def until(condition: Callable[[], object], check_errors: Callable[[], object]) -
 
 
 def without_blocking(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
-    """Run a blocking MPI call on a new thread, if MPI allows one. Yield requests until it ends; return its result."""
+    """Run a blocking MPI call on a new thread, if MPI allows one. Yield requests until it ends; return its result.
+
+    Meanwhile the caller can advance other operations, and `check_errors` can raise if the collective has failed.
+    """
     if not has_threads():
         return call()
     future: Future[Result] = Future()

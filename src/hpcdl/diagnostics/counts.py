@@ -28,7 +28,8 @@ class Final(NamedTuple):
     def misses(self, number: int, run: int) -> bool:
         """Return whether the departed rank never did its part of operation `number`, or of that plan's run `run`.
 
-        `run` is 0 for a plain call. If the plan's count of runs is unknown, return False.
+        A plan is a persistent collective, known by the number of the operation that created it. `run` is 0 for a plain
+        call. If the plan's count of runs is unknown, return False.
         """
         runs = self.runs.get(str(number))
         return not has_entered(self.last, runs, number, run) and (run == 0 or runs is not None)
@@ -58,7 +59,7 @@ class Counted:
         self.sent, self.received = Counter[int](), Counter[int]()
         """The completed messages of a process group, by peer."""
         self.plans: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._closed: dict[int, int] = {}
+        self._closed: dict[int, int] = {}  # how often each closed plan has run, by its number
 
     def check_errors(self) -> None:
         """Raise the watchdog's error for this communicator, if there is one. Call it regularly while waiting."""
@@ -66,18 +67,26 @@ class Counted:
             raise self.verdict
 
     def plan_runs(self) -> dict[int, int]:
-        """Return how often each plan has run, by the number of the operation that created it."""
+        """Return how often each plan has run, by the number of the operation that created it.
+
+        A plan is a persistent collective. Recently closed ones are included.
+        """
         return self._closed | {plan.number: plan.runs for plan in copied(self.plans) if plan.about}
 
     def final(self, *, is_destroyed: bool = False) -> Final:
-        """Return this rank's counts of operations, plan runs and messages, to announce when it leaves."""
-        last = self.unfinished - 1 if self.unfinished else self.begun
+        """Return this rank's counts of operations, plan runs and messages, to announce when it leaves.
+
+        The others learn from them whether they wait for it in vain. `is_destroyed` says that it leaves by destroying
+        its process group.
+        """
+        last = self.unfinished - 1 if self.unfinished else self.begun  # an abandoned operation does not count
         return Final(last, self.plan_runs(), dict(self.sent), dict(self.received), is_destroyed)
 
     def order(self) -> dict[int, int]:
         """Return the counts that all ranks must advance in the same order: operations under 0, and each plan's runs.
 
-        Plans of gradient buckets are left out, because their thread may run them in any order with other calls.
+        Plans of gradient buckets are left out, because their thread may run them in any order with other calls. A plan
+        is a persistent collective, and its key is the number of the operation that created it.
         """
         plans = [plan for plan in copied(self.plans) if plan.about and plan.about.bucket is None]
         return {0: self.begun} | {plan.number: plan.runs for plan in plans}
@@ -92,7 +101,9 @@ class Counted:
 def steady_order(channel: Counted) -> dict[int, int]:
     """Return a consistent snapshot of `channel.order()`.
 
-    It is empty if the counts keep changing, or if this rank was interrupted, which is reported separately.
+    These are this rank's counts of collectives on a communicator. Other threads may advance them meanwhile, so they are
+    read until two readings agree. The result is empty if they keep changing, or if this rank was interrupted, which is
+    reported separately.
     """
     before = channel.order()
     for _ in range(10):
@@ -103,7 +114,11 @@ def steady_order(channel: Counted) -> dict[int, int]:
 
 
 def cross(mine: dict[int, int], theirs: dict[str, int]) -> bool:
-    """Return whether each of two ranks leads in some count, which proves that they call in different orders."""
+    """Return whether each of two ranks leads in some count, which proves that they call in different orders.
+
+    The counts are of collectives begun on one communicator: plain calls, and the runs of each persistent collective.
+    `theirs` has come as JSON, so its keys are strings.
+    """
     pairs = [(count, theirs[str(key)]) for key, count in mine.items() if str(key) in theirs]
     return any(one > other for one, other in pairs) and any(one < other for one, other in pairs)
 
@@ -117,6 +132,9 @@ def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
 
 
 def name_of(channel: Counted, rank: int) -> str:
-    """Return a rank as reports name it, with its host."""
+    """Return a rank as reports name it, with its host.
+
+    If its rank in COMM_WORLD differs from `rank`, its rank in this communicator, that is named too.
+    """
     peer = channel.peers[rank]
     return f"rank {rank} ({peer.host}{'' if peer.rank == rank else f', of the job {peer.rank}'})"

@@ -106,13 +106,17 @@ def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
     if depth is None:
         frame = _user_frame(frame)
     time = now()
+    # After the call site and the thread come four times: began, ranks' calls compared, waited for since, ended.
     operation = [about, number, run, frame.f_code, frame.f_lasti, get_ident(), time, 0, time, 0]
     keep(operation)
     return operation
 
 
 def need(operation: Operation) -> None:
-    """Record when the rank first stopped computing to wait for an overlapped operation. Others have no such field."""
+    """Record when the rank first stopped computing to wait for an operation that overlaps its computation.
+
+    Only such entries of the flight recorder have the last field, NEEDED, which is 0 until then. Hence the slice.
+    """
     if operation[NEEDED:] == [0]:
         operation[NEEDED] = now()
 
@@ -158,7 +162,11 @@ def copied(things: Iterable[Thing]) -> list[Thing]:
 
 
 def copy_to(other: deque[Operation]) -> None:
-    """Append every new operation to this queue too, in place of any earlier one. A `maxlen` of 0 turns that off."""
+    """Append every new operation to this queue too, in place of any earlier one. A `maxlen` of 0 turns that off.
+
+    This replaces `keep`, the function that adds an entry to the flight recorder. `readers` lists the queue for those
+    who record without it.
+    """
     global keep
     remember, copy = operations.append, other.append
 

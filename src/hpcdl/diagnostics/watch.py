@@ -74,25 +74,25 @@ class Watch:
         """
         self.rank = rank
         self.pid = os.getpid()
-        self.serial = 0
+        self.serial = 0  # counts this process's communicators
         self.host = socket.gethostname().partition(".")[0][:40]
         self.addresses = addresses()
         if not (is_multi_node := spans_nodes(ranks)):
             self.addresses = [*dict.fromkeys([LOOPBACK[":" in self.addresses[0]], *self.addresses])]
         self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of Counted
         self.client = client.Client((self.host, *self.addresses))
-        self.exits = Exits(rank, self.client)
-        self.surveys = Surveys(self.client, self.exits.notices.__contains__)
+        self.exits = Exits(rank, self.client)  # which ranks have ended or died
+        self.surveys = Surveys(self.client, self.exits.notices.__contains__)  # asks ranks how far they have come
         tracer = Tracer(settings.TRACE, rank, self.host) if settings.TRACE else None
-        self.relay = Relay(self.client, self._peers, tracer, ranks)
-        self._waiting_comms: set[str] = set()
-        self._stuck_since: dict[str, float] = {}
+        self.relay = Relay(self.client, self._peers, tracer, ranks)  # sends the trace to rank 0
+        self._waiting_comms: set[str] = set()  # the communicators on which this rank waits in a collective
+        self._stuck_since: dict[str, float] = {}  # by communicator: when a lost rank was first noticed
         self._reported: set[tuple[int, Identity]] = set()  # with the level of the request
         self._reporters: dict[int, int] = {}  # by the checksum of an error's text: the rank that prints it
         self._stop = threading.Event()
         self._reporting = threading.Lock()
         listening = self.addresses if is_multi_node else self.addresses[:1]
-        lifelines = self.exits.lifelines
+        lifelines = self.exits.lifelines  # open connections between ranks, whose closing reveals a death
         self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening, lifelines.keep)
         os.register_at_fork(after_in_child=self._forget)
         os.register_at_fork(after_in_child=lifelines.close_in_child)
@@ -100,7 +100,11 @@ class Watch:
         threading.Thread(target=self._check_regularly, name="hpcdl watch", daemon=True).start()
 
     def card(self) -> str:
-        """Return this watchdog's address and token as JSON, with a new serial number for a new communicator."""
+        """Return this watchdog's address and token as JSON, with a new serial number for a new communicator.
+
+        The ranks exchange these in a communicator's first collective, to query each other's watchdogs later. The rank
+        and serial number of its first rank become the communicator's key.
+        """
         self.serial += 1
         peer = Peer(self.rank, self.host, self.serial, self.server.port, self.server.token, self.addresses)
         return json.dumps(peer, separators=(",", ":"))
@@ -110,24 +114,24 @@ class Watch:
         if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
             self.server.add(self.addresses)  # the launcher may not have announced other hosts or containers
         self.channels.add(channel)
-        self.exits.follow(channel)
+        self.exits.follow(channel)  # remember which of its ranks to notify of this one's exit
 
     # ---- answering -----------------------------------------------------------------------------------------------
 
     def _answer(self, question: Answer) -> Answer:
         """Handle one query from another rank's watchdog, and return the reply. `question["ask"]` is its kind."""
-        self.exits.callers.add(tuple(question.get("host", ())))
+        self.exits.callers.add(tuple(question.get("host", ())))  # no firewall blocks that host
         tracer = self.relay.tracer
         match question["ask"]:
-            case "time":
+            case "time":  # to align the clocks of a trace
                 return tracer.clock() if tracer else {}
             case "trace" if tracer:
                 tracer.write(question["lines"], question["rank"], question["last"])
-            case "state":
+            case "state":  # how far has this rank come in an operation?
                 return self._state(*question["operation"])
-            case "member":
+            case "member":  # does it still watch that communicator?
                 return {"is": self._channel(question["comm"]) is not None and not self._stop.is_set()}
-            case "order":
+            case "order":  # its counts of collectives, to find calls in different orders
                 channel = self._channel(question["comm"])
                 final = self.exits.freed.get(question["comm"])
                 return {
@@ -135,29 +139,33 @@ class Watch:
                     "waits": question["comm"] in self._waiting_comms,
                     "final": final if final and final.is_destroyed else None,
                 }
-            case "fail" if channel := self._channel(question["comm"]):
+            case "fail" if channel := self._channel(question["comm"]):  # make its waits raise an error
                 self.exits.note_ends(lost=question["reason"].get("died", ()))
                 deadlock.fail(channel, question["reason"])
-            case "survey" if channel := self._channel(question["operation"][0]):
+            case "survey" if channel := self._channel(question["operation"][0]):  # query all ranks for the caller
                 return {"lines": self.surveys.shared(channel, tuple(question["operation"]), question["level"])}
-            case "report":
+            case "report":  # print or forward a stall report
                 # On another thread, since a survey takes longer than the client's timeout.
                 self.server.try_thread(self._report, question["request"], question["level"])
-            case "reporter":
+            case "reporter":  # the first rank to claim an error's text prints it
                 return {"rank": self._reporters.setdefault(question["text"], question["for"])}
             case "exiting":
                 return {"is": self.exits.is_exiting}
-            case "left":
+            case "left":  # the final counts of ranks that have ended their program
                 self.exits.take(question["notices"])
-            case "disconnected":
+            case "disconnected":  # ranks whose connections have closed
                 self.exits.note_ends(disconnected=question["ranks"])
-            case "notice":
+            case "notice":  # has that rank announced its exit to this one?
                 rank, notices = question["of"], self.exits.notices
                 return {"notices": {rank: notices[rank]} if rank in notices else {}}
         return {}
 
     def _state(self, key: str, number: int, run: int) -> Answer:
-        """Return whether this rank has entered and completed an operation, its last one, and where it is now."""
+        """Return whether this rank has entered and completed an operation, its last one, and where it is now.
+
+        This answers another rank's query for a stall report. The operation is given by its communicator's `key`, its
+        sequence `number`, and which `run` of a persistent collective it is, or 0.
+        """
         channel = self._channel(key)
         entered = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
         recorded = [each for each in snapshot() if each[ABOUT].comm == key]
@@ -198,6 +206,7 @@ class Watch:
 
         Report those that have stalled, and query the peers to find collectives and messages that can never complete.
         """
+        # By communicator: the oldest operation that is waited for, and the oldest that is no point-to-point message.
         waiting: dict[str, tuple[Operation, float]] = {}
         collectives: dict[str, Operation] = {}
         time_ns = now()
@@ -215,14 +224,14 @@ class Watch:
         for key, (operation, waited_s) in waiting.items():
             if waited_s >= settings.STALL_S > 0:
                 self._stalled(self._channel(key), operation)
-        for text in stalls(self):
+        for text in stalls(self):  # waits for particular ranks, as of a worker for its server
             self._say(text)
             if settings.STALL_ABORT:
                 end_job()
-        self.relay.tick()
+        self.relay.tick()  # send the trace to rank 0
         for channel in channels:
-            self.exits.greet(channel)
-            deadlock.report_interruption(self.client, channel)
+            self.exits.greet(channel)  # contact the neighbours once, to show that no firewall is in the way
+            deadlock.report_interruption(self.client, channel)  # if this rank has left a collective half-way
             if channel.key in collectives:
                 self._check_peers(channel, collectives[channel.key])
         for message, channel in messages:
@@ -230,7 +239,11 @@ class Watch:
                 message.check(channel, self.exits)
 
     def _check_peers(self, channel: Counted, operation: Operation) -> None:
-        """Check whether an operation can never complete, because a rank has ended or is in a different collective."""
+        """Check whether an operation can never complete, because a rank has ended or is in a different collective.
+
+        If so, end the job or make the waiting ranks raise. Besides reading the exit notices that it has received, this
+        rank queries the ranks before it, up to the first that waits too and so does the same.
+        """
         number = operation[NUMBER]
         run = operation[RUN]
         if ended := self.exits.ended_before(channel, number, run):
@@ -245,6 +258,7 @@ class Watch:
                 self._handle_lost_rank(channel, predecessor, f"{DIED}, and is awaited in", operation)
             elif final and final.is_destroyed and final.misses(number, run):
                 self._handle_lost_rank(channel, predecessor, f"{DESTROYED}, and will not enter", operation, raises=True)
+            # Each of the two ranks has begun a collective that the other has not: they call in different orders.
             elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
                 deadlock.report_crossed(self.client, channel, (channel.key, number, run))
             elif isinstance(answer, dict) and not answer["waits"]:
@@ -260,7 +274,7 @@ class Watch:
         ranks raise an error instead, and end the process only if it stays stuck in MPI for STUCK_S.
         """
         if raises or not ends_job():
-            if channel.verdict is None and not operation[ENDED]:
+            if channel.verdict is None and not operation[ENDED]:  # no error has been set for these waits yet
                 text = f"{name_of(channel, rank)} {what} {describe(operation)}"
                 deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
             since = self._stuck_since.setdefault(channel.key, time.monotonic())
@@ -296,14 +310,22 @@ class Watch:
                 end_job()
 
     def _is_new(self, level: int, identity: Identity) -> bool:
-        """Return whether this is the first request at this level to report a stalled operation, and remember it."""
+        """Return whether this is the first request at this level to report a stalled operation, and remember it.
+
+        The levels are those through which a request is forwarded: a rank's own, its host's, and the whole job's.
+        """
         with self._reporting:
             is_new = (level, identity) not in self._reported
             self._reported.add((level, identity))
         return is_new
 
     def _report(self, request: Answer, level: int) -> None:
-        """Forward a request for a stall report from rank to host to job, where it is printed. Ignore duplicates."""
+        """Forward a request for a stall report from rank to host to job, where it is printed. Ignore duplicates.
+
+        All ranks notice a stall at about the same time, so one rank of each host collects their requests, and one of
+        the job collects those. That one queries every rank and prints. If the next rank does not answer, this one takes
+        its place.
+        """
         identity = tuple(request["operation"])
         channel = self._channel(identity[0])
         if channel is None or not self._is_new(level, identity):
@@ -323,12 +345,14 @@ class Watch:
 
     def survey(self, channel: Counted, identity: Identity) -> list[str]:
         """Return lines on each rank's progress in an operation. All ranks may call it at once. It can take seconds."""
-        if len(channel.peers) > NOTIFIED:
+        if len(channel.peers) > NOTIFIED:  # too many for each to query all: one does, and shares the result
             return self.surveys.shared(channel, identity)
         return self.surveys.of(channel, range(len(channel.peers)), identity)
 
     def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
         """Return lines that say what these ranks, or all others, are doing now. It queries them, which can be slow."""
+        # Asked about operation NEVER, which no rank enters, each says where it is instead. Of many ranks, one queries
+        # all and shares the result.
         if ranks is None and len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, (channel.key, NEVER, 0))
         others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
@@ -356,17 +380,25 @@ class Watch:
         return int(self._answer({"ask": "reporter", **question})["rank"])
 
     def trace_to(self, file: str, barrier: Callable[[], object]) -> None:
-        """Finish the current trace, and start a new one in `file` unless that is empty. A collective call."""
+        """Finish the current trace, and start a new one in `file` unless that is empty. A collective call.
+
+        The barriers let rank 0, which writes the file, receive all of the old trace first, and open the new one before
+        any of it is sent.
+        """
         self.relay.flush(last=True)
         barrier()
-        record.copy_to(deque(maxlen=0))
+        record.copy_to(deque(maxlen=0))  # stop passing new operations to the old tracer
         self.relay.tracer = Tracer(file, self.rank, self.host) if file else None
         barrier()
 
     def leave(self) -> None:
-        """At the program's exit, send this rank's final counts to the others, and then stop answering queries."""
+        """At the program's exit, send this rank's final counts to the others, and then stop answering queries.
+
+        The counts of collectives and messages show the others whether they wait for this rank in vain. The rest of the
+        trace is written too.
+        """
         self._stop.set()
-        if not ends_job():
+        if not ends_job():  # no MPI launcher, as under torchrun
             for operation in in_flight():  # no MPI_Finalize will complete them
                 if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
                     channel.unfinished = channel.unfinished or operation[NUMBER]
@@ -377,7 +409,11 @@ class Watch:
         self._forget()
 
     def _report_long_exit(self) -> None:
-        """Arrange for a report if this rank waits long in MPI_Finalize. Of consecutive ranks, only the last reports."""
+        """Arrange for a report if this rank waits long in MPI_Finalize. Of consecutive ranks, only the last reports.
+
+        A helper process prints it, because Python's threads have stopped by then. It does so only if the next rank's
+        watchdog still accepts connections.
+        """
         peer = self.exits.running_successor()
         if peer is not None:
             text = (
@@ -412,7 +448,10 @@ def follow(channel: Counted) -> None:
 
 
 def retire(channel: Counted, *, is_destroyed: bool = False) -> None:
-    """Note that this rank makes no more calls on the communicator, as it frees it or destroys its process group."""
+    """Note that this rank makes no more calls on the communicator, as it frees it or destroys its process group.
+
+    Its final counts are kept, so that ranks that still wait on that communicator can learn that it will not come.
+    """
     if _watch is not None and len(channel.peers) > 1:
         _watch.exits.retire(channel.key, channel.final(is_destroyed=is_destroyed))
 
@@ -455,10 +494,16 @@ def end_job(status: int = 1) -> None:
 
 
 def parse(text: str) -> Peer:
-    """Return the peer that a `Watch.card` describes."""
+    """Return the peer that a `Watch.card` describes.
+
+    That is the JSON with the rank, host, port and token by which a rank's watchdog is reached.
+    """
     return parse_all([text])[0]
 
 
 def parse_all(cards: Sequence[str]) -> list[Peer]:
-    """Return the peers of these cards, read as one document: that is several times faster for thousands."""
+    """Parse the JSON addresses of ranks' watchdogs, from `Watch.card`, into peers.
+
+    They are read as one document, which is several times faster for thousands.
+    """
     return [Peer(*fields) for fields in json.loads(f"[{','.join(cards)}]")]

@@ -96,6 +96,8 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
             return min(together), min(alone)
         together += [timed(lambda: strategy.step(batch)) for _ in range(TURN)]
         alone += [timed(step_alone if group.rank == 0 else lambda: None) for _ in range(TURN)]
+        # The other ranks sleep while rank 0 steps alone: in a barrier, or with fault tolerance for as long as its last
+        # solo steps took.
         if not strategy.fails_alone:
             rest(run.comm)
         elif group.rank:  # fault-tolerant waits spin, which could slow rank 0 on a shared core
@@ -110,6 +112,7 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
     """
     strategy = run.strategy
     model = deepcopy(run.model)
+    # Collect the whole global batch on this rank: in one piece by its sample indices, or else as micro-batches.
     parts: list[Any]
     if batch.indices is not None and not strategy.micro_batch:
         parts = [run.task.train(batch.indices)]
@@ -126,7 +129,7 @@ def _step_alone(run: Run, batch: GlobalBatch) -> Callable[[], None]:
         precision=run.config.precision,
     )
 
-    # With exact gradient sums, the single rank pays for them too.
+    # `on_demand` means --same-result, which sums gradients in fixed point. To be fair, the single rank does so too.
     iterate = ExactGradients(model, MPI.COMM_SELF).parts if strategy.batches.loading.on_demand else iter
 
     def step() -> None:

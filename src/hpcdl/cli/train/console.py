@@ -58,18 +58,22 @@ class Console(Callback):
     """
 
     def __init__(self, *, by_steps: bool = False) -> None:
+        """Set up the output's state. `by_steps` prints a line every --log-every steps, besides the epochs' rows."""
         self._by_steps = by_steps
-        self._exit_stack = ExitStack()
+        self._exit_stack = ExitStack()  # closing it removes the progress bar
         self._bar: Callable[[float | None, Sequence[tuple[str, int]]], None] | None = None
-        self._recent: Recent | None = None
+        self._recent: Recent | None = None  # the loss and speed over the last steps
         self._width: int | None = None
         """The terminal's width, or None without a terminal."""
-        self._columns = ""
-        self._drawn_at = -math.inf
+        self._columns = ""  # the table's headings, as last printed
+        self._drawn_at = -math.inf  # when the bar was last drawn
         self._printed_at = perf_counter()
 
     def on_start(self, run: RunState) -> None:
-        """On the main rank, print the run's header, and start the progress bar if there is a terminal."""
+        """On the main rank, print the run's header, and start the progress bar if there is a terminal.
+
+        A rank that has joined a run in progress, to replace a failed one, does neither.
+        """
         self._recent = Recent(run)
         self._printed_at = perf_counter()
         if run.is_main and not run.strategy.has_joined:
@@ -78,7 +82,7 @@ class Console(Callback):
             for line in header(run).splitlines():
                 print(fill(line, self._width, subsequent_indent="  ") if self._width else line, flush=True)
             if self._width and can_show_bar():
-                by_lines = MPI.get_vendor()[0] == "Open MPI"
+                by_lines = MPI.get_vendor()[0] == "Open MPI"  # its launcher forwards only complete lines
                 self._bar = self._exit_stack.enter_context(progress_bar(self._width, by_lines=by_lines))
 
     def on_step(self, run: RunState, result: StepResult) -> None:
@@ -103,7 +107,11 @@ class Console(Callback):
         self._bar(fraction_done(run), words)
 
     def on_log(self, run: RunState, figures: Figures) -> None:
-        """Print the step's figures if `by_steps` is set, or if there is no bar and no recent output."""
+        """Print the step's figures if `by_steps` is set, or if there is no bar and no recent output.
+
+        The loss and the learning rate come first, and figures that belong in the table of epochs are left out. Without
+        a progress bar, the line ends with the estimated time left.
+        """
         if run.is_main and (self._by_steps or (not self._bar and perf_counter() - self._printed_at > SILENCE_S)):
             time_left = self._recent.time_left(run) if self._recent and not self._bar else ""
             first = {name: figures[name] for name in ("loss", "lr") if name in figures}
@@ -127,6 +135,7 @@ class Console(Callback):
         row = {f"{name:>9}": cell for name, cell in shown.items()}
         names = [*row]
         if self._width:
+            # A column's position in DISPENSABLE is its priority: `fitting` drops the highest numbers first.
             ranked = [(each, DISPENSABLE.index(each.strip()) + 1) for each in names if each.strip() in DISPENSABLE]
             needed = [each for each in names if each.strip() not in DISPENSABLE]
             kept = needed + fitting(ranked, self._width - len("  ".join(needed)) - 2)

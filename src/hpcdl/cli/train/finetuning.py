@@ -46,6 +46,7 @@ def implied_options(
         return {}
     from hpcdl.tasks import finetune, pretrained
 
+    # The task options in the checkpoint that is resumed, or None for a new run.
     saved = of_resumed_run(config, comm, lambda state: state.get("run", {}).get("task_options", {}))
     if has_data and saved is not None and saved.get("legacy", True):
         logger.info("an earlier version began this run, which reads its data as that did; a new run checks more")
@@ -55,6 +56,7 @@ def implied_options(
     with raise_on_all_ranks(comm, Refused):
         if has_model and saved is not None:
             implied["frozen_dtype"] = saved.get("frozen_dtype", "float32")
+            # A checkpoint from before --lora-alpha existed was trained with twice the LoRA rank, which must not change.
             alpha = 2 * given.get("lora", 0)
             if "lora_alpha" not in saved and given.get("lora_alpha") not in (None, alpha):
                 raise Refused(f"--resume: the run began without --lora-alpha, so it has {alpha}: leave that out")

@@ -38,13 +38,18 @@ class FirstStep(Callback):
     """
 
     def __init__(self, comm: MPI.Intracomm, task: Task) -> None:
+        """Prepare to turn an early error of the task's code into a short message, except in Python's dev mode."""
         self._comm = comm
         self._task = task
         self._is_inactive = bool(sys.flags.dev_mode)
-        self._deferred_notes: list[logging.LogRecord] = []
+        self._deferred_notes: list[logging.LogRecord] = []  # log records of the start-up check, held back for now
 
     def __enter__(self) -> FirstStep:
-        """Create a separate communicator for agreeing on errors, and start deferring the start-up check's notes."""
+        """Create a separate communicator for agreeing on errors, and start deferring the start-up check's notes.
+
+        That check tries the task's loss before training. Its note about an error is held back, so that the error is
+        not reported twice if the first step raises it too.
+        """
         with waiting(self._comm, "Dup"):
             self._error_comm = self._comm.Dup()  # the ranks that have not failed may be in a collective of `comm`
         logger.addFilter(self._defer_note)

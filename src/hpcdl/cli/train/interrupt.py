@@ -39,6 +39,7 @@ def ctrl_c_saves(has_checkpoints: bool) -> Iterator[None]:
             return
         if not first_press_at and ask_to_stop(number):
             first_press_at.append(monotonic())
+        # Within ECHO_S, a second SIGINT is the same key press, delivered by both the terminal and the launcher.
         elif not first_press_at or monotonic() - first_press_at[0] > ECHO_S:
             raise KeyboardInterrupt
 

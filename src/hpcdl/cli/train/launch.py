@@ -101,6 +101,7 @@ def load(
             name: each for name, each in request.task_options.items() if name not in request.forwarded
         }
     _require_same(comm, request.task_options, "task option ")
+    # Add the defaults of the built-in task finetune, build the task, and check that all ranks have the same data.
     request.task_options |= finetuning.implied_options(functions, request.task_options, request.config, comm, evaluates)
     with raise_on_all_ranks(comm, Refused):
         task = read(path, request.task_options, device=device, functions=functions)
@@ -196,6 +197,7 @@ def build(
     from hpcdl.train.loop import Run
     from hpcdl.train.task.mistakes import explain
 
+    # Print lines for steps if the user counts in steps, or if the data is a stream of unknown length.
     by_steps = request.given.keys() & {"log_every", "max_steps"} or task.train.length is None
     callbacks = [Console(by_steps=bool(by_steps)), *watchers]
     try:

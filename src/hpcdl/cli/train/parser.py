@@ -65,7 +65,9 @@ def groups() -> Iterator[tuple[str, dict[str, str], list[Option]]]:
     yield "length of the run, optimiser and learning rate", {}, [*options_of(Recipe)]
     for title in dict.fromkeys(each.group for each in options_of(TrainConfig)):
         yield title, {}, [each for each in options_of(TrainConfig) if each.group == title]
+    # The options that select a mode or compression method, and those that only some modes or methods have.
     mode_options = [*SELECTORS, *(OPTIONS[name] for name in OWNERS)]
+    # Of those, --compress, --compress-* and --exchange get a section of their own.
     compression = [each for each in mode_options if each.name.startswith(PREFIX[:-1]) or each.name == "exchange"]
     yield "modes", _summaries(MODES), [each for each in mode_options if each not in compression]
     yield "compression", _summaries(COMPRESSIONS), compression
@@ -79,7 +81,8 @@ def _summaries(kinds: Mapping[str, type]) -> dict[str, str]:
 
 def help_of(option: Option) -> str:
     """Return an option's help text, with its default and, if it is not general, the modes or methods it requires."""
-    # An option that several modes share may have a different default in each.
+    # OWNERS maps such an option to its definition under each flag that enables it, such as "--mode sync". An option
+    # that several modes share may have a different default in each.
     defaults = {owner.split()[-1]: _default(each) for owner, each in OWNERS.get(option.name, {"-": option}).items()}
     default = ", ".join(f"{owner} {value}" for owner, value in defaults.items())
     if len(set(defaults.values())) == 1:
@@ -215,6 +218,7 @@ def _task_row(option: TaskOption, explanation: str) -> str:
     If hpcdl's option of the same name would take the flag, it is shown as --task.NAME.
     """
     name = option.name
+    # The task gets a flag of the same name in three cases: instead of hpcdl (YIELDING), or as well (FORWARDED, device).
     shadowed = name in OPTIONS and name not in (*YIELDING, *FORWARDED, "device")
     default = "required" if option.default is REQUIRED else f"default: {option.default!r}"
     functions = ", ".join(f"{each}()" for each in option.functions)

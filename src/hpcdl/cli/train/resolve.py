@@ -58,6 +58,7 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     Raise ConfigError for invalid input.
     """
     flags = _resolve_negations(line.flags, options)
+    # YIELDING lists flags that were added to hpcdl later, and so must not be taken away from existing tasks.
     yielded = {name: flags.pop(name) for name in YIELDING if name in flags and name in options}
     notes = [
         f"{flag(name)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + name)}" for name in yielded
@@ -84,9 +85,11 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
         # The names that both hpcdl and the task have, and that are not yet assigned to one of them.
         shared = [name for name in hpcdl_values if name in options and name in unprefixed and name not in explicit]
         config, given = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
+        # FORWARDED lists options such as --seed and --lr, which mean the same to the task.
         for name in shared:
             if name in hpcdl_values and name != "device":  # the task is always given the device
                 _forward_to_task(options[name], hpcdl_values[name], task_values, notes)
+        # Reject names that the task does not have, and convert its values to their types.
         check_names(options, task_values, task or "the task digits", OPTIONS)
         typed = {name: options[name].convert(each) for name, each in task_values.items()}
         notes += [
@@ -138,6 +141,7 @@ def provisional(line: CommandLine) -> Request:
             invalid = next((name for name in error.options if name in hpcdl_values), None)
             # Retry without the invalid option, or without any if the error names none.
             hpcdl_values = {name: value for name, value in hpcdl_values.items() if invalid and name != invalid}
+            # The task may pick its own device, so no GPU is opened for it.
             if invalid == "device":
                 hpcdl_values["device"] = "cpu"
 
@@ -187,11 +191,13 @@ def _configure_with_fallback(
     from `hpcdl_values` to `task_values`, with a message in `notes`. Other errors, and errors in FORWARDED options, are
     raised.
     """
+    # First the values that earlier releases passed to the task, so that existing commands keep their meaning.
     for key in [each for each in shared if _was_refused(each, hpcdl_values)]:
         task_values[key] = hpcdl_values.pop(key)
         notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + key)}")
     while True:
         try:
+            # If --device has gone to the task, hpcdl itself uses the CPU instead of choosing a GPU.
             return configure(
                 hpcdl_values | ({"device": "cpu"} if "device" in task_values and "device" in shared else {})
             )
@@ -218,7 +224,8 @@ def _was_refused(name: str, hpcdl_values: Mapping[str, Any]) -> bool:
 def _forward_to_task(option: TaskOption, value: Any, task_values: dict[str, Any], notes: list[str]) -> None:
     """Copy the value of one of hpcdl's options to the task's option of the same name, if that is safe.
 
-    It must be in FORWARDED and valid for the task. Otherwise add a note on how to set the task's option.
+    It must be in FORWARDED and valid for the task. Otherwise add a note on how to set the task's option. FORWARDED
+    lists the options that mean the same to both, such as --seed and --lr.
     """
     if option.name in FORWARDED:
         with suppress(ConfigError):
@@ -237,9 +244,9 @@ def typed_value(option: Option, value: Any) -> Any:
     Raise ConfigError, with what the option accepts, if the value is invalid.
     """
     try:
-        if option.rule is FAULTS:
+        if option.rule is FAULTS:  # --fault: one or more failures to inject
             typed: Any = tuple(map(_parse_fault, value if isinstance(value, Words | list) and value else [value]))
-        elif option.rule.allows is SECONDS.allows and isinstance(value, Words | str):
+        elif option.rule.allows is SECONDS.allows and isinstance(value, Words | str):  # a duration, such as 2min
             (text,) = value if isinstance(value, Words) else (value,)
             typed = 0.0 if number(text) == 0 else parse_seconds(text)
         elif str in option.types and isinstance(value, Words):
@@ -247,9 +254,9 @@ def typed_value(option: Option, value: Any) -> Any:
         elif str in option.types:
             typed = value
         else:
-            typed = convert(value, reduce(or_, option.types))
-        option.check(typed := option.spelt(typed))
-    except TooLargeError:
+            typed = convert(value, reduce(or_, option.types))  # to the union of the option's types
+        option.check(typed := option.spelt(typed))  # a choice is accepted in any letter case
+    except TooLargeError:  # a ValueError whose own message is more precise
         raise
     except (ValueError, argparse.ArgumentTypeError) as error:
         why = f": {error}" if option.rule is FAULTS and str(error) else ""
@@ -263,7 +270,8 @@ def typed_value(option: Option, value: Any) -> Any:
 def _parse_fault(text: object) -> Fault:
     """Parse a --fault value: RANK:MESSAGE, then up to three more fields of `Fault`, the last being a time.
 
-    Raise ValueError if it is malformed.
+    It injects a failure into that rank at the message with that number. The optional fields are when, the kind (kill,
+    stop or delay) and the delay, as in 3:120:before:kill. Raise ValueError if it is malformed.
     """
     rank, message, *rest = text.split(":") if isinstance(text, str) and ":" in text else ("", "")
     if not (rank.isdecimal() and message.isdecimal() and len(rest) <= 3):

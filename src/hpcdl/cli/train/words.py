@@ -78,7 +78,8 @@ def _accepts_value(name: str, values: list[str], word: str) -> bool:
     """Return whether `word` can be another value of the flag `name`, which already has `values`.
 
     A flag that may be the task's takes any number of words. hpcdl's flags take one, or several numbers for
-    --milestones. A switch only takes a word such as true or false.
+    --milestones. A switch only takes a word such as true or false. YIELDING lists those of hpcdl's flags that go to the
+    task if it has an argument of that name.
     """
     if name not in OPTIONS:
         return True
@@ -95,7 +96,9 @@ def _take_task(groups: list[tuple[str, list[str]]]) -> list[str]:
     """
     for min_values in (2, 1):
         for name, values in groups:
+            # Only flags that may be the task's: unknown ones, and those that hpcdl cedes to it (YIELDING).
             if len(values) >= min_values and (name not in OPTIONS or name in YIELDING):
+                # As a flag's only value, a word such as "text" is that value and no task, unless the flag is a switch.
                 may_be_built_in = min_values == 2 or (name in OPTIONS and OPTIONS[name].rule is SWITCH)
                 if values[-1].endswith(".py") or (may_be_built_in and values[-1] in BUILT_IN):
                     return [values.pop()]
