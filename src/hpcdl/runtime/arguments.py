@@ -50,15 +50,16 @@ def bind(
 ) -> Bound:
     """Bind a collective call to its arrays: return (compiled plan, buffers, kind of memory, result, wrapped arrays).
 
-    The plan is compiled unless the channel has cached it. Contiguous NumPy arrays and CPU tensors are handled here, and
-    need no wrapper. All other arrays go to `bind_any`, which also raises ValueError or TypeError if this rank's
-    arguments are invalid.
+    The plan, this rank's messages and additions, is compiled unless it is cached in `channel`, the library's state for
+    the communicator. Contiguous NumPy arrays and CPU tensors are handled here, and need no wrapper. All other arrays go
+    to `bind_any`, which also raises ValueError or TypeError if this rank's arguments are invalid. "Private" memory is
+    ordinary host memory, as opposed to GPU memory or memory that a node's ranks share.
     """
     root = root if type(root) is int else checked_root(root)
     source = x
     target = out
     has_result = True
-    if collective in _WITH_ROLES:
+    if collective in _WITH_ROLES:  # the arrays to use depend on the rank, or out may have to be allocated
         source, target, has_result = _arrays_for_role(channel, collective, x, out, root)
     try:
         if type(source) is ndarray and source.flags.carray:
@@ -91,16 +92,21 @@ def bind(
     if compiled is None:
         _check_options(collective, op, algorithm)
         compiled = compiled_for(channel, signature)
+    # An in-place reduce-scatter returns a view of this rank's shard of x.
     if target is None and collective == "reduce_scatter":
         _, array = family(source)
         result = array.reshape(-1)[compiled.share]
-    if compiled.may_be_shared and lent_ranges:  # x may come from hpcdl.empty
+    if compiled.may_be_shared and lent_ranges:  # hpcdl.empty has handed out shared memory, and x may lie in it
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
 
 
 def _plain_tensor(x: Array) -> tuple[str, Any]:
-    """Return the type name and a borrowed buffer of a contiguous CPU tensor. Raise TypeError for anything else."""
+    """Return the type name and a borrowed buffer of a contiguous CPU tensor. Raise TypeError for anything else.
+
+    The buffer is a view that does not keep the tensor alive. PLAIN_TENSORS are the tensor classes whose memory is all
+    that they hold; `is_neg` marks a lazily negated view, whose memory has the wrong signs.
+    """
     try:
         if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
             return TORCH_NAMES[x.dtype], _buffer_at(x.data_ptr(), x.nbytes)
@@ -110,7 +116,11 @@ def _plain_tensor(x: Array) -> tuple[str, Any]:
 
 
 def mark_modified(result: Any) -> Any:
-    """Return `result`, after marking it as modified for autograd if it is a tensor."""
+    """Return `result`, after marking it as modified for autograd if it is a tensor.
+
+    A collective writes through a raw pointer, which torch cannot see. Without the mark, a backward pass that had saved
+    the tensor would silently use the new values.
+    """
     if type(result) in PLAIN_TENSORS:
         PLAIN_TENSORS[type(result)].mark((result,))
     return result
@@ -124,7 +134,11 @@ def storage_of(x: Array) -> Any:
 def bind_any(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
-    """Find the compiled plan and the buffers of a call on arrays of any library, layout and device."""
+    """Find the compiled plan and the buffers of a call on arrays of any library, layout and device.
+
+    The plan is this rank's messages and additions. This is the general, slower form of `bind`, and returns the same
+    tuple. It does both stages of `bind_later` at once: validate and wrap the arrays, then compile.
+    """
     return bind_later(channel, collective, x, op, algorithm, out, root, counts)()
 
 
@@ -133,8 +147,8 @@ def bind_later(
 ) -> Callable[[], Bound]:
     """Validate a collective's options and wrap its arrays now, on the caller's thread and CUDA stream.
 
-    Return a function that finds the compiled plan and the buffers. It may run later, when the communicator's set-up has
-    ended.
+    Return a function that compiles this rank's messages and additions, and finds the buffers for them. It may run later
+    and on another thread, since compiling needs the communicator's set-up, which may still be in progress.
     """
     op = _check_options(collective, op, algorithm)
     if type(root) is not int:
@@ -146,14 +160,16 @@ def bind_later(
 def _bind_arrays(
     channel: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
-    """Find the plan of a call on wrapped arrays. Return (plan, buffers, location, None, arrays).
+    """Compile a collective on wrapped arrays, unless cached. Return (plan, buffers, location, None, arrays).
 
-    The location is the kind of memory that the ranks compare. GPU arrays, which have a `turn`, get no host buffers, and
-    their location also encodes whether this rank can use CUDA IPC and NCCL. A transport is used only if all ranks can.
+    The location is a code for the kind of memory, which the ranks compare before they move data; PRIVATE is ordinary
+    host memory. GPU arrays, which have a `turn` on the communication stream, get no host buffers. Their location also
+    encodes whether this rank can use ("offers") CUDA IPC and NCCL, since a transport is used only if all ranks can.
     """
     source = arrays.x
     kind = "device" if source.device else "private"
     compiled = arrays.compile(channel, collective, op, algorithm, root, counts, kind)
+    # If x itself, not a contiguous (packed) copy, is in node-shared memory, the ranks can add it where it lies.
     if compiled.may_be_shared and not source.packed:
         return _bind_in_place(channel, compiled, source.host, result=None, arrays=arrays)
     if arrays.turn is None:
@@ -188,14 +204,20 @@ def checked_counts(given: Any, size: int, name: str = "counts") -> tuple[int, ..
 
 
 def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:
-    """Return the name of the reduction, or None without one. Raise ValueError for an invalid op or algorithm type."""
+    """Return the name of the reduction, or None without one. Raise ValueError for an invalid op or algorithm type.
+
+    An algorithm is a name, a user's function, or `Relayed`, which wraps one whose messages carry compressed data.
+    """
     if not isinstance(algorithm, (str, Relayed)) and not callable(algorithm):
         raise ValueError(f"no algorithm is called {algorithm!r}: pass a name from hpcdl.algorithms(), or a function")
     return op_name(op) if collective in _REDUCING else None
 
 
 def _arrays_for_role(channel: Channel, collective: str, x: Array, out: Array, root: int) -> tuple[Array, Array, bool]:
-    """Return this rank's x and out in a collective, and whether it gets a result. Allocate out where one is needed."""
+    """Return this rank's x and out in a collective, and whether it gets a result. Allocate out where one is needed.
+
+    A rank that uses only one array, such as a non-root in a gather or scatter, gets it back as x, with None for out.
+    """
     if collective == "scatter":
         if out is None:
             if x is None:
@@ -261,6 +283,7 @@ class Arrays:
                 self._result = out.given
         reduced = collective in _REDUCING
         broadcasts = collective == "broadcast" and channel.rank == root
+        # x must be writable only if the result goes into it.
         x_gets_result = out is None and has_result and not broadcasts
         self.x = self.target = as_user_array(x, is_read=True, writable=x_gets_result, reduced=reduced)
         if broadcasts and out is None and _must_not_be_written(self.x):
@@ -277,6 +300,7 @@ class Arrays:
         if self.x.device is not None:
             device = device_of(self.x.flat)
             if self.target is not self.x and device_of(self.target.flat) is not device:
+                # Compute into a temporary array on the GPU of x; `deliver` copies it to out.
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
                 self.target = UserArray(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
             self.turn = Turn(device)
@@ -284,7 +308,11 @@ class Arrays:
     def compile(
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
-        """Return the plan of a call on these arrays, compiled for this `kind` of memory unless it is cached."""
+        """Return this rank's messages and additions for a collective on these arrays, compiled unless cached.
+
+        `kind` is "device" for GPU memory, or "private" for ordinary host memory. For an in-place reduce-scatter it also
+        notes which slice of x is this rank's shard, for `result` to return.
+        """
         out_shape = None if self.target is self.x else self.target.layout.shape
         signature = collective, self.x.element, self.x.layout.shape, out_shape, op, algorithm, root, counts, kind
         compiled = compiled_for(channel, signature)
@@ -312,7 +340,7 @@ class Arrays:
         An in-place reduce-scatter returns only this rank's shard. For GPU arrays `deliver` has already done both.
         """
         result = self._result
-        if self.turn is not None:
+        if self.turn is not None:  # the arrays are on a GPU
             return self._device_result
         if result is not None:
             self.target.unpack()
@@ -336,7 +364,7 @@ class Arrays:
         """Launch the copy of a GPU result into the user's array, if it was computed elsewhere; keep it for `result`.
 
         It was computed elsewhere if that array is not contiguous, or is on another GPU than x. An in-place
-        reduce-scatter returns only this rank's shard.
+        reduce-scatter returns only this rank's shard. `turn` holds the GPU of x and the caller's CUDA stream.
         """
         self._device_result = self._result
         if self._result is not None:
@@ -346,7 +374,7 @@ class Arrays:
                 self._device_result = self.x.array.reshape(-1)[self._share]
             else:  # reshape would allocate, and could fail on this rank alone
                 self._device_result = self.x.flat[self._share]
-                turn.device.protect(self._device_result, turn.caller)
+                turn.device.protect(self._device_result, turn.caller)  # as torch's record_stream
         if self._out_on_other_gpu is not None:
             out, out_turn = self._out_on_other_gpu
             turn.device.synchronize()

@@ -43,8 +43,11 @@ def steps_of(
 ) -> Steps:
     """Bind, compile, check and run a collective. Yield each request to wait for, and return the result.
 
-    `operation` is the call's entry in the flight recorder. `move` moves x to shared memory after the call, if all ranks
-    can do so. `keep_alive` references the arrays' memory. The C kernel may block for `patience_ns` before this yields.
+    `bind_and_compile` returns this rank's compiled plan and its buffers. The check is a handshake in which the ranks
+    compare a hash of their calls. `channel` is the library's state for the communicator, `operation` the call's entry
+    in the flight recorder, and `form` blocking or non-blocking. `move` moves x to shared memory after the call, if all
+    ranks can do so. `keep_alive` references the arrays' memory. The C kernel may block for `patience_ns` before this
+    yields.
     """
     # Bind the arrays to a signature, and compile its plan unless that is cached.
     try:
@@ -54,7 +57,7 @@ def steps_of(
         yield from agree(channel, "", error, operation)  # which raises on all ranks
         raise
     compiled, _, location, result, arrays = bound
-    if location != PRIVATE:
+    if location != PRIVATE:  # only an array in ordinary host memory can be moved
         move = None
     if form == BLOCKING:
         operation[ABOUT] = compiled.about
@@ -65,6 +68,8 @@ def steps_of(
     check = None
     try:
         # Check that all ranks make the same call. For host arrays the kernel goes straight on to run the plan.
+        # The low bits of the value say in which kind of memory x lies. A non-blocking call gets an MPI tag from its
+        # sequence number, since several may be in flight.
         check_value = call_hash | (MOVABLE if move else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, compiled.program, buffers, tag, patience_ns)
@@ -75,14 +80,16 @@ def steps_of(
         # Run what is left: for GPU arrays, everything.
         return (yield from run_after_check(channel, operation, form, bound, check, execution, move))
     except BaseException as error:
+        # Unless all ranks raise, mark the communicator unusable, and keep alive what MPI may still write to.
         channel.interrupt(error, keep_alive, bind_and_compile, bound, execution, check)
         raise
 
 
 def _allocate(channel: Channel, form: str, bound: Bound) -> tuple[tuple[Any, ...], Execution | None]:
-    """Allocate a call's memory before the check, where a failure on one rank can still be raised on all.
+    """Allocate a collective's scratch before the ranks compare their calls, so that a failure is raised on all.
 
-    Return the buffers for the C kernel's program, and the `Execution` that follows it, if any.
+    Return the buffers for the C kernel (x, out, scratch, and any others), and an `Execution` if Python must drive the
+    transfer, as for GPU arrays and MPI's own all-reduce. The kernel's scratch comes from the communicator's pool.
     """
     compiled, buffers, _, _, arrays = bound
     execution = None if compiled.runs_in_kernel else Execution(channel, form, compiled, buffers, arrays)
@@ -103,12 +110,15 @@ def run_after_check(
 ) -> Steps:
     """Wait until the ranks have compared their calls, run the `execution` if there is one, and return the result.
 
-    If the ranks' arrays are in different kinds of memory, the call falls back to plain messages. Otherwise `move` runs
-    at the end.
+    `check` is that comparison, already started in the C kernel, which usually goes on to move host data itself.
+    `execution` is what Python must drive instead: a transfer of GPU arrays, or MPI's own all-reduce. If the ranks'
+    arrays are in different kinds of memory, the call falls back to plain messages. Otherwise `move`, which moves x to
+    node-shared memory, runs at the end.
     """
     compiled, _, _, result, arrays = bound
     # MPI matches its own non-blocking all-reduces by their order, but checks end in any order; so these calls queue.
     queues_for_mpi = form == NONBLOCKING and compiled.writer is Writer.NATIVE
+    # A GPU call also takes a place in the queue for the CUDA stream that collectives share.
     stream_claim = arrays.turn.claim if arrays is not None and arrays.turn is not None else None
     try:
         if queues_for_mpi:
@@ -116,7 +126,7 @@ def run_after_check(
         if stream_claim is not None:
             stream_claim.enter()
         lowest, highest = yield from wait_for_check(channel, operation, operation[ABOUT].call, check)
-        if lowest != highest:
+        if lowest != highest:  # the extremes of the ranks' codes for their kind of memory
             _, execution = yield from fall_back_to_messages(channel, operation, form, bound, lowest, highest)
         if execution is not None:
             if execution.native and queues_for_mpi:
@@ -183,7 +193,11 @@ USER_FRAME_DEPTH = 3
 def run_blocking(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any
 ) -> Any:
-    """Run a blocking collective, and return its result. If any rank's arguments are invalid, all ranks raise."""
+    """Run a blocking collective, and return its result. If any rank's arguments are invalid, all ranks raise.
+
+    This is the general path, for any arrays. It opens an entry in the flight recorder, and drives the generator
+    `steps_of` to its end. `patience_ns` is how long the C kernel may wait for other ranks without returning to Python.
+    """
     binder = bind if counts is None else _bind_with_counts
     bind_and_compile = partial(binder, channel, collective, x, op, algorithm, out, root, counts)
     patience_ns = NO_WAIT_NS if in_flight else KERNEL_WAIT_NS  # only Python advances the other calls in flight

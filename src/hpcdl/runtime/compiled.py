@@ -60,9 +60,11 @@ class Compiled:
     def __init__(self, channel: Channel, signature: Signature) -> None:
         """Compile the plan of a collective call for this rank. Raise ValueError or TypeError if the call is invalid.
 
-        The plan is a routine in shared memory, a script whose shares adapt to the network (`ballot`), data that
-        piggybacks on the ranks' check of their calls, or else a plain script, which `program` loads at first use.
-        `about` describes the call for the flight recorder, and `call_hash` is what the ranks compare.
+        The plan takes one of four forms: a `routine` that works in one node's shared memory; a list of messages and
+        additions (`script`) that can take work from slow nodes (`ballot`); short data (`cargo`) that piggybacks on the
+        handshake in which the ranks compare their calls; or else a plain script, which `program` loads into the C
+        kernel at first use. `about` describes the call for the flight recorder, and `call_hash` is what the ranks
+        compare.
         """
         position = channel.position
         self._code = code = compile_call(signature, position)
@@ -72,7 +74,7 @@ class Compiled:
         call = code.call
         self.in_memory = code.in_memory
         self.piggybacks = code.cargo is not None
-        self.lines = code.script.length
+        self.lines = code.script.length  # the number of instructions, by which the cache of plans is bounded
         if code.routine is not None:
             self.routine = code.routine.load()
         elif code.ballot is not None:
@@ -85,7 +87,7 @@ class Compiled:
         self.about = About(description, channel.key, nbytes, code.algorithm.name)
         self.call_hash = UNCHECKED if self._unchecked else code_of(self.about.call)
         self.runs_in_kernel = call.kind in HOST and self.writer is not Writer.NATIVE
-        """Whether `program` is the whole call. If not, an `Execution` follows it."""
+        """Whether the C kernel runs the whole call. If not, Python drives the transfer, by an `Execution`."""
         self.nccl_programs: dict[tuple[int, int], Any] = {}
         """The script as NCCL's groups, by the offsets of x and out from an aligned address."""
         self.may_be_shared = nbytes > WHOLE_BYTES and _can_sum_in_place(code)
@@ -95,7 +97,8 @@ class Compiled:
     def script(self) -> Script | None:
         """This rank's sends, receives and additions, without the check that the ranks' calls match.
 
-        It is None for a routine in shared memory. A plan whose data travels in the check's messages is compiled again.
+        It is None if the call runs in one node's shared memory. If short data normally piggybacks on the check's
+        messages, the call is compiled again as a persistent one, which sends separate messages.
         """
         if self.piggybacks:
             return compile_call(self.signature, self._code.position, persistent=True).script
@@ -112,14 +115,16 @@ class Compiled:
     def program(self) -> Routine | Program | None:
         """What the C kernel executes for each call: the check that the ranks' calls match, then the collective.
 
-        A plain script is loaded here, at first use. For GPU arrays and MPI's native all-reduce the kernel runs only the
-        check, so this is None, or a program that skips the check if checks are off.
+        Shared-memory routines, and calls whose data piggybacks on the check, were loaded when they were compiled.
+        Others are loaded here, at first use. For GPU arrays and MPI's native all-reduce the kernel runs only the check,
+        so this is None, or a program that skips the check if checks are off.
         """
-        if self._balanced is not None:
+        if self._balanced is not None:  # an all-reduce that can take work from slow nodes
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()
         elif self.routine is None and not self.piggybacks:
             if self.runs_in_kernel and self._code.script.ahead_if_fast:
+                # Each call will choose how many messages to keep in flight, by the speed of the network link.
                 self._load(programs.following_the_link(self._code))
             elif self.runs_in_kernel:
                 self._load(with_check(self._code, compare=not self._unchecked))
@@ -162,10 +167,11 @@ class Compiled:
 
     @cached_property
     def shortcut(self) -> tuple[Any, ...] | None:
-        """The tuple with which kernel/shortcut.c starts this plan; None if the call needs Python.
+        """What the C fast path (kernel/shortcut.c) needs to run this cached collective; None if it needs Python.
 
-        It holds the `program`, whether an array is written, the address ranges in which x needs another plan, and the
-        description and hash of the blocking and of the non-blocking form.
+        The tuple holds the executable `program`, whether an array is written, the address ranges of node-shared memory
+        (where x is summed in place by another plan), and the description and hash of the blocking and of the
+        non-blocking form. The ranks compare the hash; PRIVATE in its low bits says that x is in ordinary host memory.
         """
         call = self.signature
         rank = self._code.position.rank
@@ -187,7 +193,11 @@ class Compiled:
 
 
 def _can_sum_in_place(code: Code) -> bool:
-    """Return whether the call would add arrays from `hpcdl.empty` where they lie, without copying them."""
+    """Return whether the call would add arrays from `hpcdl.empty` where they lie, without copying them.
+
+    Such arrays are in memory that a node's ranks share. It takes an in-place all-reduce whose algorithm uses shared
+    memory or is left to `auto`, and is not `radix`, the one for short arrays.
+    """
     call = code.call
     if call.collective != "allreduce" or call.out is not None or code.algorithm.writer is Writer.RADIX:
         return False
@@ -195,7 +205,11 @@ def _can_sum_in_place(code: Code) -> bool:
 
 
 def compiled_for(channel: Channel, signature: tuple[Any, ...]) -> Compiled:
-    """Return a signature's plan, compiling and caching it if needed. Raise ValueError or TypeError if it is invalid."""
+    """Return a signature's plan, compiling and caching it if needed. Raise ValueError or TypeError if it is invalid.
+
+    The signature is all that this rank's instructions depend on: collective, type, shapes, op, algorithm, root, counts
+    and kind of memory. The communicator's cache is bounded both in plans and in their instructions (`lines`).
+    """
     cache = channel.cache
     found: Compiled | None = cache.get(signature)
     if found is None:

@@ -29,9 +29,12 @@ class Execution:
     def __init__(
         self, channel: Channel, form: str, compiled: Compiled, buffers: tuple[Any, ...], arrays: Arrays | None
     ) -> None:
-        """Prepare the part of a collective that Python drives after the ranks' check, and allocate its scratch.
+        """Prepare the part of a collective that runs after the ranks have compared their calls, and allocate scratch.
 
-        GPU arrays get a `DeviceCall`. Host arrays get a scratch buffer, and `native` if MPI's all-reduce is to be used.
+        GPU arrays, which have a `turn`, get a `DeviceCall`. Host arrays get a scratch buffer, and `native` if MPI's
+        all-reduce is to be used. The scratch comes from the communicator's pool `spare`, except that a persistent
+        collective gets its own. `self.buffers` lists x, out, the scratch and any others, as the compiled instructions
+        number them.
         """
         script = compiled.script
         assert script is not None
@@ -57,7 +60,9 @@ class Execution:
     def run(self, tag: int) -> Steps:
         """Return a generator that runs the collective once with this MPI tag, and yields the requests to wait for.
 
-        The plan must not use shared memory.
+        For host arrays the C kernel executes the messages and additions, through the communicator's handle for it
+        (`port`); they must not use shared memory. With `native` they only copy x to the result, and MPI's own
+        all-reduce follows.
         """
         if self.device is not None:
             return self.device.run(tag)

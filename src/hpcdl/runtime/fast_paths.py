@@ -44,7 +44,12 @@ def run(
     root: int = 0,
     counts: Any = None,
 ) -> Any:
-    """Run a blocking collective, and return its result: by the C kernel's shortcut if possible, else in general."""
+    """Run a blocking collective, and return its result: by the C kernel's shortcut if possible, else in general.
+
+    The shortcut does the whole call in C if it has been compiled before and the arrays are contiguous host memory. It
+    returns COMPLETED, a call that is still pending after KERNEL_WAIT_NS, or None if it does not apply. `channel` is the
+    library's state for `comm`, and `port` is its handle in the C kernel.
+    """
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm)
@@ -63,7 +68,7 @@ def run(
             if started is not None:
                 return _wait_for_shortcut(channel, started, result)
         except BaseException as error:
-            channel.interrupt(error, x, out)
+            channel.interrupt(error, x, out)  # mark the communicator unusable, unless all ranks raise
             raise
     return run_blocking(channel, collective, x, op, algorithm, out, root, counts)
 

@@ -151,8 +151,8 @@ class _KernelPlan(Plan):
         not used while other calls are in flight, since only Python advances those.
         """
         if self.state != "idle":
-            self._refuse()
-        if self._kernel is None:
+            self._refuse()  # raises: it is closed, interrupted or already running
+        if self._kernel is None:  # x is not contiguous, so take the general path
             operation = self.enter(depth=1)
             try:
                 return finish(self.steps())
@@ -165,12 +165,12 @@ class _KernelPlan(Plan):
                 None if in_flight else shortcut_plan(self._kernel, self.about, self.number, self.runs, KERNEL_WAIT_NS)
             )
             if started is not COMPLETED:
-                self._finish(started)
+                self._finish(started)  # wait for the rest of the run, or with None do all of it
             if self.state == "in flight":
                 self.state = "idle"
             return self.result()
         except BaseException as error:
-            self._channel.interrupt(error, self)
+            self._channel.interrupt(error, self)  # mark the communicator unusable, and keep the buffers alive
             raise
 
     def _finish(self, begun: tuple[Any, ...] | None) -> None:

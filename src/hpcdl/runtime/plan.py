@@ -311,7 +311,7 @@ def on_stream(steps: Steps, stream: Any) -> Steps:
 
 
 def finish(steps: Generator[Any, None, Result], wait: Callable[[Any], object] = wait) -> Result:
-    """Run the steps to their end, calling `wait` on each request that they yield, and return their result."""
+    """Run a collective's generator to its end, calling `wait` on each request that it yields. Return its result."""
     try:
         while True:
             wait(next(steps))

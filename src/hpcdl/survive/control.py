@@ -85,7 +85,11 @@ class Control:
     """
 
     def __init__(self, comm: MPI.Intracomm, ranks: Sequence[int], node: Node, failed: Iterable[int] = ()) -> None:
-        """Connect `node` to its peers on `comm`, whose process i is the member `ranks[i]`."""
+        """Connect this rank's Raft `node` to its peers on `comm`, whose process i is the member `ranks[i]`.
+
+        Members keep their original rank numbers after failures; `comm_rank` is a position in `comm`. Each peer gets a
+        pending receive. `failed` are the members already known to have failed.
+        """
         self.comm, self.node = comm, node
         self.failed = set(failed)
         """The ranks that MPI has reported as failed, on this communicator or on another."""

@@ -59,13 +59,22 @@ class ExchangeContext:
     plans: weakref.WeakSet[Plan] = field(default_factory=weakref.WeakSet)
 
     def check_errors(self) -> None:
-        """Do nothing: a `Plan` calls this to poll the watchdog, but here `Members.wait` detects failures."""
+        """Do nothing. Ordinary collectives poll the hang watchdog here; fault-tolerant ones rely on `Members.wait`.
+
+        The method exists so that this class can replace the usual communicator state as the owner of a `Plan`.
+        """
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:
-        """Do nothing: a `Plan` calls this after an error, but here `Survivors` keeps the buffers alive and recovers."""
+        """Do nothing. After an error, a persistent collective (`Plan`) calls this to mark its communicator unusable.
+
+        A fault-tolerant all-reduce must go on instead: `Survivors` keeps the buffers alive and recovers.
+        """
 
     def remember(self, number: int, runs: int) -> None:
-        """Do nothing: a closing `Plan` reports its run count for the watchdog, which does not monitor exchanges."""
+        """Do nothing. A persistent collective (`Plan`) reports its count of runs here when it is closed.
+
+        Only the hang watchdog needs that count, and it does not monitor fault-tolerant all-reduces.
+        """
 
 
 def placement(
@@ -105,16 +114,17 @@ class Exchange:
         moves: Iterable[Move],
         nodes: Nodes = (),
     ) -> None:
-        """Create persistent requests for this rank's part of `moves`, and compile the all-reduce into `plan`.
+        """Set up one attempt at a fault-tolerant, in-place all-reduce of `work`, and the backup of the ranks' inputs.
 
-        `inputs` maps ranks to the inputs that this process holds, including its own; backup copies are sent from them.
-        `nodes` lists the communicator's ranks on each node.
+        Each of `moves` sends one rank's input to another rank, so that it outlives its owner; this rank's part of them
+        becomes persistent requests. The all-reduce is compiled into `plan`. `inputs` maps ranks to the inputs that this
+        process holds, including its own. `nodes` lists the communicator's ranks on each node.
         """
         self.work, self.source = work, inputs[context.members[context.rank]]
         self._sends: list[Any] = []
         self._receives: dict[int, tuple[Vector, list[Any]]] = {}
         self._idle = True
-        me, wire = context.members[context.rank], context.wire
+        me, wire = context.members[context.rank], context.wire  # the original rank number, and the communicator
         for source, destination, rank in moves:
             if me == source:
                 comm_rank = context.members.index(destination)
@@ -126,20 +136,21 @@ class Exchange:
                     buffer,
                     [wire.Recv_init(piece, comm_rank, COPY_TAG) for piece in _message_buffers(buffer)],
                 )
-        # Compile this rank's part of the algorithm into a script that reduces `work` in place.
+        # Compile this rank's part of the algorithm into instructions that reduce `work` in place.
         comm_ranks = range(len(context.members))
         whole = Span(0, work.size)
         region = Region(X, 0, work.itemsize)
         vectors = Vectors(work.size, region, region, whole)
         divisor = context.size if op == "mean" else 1
         script = Script(work.dtype, op)
-        if is_streamed_by_node(algorithm):
+        if is_streamed_by_node(algorithm):  # two levels, pipelined between the nodes
             call = Signature("allreduce", work.dtype, (work.size,), None, op, algorithm.name, 0, None, "private")
             write_streamed(script, call, algorithm, vectors, nodes, context.rank, divisor, Pacing())
         else:
             program = collectives.program("allreduce", algorithm, comm_ranks, context.rank, whole)
             write(script, program, algorithm, vectors, context.rank, len(comm_ranks), divisor)
-        # Bind the script to the buffers and the communicator.
+        # Load them into the C kernel. Its `Port` sends on the communicator, here without shared memory, and `Queued`
+        # presents a run as an MPI request, which calls `poke` whenever a test finds it incomplete.
         buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         host_program = programs.program_of(script, persistent=True)

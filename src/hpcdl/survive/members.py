@@ -66,7 +66,11 @@ class Members:
     """
 
     def __init__(self, data_comm: MPI.Intracomm, control: MPI.Intracomm, info: JoinInfo) -> None:
-        """Start this rank's Raft node. `control` is a separate communicator with the same processes as `data_comm`."""
+        """Start this rank's Raft node. `control` is a separate communicator with the same processes as `data_comm`.
+
+        It carries the Raft messages by which the ranks agree on who is alive, and is never revoked. `info` gives the
+        members' permanent rank numbers and their hosts.
+        """
         self.data_comm = data_comm
         """The communicator for all-reduces and votes."""
         self.ranks, self.rank = info.ranks, info.ranks[data_comm.rank]
@@ -76,7 +80,8 @@ class Members:
         """The error that prevents this rank from continuing, if any."""
         self._hosts = info.hosts
         self._control = Control(control, self.ranks, Node(self.rank, info.initial_ranks, Random(self.rank)))
-        self._retained: list[object] = []
+        self._retained: list[object] = []  # owners of buffers that MPI may still access
+        # For noticing that this process was frozen for so long that the others may have declared it dead.
         self._last_poll, self._was_suspended = 0.0, False
         self._detection_time_s, self._declared_dead = detection_time_s(), False
 
@@ -249,6 +254,7 @@ class Members:
         """
         node, members = self._control.node, set(self.ranks)
         flags = QUORUM_POSSIBLE
+        # Stop waiting if a current member has since been removed or has failed.
         while not members & (node.former | self._control.failed):
             if node.lost_quorum:
                 flags = 0
@@ -258,7 +264,7 @@ class Members:
                 break
             self._control.poll()
             os.sched_yield()
-        bits, any_failed = self.agree(flags)
+        bits, any_failed = self.agree(flags)  # the bitwise AND over the live members
         if not bits & QUORUM_POSSIBLE:
             raise self._quorum_error()
         return bool(bits & MEMBERS_COMMITTED) and not any_failed
@@ -296,6 +302,7 @@ class Members:
                 merged.Revoke()
             self.recover()
             return ()
+        # Give the new processes rank numbers that were never used, and send them the group's state.
         new = tuple(range(len(self._hosts), len(self._hosts) + count))
         ranks = (*self.ranks, *new)
         info = JoinInfo(self._control.node.first, ranks, self._hosts, payload)
@@ -304,6 +311,8 @@ class Members:
             self.recover()
             return ()
         control, info = shared
+        # Switch to the enlarged communicators, and have Raft commit the new members. The old ones stay alive, as they
+        # may have messages pending.
         self.retain((self.data_comm, self._control))
         self.data_comm, self.ranks, self._hosts = merged, info.ranks, info.hosts
         self.generation += 1

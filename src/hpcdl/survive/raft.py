@@ -66,7 +66,11 @@ def is_quorum(ranks: Collection[int], members: Sequence[int]) -> bool:
 
 
 def stand_ins(before: Iterable[int], now: Collection[int], backups: Mapping[int, Sequence[int]]) -> StandIns:
-    """Map each rank of `before` that is not in `now` to its first surviving backup, or to None."""
+    """Map each rank of `before` that is not in `now` to its first surviving backup, or to None.
+
+    A backup holds a copy of a rank's input, so it can contribute that input to the all-reduce after the rank has
+    failed.
+    """
     gone = sorted(set(before).difference(now))
     return tuple((rank, next((each for each in backups.get(rank, ()) if each in now), None)) for rank in gone)
 
@@ -90,7 +94,11 @@ class Node:
         backups: Mapping[int, Sequence[int]] | None = None,
         state: State | None = None,
     ) -> None:
-        """Start in term 1 with the lowest member as leader, or restart as a follower from a saved `state`."""
+        """Start in term 1 with the lowest member as leader, or restart as a follower from a saved `state`.
+
+        This is one rank's state machine in Raft, whose log entries are memberships. `members` is the initial one,
+        `random` draws the time-outs, and `backups` lists for each rank those that may take over its input, best first.
+        """
         first = Membership(0, tuple(sorted(set(members))))
         if not first.members:
             raise ValueError("a membership needs at least one rank, and members is empty")
@@ -216,17 +224,18 @@ class Node:
             # Only refuse votes: a candidate needs a reply from every live peer to conclude that the quorum is lost.
             refusal = (False, 0, self._log[0].term)
             return [(source, Vote(message.term, *refusal))] if isinstance(message, RequestVote) else []
-        if isinstance(message, Committed):
+        if isinstance(message, Committed):  # a peer's committed log: its reply to this rank's outdated candidacy
             self._merge_entries(0, message.log[1:])
             self._commit_up_to(len(message.log) - 1)
         elif isinstance(message, RequestVote) and self._is_outsider(source, message):
-            # The candidate does not know that it is not a member. Ignore its term, which would depose the leader (6).
+            # The candidate does not know that it is not a member. Ignore its term, which would depose the leader
+            # (Raft, 6), and send it the committed log instead.
             self._send(source, Committed(tuple(self._log[: self._commit + 1])))
-        elif isinstance(message, Report):
+        elif isinstance(message, Report):  # news of failed or joining ranks
             self._record_reports(message.failed, message.joining)
             if self.role == "leader":
                 self._send_entries(source)
-                if refused := self._failed.intersection(message.joining):
+                if refused := self._failed.intersection(message.joining):  # tell the sender which of them have failed
                     self._send(source, Report(tuple(sorted(refused)), ()))
         else:
             if message.term > self.term:  # figure 2, "all servers"
@@ -276,7 +285,10 @@ class Node:
             self._commit_up_to(vote.commit_index)
 
     def _is_elected(self) -> bool:
-        """Return whether the granted votes are a quorum of every membership from the committed one onwards."""
+        """Return whether the granted votes are a quorum of every membership from the committed one onwards.
+
+        While a change of members is uncommitted, both the old and the new ones must agree (Raft's joint consensus).
+        """
         if not self._may_be_quorum(len(self._votes)):
             return False
         votes = {self.rank, *(voter for voter, vote in self._votes.items() if vote.granted)}
@@ -350,7 +362,7 @@ class Node:
 
         The entry must be from the current term (Raft, 5.4.2), and be stored by a quorum of every membership up to it.
         """
-        if not self._may_be_quorum(len(self._has_uncommitted)):
+        if not self._may_be_quorum(len(self._has_uncommitted)):  # too few followers have acknowledged anything new
             return self._commit
         for index in range(self._last_index, self._commit, -1):
             holders = {self.rank, *(peer for peer, match in self._match.items() if match >= index)}
@@ -401,7 +413,11 @@ class Node:
 
     @property
     def _view(self) -> View:
-        """The `View` derived from the log and the reported failures and joins, recomputed only when they change."""
+        """The `View` derived from the log and the reported failures and joins, recomputed only when they change.
+
+        It says whether this rank is excluded or may vote, which other voters are alive, whether too few are alive for a
+        quorum, and whether the log has yet to reflect a report. Each of these costs O(members), hence the cache.
+        """
         # This key suffices: logs with the same last index and term are equal (Raft, 5.3), and both sets only grow.
         key = len(self._log), self._log[-1].term, self._commit, len(self._failed), len(self._joining)
         if self._cached_view is None or self._cached_view[0] != key:
@@ -426,6 +442,7 @@ class Node:
 
     def _desired_members(self) -> tuple[int, ...]:
         """Return the latest membership plus the ranks that are joining, minus those reported as failed."""
+        # A rank that the log has ever named is not new: it is a member already, or was removed and may not return.
         new = {rank for rank in self._joining if not any(rank in entry.membership.members for entry in self._log)}
         return tuple(sorted((new | set(self._latest.members)) - self._failed))
 
@@ -433,7 +450,8 @@ class Node:
         """Return the membership for the leader's next log entry.
 
         If ranks have failed or are joining, it has the next epoch number and names a stand-in for each rank that
-        leaves. Otherwise it is the latest membership, and the entry is a no-op.
+        leaves. Otherwise it is the latest membership, and the entry is a no-op. A stand-in is the first surviving rank
+        among those that back up the leaver's input.
         """
         members = self._desired_members()
         if members == self._latest.members:

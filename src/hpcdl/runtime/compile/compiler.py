@@ -70,14 +70,16 @@ def compile_call(
     nodes that get no share of a streamed all-reduce's additions to the reason: "slow" or "late".
     """
     signature.check(position.rank, position.size)
-    call = signature.in_bytes(position.size)
+    call = signature.in_bytes(position.size)  # a type that is only copied, such as a record, is treated as bytes
     n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
     named_algorithm, compared_name = requested(call, position)
+    # Only `radix`, the algorithm for short arrays, can carry its data in those messages.
     is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_piggyback(call, position, n)
     algorithm = chosen(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
     )
+    # Fill in the instructions: by the generator for compressed ("relayed") messages, or by the algorithm's own.
     if isinstance(call.algorithm, relay.Relayed):
         assert isinstance(algorithm, Algorithm)
         relay.write(code.script, call, algorithm, n, position.rank, position.size)
@@ -91,14 +93,14 @@ def write_messages(code: Code) -> None:
 
     On the host, a built-in algorithm starts its sends before the local copy of the input, so that the two overlap.
     """
-    if code.call.collective in PAIRWISE:
+    if code.call.collective in PAIRWISE:  # a gather, scatter or all-to-all
         _write_pairwise(code)
         return
     vectors = _copy_input_to_result(code)
     has_copy = bool(code.script.lines)
     if not _write_for_gpus(code, vectors):
         _write_rounds(code, vectors)
-    if has_copy and code.call.kind in HOST and not _schedule_of(code).own:
+    if has_copy and code.call.kind in HOST and not _schedule_of(code).own:  # `own`: user-defined
         messages.send_before_copying(code.script)
 
 
@@ -224,7 +226,11 @@ def _schedule_of(code: Code) -> Algorithm:
 
 
 def _rank_schedule(code: Code) -> RankSchedule:
-    """Return this rank's rounds of sends and receives. Nodes found slow or late get no part of the vector to add."""
+    """Return this rank's rounds of sends and receives. Nodes found slow or late get no part of the vector to add.
+
+    `code.ballot` holds the load balancing between nodes; its `shares` are 0 for such nodes and 1 for the others.
+    `call.edges` are the boundaries of the ranks' parts of the vector, if these are uneven.
+    """
     call = code.call
     position = code.position
     algorithm = _schedule_of(code)
@@ -236,7 +242,11 @@ def _rank_schedule(code: Code) -> RankSchedule:
 
 
 def _write_rounds(code: Code, vectors: Vectors) -> None:
-    """Append this rank's rounds of the schedule to the script, as MPI messages of bounded length."""
+    """Append this rank's rounds of the collective's algorithm to its instructions, as MPI messages and additions.
+
+    `vectors` says where the input and the result lie. The divisor turns sums into means, and `_pacing` gives the length
+    of the segments into which messages are cut.
+    """
     rank = code.position.rank
     size = code.position.size
     divisor = divisor_of(code.call, rank, size)
@@ -247,7 +257,8 @@ def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
     """Append the collective with all messages of a round started at once, as suits GPUs. Return whether it did.
 
     It does so if NCCL carries the messages. Over MPI it does so for 3 to `PEERS` GPUs that add 16-bit floats in
-    float32, or that add in rank order on one node.
+    float32, or that add in rank order on one node. `PEERS` is the most peers with which a rank has messages in flight
+    at once. If it returns False, the caller writes the usual rounds, which add each segment as it arrives.
     """
     call = code.call
     rank = code.position.rank
@@ -304,19 +315,21 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
 def _pacing(code: Code) -> Pacing:
     """Return how the call's messages are pipelined. Only host arrays on several nodes are cut into segments.
 
-    For the algorithm `stream` it also lists the peers on other nodes, whose messages may be compressed losslessly.
+    For `stream`, the algorithm that adds segments while later ones still arrive, it also lists the peers on other
+    nodes, whose messages may be compressed losslessly.
     """
     call = code.call
     position = code.position
     segment_bytes = None
     coded_peers = set[int]()
     if len(position.nodes) > 1 and call.kind in HOST:
+        # In some two-level algorithms each rank of a node exchanges only its own slice (lane) with other nodes.
         lanes = min(position.shape.sizes) if code.algorithm.all_lanes else 1
         nbytes = code.n * code.script.itemsize // lanes
         nodes = len(position.nodes)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
         if code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
             coded_peers = {*range(position.size)} - {*position.node}
-    mirrored = call.collective == "allreduce"
-    on_fabric = segment_bytes is not None and not position.over_tcp
+    mirrored = call.collective == "allreduce"  # the sums return along the paths by which their terms came
+    on_fabric = segment_bytes is not None and not position.over_tcp  # RDMA between nodes, as on InfiniBand
     return Pacing(call.kind == "device", segment_bytes, mirrored, code.ballot, coded_peers, on_fabric)

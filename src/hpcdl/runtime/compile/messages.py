@@ -68,8 +68,10 @@ def write(
 ) -> None:
     """Append a rank's sends, receives and additions: the rounds that reduce, then those that distribute the result.
 
-    Finished sums are divided by `divisor`, and `pacing` sets the segment length. In a pipelined all-reduce (`mirrored`)
-    the two phases overlap: finished segments are sent back while later ones still arrive.
+    They go to `script`, the rank's list of instructions. The `schedule` has the `reducing` rounds, the index range
+    whose sums this rank then holds (`finished`), and the distributing rounds (`handing`). `vectors` locates the input
+    and the result. Finished sums are divided by `divisor`, and `pacing` sets the segment length. In a pipelined
+    all-reduce (`mirrored`) the two phases overlap: finished segments are sent back while later ones still arrive.
     """
     finished = schedule.finished
     sums_region = vectors.target
@@ -77,13 +79,13 @@ def write(
     mirrored = is_streamed and pacing.mirrored
     max_message_bytes = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
     if vectors.n * script.itemsize > (pacing.segment_bytes or inf):
-        script.ahead = script.ahead or AHEAD
-    if not algorithm.own:
+        script.ahead = script.ahead or AHEAD  # with several segments, messages may start this many rounds early
+    if not algorithm.own:  # the rounds of a user-defined algorithm are never split
         distributing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
         schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, distributing)
     if script.op is not None:
         kept = overlap(finished, vectors.held)
-        if kept.size < finished.size:
+        if kept.size < finished.size:  # the result has no room for all of this rank's sums: use scratch
             sums_region = script.reserve(finished.size, first=finished.lo)
         segment_bytes = MESSAGE_BYTES if pacing.devices else SEGMENT_BYTES
         if is_streamed:
@@ -134,7 +136,8 @@ def _in_batches(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:
     """Split each round of more than 2 * PEERS steps into batches, by the distance from sender to receiver.
 
     Both ends of a message see the same distance, and take the short ones first, so there is no deadlock. Such rounds of
-    the built-in algorithms add in that order anyway, and never to what they send.
+    the built-in algorithms add in that order anyway, and never to what they send. The batches bound the MPI requests
+    and the scratch in use at once: at most PEERS peers in each direction.
     """
     batched: list[Round] = []
     for steps in rounds:
@@ -175,7 +178,11 @@ def write_pairwise(
 def post_round(
     script: Script, sent: Iterable[tuple[int, Piece]], received: Iterable[tuple[int, Piece]], longest_bytes: int = 0
 ) -> range:
-    """Append a round's Irecvs, then its Isends, for these (peer, piece) pairs. Return the messages' numbers."""
+    """Append a round's Irecvs, then its Isends, for these (peer, piece) pairs. Return the messages' numbers.
+
+    A piece is a place in a buffer and a length in elements. Long ones are cut into messages of `longest_bytes`, by
+    default MESSAGE_BYTES. Nothing is sent now: `script` is a list of instructions, and the numbers are for its `wait`.
+    """
     script.begin_round()
     longest = max(1, (longest_bytes or MESSAGE_BYTES) // script.itemsize)
     first = script.messages

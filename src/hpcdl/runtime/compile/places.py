@@ -50,7 +50,10 @@ def terms_of(call: Signature, rank: int) -> int:
 
 
 def divisor_of(call: Signature, rank: int, size: int) -> int:
-    """Return what this rank divides its finished sums by: the number of their terms for a mean, and else 1."""
+    """Return what this rank divides its finished sums by: the number of their terms for a mean, and else 1.
+
+    In a scan, rank r finishes the sum over the ranks 0 to r; in an exclusive scan it passes that on to the next rank.
+    """
     if call.op != "mean":
         return 1
     return rank + 1 if call.collective in SCANS else size

@@ -73,6 +73,7 @@ class ReductionWriter(ABC, Generic[Where]):
         self._edge_index = {edge: number for number, edge in enumerate(self._edges)}
         self._where: list[Where | None] = [self._source_location] * len(self._edges)
         """Where each interval's newest value is; None once it is final, or is not needed any more."""
+        # Count the sends and receives that touch each interval; writing the rounds counts them down.
         self._uses = [0] * len(self._edges)
         for piece in pieces:
             for interval in self._intervals(piece):
@@ -101,14 +102,19 @@ class ReductionWriter(ABC, Generic[Where]):
         """
 
     def _intervals(self, piece: Span) -> range:
-        """Return the indices of the intervals, between consecutive message boundaries, that make up a piece."""
+        """Return the indices of the intervals that make up `piece`, an index range of the vector being reduced.
+
+        The vector is cut into intervals at `_edges`, the ends of all messages, so that each interval's state is
+        uniform.
+        """
         return range(self._edge_index[piece.lo], self._edge_index[piece.hi])
 
     def _runs(self, piece: Span, uses: int = -1) -> list[tuple[Span, Where | None, bool]]:
         """Split an index range of the vector into stretches whose current values lie in one buffer.
 
         Return each stretch, that buffer, and whether it is part of this rank's result and has exactly `uses` sends and
-        receives left, after which its sum is complete.
+        receives left, after which its sum is complete. With the default `uses` that flag is never set. The state is
+        kept per interval: the elements between two consecutive message boundaries (`edges`).
         """
         first = self._edge_index[piece.lo]
         end = self._edge_index[piece.hi]
@@ -125,9 +131,11 @@ class ReductionWriter(ABC, Generic[Where]):
         return [(Span(edges[intervals[0]], edges[intervals[-1] + 1]), *state) for intervals, state in runs]
 
     def _note_use(self, piece: Span, where: Where | None, uses: int = 1) -> None:
-        """Record that `uses` messages have sent or added to a piece, and that its newest value is at `where`.
+        """Record that `uses` messages have sent or added to an index range, and that its newest value is at `where`.
 
-        The location is dropped for elements that no later message needs and that are not part of the result.
+        This is compile-time bookkeeping of a reduction: `_uses` counts the messages still to come for each interval of
+        the vector. The location is dropped for elements that no later message needs and that are not part of the
+        result.
         """
         for interval in self._intervals(piece):
             self._uses[interval] -= uses

@@ -31,7 +31,10 @@ class Region(NamedTuple):
     """Whether it holds float32 sums of 16-bit floats."""
 
     def at(self, element: int) -> Operand:
-        """Return the operand for an element of the vector: its buffer, its byte offset, and whether it is float32."""
+        """Return the operand for an element of the vector: its buffer, its byte offset, and whether it is float32.
+
+        The flag `wide` is set only for partial sums of 16-bit floats, which are kept in float32.
+        """
         return self.buffer, self.origin + element * self.itemsize, self.wide
 
 
@@ -59,24 +62,27 @@ class Script:
         self.dtype = dtype
         self.op = op
         self.itemsize = ITEMSIZES[dtype]
-        self.lines: list[Line] = []
+        self.lines: list[Line] = []  # the instructions, in order
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
         self.ahead = 0
-        """By how many rounds the host may start a message early; see pipeline.py."""
+        """By how many rounds a message of host arrays may start early, if its data is ready; see pipeline.py."""
         self.ahead_if_fast = 0
         """A smaller `ahead` that the rank may choose alone, on a fast link; 0 if there is none."""
         self.lockstep: list[tuple[int, int]] = []
         """Where each part that is not pipelined begins and ends, as the numbers of lines and messages before it."""
         self.early: set[int] = set()
-        """The messages that may start before the verdict of the check. Their other ends must be early too."""
+        """The messages that may start before the ranks know that their calls match. Both ends must be early."""
         self.watched: dict[int, int] = {}
-        """The messages whose arrival the host times, each with the byte of the scratch for its time."""
+        """The messages whose arrival is timed to find slow nodes, each with the scratch offset for its time."""
         self.messages = self.scratch_bytes = self.sent_bytes = self._waits = 0
 
     @property
     def length(self) -> int:
-        """The number of instructions in the executable program, where a wait for k messages becomes k instructions."""
+        """The number of instructions in the executable program, where a wait for k messages becomes k instructions.
+
+        Each message is waited for exactly once, so the `_waits` entries of `lines` become `messages` instructions.
+        """
         return len(self.lines) - self._waits + self.messages
 
     def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:
@@ -90,7 +96,11 @@ class Script:
         return Region(SCRATCH, start - first * itemsize, itemsize, wide)
 
     def begin_round(self) -> None:
-        """Mark the start of a round of messages. All earlier messages must have been waited for."""
+        """Mark the start of a round of messages. All earlier messages must have been waited for.
+
+        It notes the number of the next message. Pipelining counts rounds to limit how early a message starts, and GPU
+        transfers size their pinned memory by the largest round.
+        """
         self.rounds.add(self.messages)
 
     @contextmanager
@@ -117,7 +127,8 @@ class Script:
     def post_all(self, kind: type[Post], pieces: Iterable[tuple[int, Piece]], longest: int) -> None:
         """Append an Isend or Irecv of each peer's piece, cut into messages of at most `longest` elements.
 
-        The pieces must have the script's type, not float32 partial sums.
+        A piece is ((buffer, byte offset, _), length in elements). Its elements must have the collective's type, and not
+        be the float32 partial sums of 16-bit floats. The counts of messages and of sent bytes are updated too.
         """
         lines = self.lines
         lines_before = len(self.lines)
@@ -146,8 +157,8 @@ class Script:
     ) -> None:
         """Append an instruction that copies one source, or reduces several, into `target`, and divides by `divisor`.
 
-        Each has `length` elements. `how` selects the kernel's way of copying. Nothing is appended if it would change
-        nothing.
+        Each is a place in a buffer, and has `length` elements. `how` selects the C kernel's way of copying, such as
+        with prefetching. Nothing is appended if it would change nothing.
         """
         if length and (sources != (target,) or divisor != 1):
             self.lines.append(Move(target, sources, length, divisor, how))

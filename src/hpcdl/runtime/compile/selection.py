@@ -33,6 +33,8 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
     if isinstance(name, Relayed):
         entry, compared_name = requested(call._replace(collective="allreduce", algorithm=name.algorithm), position)
         return entry, f"{compared_name}, relayed"
+    # UNSCHEDULED are the algorithms that are not defined by rounds of messages, such as shared, native and nccl.
+    # PAIRWISE are the gathers, scatters and all-to-alls, which only a few algorithms support.
     entry = UNSCHEDULED.get(name) or (FLAT.get(name) if call.collective in PAIRWISE else None)
     if call.collective in PAIRWISE and not (entry and entry.pairwise):
         raise ValueError(f"the algorithm of {call.collective} must be auto, shared, radix or direct, got {name!r}")
@@ -43,7 +45,7 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
     found = collectives.find(name, size, call.collective, nodes)
     if not found.own:
         return found, found.name
-    # A user's function is proved here, and its digest distinguishes it from another of the same name.
+    # A user's function (`own`) is verified here. Its digest distinguishes it from another of the same name.
     return found, f"{found.name} ({collectives.proved(found, size, call.collective, nodes)})"
 
 
@@ -54,20 +56,25 @@ def chosen(named: Entry | None, call: Signature, position: Position, nbytes: int
     the data fits into the messages by which the ranks verify that they make the same call.
     """
     in_memory = shares_memory(call, position)
-    is_pairwise = call.collective in PAIRWISE
+    is_pairwise = call.collective in PAIRWISE  # a gather, scatter or all-to-all
     if named is not None and (in_memory or named.writer is not Writer.SHARED):
         return named
+    # On one node shared memory wins, unless a table of tuning measurements has a say.
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):
         return UNSCHEDULED["shared"]
     if is_pairwise:
         return UNSCHEDULED["radix"] if is_short else FLAT["direct"]
-    kind = "device" if call.kind == "nccl" else call.kind  # the route must not change the bits
+    kind = "device" if call.kind == "nccl" else call.kind  # same algorithm, so same bits, by NCCL or MPI
     name = choose_for(call.collective, nbytes, position.shape, call.dtype, kind, position.table)
     return UNSCHEDULED.get(name) or collectives.find(name, position.size, call.collective, position.nodes)
 
 
 def shares_memory(call: Signature, position: Position) -> bool:
-    """Return whether the call's data can pass through the shared memory of each node."""
+    """Return whether the call's data can pass through the shared memory of each node.
+
+    The communicator must have its shared-memory queues, data must be allowed in them (`memory`), and the arrays must be
+    in host memory.
+    """
     return position.has_queues and position.memory and call.kind in HOST
 
 

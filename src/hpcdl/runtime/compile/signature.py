@@ -94,7 +94,10 @@ class Signature(NamedTuple):
 
     @property
     def edges(self) -> tuple[int, ...] | None:
-        """The index at which each rank's share of the vector begins, then the end; None for even shares."""
+        """The index at which each rank's share of the vector begins, then the end; None for even shares.
+
+        The counts of an allgatherv are in rows, and the others in elements.
+        """
         if type(self.counts) is not tuple:
             return None
         row = prod(self.shape[1:]) if self.collective == "allgatherv" else 1
@@ -135,8 +138,12 @@ class Signature(NamedTuple):
         )
 
     def describe(self, algorithm: str, *, with_shape: bool = True) -> str:
-        """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto"."""
-        if isinstance(self.counts, str):
+        """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto".
+
+        Without `with_shape` it gives only the number of elements. A long list of counts is cut, and followed by its
+        CRC, so that different lists still compare as different.
+        """
+        if isinstance(self.counts, str):  # a preliminary exchange of lengths, named after the call that it prepares
             return self.counts
         collective = self.collective
         lengths = self.common_shape if with_shape else (prod(self.common_shape),)

@@ -41,21 +41,25 @@ class WindowedWriter(ReductionWriter[int]):
         """Prepare to write reducing rounds with little scratch: choose the segment length and how many are in flight.
 
         Partial sums stay in the source or the result if they can. Those of 16-bit floats need float32 scratch, so a
-        long vector is then reduced in stripes (every k-th block at a time).
+        long vector is then reduced in stripes (every k-th block at a time). `script` gets the instructions, `vectors`
+        locates the input and the result, and `final` is for the finished sums. `segment_bytes` is the preferred length
+        of a message, and `longest_bytes` its limit.
         """
         super().__init__(script, SOURCE, final, rank, divisor)
         self._source = vectors.source
         self._n = vectors.n
         self._is_user_defined = algorithm.own
         is_two_ranks = size == 2 and not algorithm.own  # one addition, so there are no partial sums
+        # 16-bit floats travel as float32 unless only original inputs are sent, as by a `raw` algorithm.
         self._sends_float32 = self._adds_in_float32 and (vectors.summed or not (algorithm.raw or is_two_ranks))
         sent_itemsize = 4 if self._sends_float32 else script.itemsize
         self._segment = max(1, min(segment_bytes, longest_bytes) // sent_itemsize)
+        # The receives in flight per peer: more of them if the limit has shortened the segments.
         self._window = WINDOW * min(16, max(1, segment_bytes // longest_bytes))
         self._block = max(1, vectors.n)
         self._stripes = 1
         self._partial: Region | None = None
-        if vectors.summed:
+        if vectors.summed:  # the source is itself a partial sum, and may be overwritten
             self._partial = vectors.source
         elif not self._adds_in_float32 and vectors.held.size == vectors.n:
             self._partial = vectors.target
@@ -70,7 +74,7 @@ class WindowedWriter(ReductionWriter[int]):
     def write(self, schedule: RankSchedule) -> None:
         """Append all reducing rounds, one stripe (every k-th block) at a time, up to this rank's finished sums."""
         received_lengths = [step.span.size for steps in schedule.reducing for step in steps if isinstance(step, Reduce)]
-        self._slot_length = min(self._segment, max(received_lengths, default=0))
+        self._slot_length = min(self._segment, max(received_lengths, default=0))  # elements per receive buffer
         for number in range(self._stripes):
             stripe = Stripe(number, self._stripes, self._block, self._segment)
             self.write_stripe(schedule.reducing, schedule.finished, stripe)
@@ -79,7 +83,9 @@ class WindowedWriter(ReductionWriter[int]):
         """Append one round of a reduction: the first few receives from each peer, all sends, then waits and additions.
 
         Each addition frees a receive buffer for that peer's next segment, which bounds the scratch. Additions that
-        would overwrite data still being sent are deferred to the end.
+        would overwrite data still being sent are deferred to the end. A "slot" is such a buffer, and the "window" is
+        the number of receives that may be posted for one peer. A `Reduce` step receives and adds; a `Copy` step
+        receives and overwrites.
         """
         script = self._script
         sends = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
@@ -154,7 +160,8 @@ class WindowedWriter(ReductionWriter[int]):
         """Append the addition of a peer's segment, received in `slot`, to this rank's values of `piece`.
 
         The lower rank's term comes first, so that both ranks get the same bits. An element's last addition divides and
-        writes to the result; earlier ones write to the partial sums.
+        writes to the result; earlier ones write to the partial sums. `_runs` splits the index range `piece` by where
+        its current values lie, and `wide` marks float32 sums of 16-bit floats.
         """
         buffer, offset, wide = slot
         for run, where, is_last in self._runs(piece, uses=1):
@@ -175,6 +182,7 @@ class WindowedWriter(ReductionWriter[int]):
         period = self._block * self._stripes
         if self._partial is None:
             self._partial = self._script.reserve(-(-self._n // period) * self._block, wide=self._adds_in_float32)
+        # A stripe's blocks are `period` elements apart in the vector, and adjacent in the scratch.
         return self._partial.at(element // period * self._block + element % self._block)
 
     def _slots(self) -> Iterator[Operand]:

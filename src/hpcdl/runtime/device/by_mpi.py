@@ -44,14 +44,18 @@ class MpiTransfer:
         self.is_cuda_aware = mpi_reads_devices(device.is_rocm)
         self._x = x
         self._out = out
+        # Short arrays that must pass through host memory anyway need no GPU kernels or GPU scratch.
         self._is_short = bool(script.messages) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES
         self.scratch_bytes = script.scratch_bytes
-        if not self._is_short or self.is_cuda_aware or peers is not None:  # else it runs on the host
+        if not self._is_short or self.is_cuda_aware or peers is not None:  # else `run` adds on the CPU
             self._kernels = Kernels(script, device, x, out, script.scratch_bytes, self._allocate)
             self.scratch_bytes = self._kernels.scratch_bytes
 
     def _allocate(self, nbytes: int) -> DeviceMemory:
-        """Return new scratch. Calls in flight together cannot share one, as their kernels interleave."""
+        """Return new GPU scratch, viewed through the array library (CuPy or torch) of the input.
+
+        Calls in flight together cannot share one buffer, as their kernels interleave.
+        """
         return self._x.family.device(self._device.scratch(nbytes))
 
     def connect(self) -> Generator[Any, None, bool]:
@@ -77,17 +81,19 @@ class MpiTransfer:
             return
         if not is_cuda_aware:
             channel.pinned.reserve(device, _staged_bytes(script, links))
+        # Queues of messages, per peer. `links` are the peers that CUDA IPC reaches.
         lanes = _Lanes(channel, device, tag, links, is_cuda_aware=is_cuda_aware)
         messages = list[DeviceMessage]()
         traffic.sent_bytes += script.sent_bytes
         try:
+            # Each instruction is an Isend or Irecv (`Post`), a copy or reduction (`Move`), or a `Wait`.
             for line in script.lines:
                 if isinstance(line, Post):
                     memory = self._kernels.memories[line.buffer]
                     messages.append(DeviceMessage(memory, line.lo, line.hi, sends=isinstance(line, Isend)))
                     lanes.post(messages[-1], line.peer)
                     continue
-                lanes.latest_event.invalidate()
+                lanes.latest_event.invalidate()  # later messages must wait for the GPU work queued here
                 if isinstance(line, Move):
                     lanes.advance()  # start the posted messages before this kernel is queued
                     self._kernels.launch(line)
@@ -97,7 +103,7 @@ class MpiTransfer:
                             yield from until(partial(lanes.is_done, messages[number]), channel.check_errors)
             yield from until(lanes.advance, channel.check_errors)
         except BaseException as error:
-            channel.interrupt(error, self, messages, lanes)
+            channel.interrupt(error, self, messages, lanes)  # MPI may still use these buffers: keep them alive
             raise
 
 
@@ -130,7 +136,11 @@ class _Lanes:
         self._busy[lane] = None
 
     def _new_lane(self, peer: int, *, sends: bool) -> Lane:
-        """Return a message queue for the peer: by CUDA IPC, else by CUDA-aware MPI, else through host memory."""
+        """Return a message queue for the peer: by CUDA IPC, else by CUDA-aware MPI, else through host memory.
+
+        `channel.wire` is the private duplicate of the communicator, and `channel.pinned` its pool of pinned host
+        buffers. `latest_event` lets a message wait for the kernels that precede it.
+        """
         channel = self._channel
         if peer in self._links:
             return IpcLane(self._links[peer], channel.wire, peer, self._tag)

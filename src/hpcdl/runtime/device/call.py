@@ -62,9 +62,10 @@ class DeviceCall:
         self._nbytes = compiled.about.nbytes
         self._description = f"on rank {MPI.COMM_WORLD.rank} in {compiled.about.call}"
         requires_nccl = writer_named(arrays.algorithm) is Writer.NCCL
+        # If NCCL is demanded, it is used even where it has been measured to be slower.
         self._is_forced = requires_nccl or bool(channel.nccl_switch)
 
-        # A plan of another kind is the fallback for ranks that differ, which uses neither NCCL nor CUDA IPC.
+        # If the ranks differ in their kind of memory or their transports, all fall back to MPI, without NCCL or IPC.
         is_fallback = compiled.signature.kind != "device"
         if is_fallback and arrays.nccl and settings.NCCL_REQUIRED:
             raise ValueError("HPCDL_NCCL=require, but not all ranks have their array on the GPU that uses NCCL")
@@ -86,7 +87,8 @@ class DeviceCall:
         if compiled.writer is Writer.NATIVE:
             self.native = self._native_reduction(compiled.script, compiled.n)
         if persistent and (arrays.x.packed or target.packed):
-            # The plan's packed copies were allocated on the caller's stream, but it may run and be closed on others.
+            # Non-contiguous arrays have contiguous (packed) copies, allocated on the caller's stream. The plan may run
+            # and be closed on other streams, so `protect` them from early reuse, as torch's record_stream does.
             turn.begin()
             for array in (arrays.x, target):
                 if array.packed:
@@ -105,7 +107,9 @@ class DeviceCall:
     def prepare(self) -> Steps:
         """Choose the transport: NCCL if usable, else CUDA IPC, CUDA-aware MPI, or MPI through host memory.
 
-        NCCL and IPC are connected at first use. Raise ValueError if NCCL is required but cannot be used.
+        NCCL and IPC are connected at first use. Raise ValueError if NCCL is required but cannot be used. All ranks
+        raise it, so `in_step` marks it as leaving the communicator usable. Otherwise set `route` to the transport's
+        name, release the other one's scratch, and warn if a long array must pass through host memory.
         """
         channel = self._channel
         algorithm = self._arrays.algorithm
@@ -144,7 +148,11 @@ class DeviceCall:
         return self._connection.outcome.why_unused(forced=self._is_forced or self._connection.is_forced)
 
     def run(self, tag: int) -> Steps:
-        """Return a generator that runs the collective once, by NCCL or MPI, after the caller's earlier kernels."""
+        """Return a generator that runs the collective once, by NCCL or MPI, after the caller's earlier kernels.
+
+        A `Turn` records that point on the caller's CUDA stream, so a persistent collective needs a new one for each
+        run. `_communicator` is NCCL's, or None if MPI or CUDA IPC carries the data.
+        """
         turn = Turn(self._turn.device) if self._persistent else self._turn
         if self._communicator is None:
             return turn.run(self._transfer_steps(tag, turn), self._channel.check_errors)
@@ -179,11 +187,12 @@ class DeviceCall:
         if self._persistent:
             self._arrays.x.pack()
         if self._communicator is not None:
+            # By NCCL. The ranks also learn from the `Ticket` whether NCCL has failed on any of them.
             failed = self._communicator.has_failed()
             yield from Ticket(self._channel, tag, turn.device, partial(self._launch, turn), failed=failed).launched()
         else:
             assert self._by_mpi is not None
-            steps = self._by_mpi.run(tag)
+            steps = self._by_mpi.run(tag)  # the whole collective, or with `native` only the copy of x to the result
             if self.native is None:
                 yield from steps
             elif self._host_copy is None:

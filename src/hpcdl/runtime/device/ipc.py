@@ -52,7 +52,11 @@ def works(comm: MPI.Comm | None) -> bool:
 
 
 def offer(channel: Channel, device: Device) -> Peers | None:
-    """Return the communicator's CUDA IPC links if this rank would use them for an array on this device, else None."""
+    """Return the communicator's CUDA IPC links if this rank would use them for an array on this device, else None.
+
+    IPC must be wanted: by a measurement in progress (`ipc_switch`), by HPCDL_CUDA_IPC, or by the tuning table. It also
+    needs CuPy, a node with several ranks, and the GPU for which the links were first made. They are connected later.
+    """
     is_wanted = channel.ipc_switch
     if is_wanted is None:
         is_wanted = settings.CUDA_IPC or measured_faster(channel)

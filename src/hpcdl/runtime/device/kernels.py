@@ -43,10 +43,11 @@ class Kernels:
         scratch_bytes: int,
         allocate: Callable[[int], DeviceMemory],
     ) -> None:
-        """Prepare the GPU kernels for a script's copies and reductions on the input `x` and the output `out`.
+        """Prepare the GPU kernels for the copies and reductions among a rank's instructions, on `x` and `out`.
 
         It calls `allocate` once, for `scratch_bytes` and for an accumulator if some sum has too many terms for one
-        kernel.
+        kernel. `family` is the arrays' library, CuPy or torch. The accumulator lies after the scratch, and `_divisor`
+        is the operand for a mean.
         """
         self._script = script
         self._family = x.family
@@ -64,14 +65,18 @@ class Kernels:
 
     def launch(self, move: Move) -> None:
         """Launch the kernels of one copy or reduction. The communication stream must be current."""
-        # Bound only now: the GPU is already busy with the first messages.
+        # Create its array views at first use, not in advance: that work then overlaps with the first messages.
         if move not in self._launches:
             self._launches[move] = self._bind(move)
         for launch in self._launches[move]:
             launch()
 
     def _bind(self, move: Move) -> list[Action]:
-        """Return the functions that launch the kernels of one copy or reduction, in order."""
+        """Return the functions that launch the kernels of one copy or reduction, in order.
+
+        The array library (`family`) reduces up to `fused_terms` terms in one kernel. More are added two at a time: in
+        the target if that can hold the partial sums, and else in an accumulator in the scratch.
+        """
         script = self._script
         family = self._family
         views: dict[tuple[int, bool], Array] = {}
@@ -147,12 +152,12 @@ def _needs_accumulator(move: Move, script: Script) -> bool:
 
 
 def _is_copy(move: Move) -> bool:
-    """Return whether a move only copies or converts, without adding or dividing."""
+    """Return whether an instruction has one source and the divisor 1, so that it only copies or converts."""
     return len(move.sources) == move.divisor == 1
 
 
 def _sum_type(script: Script) -> str:
-    """Return the type in which the script's terms are combined."""
+    """Return the type in which a collective's terms are combined: float32 for sums and products of 16-bit floats."""
     return "float32" if widens(script.dtype, script.op) else script.dtype
 
 

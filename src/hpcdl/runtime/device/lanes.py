@@ -124,12 +124,16 @@ class Staged(MpiLane):
         stream = self._device.stream("downloads" if message.sends else "uploads")
         copy = message.memory.download if message.sends else message.memory.upload
         with self._device.on(stream):
-            message.event.wait(stream)
+            message.event.wait(stream)  # for the kernels that were launched before the message was queued
             copy(message.lo, message.hi, message.piece.host)
         message.event = self._device.record(stream)
 
     def _next_with_buffer(self) -> DeviceMessage | None:
-        """Give the next waiting message a pinned buffer and return it. Return None if there is no message or buffer."""
+        """Give the next waiting message a pinned buffer and return it. Return None if there is no message or buffer.
+
+        A queue holds at most PIECES buffers. Its first is `urgent`, and never waits for memory that other messages
+        hold: those might be waiting for this one, by way of another rank.
+        """
         if not self._waiting or self._buffers_held == PIECES:
             return None
         message = self._waiting[0]
@@ -177,7 +181,7 @@ class StagedReceives(Staged):
         while self._in_flight and self._in_flight[0].request.Test():
             arrived = self._in_flight.popleft()
             self._copy(arrived)
-            arrived.event.wait(self._device.communication_stream())
+            arrived.event.wait(self._device.communication_stream())  # later kernels wait for the copy
             self._end(arrived, arrived.event)
         while message := self._next_with_buffer():
             self._start(message, message.piece.host)

@@ -23,7 +23,7 @@ class Turn:
         self.caller = device.current_stream()
         self._ready = device.ready(self.caller)
         self.is_stream_ordered = is_stream_ordered()
-        self.claim = Claim(device, [self._ready])
+        self.claim = Claim(device, [self._ready])  # its place in the queue for the stream that collectives share
 
     def begin(self) -> None:
         """Make the communication stream wait for the kernels that the caller had launched before the call."""

@@ -15,7 +15,7 @@ class Order:
     """The base policy: update after every gradient, and answer every request for parameters immediately."""
 
     def __init__(self, workers: Iterable[int]) -> None:
-        """Start at version 0 with these worker ranks. Raise ValueError if there are none."""
+        """Start a parameter server's scheduling policy for these worker ranks. Raise ValueError if there are none."""
         self.version = 0
         """The number of updates applied to the parameters."""
         self.workers = sorted(workers)
@@ -33,7 +33,11 @@ class Order:
             raise ValueError("a server needs at least one worker")
 
     def push(self, worker: int, version: int) -> bool:
-        """Record a gradient that `worker` computed from this version of the parameters. Return whether to accept it."""
+        """Record a gradient that `worker` computed from this version of the parameters. Return whether to accept it.
+
+        It is discarded if the worker has left. Otherwise its staleness is counted, and it counts towards the next
+        update.
+        """
         if worker not in self.workers:
             self.late[worker] += 1
             return False
@@ -93,7 +97,11 @@ class Asynchronous(Order):
     """
 
     def __init__(self, workers: Iterable[int], *, bound: float = math.inf, group: int = 1, warm: int = 0) -> None:
-        """Validate the staleness bound, the gradients per update (`group`) and the warm start's length (`warm`)."""
+        """Validate the staleness bound, the gradients per update (`group`) and the warm start's length (`warm`).
+
+        A worker's clock counts its returns for new parameters, and may be at most `bound` ahead of the slowest
+        worker's. In the warm start, one worker alone computes the first `warm` gradients.
+        """
         super().__init__(workers)
         if not bound >= 0:
             raise ValueError(f"the staleness bound must be at least 0, got {bound}")
@@ -113,7 +121,10 @@ class Asynchronous(Order):
         return self.taken >= (1 if self.warm else self.group)
 
     def update(self) -> None:
-        """Record an update, and count it towards the warm start if that is still running."""
+        """Record an update, and count it towards the warm start if that is still running.
+
+        `warm` is the number of updates that one worker has yet to provide alone, before the others get parameters.
+        """
         super().update()
         if self.warm > 0:
             self.warm -= 1
@@ -121,7 +132,8 @@ class Asynchronous(Order):
     def ask(self, worker: int) -> None:
         """Queue a request for parameters, and advance the worker's clock.
 
-        The clock does not advance at a worker's first request or during the warm start.
+        The clock counts the worker's returns for new parameters; `ready` holds back those too far ahead. It does not
+        advance at a worker's first request, or during the warm start, in which one worker trains alone.
         """
         super().ask(worker)
         if worker in self._computing and worker in self.clocks:
@@ -132,7 +144,7 @@ class Asynchronous(Order):
     def ready(self) -> list[int]:
         """Return the waiting workers that are at most `bound` clocks ahead of the slowest worker.
 
-        During the warm start, only the lowest worker is answered.
+        A clock counts a worker's returns for new parameters. During the warm start, only the lowest worker is answered.
         """
         if self.warm:
             return [worker for worker in self.waiting if worker == self.workers[0]]
@@ -212,7 +224,10 @@ def softsync_group(softsync: int | None, workers: int, name: str = "softsync") -
 
 
 def asynchronous(bound: float, softsync: int | None, warm: int) -> Callable[[range, bool], Order]:
-    """Return a factory of `Asynchronous` policies, which takes the workers and whether the server is the first."""
+    """Return a factory of `Asynchronous` policies, which takes the workers and whether the server is the first.
+
+    They apply gradients as these arrive. See `parameter_server` for the staleness `bound`, `softsync` and `warm`.
+    """
 
     def order(workers: range, first: bool) -> Order:
         """Create the policy of one parameter server."""
@@ -224,5 +239,8 @@ def asynchronous(bound: float, softsync: int | None, warm: int) -> Callable[[ran
 
 
 def with_backups(backups: int) -> Callable[[range, bool], Order]:
-    """Return a factory of `Backup` policies, which takes the workers and whether the server is the first."""
+    """Return a factory of `Backup` policies, which takes the workers and whether the server is the first.
+
+    Such a parameter server updates synchronously, but does not wait for the `backups` slowest workers of a step.
+    """
     return lambda workers, first: Backup(workers, backups=backups)

@@ -86,13 +86,13 @@ def play(
     comm = MPI.COMM_WORLD if comm is None else comm
     session = Session(model, optimizer, comm, order, serving)
     if comm.rank:
-        return session.follow(backward_of(loss))[0]
+        return session.follow(backward_of(loss))[0]  # compute gradients or serve, until rank 0 ends the run
     first = session.first
     _run_first_server(first, serving)
     report = first.report()
-    first.gather()
+    first.gather()  # collect all servers' shards into the model, for the user's `judge`
     status = serving.judge(report)
-    return report._replace(status=status, absent=session.end(status))
+    return report._replace(status=status, absent=session.end(status))  # `end` returns the unresponsive workers
 
 
 def _run_first_server(first: First, serving: Serving) -> None:
@@ -129,6 +129,7 @@ def _run_first_server(first: First, serving: Serving) -> None:
         sums = Updates()
         first.stopping |= bool(serving.on_pass(progress))
 
+    # `advance` serves the workers, and returns the statistics of the updates made since its last call.
     while not first.stopping and (new := first.advance()):
         seen += new.samples
         updates += new.count

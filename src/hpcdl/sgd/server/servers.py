@@ -85,11 +85,11 @@ class Server:
         for _ in range(len(self._round_robin)):
             if self.paused:
                 return happened
-            line = self._round_robin[0]
+            line = self._round_robin[0]  # the connection to one worker
             self._round_robin.rotate(-1)  # if the server pauses, it resumes with the next worker
             if line.arrived():
                 self._read(line, now)
-                line.next()
+                line.next()  # post the next receive
                 happened = True
             if line.lost and line.peer not in self._disconnected:
                 self._disconnected.add(line.peer)
@@ -100,15 +100,19 @@ class Server:
         for worker in to_answer:
             self._send_parameters(self.lines[worker])
             self.order.answer(worker)
-            self.order.hear(worker, now)
+            self.order.hear(worker, now)  # restart its time-out
             happened = True
         return happened
 
     def _read(self, line: Line, now: float) -> None:
-        """Handle a worker's message, which may combine a gradient with a request for parameters or a sign-off."""
+        """Handle a worker's message, which may combine a gradient with a request for parameters or a sign-off.
+
+        `line` is the connection to that worker. The scheduling policy `order` decides whether to accept the gradient,
+        and queues the request, which `serve` answers later.
+        """
         worker, header = line.peer, line.header
         self.order.hear(worker, now)
-        self.stop_requested |= bool(header.kind & Kind.ENOUGH)
+        self.stop_requested |= bool(header.kind & Kind.ENOUGH)  # the worker was asked to stop the run
         self.epoch_samples = self.epoch_samples or header.epoch_samples
         if header.kind & Kind.PUSH:
             self.received += 1
@@ -138,7 +142,7 @@ class Server:
         used, buffers = extra[: len(self.flat.parameters)], extra[len(self.flat.parameters) :]
         if self.shard.compression:
             values = torch.zeros_like(values)
-            named = self.flat.named(values, self.shard.where, used * bool(header.weight))
+            named = self.flat.named(values, self.shard.where, used * bool(header.weight))  # views to decompress into
             self.shard.compression.add(line.received_packed, named)
         if self.shard.compensate:  # the worker computed it from the last parameters that it was sent
             values = self.shard.compensate(values, self.shard.gathered(), line.sent)
@@ -163,7 +167,7 @@ class Server:
             return False
         # Sort by rank, so that the rounding of the sum does not depend on the order of arrival.
         pushes, self._group = sorted(self._group, key=lambda each: each.gradient.worker), []
-        pushes = [each for each in pushes if each.header.samples]
+        pushes = [each for each in pushes if each.header.samples]  # a worker may push without any samples
         lr = self.shard.lr
         if pushes:
             self.shard.learn([each.gradient for each in pushes])
@@ -190,7 +194,11 @@ class Server:
         self._update()
 
     def _send_parameters(self, line: Line) -> None:
-        """Reply with the shard's parameters, version and learning rate, or with the exit signal if the run is over."""
+        """Reply with the shard's parameters, version and learning rate, or with the exit signal if the run is over.
+
+        `line` is the connection to the requester. A header that is not marked `filled` has no payload, and is that
+        signal.
+        """
         if self.stopping:
             line.send(self._empty_reply(line.peer))
         else:
