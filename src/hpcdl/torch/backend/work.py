@@ -156,7 +156,7 @@ class Together(Work):
         return [tensor for work in self._works for tensor in work.result()]
 
     def get_future(self) -> Future[Any]:
-        """Return a future of the output tensors of all."""
+        """Return a future that, once all operations of this batch have ended, holds a list of their output tensors."""
         works = self._works
         return _future_of(works, lambda: [each for work in works for each in work._value()])
 
@@ -168,7 +168,7 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is
     or, with `is_for_ddp`, by the caller at the end of backward, where DistributedDataParallel waits for them.
     """
     tasks = [work._task for work in works]
-    # With devices torch runs callbacks on streams of their own, and orders whoever waits for their results after them.
+    # Given its GPUs, a future runs callbacks on separate streams, and makes a waiter's stream wait for those.
     devices = {device.name for task in tasks for device in task.devices}
     all_done: Future[None] = Future(devices=[*devices])
     # A future that is set to an exception from Python holds it as its value, and C++ would take that for tensors. One
@@ -177,13 +177,13 @@ def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is
     done_count = count(1)
     for task in tasks:
         if not task.done:
-            task.awaited(None)
+            task.awaited(None)  # counts as a wait from now on, for the hang watchdog and the group's timeout
         task.when_done(lambda: all_done.set_result(None) if next(done_count) == len(tasks) else None)
     for work in works:
-        # DDP waits for its futures only at the end of backward, which needs the core until then.
         if work._task.done:
             continue
-        # `hurry` has the progress thread advance the work's queue continuously; `start` only registers it there.
+        # `_lane` is the work's queue. `hurry` has the progress thread poll it without sleeping, which would take the
+        # CPU from a running backward pass. `start` has that thread poll it at its normal pace.
         if not in_backward():
             work._lane.hurry()
         elif is_for_ddp:

@@ -100,19 +100,21 @@ class StatusExchange:
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
 
     def exchange(self, status: Status, new_gradients: set[int], *, compare_parameters: bool) -> GlobalStatus:
-        """All-reduce the status, and return the result (a collective call).
+        """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
 
-        `new_gradients` holds the indices of the parameters that have received a gradient since the last reduction.
-        Raises MismatchError if backward raised on some ranks only, or if the ranks' parameters differ.
+        A status has integer fields, such as whether backward raised, and a code per parameter, nonzero if it has a
+        gradient. `new_gradients` holds the indices of those that got one since the last reduction. Raises MismatchError
+        if backward raised on some ranks only, or if a checksum of one parameter's values differs between the ranks.
         """
         sampled_name = self._sample(status) if compare_parameters and self._named else ""
         self._count += 1
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = [getattr(status, name) for name in FIELD_NAMES]
-        # One code per parameter, nonzero if it has a gradient. The message is: fields, negated fields, codes.
+        # NEW_GRADIENT exceeds every other code, so the maximum shows whether any rank has a new gradient.
         usage = [
             code + NEW_GRADIENT if code and index in new_gradients else code for index, code in enumerate(status.usage)
         ]
+        # The message is: the fields, the negated fields, and from offset FLAGS the codes.
         self._values[:] = [*scalars, *[-each for each in scalars], *usage]
         hpcdl.allreduce(self._message, self._comm, op="max")
         maxima = self._values.tolist()
@@ -123,22 +125,25 @@ class StatusExchange:
         if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
+        # A rank sends no checksum if its backward raised, or if it has a layer that needs a new bucket (`changed`).
         has_samples = sampled_name and status.reduces and not global_status.changed
         if has_samples and global_status.sample != lowest.sample:
+            # The error names a rank that has modified the parameter since the last exchange, and one that has not.
             raise in_step(MismatchError(_diverged(sampled_name, global_status.updated_by, global_status.kept_by)))
         return global_status
 
     def _sample(self, status: Status) -> str:
-        """Put a checksum of one parameter's first elements into the status, to detect ranks that have diverged.
+        """Put a checksum of one parameter's first elements into the status, and return that parameter's name.
 
-        Return its name; each exchange takes the next parameter. The status also says whether this rank has modified it
-        since the previous exchange, for the error message.
+        The ranks compare it to detect diverged models; the parameters take turns. For the error message, this rank
+        enters its number in `updated_by` if it has modified the parameter since the last exchange, and else in
+        `kept_by`.
         """
         name, parameter = self._named[self._count % len(self._named)]
-        if status.reduces:
+        if status.reduces:  # nothing is compared if this exchange only reports a failed backward or a changed layer
             length = min(SAMPLE_ELEMENTS, parameter.numel())
             sample = parameter.detach().as_strided(size=[length], stride=[1])
-            status.sample = crc32(lent(as_bytes(sample).cpu()).data)  # `lent` gives a NumPy view
+            status.sample = crc32(lent(as_bytes(sample).cpu()).data)  # the CRC of its bytes, through a NumPy view
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:

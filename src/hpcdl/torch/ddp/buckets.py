@@ -138,18 +138,20 @@ class Bucket:
     def restore_storage(self, *, copy: bool) -> None:
         """Point the bucket back at the memory that its persistent all-reduce uses, if torch has moved its storage.
 
-        torch moves the whole storage to shared memory when one gradient is sent to another process. With `copy`, the
-        current values are kept. The parameters' views and `.grad` are pointed back too.
+        `flat`, the tensor of all its gradients, normally aliases that memory, `plan_memory`. But torch moves `flat` to
+        shared memory when one gradient is sent to another process. With `copy`, the current values are kept. The
+        parameters' views and `.grad` are pointed back too.
         """
         if self.plan_memory is None or self.flat.data_ptr() == self.plan_memory.data_ptr():
             return
         if copy:
             self.plan_memory.copy_(self.flat)
         held = [slot for slot in self.slots if slot.holds_gradient()]
+        # DLPack gives the same memory a separate storage object, so torch can never move `plan_memory` itself.
         self.flat.data = from_dlpack(self.plan_memory)
         for _, _, view in self.slots:
             view.data = self.flat.as_strided(view.shape, view.stride(), view.storage_offset())
-        vars(self).pop("_cached_slots", None)
+        vars(self).pop("_cached_slots", None)  # this cached property holds the old addresses
         for slot in held:
             slot.set_as_gradient()
 
@@ -195,9 +197,10 @@ class SmallGradients:
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
 
     def defer_copy(self, index: int, gradient: Tensor | None) -> bool:
-        """Return whether a small gradient's copy into its bucket can wait for the bucket's fused copy; if so, note it.
+        """Return whether a small gradient can be copied into its bucket later, with the others; if so, note it.
 
-        It cannot if another deferred gradient has the same storage, which may differ from pass to pass.
+        In any pass autograd may give two parameters' gradients the same memory. The second must then be copied at once,
+        or a later in-place write to one would alter both.
         """
         if index not in self.deferrable or gradient is None or gradient.is_sparse:
             return False
@@ -205,15 +208,17 @@ class SmallGradients:
         return owner == index
 
     def classify(self, index: int, slot: Slot) -> None:
-        """Decide from a parameter's first gradient whether later ones can wait for their bucket's fused copy.
+        """Decide from a parameter's first gradient whether its later ones may be copied into the bucket in a batch.
 
-        They can if they are small, dense and on the CPU, and share their storage with no other parameter's gradient.
+        One call for many small gradients is faster than a copy in each one's hook. They qualify if they are dense, on
+        the CPU, and share their memory with no other parameter's gradient, since a write to one would alter both.
         """
         gradient = slot.parameter.grad
         if index in self._seen or gradient is None:
             return
         self._seen.add(index)
         if gradient.is_cpu and not gradient.is_sparse and gradient.nbytes <= SMALL_BYTES:
+            # A `.grad` that is already in the bucket shares the bucket's storage, but overlaps no other gradient.
             owner = index if slot.holds_gradient() else self._owners.setdefault(gradient.untyped_storage(), index)
             if owner == index:
                 self.deferrable.add(index)

@@ -44,14 +44,15 @@ class Buffers:
         return self._checksum
 
     def broadcast(self, *, same_layout: bool) -> None:
-        """Give all ranks the root's buffers (a collective call). `same_layout`: all ranks had the same `checksum`.
+        """Copy the root's module buffers, such as batch norm statistics, to all ranks (a collective call).
 
-        If they differ, or one is not an ordinary dense tensor, `_common` first finds those that can be broadcast.
+        `same_layout` says that the buffers' names, shapes and types are the same on all ranks. If they are not, or a
+        buffer is no ordinary dense tensor, the ranks first agree on the buffers that can be broadcast (`_common`).
         """
         tensors = self._tensors if same_layout and self._are_plain else self._common()
-        self._tensors = []
+        self._tensors = []  # listed anew in each step; do not keep buffers alive that the module replaces
         if tensors:
-            with stream_ordered():
+            with stream_ordered():  # the host need not wait for the last copies on a GPU's current stream
                 copy_from_root(tensors, self._comm, self.root)
 
     def _kinds(self) -> dict[str, str]:

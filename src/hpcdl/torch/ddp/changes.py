@@ -97,9 +97,11 @@ class Changes:
 
         It runs in every step, so the cheapest checks come first.
         """
-        # One quick check that no known parameter has changed its type or layout; `is_covered` checks a single one.
+        # The usual case: one C++ call shows that all bucketed parameters kept their type and layout, and none is new.
         if self._are_unconverted() and not self.may_have_new():
             return []
+        # That call has false alarms, so check each parameter of the model (`source`). It is covered if it has a bucket,
+        # and still the type, shape, strides and device that it had then.
         if all(self.is_covered(each) for each in self.source.parameters() if each.requires_grad):
             return []
         named = self.source.named_parameters()

@@ -91,7 +91,7 @@ class BucketReducer(BucketReduction):
         if index is None:
             return
         self._new_gradients.add(index)
-        # There is a scheduler only if all-reduces overlap backward. A gradient too late for its bucket is sent later.
+        # There is a scheduler only if all-reduces overlap backward. A gradient that misses its bucket is sent later.
         scheduler = self.scheduler
         if scheduler and scheduler.started and scheduler.arrived_after_start(index):
             return
@@ -109,12 +109,11 @@ class BucketReducer(BucketReduction):
             self.begin_backward()
 
     def _store_gradient(self, index: int) -> None:
-        """Copy the gradient of the parameter with this index into its bucket, by way of `Slot.store_gradient`.
-
-        `classify` notes whether its later gradients can wait for a fused copy. The extension handles sparse gradients.
-        """
+        """Copy the gradient of the parameter with this index to its slot, its place in a bucket."""
         slot = self.slots[index]
+        # If it is small, this parameter's future gradients may be copied with others in one faster call.
         self._small_gradients.classify(index, slot)
+        # A replaceable callback does the copy. It is told whether this backward pass will end with an all-reduce.
         self.extensions.store_gradient(slot, self._reduction_pending)
 
     def _start_ready_buckets(self, scheduler: BucketScheduler) -> None:

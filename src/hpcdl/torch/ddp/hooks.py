@@ -171,8 +171,8 @@ class HalfPrecisionAllReduce:
     ) -> None:
         """Plan a reduce-scatter in the node, an all-reduce of each shard in the 16-bit `dtype`, and an all-gather.
 
-        It is a collective call. The shard is divided by `_divisor` before it is rounded, and the result is multiplied
-        by `_factor`.
+        It is a collective call. The shard is divided by `_divisor` before it is rounded to 16 bits, and the result is
+        multiplied by `_factor`.
         """
         from hpcdl.runtime.compile.relay import UNSCHEDULED, relayed
 
@@ -185,15 +185,17 @@ class HalfPrecisionAllReduce:
         self._half_shard = torch.empty_like(self._shard, dtype=dtype if is_wide else self._shard.dtype)
         # The mean travels even if the sum is wanted, since a sum might overflow 16 bits.
         self._factor = 1 if average else comm.size
-        if algorithm in UNSCHEDULED:
-            # No fixed message pattern was named, as with "auto": send the ranks' values only, never a partial sum.
+        if algorithm in UNSCHEDULED:  # a name such as "auto", which prescribes no message pattern
+            # Dividing gives the mean within the node, and op="mean" then averages over the nodes.
             self._divisor = intra_node.size
             op = "mean"
+            # Choose an algorithm that sends values straight to the rank that adds them, so no partial sum is rounded.
             algorithm = of_raw_terms(self._half_shard, inter_node, algorithm)
         else:
-            # Follow the named pattern, such as a ring: add in float32, and round each partial sum that is sent.
+            # The sum of values that were divided by the number of all ranks is their mean.
             self._divisor = comm.size
             op = "sum"
+            # Keep the named pattern, such as a ring: add in float32, and round each forwarded partial sum to 16 bits.
             algorithm = relayed(algorithm)
         plans = (
             hpcdl.plan_reduce_scatter(bucket.flat, intra_node),

@@ -32,12 +32,13 @@ def _can_divert(reducer: BucketReducer) -> bool:
 
 
 def report_late_gradients(reducer: BucketReducer, status: Status) -> None:
-    """Record in this rank's status any gradients that arrived after their bucket's all-reduce had started.
+    """Record in the status that the ranks exchange any gradients that came after their bucket's all-reduce started.
 
-    Each such parameter counts as having a dense gradient. The ranks then exchange the status, and reduce them apart.
+    They were accumulated in separate tensors, outside the bucket, and get an all-reduce of their own afterwards.
     """
     for index in _diverted_indices(reducer):
         status.late = True
+        # Mark the parameter as used, even if `.grad` is None now: its earlier gradient is in the dense bucket.
         status.usage[index] = DENSE
 
 

@@ -30,18 +30,26 @@ def check_bucket(reducer: ScaledReducer, bucket: Bucket) -> None:
 
 
 def report_overflow(reducer: ScaledReducer, status: Status) -> None:
-    """Have the gradient scaler check the unstarted buckets for inf and nan, and put its finding in the status.
+    """Record in the status that the ranks exchange whether the loss scaler finds inf or nan in this rank's gradients.
 
-    It waits for a GPU's answer only if an overflow would skip a custom communication hook.
+    Buckets whose all-reduce started during backward were checked then; this checks the rest. Nothing is checked if the
+    exchange only reports a failed backward pass or a changed layer (`status.reduces` is false).
     """
     if reducer.scaler is not None and status.reduces:
         remaining = reducer.unstarted_buckets()
+        # Reading a GPU's answer blocks the host. Do so only if a custom communication hook is yet to run, since that
+        # must be skipped after an overflow.
         needs_result = _can_guard_hook(reducer)
         status.overflowed = reducer.scaler.look_at_rest(cast(Source, reducer), remaining, sparse=[], waits=needs_result)
 
 
 def skip_hook(reducer: BucketReducer, global_status: GlobalStatus) -> bool:
-    """Return whether to skip a custom hook, whose state an overflow would corrupt. If so, make all gradients nan."""
+    """Return whether to skip the user's communication hook because some rank's gradients hold inf or nan.
+
+    Those would stay in the hook's state, such as a compressor's residual. All gradients are set to nan instead, so that
+    every rank's loss scaler skips the step. The default all-reduce is never skipped, nor is a hook that overlaps
+    backward, which may have run already.
+    """
     if not (global_status.overflowed and _can_guard_hook(reducer)):
         return False
     for slot in reducer.slots:

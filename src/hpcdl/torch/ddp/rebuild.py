@@ -23,11 +23,15 @@ def check_same_changes(reducer: BucketReducer, changed: Named) -> None:
 
 
 def check_changed_on_all_ranks(reducer: BucketReducer, status: Status, global_status: GlobalStatus) -> None:
-    """Raise MismatchError if some ranks have reported a changed layer while others are reducing."""
+    """Raise MismatchError on all ranks if a parameter was unfrozen, converted, added or replaced on some only.
+
+    `global_status` holds the maximum over the ranks of the flag `changed`, and its `lowest` the minimum.
+    """
     if global_status.changed != global_status.lowest.changed:
         reducer.abort_reduction(any_started=bool(global_status.started))
         all_ranks = watched(reducer.control_comm).allgather(status.changed_name)
         rank, name = next(each for each in enumerate(all_ranks) if each[1])
+        # `in_step` marks an error that all ranks raise, so the communicator stays usable.
         raise in_step(
             MismatchError(
                 f"{name} was unfrozen, converted, added or replaced on rank {rank}, but not on rank "

@@ -232,6 +232,7 @@ def _report_buffers(reducer: Reducer, status: Status) -> None:
 
     If it is the same on all ranks, the buffers can be broadcast without comparing them one by one.
     """
+    # No broadcast follows if the exchange only reports a failed backward pass or a changed layer (`reduces` is false).
     if reducer.buffers and status.reduces:
         status.buffers = reducer.buffers.checksum()
 

@@ -77,21 +77,20 @@ class BucketReduction:
             self.scheduler.reset()
 
     def reduce(self) -> None:
-        """Reduce all gradients now, inside or outside a backward pass (a collective call).
-
-        `before_pass` are the callbacks that prepare a pass, such as the one that gives new parameters their buckets.
-        """
-        if not self._reduction_pending:  # otherwise these have run when backward began
+        """All-reduce all gradients now, inside or outside a backward pass (a collective call)."""
+        # Run the callbacks that prepare a reduction, such as the one that gives new parameters their buckets, unless
+        # the current backward pass already ran them when it began.
+        if not self._reduction_pending:
             for extension in self.extensions.before_pass:
                 extension(self)
-        self.reduce_buckets(Status(completed=True))
+        self.reduce_buckets(Status(completed=True))  # tells the other ranks that backward did not raise here
 
     @torch.no_grad()
     def reduce_buckets(self, status: Status) -> None:
         """Finish a step's gradient reduction: reduce the buckets that have not started, and wait for all (collective).
 
         The ranks first exchange their status: which parameters they have used, and whether backward raised, which
-        aborts the reduction. `extensions` are the callbacks of features such as sparse gradients and loss scaling.
+        aborts the reduction. `extensions` are the callbacks of features such as tied embeddings and loss scaling.
         """
         remaining = self.unstarted_buckets()
         for bucket in remaining:
@@ -134,6 +133,7 @@ class BucketReduction:
         """Exchange which parameters have a gradient and whether a bucket has started (a collective call).
 
         Return the maximum of each field of the status over all ranks. Raises MismatchError if the ranks have diverged.
+        If the gradients are reduced next (`status.reduces`), also record that they no longer await a reduction.
         """
         status.started = bool(self.scheduler and self.scheduler.started)
         status.usage = [parameter.grad is not None for _, parameter in self.named]
@@ -144,8 +144,8 @@ class BucketReduction:
             status, self._new_gradients, compare_parameters=self.compare_parameters
         )
         if status.reduces:
-            # A forward pass requests a reduction. That is fulfilled only if some rank has a new gradient, which a pass
-            # of torch.autograd.grad does not accumulate.
+            # `sync.requested`, set by a forward pass, makes backward reduce. Keep it set if no rank has accumulated a
+            # gradient, as in torch.autograd.grad. The exchange adds NEW_GRADIENT to the `usage` of each fresh one.
             if self._new_gradients or max(global_status.usage, default=0) >= NEW_GRADIENT:
                 self.sync.requested = False
             self._new_gradients = set()

@@ -56,9 +56,10 @@ class SparseGradients:
         slot.store_gradient()
 
     def report_sparse_dims(self, reducer: BucketReducer, status: Status) -> None:
-        """Add each sparse gradient's number of sparse dimensions to its parameter's code in `status.usage`.
+        """Tell the other ranks which gradients were sparse before they were made dense for the all-reduce.
 
-        From that all ranks learn which gradients were sparse before they were made dense for the all-reduce.
+        The ranks exchange `status.usage`, which so far is 1 for a parameter with a gradient and 0 for one without. This
+        adds the number of sparse dimensions to the 1, so 1 means dense, and 1 + n means n sparse dimensions.
         """
         for parameter, indices in self._local_indices.items():
             index = reducer.index_of.get(id(parameter))

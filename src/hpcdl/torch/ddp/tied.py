@@ -142,13 +142,15 @@ class TiedEmbeddings:
                 table.sent.copy_(bucket.slots[0].view.detach())
 
     def find_changed_rows(self, reducer: ScaledReducer, status: Status) -> None:
-        """Find the rows of each tied embedding's gradient that have changed here since its all-reduce started early.
+        """Find the rows of each tied embedding's local gradient that differ from the copy given to the all-reduce.
 
-        Also put into the status which embeddings are treated so, and whether any has started, for the ranks to compare.
+        To overlap backward, that all-reduce starts with only the output layer's gradient (saved in `table.sent`). The
+        embedding lookup later adds to the rows of the batch's tokens, which must therefore be reduced again.
         """
+        # For the ranks to compare: a checksum of the embeddings that may start early, and whether any has done so.
         status.tables = hash(tuple(self._active_tables(reducer))) % 2**32
         status.provisional = bool(reducer.scheduler and reducer.scheduler.provisional)
-        if not status.reduces:
+        if not status.reduces:  # backward raised or a layer has changed, so no reduction follows
             return
         for index, table in self._tables.items():
             assert reducer.scheduler
@@ -158,9 +160,10 @@ class TiedEmbeddings:
             table.changed = changed_rows(_local_gradient(reducer, index, table), table.sent)
 
     def check_same_tables(self, reducer: ScaledReducer, _: Status, global_status: GlobalStatus) -> None:
-        """Stop starting tied embeddings' all-reduces early unless all ranks do so for the same embeddings.
+        """Check that all ranks all-reduce the same tied embedding tables early, before their gradients are complete.
 
-        If they differ and one has already started, abort the reduction and raise MismatchError.
+        A custom communication hook or a loss scaler turns that off, so the ranks differ if only some have set one. Then
+        turn it off everywhere; if some rank has already started early (`provisional`), abort and raise MismatchError.
         """
         # The maximum and the minimum over the ranks of a checksum of those embeddings.
         if global_status.tables != global_status.lowest.tables:
@@ -168,7 +171,7 @@ class TiedEmbeddings:
             if global_status.provisional:
                 reducer.abort_reduction()
                 problem = "some ranks have replaced `reducer.hook` or `reducer.scaler`: do so on all ranks"
-                raise in_step(MismatchError(problem))
+                raise in_step(MismatchError(problem))  # marked as raised on all ranks: the communicator stays usable
 
     def reduce_changed_rows(self, reducer: ScaledReducer, _: GlobalStatus) -> None:
         """Correct each tied embedding's early all-reduce: reduce again the rows that changed on any rank (collective).
@@ -191,9 +194,11 @@ class TiedEmbeddings:
         self.set_gradients(reducer)
 
     def set_gradients(self, reducer: ScaledReducer) -> None:
-        """Make `.grad` of each tied embedding whose all-reduce started early a view of its bucket again.
+        """Make `.grad` a view of its bucket again for each tied embedding that was all-reduced while still incomplete.
 
-        Autograd has accumulated outside the bucket meanwhile. `provisional` holds the indices of those parameters.
+        To overlap backward, those (`provisional` has their indices) were sent with only the output layer's gradient,
+        while autograd built the full one in a separate tensor. That tensor can go now: either the rows in which it
+        differed have been reduced into the bucket, or the pass was aborted.
         """
         if reducer.scheduler is None:
             return

@@ -98,7 +98,7 @@ class ExactGradients:
         """Create the fixed-point gradient sums, and the check that all ranks hold the same model (collective).
 
         `audit` is the fraction of micro-batches (parts) that a second rank recomputes, to detect silent corruption.
-        `among` is a group whose members may change; without it, all ranks of `comm` start from rank 0's model.
+        `among` is a fault-tolerant group of ranks to use instead of `comm`. Without it, rank 0's model is broadcast.
         """
         from mpi4py import MPI
 
@@ -108,11 +108,11 @@ class ExactGradients:
         self.seed = seed
         self.audit = audit
         self.steps = 0
-        # Whether the current part is only being recomputed, and the parts that this rank has added to the sum.
+        # True while a micro-batch is run only as a check, so that its gradients must not be added to the sum.
         self.again = False
-        self.counted: list[int] = []
+        self.counted: list[int] = []  # the indices of the micro-batches that this rank has added to the sum
         self.weight = 0.0
-        """After a step: the sum of what all its parts have passed to `weigh`."""
+        """After a step: the total over all ranks of the counts, such as of tokens, that the user passed to `weigh`."""
         self._among: Among = among or Everybody(comm, algorithm)
         self._guard = self._guard_class(model, compare=compare_parameters)
         if among is None:
@@ -123,22 +123,23 @@ class ExactGradients:
         self._hashes: list[int] | None = None
         """A hash of each gradient of the current part, if that is audited."""
         self._repeats = False
-        """Whether every rank must compute a part, because forward changes parameters."""
+        """Whether forward writes to parameters, so that even an idle rank must run it to keep its model the same."""
         self.between: Callable[[list[int]], Iterable[int]] = iter
-        """Iterates over this rank's part indices in each attempt. A replacement may raise to abandon the step."""
+        """Wraps the loop over this rank's micro-batch indices. Replace it to run code between them, which may raise."""
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
         """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all.
 
-        Each attempt assigns the micro-batches by the ranks' speeds, yields this rank's and those that it audits, and
-        all-reduces the fixed-point sums. It is repeated if a scale did not fit, an audit disagreed, or a rank was lost.
+        They are assigned by the ranks' speeds, and their gradients are all-reduced in fixed point. A few are audited: a
+        second rank computes them too, to detect faulty hardware. All this is repeated if the gradients were too large
+        or small for the fixed-point scale, an audit disagreed, forward wrote to parameters, or a rank failed.
         """
         done = False
         sums = self._sums
         audited = audited_parts(self.audit, len(given), self.seed, self.steps)
-        disputed: dict[int, dict[int, Row]] = {}
+        disputed: dict[int, dict[int, Row]] = {}  # each failed audit's gradient hashes, by micro-batch and rank
         self._repeats = False
-        self._guard.begin(self.steps)
+        self._guard.begin(self.steps)  # record the model's state, to see what forward changes
         with self._collecting_gradients():
             while not done:
                 members = self._among.members
@@ -156,19 +157,19 @@ class ExactGradients:
                 hashes = {part: [0] * len(sums.named) for part in audited if part in local}
                 sums.begin(len(given))
                 busy_s = 0.0
-                for part in self.between(local):
+                for part in self.between(local):  # plain iteration, unless the caller has set a hook
                     seed = self.seed_of(part)
                     began = perf_counter()
                     seed_all(seed)
                     self._hashes = hashes.get(part)
-                    self.again = owners[part] != position
+                    self.again = owners[part] != position  # another rank's micro-batch is not added to the sum here
                     yield given[part]
-                    # Undo what the micro-batch did to the model's custom buffers; the mean change is applied at the
-                    # end.
+                    # Undo changes to user-defined module buffers; their mean change is applied at the end.
                     changes = self._guard.custom_buffers.take()
                     sums.add_changes({} if self.again else changes)
                     sums.end_part(counts=not self.again)
-                    # A buffer that changes for the first time is classified by repeating the micro-batch, uncounted.
+                    # When such a buffer first changes, rerun the micro-batch from other buffer values, to learn whether
+                    # it is a moving average. Only then may its changes be averaged over the micro-batches.
                     for _ in self._guard.custom_buffers.examine():
                         seed_all(seed)
                         self._hashes = None
@@ -193,11 +194,12 @@ class ExactGradients:
         return crc32(f"{self.seed} {self.steps} {part}".encode())
 
     def weigh(self, count: float) -> None:
-        """Add the current part's count, such as its number of valid targets, to `weight`. Call it inside the loop.
+        """Add the current micro-batch's count, such as its number of valid targets, to the step's total, `weight`.
 
-        The sum has the same bits on any number of ranks. A count outside 0 to 2**40 makes it NaN on all of them.
+        Call it in the body of `for part in exact.parts(...)`. The total has the same bits on any number of ranks. A
+        count outside 0 to 2**40 makes it NaN on all of them.
         """
-        if not self.again:
+        if not self.again:  # a micro-batch that is rerun as a check must not count twice
             self._sums.weigh(float(count))
 
     def state_dict(self) -> dict[str, Any]:
@@ -224,18 +226,23 @@ class ExactGradients:
         self._guard.is_first_step = True
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> WholeSums:
-        """Create the fixed-point accumulators, on the model's device if the all-reduce can use it.
+        """Create the fixed-point accumulators of the gradients, on the model's device if the all-reduce can use it.
 
-        Gradients of up to SHORT elements stay floats until the step's scale is known. `in_memory` lets the ranks of a
-        single node add their sums directly in shared memory.
+        A gradient is converted to integers with a scale chosen from its magnitude in the previous step. That of a small
+        tensor (up to SHORT elements) varies too much, so it is kept as floats until this step's magnitude is known.
+        `in_memory` lets the ranks of a single node add their sums directly in shared memory.
         """
-        # The fault-tolerant all-reduce supports only host memory, and the native one may too.
+        # The all-reduce of a fault-tolerant group (`among`) supports only host memory, and MPI's own may too.
         make = HostSums if among or algorithm == "native" else sums_for
         return make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
 
     @contextmanager
     def _collecting_gradients(self) -> Iterator[None]:
-        """Inside, each gradient is moved into the sums. On exit the random states are restored."""
+        """Inside this context, hooks move each gradient from `.grad` into its parameter's fixed-point accumulator.
+
+        On exit the random generators are restored: each micro-batch reseeds them, so their state would otherwise depend
+        on which micro-batches this rank ran.
+        """
         with keeping_random_states(), ExitStack() as undo:
             for number, (_, parameter) in enumerate(self._sums.named):
                 parameter.grad = None
@@ -245,9 +252,10 @@ class ExactGradients:
             yield
 
     def _on_gradient(self, number: int, parameter: Tensor) -> None:
-        """Move a new gradient into the sums while it is still in the CPU's cache, and hash it if it is audited.
+        """Move a new gradient of parameter `number` into its fixed-point accumulator, while it is in the CPU's cache.
 
-        `number` is the parameter's index. A micro-batch that is only being recomputed (`again`) is not added.
+        If two ranks compute this micro-batch to detect faulty hardware, also hash the gradient, for them to compare. A
+        micro-batch that is run only as a check (`again`) is not added, or it would count twice.
         """
         assert parameter.grad is not None
         if self._hashes is not None:
@@ -257,21 +265,23 @@ class ExactGradients:
         parameter.grad = None
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:
-        """Exchange the largest gradient magnitudes, the model checks and the time per micro-batch (collective).
+        """Choose each tensor's fixed-point scale from its largest gradient magnitude on any rank (a collective call).
 
-        Return False if the micro-batches must be computed again: a rank was lost, the model check needs it, or a
-        fixed-point scale does not fit the gradients.
+        The same message compares the number of micro-batches (`parts`) and checksums of the model, and shares each
+        rank's `seconds` per micro-batch. Return False if the micro-batches must be computed again: a rank failed or was
+        excluded, forward wrote to parameters, or gradients were already rounded with an unsuitable scale.
         """
         # One all-reduce with "max" carries it all: `-parts` yields the minimum, and each rank fills only its own time.
         times = [seconds * (rank == self._among.rank) for rank in range(max(self._among.members) + 1)]
         message = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
-        if not self._among.reduce(message, "max"):
+        if not self._among.reduce(message, "max"):  # a rank failed during the all-reduce
             return False
         most, fewest, *maxima = message.tolist()
-        state = Summary(*maxima[:FIELDS])
+        state = Summary(*maxima[:FIELDS])  # the model's checksums, and flags for what forward has changed in it
         maxima = maxima[FIELDS:]
         if most != -fewest:
             problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
+            # `in_step` marks an error that all ranks raise, so the communicator stays usable.
             raise in_step(MismatchError(f"{problem}: all must pass the whole batch, split identically"))
         if not parts:
             raise ValueError("a batch must have at least 1 part, got 0")
@@ -285,34 +295,36 @@ class ExactGradients:
         return self._check_state(state, parts) and self._sums.fit(maxima[len(times) :], parts)
 
     def _check_state(self, state: Summary, parts: int) -> bool:
-        """Check that all ranks hold the same model. Return False if the micro-batches must be computed again.
+        """Check that all ranks hold the same model. Return False if the `parts` micro-batches must be computed again.
 
-        That is so if forward has changed parameters, which all ranks must then show to do identically, or if a rank was
-        lost. With audits, a rank whose model differs from the majority's is faulty: `among.part` raises its error on
-        all ranks, or excludes it from a group that can shrink.
+        `state` combines the ranks' model checksums and flags. If forward wrote to parameters, one more run, with no
+        rank idle, may be needed to verify that the write has the same result everywhere. If checking for faulty
+        hardware is on (`audit`), a rank whose model differs from the majority's counts as faulty.
         """
         among = self._among
         if self._guard.needs_repetition(state, parts) and not self._repeats:
             self._repeats = True
             return False
         try:
+            # Compare the models. This returns False if a rank fails during one of its all-reduces.
             return self._guard.check(state, parts, among.reduce, among.rank, max(among.members) + 1)
         except DriftError as error:
             if not self.audit or not error.outvoted:
                 raise
             fault = f"has silent data corruption: in step {self.steps + 1} its {error.tensor} differed"
             local = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
+            # Here `part` means part ways: exclude the faulty ranks if the group can shrink, else raise on all ranks.
             among.part(local if among.rank in error.outvoted else None)
             return False
 
     def _audit_part(
         self, part: int, members: Sequence[int], owner: int, local: Row | None, disputed: dict[int, dict[int, Row]]
     ) -> bool:
-        """Return whether the ranks that computed a micro-batch got the same gradients (a collective call).
+        """Compare the gradient hashes of the ranks that computed micro-batch `part`, to find faulty hardware.
 
-        `owner` is a position in `members`, and `local` has this rank's hashes. After a disagreement the micro-batch
-        enters `disputed`, so that all ranks compute it in the next attempt, and the majority identifies the faulty
-        rank.
+        It is a collective call. Return False if the step must be computed again: the hashes differ, or a rank failed.
+        `owner` is the position in `members` of the rank that it was assigned to, and `local` has this rank's hashes.
+        After a mismatch it enters `disputed`: all ranks compute it in the rerun, and the majority shows who is faulty.
         """
         positions = (
             range(len(members)) if part in disputed else sorted({owner, *auditors(owner, len(members), self.steps)})
@@ -322,7 +334,7 @@ class ExactGradients:
         table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
         if local is not None and self._among.rank in ranks:
             table[ranks.index(self._among.rank)] = [1, *local]
-        if not self._among.reduce(torch.from_numpy(table), "sum"):
+        if not self._among.reduce(torch.from_numpy(table), "sum"):  # a rank failed during the all-reduce
             return False
         rows: dict[int, Row] = {rank: row[1:] for rank, row in zip(ranks, table.tolist(), strict=True) if row[0]}
         if part not in disputed:
@@ -337,6 +349,6 @@ class ExactGradients:
                 f"rank {self._among.rank} on {gethostname()}{others} has silent data corruption: in step "
                 f"{self.steps + 1} gradients of {self._sums.named[number][0]} differed"
             )
-        # Raise a faulty rank's error on all ranks, or exclude that rank from a group that can shrink.
+        # Here `part` means part ways: exclude a rank with an error if the group can shrink, else raise on all ranks.
         self._among.part(error)
         return not faulty
