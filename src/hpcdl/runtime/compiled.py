@@ -58,26 +58,26 @@ class Compiled:
 
     @_gc_paused()
     def __init__(self, channel: Channel, signature: Signature) -> None:
-        """Compile the plan of a collective call for this rank. Raise ValueError or TypeError if the call is invalid.
+        """Compile this rank's part of a collective call, for reuse. Raise ValueError or TypeError if it is invalid.
 
-        The plan takes one of four forms: a `routine` that works in one node's shared memory; a list of messages and
-        additions (`script`) that can take work from slow nodes (`ballot`); short data (`cargo`) that piggybacks on the
-        handshake in which the ranks compare their calls; or else a plain script, which `program` loads into the C
-        kernel at first use. `about` describes the call for the flight recorder, and `call_hash` is what the ranks
-        compare.
+        Every call starts with a handshake in which the ranks compare `call_hash`, a hash of the call's description, to
+        detect mismatched arguments. The result of compiling, `code`, is loaded into the C extension (the "kernel"):
+        here in two special cases, and otherwise by `program` at first use.
         """
         position = channel.position
         self._code = code = compile_call(signature, position)
         self.signature = signature
         self.n = code.n
+        # The family of the algorithm, such as hand-written messages, NCCL's or MPI's own (NATIVE).
         self.writer = code.algorithm.writer
         call = code.call
         self.in_memory = code.in_memory
+        # Short data (`cargo`) travels inside the handshake's messages, and needs none of its own.
         self.piggybacks = code.cargo is not None
         self.lines = code.script.length  # the number of instructions, by which the cache of plans is bounded
-        if code.routine is not None:
+        if code.routine is not None:  # the whole call runs in one node's shared memory
             self.routine = code.routine.load()
-        elif code.ballot is not None:
+        elif code.ballot is not None:  # an all-reduce whose ranks vote to give slow nodes less of the summing
             self._balanced = Balanced(channel, code)
         elif self.piggybacks:
             self.lines = self._load(with_check(code))
@@ -89,17 +89,19 @@ class Compiled:
         self.runs_in_kernel = call.kind in HOST and self.writer is not Writer.NATIVE
         """Whether the C kernel runs the whole call. If not, Python drives the transfer, by an `Execution`."""
         self.nccl_programs: dict[tuple[int, int], Any] = {}
-        """The script as NCCL's groups, by the offsets of x and out from an aligned address."""
+        """A cache of the instructions translated into NCCL calls, for each alignment of the input and output arrays."""
         self.may_be_shared = nbytes > WHOLE_BYTES and _can_sum_in_place(code)
         """Whether it pays to find out if the array lies in node-shared memory."""
 
     @cached_property
     def script(self) -> Script | None:
-        """This rank's sends, receives and additions, without the check that the ranks' calls match.
+        """This rank's sends, receives and additions as a list of instructions, for callers that run them separately.
 
-        It is None if the call runs in one node's shared memory. If short data normally piggybacks on the check's
-        messages, the call is compiled again as a persistent one, which sends separate messages.
+        GPU calls and persistent collectives need them without the handshake in which the ranks compare their arguments.
+        It is None if the call sends no messages, but is a `routine` in one node's shared memory.
         """
+        # Short data travels inside that handshake, so there are no instructions to return. Compile them for the same
+        # rank and topology (`position`) as for a persistent collective, which has no handshake in its runs.
         if self.piggybacks:
             return compile_call(self.signature, self._code.position, persistent=True).script
         return None if self.routine else self._code.script
@@ -113,22 +115,23 @@ class Compiled:
     @cached_property
     @_gc_paused()
     def program(self) -> Routine | Program | None:
-        """What the C kernel executes for each call: the check that the ranks' calls match, then the collective.
+        """The executable for the C extension: a handshake that compares the ranks' arguments, then the collective.
 
-        Shared-memory routines, and calls whose data piggybacks on the check, were loaded when they were compiled.
-        Others are loaded here, at first use. For GPU arrays and MPI's native all-reduce the kernel runs only the check,
-        so this is None, or a program that skips the check if checks are off.
+        As a cached property, this body runs once, at first use. It turns the instructions into that executable
+        (`_load`), unless `__init__` has: for a shared-memory `routine`, and for short data that `piggybacks` on the
+        handshake. If Python moves the data (GPU arrays, MPI's own all-reduce), it is None or only skips the handshake.
         """
-        if self._balanced is not None:  # an all-reduce that can take work from slow nodes
+        if self._balanced is not None:  # an all-reduce that gives slow nodes less of the summing
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()
         elif self.routine is None and not self.piggybacks:
             if self.runs_in_kernel and self._code.script.ahead_if_fast:
-                # Each call will choose how many messages to keep in flight, by the speed of the network link.
+                # This collective has a second variant for fast networks, with fewer messages in flight. Each call picks
+                # one by the measured speed of the network.
                 self._load(programs.following_the_link(self._code))
             elif self.runs_in_kernel:
                 self._load(with_check(self._code, compare=not self._unchecked))
-            elif self._unchecked:
+            elif self._unchecked:  # HPCDL_CHECK=0: a program that sends nothing, in place of the handshake
                 self._load(Listing(self._code.position.check.skipped()))
         return self.routine or self._loaded
 
@@ -152,16 +155,20 @@ class Compiled:
         return len(listing.lines)
 
     def header(self, form: str) -> tuple[About, int]:
-        """Return the call's description for the flight recorder and its hash for the check.
+        """Return the call's flight recorder description, and a hash that the ranks compare to detect mismatched calls.
 
-        `form` is the prefix of its name: "" for blocking, "i" for non-blocking, or "plan_" for persistent.
+        `form` is the prefix of the collective's name: "" for blocking, "i" for non-blocking, or "plan_" for persistent.
+        It is part of the hashed text, so ranks that use different forms do not match.
         """
         about = About(form + self.about.call, self.about.comm, self.about.nbytes, self.about.algorithm)
         return about, code_of(about.call)
 
     @cached_property
     def nonblocking_header(self) -> tuple[About, int]:
-        """The non-blocking call's description for the flight recorder, and its hash for the check."""
+        """The non-blocking call's flight recorder description, and a hash that ranks compare to detect a mismatch.
+
+        The constant UNCHECKED replaces the hash if this call skips that comparison, as HPCDL_CHECK=0 allows.
+        """
         about, call_hash = self.header(NONBLOCKING)
         return about, UNCHECKED if self._unchecked else call_hash
 
@@ -169,17 +176,20 @@ class Compiled:
     def shortcut(self) -> tuple[Any, ...] | None:
         """What the C fast path (kernel/shortcut.c) needs to run this cached collective; None if it needs Python.
 
-        The tuple holds the executable `program`, whether an array is written, the address ranges of node-shared memory
-        (where x is summed in place by another plan), and the description and hash of the blocking and of the
-        non-blocking form. The ranks compare the hash; PRIVATE in its low bits says that x is in ordinary host memory.
+        The tuple holds the executable, whether this rank writes a result, the address ranges in which the fast path
+        must decline an array, and the description and hash of the blocking and of the non-blocking call. The ranks
+        compare the hash to detect mismatched calls; the flag PRIVATE adds that the array is not in shared memory.
         """
         call = self.signature
         rank = self._code.position.rank
         nonblocking_about, nonblocking_hash = self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
+        # The fast path returns a whole array, not a slice of it; and rank 0 of an exclusive scan has no result.
         if returns_a_view or not self.runs_in_kernel or (call.collective, rank) == ("exscan", 0):
             return None
         writes = call.collective not in ("reduce", "gather") or rank == call.root
+        # `lent_ranges` are the node-shared allocations of `hpcdl.empty`. Arrays there go back to Python, which picks a
+        # different executable that sums them without copying.
         shared_ranges = lent_ranges if self.may_be_shared else {}
         return (
             self.program,
@@ -193,14 +203,16 @@ class Compiled:
 
 
 def _can_sum_in_place(code: Code) -> bool:
-    """Return whether the call would add arrays from `hpcdl.empty` where they lie, without copying them.
+    """Return whether a compiled call, `code`, could sum its array without copying if that were in node-shared memory.
 
-    Such arrays are in memory that a node's ranks share. It takes an in-place all-reduce whose algorithm uses shared
-    memory or is left to `auto`, and is not `radix`, the one for short arrays.
+    The ranks of a node can read each other's arrays from `hpcdl.empty` directly. Only an in-place all-reduce makes use
+    of that, and not by the algorithm for short arrays (RADIX).
     """
     call = code.call
     if call.collective != "allreduce" or call.out is not None or code.algorithm.writer is Writer.RADIX:
         return False
+    # Shared memory must be available at this rank's place in the topology. And the algorithm must already work in it,
+    # or the caller must have left the choice open (AUTO), so that one that does can be chosen.
     return shares_memory(call, code.position) and (code.in_memory or code.requested == AUTO)
 
 

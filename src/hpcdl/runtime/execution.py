@@ -29,25 +29,25 @@ class Execution:
     def __init__(
         self, channel: Channel, form: str, compiled: Compiled, buffers: tuple[Any, ...], arrays: Arrays | None
     ) -> None:
-        """Prepare the part of a collective that runs after the ranks have compared their calls, and allocate scratch.
+        """Allocate what a collective needs for its data transfer, which follows the ranks' comparison of their calls.
 
-        GPU arrays, which have a `turn`, get a `DeviceCall`. Host arrays get a scratch buffer, and `native` if MPI's
-        all-reduce is to be used. The scratch comes from the communicator's pool `spare`, except that a persistent
-        collective gets its own. `self.buffers` lists x, out, the scratch and any others, as the compiled instructions
-        number them.
+        GPU arrays are left to a `DeviceCall`. Host arrays get a scratch buffer from the communicator's pool (`spare`),
+        or a new one if the collective is persistent, since that keeps it.
         """
         script = compiled.script
         assert script is not None
         self._channel = channel
         self._script = script
         scratch = None
-        if arrays is not None and arrays.turn is not None:
+        if arrays is not None and arrays.turn is not None:  # only GPU arrays have a turn on a CUDA stream
             self.device = DeviceCall(channel, compiled, arrays, arrays.turn, persistent=form == PERSISTENT)
             self.native = self.device.native
         else:
             scratch = programs.take_scratch([] if form == PERSISTENT else channel.spare, script.scratch_bytes)
-            if compiled.writer is Writer.NATIVE:
+            if compiled.writer is Writer.NATIVE:  # the algorithm is the MPI library's own all-reduce
                 self.native = native.Reduction(channel, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
+        # The instructions address buffers by their index here: the input, the output, the scratch, and from MORE on any
+        # extra ones, such as the pieces of an all-to-all.
         self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
 
     def prepare(self, operation: Operation) -> Steps:
@@ -60,12 +60,13 @@ class Execution:
     def run(self, tag: int) -> Steps:
         """Return a generator that runs the collective once with this MPI tag, and yields the requests to wait for.
 
-        For host arrays the C kernel executes the messages and additions, through the communicator's handle for it
-        (`port`); they must not use shared memory. With `native` they only copy x to the result, and MPI's own
-        all-reduce follows.
+        For host arrays, the C extension executes this rank's sends, receives and additions (`_script`); `port` is its
+        handle for the communicator. If the algorithm is MPI's own all-reduce (`native`), the script only copies the
+        input to the result array, and that all-reduce follows in place.
         """
         if self.device is not None:
             return self.device.run(tag)
+        # The script must communicate by MPI messages only, and not through shared memory.
         steps = programs.run(
             programs.program_of(self._script), self._channel.port, self.buffers, tag, self._channel.waiting
         )

@@ -147,8 +147,9 @@ class _KernelPlan(Plan):
     def __call__(self) -> Any:
         """Run the persistent collective once, block until it ends, and return the result.
 
-        It runs directly in the C kernel, unless x must first be copied to contiguous memory. The kernel's shortcut is
-        not used while other calls are in flight, since only Python advances those.
+        The fast path, `shortcut_plan`, is one C call that makes the flight recorder entry, starts the run and waits
+        briefly. It returns COMPLETED, a handle of the unfinished run, or None if it has started nothing. It is skipped
+        while other collectives are in flight, since its wait would not advance them.
         """
         if self.state != "idle":
             self._refuse()  # raises: it is closed, interrupted or already running

@@ -136,7 +136,8 @@ class Exchange:
                     buffer,
                     [wire.Recv_init(piece, comm_rank, COPY_TAG) for piece in _message_buffers(buffer)],
                 )
-        # Compile this rank's part of the algorithm into instructions that reduce `work` in place.
+        # Generate this rank's sends, receives and additions as a list of instructions, `script`. `vectors` says where
+        # they read and write: both in all of buffer X, which will be `work`, so the all-reduce is in place.
         comm_ranks = range(len(context.members))
         whole = Span(0, work.size)
         region = Region(X, 0, work.itemsize)
@@ -144,16 +145,19 @@ class Exchange:
         divisor = context.size if op == "mean" else 1
         script = Script(work.dtype, op)
         if is_streamed_by_node(algorithm):  # two levels, pipelined between the nodes
+            # The call's description: no `out`, root 0, ordinary host memory. `Pacing()` is the default scheduling.
             call = Signature("allreduce", work.dtype, (work.size,), None, op, algorithm.name, 0, None, "private")
             write_streamed(script, call, algorithm, vectors, nodes, context.rank, divisor, Pacing())
         else:
             program = collectives.program("allreduce", algorithm, comm_ranks, context.rank, whole)
             write(script, program, algorithm, vectors, context.rank, len(comm_ranks), divisor)
-        # Load them into the C kernel. Its `Port` sends on the communicator, here without shared memory, and `Queued`
-        # presents a run as an MPI request, which calls `poke` whenever a test finds it incomplete.
+        # Prepare the C extension to execute the instructions on the buffers (input, output, scratch). `port` is its
+        # handle for the communicator; the Nones turn off its shared-memory queues and other extras.
         buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         host_program = programs.program_of(script, persistent=True)
+        # Each call of `steps` starts one run. `Queued` wraps the run as an MPI request, and calls `check_errors`
+        # whenever a test finds it incomplete.
         steps = partial(
             programs.run, host_program, port, buffers, EXCHANGE_TAG, partial(Queued, poke=context.check_errors)
         )

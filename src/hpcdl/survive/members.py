@@ -188,10 +188,10 @@ class Members:
         self._control.comm.Free()
 
     def _poll_consensus(self) -> None:
-        """Advance the consensus from a wait loop, at most once per POLL_S.
+        """Advance Raft, by which the ranks agree on the group's members, from a wait loop; at most once per POLL_S.
 
-        A long gap since the last poll means that this process was suspended. In that case, raise RankFailedError once
-        it is clear that the others have excluded it or that it has no quorum.
+        A long gap since the last poll suggests that this process was suspended. It then starts an election (`inquire`)
+        to learn whether it is still a member, and raises RankFailedError if it has been excluded or has no quorum.
         """
         now = time.monotonic()
         elapsed = now - self._last_poll
@@ -205,6 +205,8 @@ class Members:
         node = self._control.node
         # A process frozen for longer than the detection time has certainly been declared dead. Do not wait for the
         # peers to confirm it: meanwhile its detector, which missed their heartbeats, would report a live rank as dead.
+        # PULSE is the heartbeat thread. A long pause there too shows that the whole process was frozen, and not merely
+        # this thread busy.
         if elapsed > self._detection_time_s and PULSE.longest_pause() > self._detection_time_s / 2:
             self._declared_dead = True
         if self._declared_dead or (self._was_suspended and (node.excluded or node.lost_quorum)):

@@ -40,9 +40,11 @@ class Timers:
         self.retry = RETRY_TICKS * self._scale
 
     def reset_election(self) -> None:
-        """Restart the election timer with a random time-out, which backs off exponentially after failed elections.
+        """Restart Raft's election timer with a random time-out, which backs off exponentially after failed elections.
 
-        `_scale` lengthens it in large groups. There `_tier` delays the higher ranks, so that few are candidates.
+        Large groups get two adjustments. The factor `_scale` lengthens the time-out, as broadcasts take longer. And
+        `_tier`, which grows with the logarithm of this rank's position, adds a fixed delay, so that only a few low
+        ranks become candidates at once and the vote is not split. In small groups these are 1 and 0.
         """
         ticks = ELECTION_TICKS * self._scale
         spread = ticks << min(self.failed_elections, MAX_DOUBLINGS)

@@ -223,7 +223,11 @@ class Survivors:
 
     @property
     def messages(self) -> int:
-        """The number of messages that this rank has posted, by which a `Fault` is timed; 0 without faults."""
+        """For fault injection in tests: the number of sends and receives that this rank has posted.
+
+        A `Fault` names the message at which it strikes by this count. Messages are counted only if `faults` were passed
+        to the constructor; otherwise this is 0.
+        """
         return self._messages.posted if self._messages else 0
 
     # ---- the all-reduce ----------------------------------------------------------------------------------------------
@@ -271,14 +275,16 @@ class Survivors:
         return x if out is None else out
 
     def _prepare(self, operation: _Operation, x: Vector, op: str) -> None:
-        """Get an exchange for `x` from the LRU cache, or create one, and copy `x` into its buffers.
+        """Set up the buffers and requests for all-reducing `x`, copy `x` into them, and store them in `operation`.
 
-        An exchange is a persistent all-reduce of its buffer `work`, which also sends the unreduced input, `source`, to
-        this rank's backups. `operation` keeps it for the first attempt.
+        They form an `Exchange`: a persistent all-reduce of the buffer `work`, which also sends the unreduced input,
+        `source`, to other ranks, so that it survives if this rank fails. Exchanges are kept in an LRU cache. This one
+        serves until a failure; a retry among the survivors makes its own.
         """
-        key = op, x.dtype, x.size, x.family
+        key = op, x.dtype, x.size, x.family  # the family is the array library, such as NumPy or torch
         exchange = self._exchanges.pop(key, None)
         if exchange is None:
+            # At the start each rank's input is held only by that rank, and no failed rank needs a substitute (`{}`).
             holders = {rank: {rank} for rank in self.members}
             exchange = self._new_exchange(op, x.empty(x.size), {self.rank: x.empty(x.size)}, holders, {}, self.size)
         self._exchanges[key] = exchange
@@ -298,10 +304,12 @@ class Survivors:
         stand_ins: Mapping[int, int],
         input_count: int,
     ) -> Exchange:
-        """Create an exchange that reduces `work` over the current members, and sends the missing backup copies.
+        """Set up one attempt at all-reducing `work` among the live ranks (the members), with a backup of their inputs.
 
-        `inputs` are the inputs that this process holds. `holders` maps each rank to the members that have its input,
-        and `stand_ins` maps each failed rank to the member that sends it. A mean is divided by `input_count`.
+        Each rank's input array is also copied to other ranks, so that the sum can include it even if that rank fails.
+        Only copies that do not exist yet are sent: `holders` maps each rank to the live ranks that already have its
+        input. `inputs` has the arrays that this process stores, by their owner's rank. `stand_ins` maps each failed
+        rank to the live one that sends its input instead. A mean is divided by `input_count`.
         """
         members = self._members
         if self._messages:
@@ -377,15 +385,17 @@ class Survivors:
         return (bits | bits >> 15) & DIGEST_MASK == DIGEST_MASK and not any_failed
 
     def _continue_after_recovery(self, operation: _Operation, repeats: int) -> tuple[bool, Exception | None]:
-        """Gather the members' progress after a recovery, and keep the result, repeat the exchange or fail.
+        """Resume an interrupted all-reduce on the shrunken communicator. Return (ready to vote, error to raise).
 
-        All members see the same statuses, so they take the same decision. Return whether this rank is ready for the
-        commit vote, and the error to raise after it, if any. `repeats` counts the consecutive recoveries in which no
-        rank had failed.
+        The survivors all-gather their progress, so all decide the same: to fail, to keep the result if all have it, or
+        to repeat the all-reduce. The caller then holds a vote, and recovers again unless all are ready. An error also
+        counts as ready, since it is raised only after that vote, by all ranks together. `repeats` counts the
+        consecutive recoveries in which no rank had failed.
         """
         try:
             statuses = self._members.allgather(self._status(operation))
             failed = [rank for rank in operation.contributors if rank not in self.members]
+            # For each original participant, the survivors that have its input array or a backup copy of it.
             holders = {
                 rank: {holder for holder, status in statuses.items() if rank in status.holds}
                 for rank in operation.contributors
@@ -397,6 +407,7 @@ class Survivors:
                 return True, None
             stand_ins = {}
             if self.policy == "exact":
+                # This policy includes failed ranks' inputs: pick for each a survivor that adds its backup copy.
                 backups = self._members.backups
                 stand_ins = {rank: next(each for each in backups(rank) if each in holders[rank]) for rank in failed}
             return self._repeat_exchange(operation, stand_ins, holders), None
@@ -435,10 +446,11 @@ class Survivors:
     def _repeat_exchange(
         self, operation: _Operation, stand_ins: dict[int, int], holders: Mapping[int, Iterable[int]]
     ) -> bool:
-        """Repeat the all-reduce among the survivors, and return whether it completed.
+        """Repeat the all-reduce among the survivors of a failure, and return whether it completed.
 
-        `stand_ins` maps each failed rank to the survivor that holds a copy of its input. That survivor first reduces
-        the copy into its contribution.
+        `stand_ins` maps each failed rank to a survivor with a backup copy of its input, which first adds that copy to
+        its own contribution. `holders` maps each rank to the survivors that have its input, so that lost backup copies
+        can be replaced.
         """
         source = operation.inputs[self.rank]
         # A 16-bit result must be rounded only once, so a stand-in's partial sum needs float32.
@@ -451,7 +463,9 @@ class Survivors:
                 failed_input = source.empty(source.size, work.dtype)
                 failed_input.put(whole, operation.inputs[rank].flat)
                 work.combine(UFUNCS[operation.op], work.flat, failed_input.flat, work.flat)()
+        # The divisor of a mean: the policy "exact" includes the failed ranks' inputs, the others only the survivors'.
         input_count = len(operation.contributors) if self.policy == "exact" else self.size
+        # -1 means unfinished: a result from an earlier attempt no longer counts.
         operation.finished_generation, operation.stand_ins = -1, stand_ins
         exchange = self._new_exchange(operation.op, work, operation.inputs, holders, stand_ins, input_count)
         if not self._try_exchange(operation, exchange):

@@ -47,9 +47,10 @@ class Starter:
         return counts(self.config, mark)
 
     def communicator(self, item: pytest.Item) -> NoReturn:
-        """Fail a test that requests the fixture `comm` only at run time: this process is not an MPI rank.
+        """Stand in for the fixture `comm` in the parent pytest process, which has no communicator: fail the test.
 
-        Tests are assigned to mpiexec jobs during collection, by their arguments and marks.
+        Tests that declare `comm` or the mark `ranks` are sent to MPI ranks, where this method's counterpart returns
+        one. A test gets here only by requesting it dynamically, as with `request.getfixturevalue`.
         """
         pytest.fail(
             f"{item.name} is not known to need ranks: name comm among its arguments, or mark it ranks(n)", False
@@ -102,7 +103,11 @@ class Starter:
 
     @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_runtest_teardown(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
-        """Tear down the fixtures of wider scope too, before the ranks set them up for themselves."""
+        """If the next test runs in separate MPI processes, tear down all fixtures here, even session-scoped ones.
+
+        pytest would keep those that the next test shares. But the ranks set up their own instances, which could
+        conflict with this process's over a file or a port. `ranks_of` is 0 for an ordinary test.
+        """
         try:
             return (yield)
         finally:
@@ -114,9 +119,10 @@ class Starter:
         return hasattr(self.config, "workerinput")
 
     def run_ahead(self, current: pytest.Item) -> None:
-        """Start the jobs of upcoming tests early, until `ranks_jobs` of them are running.
+        """Launch mpiexec early for upcoming tests, so that they run while pytest is still at the test `current`.
 
-        There is one mpiexec job for each number of ranks, in ascending order. `self.jobs` holds that ini setting.
+        Tests that need the same number of ranks share one mpiexec job, which `self.rank_jobs` stores under that number.
+        Jobs start in ascending order of it, until the user's limit on concurrent jobs, `self.jobs`, is reached.
         """
         items = current.session.items
         running = 0

@@ -59,7 +59,11 @@ class MpiTransfer:
         return self._x.family.device(self._device.scratch(nbytes))
 
     def connect(self) -> Generator[Any, None, bool]:
-        """Set up CUDA IPC if this is its first use. Return whether any message goes by it."""
+        """Open CUDA IPC connections to the node's other ranks, if it is usable. Return whether any is open.
+
+        `_peers` is the communicator's set of such connections, or None if this call cannot use IPC. The first call
+        opens them, and this generator yields requests to wait for until that has ended; later calls reuse them.
+        """
         if self._peers is not None:
             yield from self._peers.connected()
             self._links = self._peers.links

@@ -49,8 +49,9 @@ class DeviceCall:
     def __init__(self, channel: Channel, compiled: Compiled, arrays: Arrays, turn: Turn, *, persistent: bool) -> None:
         """Prepare a collective on GPU arrays, and allocate buffers for each transport it may use: NCCL, MPI or both.
 
-        Allocating now raises a lack of memory before the ranks check that their arguments match. `turn` orders the
-        collective after the caller's kernels, and a `persistent` one can be run repeatedly.
+        Allocating now raises a lack of memory before the ranks check that their arguments match. `compiled` has this
+        rank's instructions and the call's description (`about`). `turn` holds a CUDA event on the caller's stream,
+        after which the collective must run. A `persistent` collective can be run repeatedly.
         """
         assert compiled.script is not None
         device = turn.device
@@ -62,7 +63,8 @@ class DeviceCall:
         self._nbytes = compiled.about.nbytes
         self._description = f"on rank {MPI.COMM_WORLD.rank} in {compiled.about.call}"
         requires_nccl = writer_named(arrays.algorithm) is Writer.NCCL
-        # If NCCL is demanded, it is used even where it has been measured to be slower.
+        # NCCL is used even where it was measured to be slower if the caller names it as the algorithm, or if a
+        # measurement has switched it on for this communicator.
         self._is_forced = requires_nccl or bool(channel.nccl_switch)
 
         # If the ranks differ in their kind of memory or their transports, all fall back to MPI, without NCCL or IPC.
@@ -84,11 +86,12 @@ class DeviceCall:
             self._by_nccl = _bind_launches(channel, compiled_for_kind(channel, compiled, "nccl"), arrays, turn)
         if may_use_mpi:
             self._by_mpi = MpiTransfer(compiled.script, channel, device, arrays.x, target, ipc_peers)
-        if compiled.writer is Writer.NATIVE:
+        if compiled.writer is Writer.NATIVE:  # the algorithm is the MPI library's own MPI_Allreduce
             self.native = self._native_reduction(compiled.script, compiled.n)
         if persistent and (arrays.x.packed or target.packed):
-            # Non-contiguous arrays have contiguous (packed) copies, allocated on the caller's stream. The plan may run
-            # and be closed on other streams, so `protect` them from early reuse, as torch's record_stream does.
+            # Non-contiguous arrays have contiguous (packed) copies, made on the caller's stream. Later runs may start
+            # from other streams, so make the communication stream wait for that work now (`begin`), and `protect` the
+            # copies from early reuse, as torch's record_stream does.
             turn.begin()
             for array in (arrays.x, target):
                 if array.packed:
@@ -179,15 +182,17 @@ class DeviceCall:
             raise
 
     def _transfer_steps(self, tag: int, turn: Turn) -> Steps:
-        """Move and add the data by NCCL or MPI, copying non-contiguous arrays to and from contiguous buffers.
+        """Run the collective's transfers and additions by NCCL or MPI, yielding the requests to wait for.
 
-        NCCL's launch waits for its place in an order common to all ranks. `native` is MPI's own all-reduce, which may
-        have to work on a host copy.
+        `self.native` is set if the algorithm is MPI's own all-reduce. Its `after(steps)` first runs `steps`, and then
+        all-reduces the result array in place, or `_host_copy` if MPI cannot do that in GPU memory.
         """
+        # Refresh the contiguous copy of a non-contiguous input. A one-off call has only just made that copy.
         if self._persistent:
             self._arrays.x.pack()
         if self._communicator is not None:
-            # By NCCL. The ranks also learn from the `Ticket` whether NCCL has failed on any of them.
+            # By NCCL, whose calls must be launched in the same order on all ranks. The `Ticket` waits for this call's
+            # place in that order, tells all ranks whether NCCL has failed on any, and calls `_launch`.
             failed = self._communicator.has_failed()
             yield from Ticket(self._channel, tag, turn.device, partial(self._launch, turn), failed=failed).launched()
         else:
@@ -198,11 +203,12 @@ class DeviceCall:
             elif self._host_copy is None:
                 yield from self.native.after(steps)
             else:
+                # Copy the GPU array to the host, all-reduce it there, and copy it back.
                 memory: Any = self._arrays.target.device
                 yield from self.native.after(self._then_download(steps, memory))
                 memory.upload(0, len(self._host_copy), self._host_copy)
                 yield from self._wait_for_stream()  # before the pageable memory is freed
-        self._arrays.deliver(turn)
+        self._arrays.deliver(turn)  # copy the result into the user's array, if it was computed in a temporary one
 
     def _launch(self, turn: Turn, any_failed: bool) -> None:
         """Launch the collective by NCCL. Raise HpcdlError if NCCL has failed here or, by `any_failed`, on any rank.

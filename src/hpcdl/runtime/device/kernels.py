@@ -43,22 +43,22 @@ class Kernels:
         scratch_bytes: int,
         allocate: Callable[[int], DeviceMemory],
     ) -> None:
-        """Prepare the GPU kernels for the copies and reductions among a rank's instructions, on `x` and `out`.
+        """Allocate the GPU memory for the local copies and reductions in `script`, a rank's part of a collective.
 
-        It calls `allocate` once, for `scratch_bytes` and for an accumulator if some sum has too many terms for one
-        kernel. `family` is the arrays' library, CuPy or torch. The accumulator lies after the scratch, and `_divisor`
-        is the operand for a mean.
+        `x` is the input and `out` the output. One call of `allocate` gets `scratch_bytes` of scratch, followed by an
+        accumulator for partial sums if some sum has too many terms for one kernel. Nothing is launched yet.
         """
         self._script = script
-        self._family = x.family
+        self._family = x.family  # the array library: CuPy or torch
         needs = _needs_of(script, x.family)
         self._accumulator_offset = -(-scratch_bytes // ALIGNMENT) * ALIGNMENT
         self.scratch_bytes = scratch_bytes
         if needs.accumulator_bytes:
             self.scratch_bytes = self._accumulator_offset + needs.accumulator_bytes
         self.memories: list[Any] = [x.device, out.device, allocate(self.scratch_bytes)]
-        """The call's buffers, by the numbers that the script uses."""
+        """The GPU memory (`.device`) of the input, the output and the scratch: an instruction's buffers 0, 1 and 2."""
         self._divisor = None
+        # A mean divides by this constant, which torch needs in GPU memory.
         if needs.divisor != 1:
             self._divisor = _divisor(device, x.family, _sum_type(script), needs.divisor)
         self._launches: dict[Move, list[Action]] = {}
@@ -123,15 +123,17 @@ class Kernels:
 
 
 def _needs_of(script: Script, family: AnyFamily) -> _Needs:
-    """Return the accumulator size and the divisor that a script's reductions need with this array library.
+    """Return what to allocate for a rank's instructions (`script`): an accumulator's size, and a mean's divisor.
 
-    Sums of more terms than one kernel takes are added in pairs, and may need an accumulator. The result is cached,
-    since every call would otherwise scan the script.
+    The array library `family` adds up to `fused_terms` arrays in one kernel. A longer sum is added pairwise, and may
+    need an accumulator. The divisor is needed in advance because torch keeps it in GPU memory. The result is cached,
+    since every call would otherwise scan the instructions.
     """
     try:
         return _needs[script][family]
     except KeyError:
         pass
+    # A `Move` is a local copy or reduction. Its divisor is 1 unless it ends a mean, so the maximum finds the mean's.
     moves = [line for line in script.lines if isinstance(line, Move)]
     pairwise = [move for move in moves if len(move.sources) > family.fused_terms]
     longest = max((move.length for move in pairwise if _needs_accumulator(move, script)), default=0)

@@ -99,7 +99,11 @@ class LatestEvent:
         self._device = device
 
     def event(self) -> Event:
-        """Return an event after the work launched so far, and record one only if there is new work."""
+        """Return a CUDA event that follows the kernels launched so far on the communication stream.
+
+        The event is cached, so that consecutive messages share it. Whoever launches more kernels clears the cache by
+        `invalidate`.
+        """
         if self._event is None:
             self._event = self._device.record(self._device.communication_stream())
         return self._event

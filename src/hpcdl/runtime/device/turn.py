@@ -32,11 +32,13 @@ class Turn:
             self._ready.wait(stream)
 
     def wait_for_turn(self, check_errors: Callable[[], object]) -> Steps:
-        """Queue for the CUDA stream that collectives share, and wait until this one is first or its input is ready.
+        """Yield until this collective can use the CUDA stream that collectives share, without stalling earlier ones.
 
-        Using the stream sooner would stall earlier collectives. `check_errors` is polled meanwhile, and raises on a
-        failure. The caller must leave the queue by `claim.leave`.
+        It will make that stream wait for the kernels that compute its input. That is harmless (`is_due`) once no
+        earlier collective is queued, or once those kernels have ended. `check_errors` is polled meanwhile, and raises
+        on a failure. The caller must leave the queue by `claim.leave`.
         """
+        # `self.caller` is the stream on which the call was made. If that is the shared one, no wait is added to it.
         if self.caller != self.device.communication_stream():
             self.claim.enter()
             yield from until(self.claim.is_due, check_errors)

@@ -130,21 +130,23 @@ class Asynchronous(Order):
             self.warm -= 1
 
     def ask(self, worker: int) -> None:
-        """Queue a request for parameters, and advance the worker's clock.
+        """Queue a worker's request for parameters, and count the iteration that it has thereby finished.
 
-        The clock counts the worker's returns for new parameters; `ready` holds back those too far ahead. It does not
-        advance at a worker's first request, or during the warm start, in which one worker trains alone.
+        `clocks` holds each active worker's iteration count, which limits how far it may run ahead of the slowest.
+        Iterations of the warm start, in which one worker trains alone, are not counted.
         """
         super().ask(worker)
+        # An iteration has ended only if the worker was sent parameters before, and has not left the run since.
         if worker in self._computing and worker in self.clocks:
             self._computing.discard(worker)
             if not self.warm:
                 self.clocks[worker] += 1
 
     def ready(self) -> list[int]:
-        """Return the waiting workers that are at most `bound` clocks ahead of the slowest worker.
+        """Return the waiting workers to answer now: those at most `bound` iterations ahead of the slowest worker.
 
-        A clock counts a worker's returns for new parameters. During the warm start, only the lowest worker is answered.
+        `clocks` holds the workers' iteration counts. For the first `warm` updates only the lowest-ranked worker trains,
+        so that asynchronous training starts from a partly trained model (Downpour's warm start).
         """
         if self.warm:
             return [worker for worker in self.waiting if worker == self.workers[0]]
@@ -152,7 +154,10 @@ class Asynchronous(Order):
         return [worker for worker in self.waiting if self.clocks[worker] - slowest <= self.bound]
 
     def answer(self, worker: int) -> None:
-        """Record that a worker has been sent the parameters, so that its next request advances its clock."""
+        """Record that a waiting worker has been sent the parameters, and is now computing a gradient.
+
+        When a worker in `_computing` next requests parameters, `ask` counts that as one finished iteration.
+        """
         super().answer(worker)
         self._computing.add(worker)
 

@@ -212,7 +212,10 @@ class Server:
         return header
 
     def fill(self, line: Line) -> None:
-        """Copy this server's shard of the parameters into the send buffer of `line`."""
+        """Write this server's shard of the parameters into the next message on `line`, a connection to another rank.
+
+        `room()` returns the connection's send buffer, and `gathered(out)` concatenates the shard's tensors into `out`.
+        """
         self.shard.gathered(line.room())
 
     def report(self) -> Report:
@@ -295,7 +298,12 @@ class Further(Server):
         return self.received >= request.number or dropped or self.now() - since > self.timeout_s
 
     def run(self) -> tuple[Report, Header]:
-        """Serve until the first server ends the run. Return the report, and that server's last message."""
+        """Run a secondary parameter server. Return its statistics, and the primary's message that ended the run.
+
+        The parameters are sharded over several servers, and `first` is the connection to the primary, which coordinates
+        them. `serve` handles the workers' and the primary's messages, and stores the latter's last one in `_end`.
+        """
+        # Call `serve` in a loop until then. If nothing happens for long, the hang watchdog names the primary.
         self.first.wait(lambda: self._end is not None, self.serve)
         assert self._end is not None
         return self.report(), self._end

@@ -72,13 +72,15 @@ class Task:
     ) -> None:
         """Create an operation of a process group from `steps`, a generator that yields the requests to wait for.
 
-        `operation` is its flight recorder entry, and `missing` describes the absent ranks after `timeout_s`. `tensors`
-        are its inputs and outputs: on a GPU, the steps are ordered after the caller's kernels on them.
+        `operation` is its flight recorder entry, a list of fields. `missing` describes the absent ranks after
+        `timeout_s`. `tensors` are its inputs and outputs: on a GPU, the steps are ordered after the caller's kernels on
+        them.
         """
         if any_gpu_in_use():
             steps, self.devices = on_devices(steps, *tensors)
         self._steps = steps
-        # Add the entry's optional last field: when the rank stopped computing to wait for it, or 0 until then.
+        # Append the field at index NEEDED as 0, unless the entry has it. It will hold the time at which the caller
+        # first blocks on this operation, so that traces can show how much of it overlapped with computation.
         operation[NEEDED:] = operation[NEEDED:] or [0]
         self.operation = operation
         self.timeout_s = timeout_s
@@ -90,11 +92,16 @@ class Task:
         """Start the task's timeout, now that all earlier tasks of its queue have ended."""
         self.deadline = time.monotonic() + self.timeout_s
         self.has_begun = True
-        # Tell the hang watchdog that it has been awaited since its call: a wait on a future cannot be observed.
+        # The hang watchdog reads from the flight recorder entry since when a thread has waited (WAITS). A wait on a
+        # torch future cannot be observed, so assume that one began when the collective was called (BEGAN).
         self.operation[WAITS] = self.operation[BEGAN]
 
     def awaited(self, limit_s: float | None) -> None:
-        """Record for the watchdog that a thread now waits for the task, for `limit_s` or until it completes."""
+        """Note that a thread starts to wait for this task: store the time for the hang watchdog, unless one is stored.
+
+        WAITS is that field of the flight recorder entry. `limit_s`, the wait's own timeout, is used only by the
+        override in `MessageTask`.
+        """
         self.operation[WAITS] = self.operation[WAITS] or now()
 
     def left(self) -> None:
@@ -104,11 +111,19 @@ class Task:
         """Release what an abandoned task holds. This does nothing for a collective; messages override it."""
 
     def lost(self, channel: Counted) -> RankEndedError | None:
-        """Return the error that the watchdog thread has set for the group if a rank has exited, or None."""
+        """Return the error with which this collective must fail because a rank has exited, or None if none has.
+
+        The watchdog thread stores its findings as `verdict` on `channel`, the state of the group's communicator. This
+        is a method because `MessageTask` overrides it: a send or receive depends only on its own peer.
+        """
         return channel.verdict if isinstance(channel.verdict, RankEndedError) else None
 
     def begin(self) -> None:
-        """Run the operation's generator up to its first request. An error is kept for `ended` to raise."""
+        """Start the operation: run its generator until it yields the first request to wait for.
+
+        `go_on_from` starts the timeout and stores that request, or the error, which is raised when the task is next
+        polled. torch's dispatch modes are off, so that they do not see the backend's internal tensor operations.
+        """
         try:
             with without_dispatch_modes():
                 self.go_on_from(next(self._steps, None), None)
@@ -118,9 +133,11 @@ class Task:
                 raise  # the user's Ctrl-C
 
     def go_on_from(self, awaited: Awaited | None, error: BaseException | None) -> None:
-        """Take over an operation whose generator has already run: it waits for `awaited`, or has raised `error`.
+        """Mark the task as started, and store the outcome of its generator's first step: a request or an error.
 
-        The error is kept for `ended` to raise; an interrupt such as Ctrl-C is kept as a DistBackendError.
+        Callers may take that step before they create a task, since most short operations end in it and need none. The
+        next poll (`ended`) tests the request `awaited`, or raises `error`. An interrupt such as Ctrl-C is stored as a
+        DistBackendError.
         """
         self.started()
         self._awaited = awaited
@@ -129,9 +146,9 @@ class Task:
         )
 
     def ended(self, lane: Lane, patience_ns: int) -> bool:
-        """Advance the operation's generator, and return whether it has ended. Raise its error if it fails.
+        """Poll the operation: run it as far as it can go, and return whether it has ended. Raise if it fails.
 
-        The generator yields requests. `lane`, the task's queue, tests each, for up to `patience_ns`; the first that is
+        Its generator yields requests. `lane`, the task's queue, tests each, for up to `patience_ns`; the first that is
         still pending ends this call.
         """
         # The progress thread has a current CUDA device of its own.
@@ -141,7 +158,9 @@ class Task:
             self.started()
         if self._first_error is not None:
             raise self._first_error
-        # Timing decides which thread runs a step, and selective activation checkpointing counts a thread's operators.
+        # Hide the steps' tensor operations from torch's dispatch modes. Selective activation checkpointing uses one to
+        # count a thread's operations, and needs the same count when it recomputes; but whether a step runs on that
+        # thread or on the progress thread depends on timing.
         with without_dispatch_modes():
             try:
                 while self._awaited is None or lane.has_passed(self._awaited, patience_ns):
@@ -195,7 +214,11 @@ class MessageTask(Task):
         return self.pending.error if self.pending else None
 
     def around(self, outer: Callable[[Steps], Steps]) -> None:
-        """Replace the task's generator by `outer(generator)`, which also encloses its wait for the CUDA stream."""
+        """Wrap the generator of this send or receive in another, `outer`, which adds code before and after it.
+
+        The group uses this to reserve a message's place in the order of posting, since MPI matches by order. Wrapping
+        after construction makes that happen before a GPU message waits for the kernels on its tensor.
+        """
         self._steps = outer(self._steps)
 
     def started(self) -> None:
@@ -203,14 +226,21 @@ class MessageTask(Task):
         self.has_begun = True
 
     def awaited(self, limit_s: float | None) -> None:
-        """Start the group's timeout, unless the wait has a limit of its own."""
+        """Note that a thread has called `wait()` on this send or receive, and start its timeout, as gloo does.
+
+        That is the process group's timeout, after which the message fails. It is not started if the caller has passed
+        its own, `limit_s`, which ends only that `wait()`.
+        """
         super().awaited(limit_s)
         if limit_s is None:
             self.deadline = min(self.deadline, time.monotonic() + self.timeout_s)
 
     def left(self) -> None:
-        """After a `wait(timeout)` has given up, clear the watchdog's record of it, unless another wait goes on."""
-        # Only a wait without a limit of its own sets the deadline.
+        """Note that a `wait(timeout)` on this send or receive has timed out, so that the watchdog reports no hang.
+
+        This clears WAITS, the flight recorder's field for the time since which a thread has been waiting.
+        """
+        # A finite deadline was set by a plain `wait()`, in which another thread is still blocked: keep the field.
         if self.deadline == math.inf:
             self.operation[WAITS] = 0
 
@@ -285,7 +315,8 @@ class Lane:
         outer_owner = self._owner
         self._owner = get_ident()
         try:
-            # Inside a callback, run only the task that it has queued: it may queue another ahead of the rest.
+            # A nested call stops after one task, the one that the callback has put at the front. The callback may yet
+            # start more collectives, and these must precede the rest of the queue to keep one order on all ranks.
             while self.tasks and self._advance(self.tasks[0], patience_ns) and not outer_owner:
                 pass
         finally:
@@ -352,7 +383,7 @@ class Lane:
 
         Between polls it also advances the rank's other operations in flight, and backs off while none makes progress.
         """
-        need(task.operation)  # for traces: the rank stops computing here
+        need(task.operation)  # record for traces when the caller began to block on it
         deadline = math.inf if limit_s is None else time.monotonic() + limit_s
         backoff = None
         self.waiting += 1
@@ -367,11 +398,13 @@ class Lane:
                 if time.monotonic() > deadline:
                     return False
                 backoff = backoff or Backoff()
-                # Another rank may need one of this rank's other operations first.
+                # Advance this rank's other operations too, since a peer may need one of them first. `in_flight` has
+                # others if its length exceeds 1, or 0 when this queue is not in it. The pause is told whether anything
+                # progressed.
                 backoff.pause(self.moves != moves_before or (len(in_flight) > (self in in_flight) and drive_all(self)))
         finally:
             self.waiting -= 1
-            self._leave_if_empty()
+            self._leave_if_empty()  # an empty queue is taken off the progress thread's list
         return True
 
     def start(self, *, at_once: bool) -> None:
@@ -392,13 +425,14 @@ class Lane:
     def hurry(self) -> None:
         """Make sure that the queued tasks advance while the rank blocks on a future, which advances nothing itself.
 
-        The calling thread tries to complete a single short call on the host. The progress thread gets whatever remains.
+        The calling thread tries to complete a single short call on CPU tensors, unless a thread (`_owner`) is already
+        running the queue. The progress thread (`engine`) gets whatever remains.
         """
         tasks = self.tasks.copy()
         for task in tasks:
-            need(task.operation)  # for traces: the rank stops computing here
+            need(task.operation)  # record for traces when the caller began to block on it
         if len(tasks) == 1 and not (self._owner or task.devices) and task.operation[ABOUT].nbytes <= QUICK_BYTES:
-            self.advance(KERNEL_WAIT_NS)
+            self.advance(KERNEL_WAIT_NS)  # may block this long in the C extension (the "kernel"; not a GPU's)
             self._leave_if_empty()
         if self.tasks:
             engine.hurry(self)
@@ -406,30 +440,38 @@ class Lane:
     def drive(self) -> bool:
         """Advance the queued tasks without blocking, and return whether any made progress.
 
-        The progress thread (`engine`) calls this, and so does a thread that waits for some other operation. The latter
-        leaves tasks with callbacks to the progress thread, and alerts that if it is standing by (`attended`).
+        The progress thread (`engine`) calls this, and so does a user's thread that waits for some other operation. A
+        user's thread leaves tasks that have callbacks to the progress thread.
         """
         moves_before = self.moves
         tasks = self.tasks.copy()
         if not engine.is_current() and any(task.has_callbacks for task in tasks):
             # A callback must not run inside an unrelated call, whose caller may hold what it needs.
-            if engine.attended:
+            if engine.attended:  # the progress thread is resting, as it expects a waiting thread to do all the work
                 engine.hurry(self)
         elif self._owner != get_ident() and not self.waiting:
+            # This thread is not already inside the queue's tasks, and no thread is advancing them in `wait`.
             self.advance()
         self._leave_if_empty()
         return self.moves != moves_before
 
     def _leave_if_empty(self) -> None:
-        """Remove an empty queue from `in_flight`, the progress thread's work; put it back if a task came meanwhile."""
+        """If this queue is empty, remove it from `in_flight`, the dict of what the progress thread has to advance.
+
+        No lock is held, so another thread may queue a task between the test and the removal. In that case, put the
+        queue back and alert the progress thread.
+        """
+        # A queue's value in the dict is None, so `pop` returns None exactly if the queue was there.
         if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # another thread has just queued one
             in_flight[self] = None
             engine.alert()
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether the progress thread should take over: no thread waits, and the delay set by `start` is over.
+        """Return whether the progress thread should advance this queue, because no other thread does.
 
-        `before_ns` belongs to the interface of all operations in flight, and is not needed here.
+        That is so if no thread is blocked in `wait` on its tasks, and the grace period in which the caller may still
+        come to do that is over. The progress thread passes an age limit, `before_ns`, to everything that it polls; a
+        queue has its own, `_neglected_ns`.
         """
         return not self.waiting and now() > self._neglected_ns
 
