@@ -140,9 +140,11 @@ class Preemption:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Wait until all ranks have left their blocks or agreed to stop, then restore the previous signal handlers.
+        """Wait until all ranks have left the `with` block or one has got a signal, then restore the signal handlers.
 
-        Meanwhile this rank takes part in the other ranks' `stop()` calls. After an exception it does not wait.
+        Ranks with more batches still call `stop()`, and each call is an all-reduce (a round) that this rank must join.
+        So it repeats rounds until no rank is inside the block, or a round reports a signal, which sets `reason`. After
+        an exception it does not wait.
         """
         assert self._plan is not None
         try:
@@ -152,7 +154,7 @@ class Preemption:
                     if self.reason is None:
                         self._start_round(inside=False)
                 self._plan.close()
-                self._wire.Free()
+                self._wire.Free()  # the duplicate communicator of these all-reduces
         finally:
             self._plan = None
             self._restore()
@@ -160,15 +162,24 @@ class Preemption:
             signal.raise_signal(self._received)  # it came after the last all-reduce: the previous handler gets it
 
     def _start_round(self, *, inside: bool) -> None:
-        """Start the all-reduce of this rank's signal, and of whether it is still inside its block."""
+        """Start a non-blocking all-reduce that tells all ranks whether any has received a signal, or is still training.
+
+        `inside` says that this rank is still in the body of its `with preemption()` block. `_wire` is a duplicate of
+        the communicator, used only here.
+        """
         assert self._plan is not None
-        # The reduction is a maximum, so this encoding selects the lowest rank that has received a signal.
+        # Send 0 if there was no signal, and else the rank and the signal's number (< CODES) packed into one integer.
+        # Lower ranks give larger integers, so the maximum selects the lowest rank that has received one.
         self._message[:] = self._received and (self._wire.size - self._wire.rank) * CODES + self._received, inside
-        # Without `aside`, the step's collectives would poll this request, which costs 80 us each time they wait.
+        # `aside` keeps other collectives from polling this request, which would cost 80 us each time they wait.
         self._request = self._plan.start(aside=True)
 
     def _finish_round(self) -> bool:
-        """Wait for the all-reduce, and set `reason` if there was a signal. Return whether any rank is in its block."""
+        """Wait for the all-reduce of the ranks' received signals, and set `reason` if any rank has got one.
+
+        Return whether any rank is still in the body of its `with preemption()` block. If so, it will start another
+        all-reduce, which the ranks that have already finished must join.
+        """
         self._request.wait()
         encoded, inside = self._message.tolist()
         if encoded:

@@ -79,14 +79,17 @@ class Counted:
         The others learn from them whether they wait for it in vain. `is_destroyed` says that it leaves by destroying
         its process group.
         """
-        last = self.unfinished - 1 if self.unfinished else self.begun  # an abandoned operation does not count
+        # `last` is the sequence number of the last collective in which this rank does its part: the latest that it has
+        # begun, or the one before number `unfinished`, which it has abandoned (0 if there is none).
+        last = self.unfinished - 1 if self.unfinished else self.begun
         return Final(last, self.plan_runs(), dict(self.sent), dict(self.received), is_destroyed)
 
     def order(self) -> dict[int, int]:
-        """Return the counts that all ranks must advance in the same order: operations under 0, and each plan's runs.
+        """Return how many collectives of each kind this rank has begun, to detect ranks that call in different orders.
 
-        Plans of gradient buckets are left out, because their thread may run them in any order with other calls. A plan
-        is a persistent collective, and its key is the number of the operation that created it.
+        Key 0 counts the ordinary calls. Any other key is the sequence number of a persistent collective (plan), and
+        counts its runs. If each of two ranks leads in some count, their orders differ. Left out are plans with no
+        description (`about`), and those of gradient buckets, which another thread may run at any time.
         """
         plans = [plan for plan in copied(self.plans) if plan.about and plan.about.bucket is None]
         return {0: self.begun} | {plan.number: plan.runs for plan in plans}
@@ -132,9 +135,9 @@ def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
 
 
 def name_of(channel: Counted, rank: int) -> str:
-    """Return a rank as reports name it, with its host.
+    """Return a rank's name for reports, such as "rank 2 (node7)". `channel` is the state of its communicator.
 
-    If its rank in COMM_WORLD differs from `rank`, its rank in this communicator, that is named too.
+    If it has another rank in COMM_WORLD, say 10, the name is "rank 2 (node7, of the job 10)".
     """
     peer = channel.peers[rank]
     return f"rank {rank} ({peer.host}{'' if peer.rank == rank else f', of the job {peer.rank}'})"

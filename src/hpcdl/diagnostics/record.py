@@ -113,10 +113,12 @@ def begin(about: About, number: int, run: int, depth: int | None) -> Operation:
 
 
 def need(operation: Operation) -> None:
-    """Record when the rank first stopped computing to wait for an operation that overlaps its computation.
+    """Record the time at which the rank first needs a background operation's result, and stops computing to wait.
 
-    Only such entries of the flight recorder have the last field, NEEDED, which is 0 until then. Hence the slice.
+    `operation` is a list, its entry in the flight recorder. That of a background operation has an extra last item, at
+    index NEEDED, for this time. Any other entry is too short, and is left alone.
     """
+    # The item exists and is still unset; unlike an index, a slice cannot raise IndexError.
     if operation[NEEDED:] == [0]:
         operation[NEEDED] = now()
 
@@ -162,10 +164,10 @@ def copied(things: Iterable[Thing]) -> list[Thing]:
 
 
 def copy_to(other: deque[Operation]) -> None:
-    """Append every new operation to this queue too, in place of any earlier one. A `maxlen` of 0 turns that off.
+    """From now on, also append each entry of the flight recorder to the queue `other`, such as the tracer's.
 
-    This replaces `keep`, the function that adds an entry to the flight recorder. `readers` lists the queue for those
-    who record without it.
+    Only the queue of the latest call gets copies, so one with a `maxlen` of 0 stops the copying. It works by rebinding
+    `keep`, the function that stores an entry.
     """
     global keep
     remember, copy = operations.append, other.append
@@ -175,6 +177,7 @@ def copy_to(other: deque[Operation]) -> None:
         copy(operation)
 
     keep = both
+    # The fast paths, which record in C without `keep`, test this list to learn whether a trace wants their entries.
     readers[:] = [other] if other.maxlen != 0 else []
 
 

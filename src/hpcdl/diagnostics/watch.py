@@ -241,11 +241,12 @@ class Watch:
     def _check_peers(self, channel: Counted, operation: Operation) -> None:
         """Check whether an operation can never complete, because a rank has ended or is in a different collective.
 
-        If so, end the job or make the waiting ranks raise. Besides reading the exit notices that it has received, this
-        rank queries the ranks before it, up to the first that waits too and so does the same.
+        If so, end the job or make the waiting ranks raise. First read the exit notices that other ranks have sent. Then
+        query the ranks r-1, r-2, ... (cyclically), and stop at one that is waiting too: its own watchdog continues from
+        there, so the waiting ranks share the search.
         """
-        number = operation[NUMBER]
-        run = operation[RUN]
+        number = operation[NUMBER]  # its sequence number on the communicator
+        run = operation[RUN]  # which run of a persistent collective; 0 for an ordinary call
         if ended := self.exits.ended_before(channel, number, run):
             self._handle_lost_rank(
                 channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed
@@ -256,9 +257,10 @@ class Watch:
             final = self.exits.final_counts(channel, predecessor, answer)
             if self.exits.has_died(channel, predecessor, answer):
                 self._handle_lost_rank(channel, predecessor, f"{DIED}, and is awaited in", operation)
+            # It has called destroy_process_group without having entered this operation.
             elif final and final.is_destroyed and final.misses(number, run):
                 self._handle_lost_rank(channel, predecessor, f"{DESTROYED}, and will not enter", operation, raises=True)
-            # Each of the two ranks has begun a collective that the other has not: they call in different orders.
+            # By both ranks' counts of collectives, each has begun one that the other has not: their orders differ.
             elif isinstance(answer, dict) and cross(steady_order(channel), answer["order"]):
                 deadlock.report_crossed(self.client, channel, (channel.key, number, run))
             elif isinstance(answer, dict) and not answer["waits"]:
@@ -270,19 +272,21 @@ class Watch:
     ) -> None:
         """React to a rank that `operation` waits for in vain; `what` says what has happened to it.
 
-        Under an MPI launcher, print this rank's stack and end the job. Without one, or with `raises`, make the waiting
-        ranks raise an error instead, and end the process only if it stays stuck in MPI for STUCK_S.
+        Under an MPI launcher, print this rank's stack and end the job. Without one, or with `raises`, store an error
+        (`channel.verdict`) for the waiting ranks to raise. The watchdog calls this again at each tick, and if this rank
+        may be unable to raise and still waits after STUCK_S seconds, it prints and exits after all.
         """
         if raises or not ends_job():
             if channel.verdict is None and not operation[ENDED]:  # no error has been set for these waits yet
                 text = f"{name_of(channel, rank)} {what} {describe(operation)}"
                 deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
             since = self._stuck_since.setdefault(channel.key, time.monotonic())
-            # A wait that polls raises the error, unless it is in a send to a dead rank, which libfabric retries.
+            # Only a wait that polls can notice the error; a blocking MPI call cannot. If the peer has died, even a
+            # polling wait may hang inside MPI, where libfabric keeps retrying a send to it.
             may_be_stuck = not channel.polls or channel.peers[rank].rank in self.exits.lost
             if not may_be_stuck or time.monotonic() < since + STUCK_S:
                 return
-        # Many ranks may notice it. The first to print it ends the others.
+        # Many ranks may get here. Stagger them by rank, with a cap, so that the first ends the job before others print.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
         if operation[ENDED]:
             return  # the lost rank had done its part
@@ -295,7 +299,12 @@ class Watch:
         end_job()
 
     def _stalled(self, channel: Counted | None, operation: Operation) -> None:
-        """Request a report on the ranks that a stalled operation waits for. Only one rank prints it."""
+        """Have a report printed on the ranks that a stalled operation waits for. `channel` is its communicator's state.
+
+        `_report` forwards all ranks' requests to one rank, which prints once. RANK is the first level of that
+        forwarding (rank, host, job). Without a `channel` no other rank can be reached, so this one prints, once.
+        """
+        # The communicator, the operation's sequence number, and which run it is of a persistent collective, or 0.
         identity = (operation[ABOUT].comm, operation[NUMBER], operation[RUN])
         what = describe(operation)
         if channel is not None:
@@ -350,9 +359,12 @@ class Watch:
         return self.surveys.of(channel, range(len(channel.peers)), identity)
 
     def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
-        """Return lines that say what these ranks, or all others, are doing now. It queries them, which can be slow."""
-        # Asked about operation NEVER, which no rank enters, each says where it is instead. Of many ranks, one queries
-        # all and shares the result.
+        """Return lines that say what these ranks, or all others, are doing now. It queries them, which can be slow.
+
+        It reuses the stall report's query about an operation (communicator, sequence number, run), to which a rank that
+        has not entered it replies with its current source line. No rank ever reaches the sequence number NEVER.
+        """
+        # On a large communicator, one rank queries all and shares the answers. Otherwise this rank asks each directly.
         if ranks is None and len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, (channel.key, NEVER, 0))
         others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
@@ -398,21 +410,25 @@ class Watch:
         trace is written too.
         """
         self._stop.set()
-        if not ends_job():  # no MPI launcher, as under torchrun
-            for operation in in_flight():  # no MPI_Finalize will complete them
+        # `ends_job()` is true under an MPI launcher, where a failed rank aborts the job. Otherwise, as under torchrun,
+        # no MPI_Finalize will complete pending calls: mark each communicator's oldest as abandoned. Runs of persistent
+        # collectives (RUN is not 0) are counted separately.
+        if not ends_job():
+            for operation in in_flight():
                 if not operation[RUN] and (channel := self._channel(operation[ABOUT].comm)):
                     channel.unfinished = channel.unfinished or operation[NUMBER]
         self.exits.announce(copied(self.channels))
         if ends_job() and not MPI.Is_finalized() and settings.STALL_S > 0:
-            self._report_long_exit()
-        self.relay.finish()
+            self._report_long_exit()  # warns later, if MPI_Finalize waits long for another rank
+        self.relay.finish()  # send the rest of the trace to rank 0, which writes it
         self._forget()
 
     def _report_long_exit(self) -> None:
-        """Arrange for a report if this rank waits long in MPI_Finalize. Of consecutive ranks, only the last reports.
+        """Arrange for a warning if this rank waits long in MPI_Finalize while the next rank, r+1, is still running.
 
-        A helper process prints it, because Python's threads have stopped by then. It does so only if the next rank's
-        watchdog still accepts connections.
+        Watching only the next rank (cyclically) avoids a warning from every rank that has finished. A helper process
+        prints it, because Python's threads have stopped by then. It takes the next rank to be running if that rank's
+        watchdog port, which closes at exit, still accepts connections.
         """
         peer = self.exits.running_successor()
         if peer is not None:
@@ -464,7 +480,11 @@ def flush() -> None:
 
 
 def is_reported_elsewhere(text: str) -> bool:
-    """Return whether another rank prints this error and ends the job; False if that cannot be determined."""
+    """Return whether another rank will print the traceback `text` of an uncaught exception; False if unknown.
+
+    Many ranks often raise the same error. Before printing it and aborting the job, each claims the text at the lowest
+    reachable rank's watchdog, which replies with the first claimant. Only that one needs to print.
+    """
     with suppress(Exception):
         return _watch is not None and _watch.reporter(text) != _watch.rank
     return False

@@ -50,10 +50,10 @@ def bind(
 ) -> Bound:
     """Bind a collective call to its arrays: return (compiled plan, buffers, kind of memory, result, wrapped arrays).
 
-    The plan, this rank's messages and additions, is compiled unless it is cached in `channel`, the library's state for
-    the communicator. Contiguous NumPy arrays and CPU tensors are handled here, and need no wrapper. All other arrays go
-    to `bind_any`, which also raises ValueError or TypeError if this rank's arguments are invalid. "Private" memory is
-    ordinary host memory, as opposed to GPU memory or memory that a node's ranks share.
+    The plan lists the sends, receives and additions that this rank executes. It is cached in `channel`, the library's
+    state for the communicator. Contiguous NumPy arrays and CPU tensors are handled here, and need no wrapper. All other
+    arrays go to `bind_any`, which also raises ValueError or TypeError if this rank's arguments are invalid. "Private"
+    memory is ordinary host memory, as opposed to GPU memory or memory that a node's ranks share.
     """
     root = root if type(root) is int else checked_root(root)
     source = x
@@ -96,7 +96,9 @@ def bind(
     if target is None and collective == "reduce_scatter":
         _, array = family(source)
         result = array.reshape(-1)[compiled.share]
-    if compiled.may_be_shared and lent_ranges:  # hpcdl.empty has handed out shared memory, and x may lie in it
+    # `lent_ranges` is the node-shared memory that hpcdl.empty has allocated. If x lies there, the ranks can add each
+    # other's arrays without copies. `may_be_shared` holds only for an in-place all-reduce, so there is no out.
+    if compiled.may_be_shared and lent_ranges:
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
 
@@ -134,10 +136,11 @@ def storage_of(x: Array) -> Any:
 def bind_any(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
-    """Find the compiled plan and the buffers of a call on arrays of any library, layout and device.
+    """Validate a collective call on arrays of any library, layout and device, and prepare it to run.
 
-    The plan is this rank's messages and additions. This is the general, slower form of `bind`, and returns the same
-    tuple. It does both stages of `bind_later` at once: validate and wrap the arrays, then compile.
+    Return (plan, buffers, kind of memory, None, wrapped arrays). The plan lists the sends, receives and additions that
+    this rank executes on the buffers, and the wrapped arrays later provide the result. `bind_later` validates, and
+    returns a function that compiles the plan, which is called at once here.
     """
     return bind_later(channel, collective, x, op, algorithm, out, root, counts)()
 
@@ -162,9 +165,9 @@ def _bind_arrays(
 ) -> Bound:
     """Compile a collective on wrapped arrays, unless cached. Return (plan, buffers, location, None, arrays).
 
-    The location is a code for the kind of memory, which the ranks compare before they move data; PRIVATE is ordinary
-    host memory. GPU arrays, which have a `turn` on the communication stream, get no host buffers. Their location also
-    encodes whether this rank can use ("offers") CUDA IPC and NCCL, since a transport is used only if all ranks can.
+    The None stands where unwrapped arrays have their result; here `arrays` provides it after the run. The location is a
+    code for the kind of memory, which the ranks compare before they move data; PRIVATE is ordinary host memory. GPU
+    arrays get no host buffers.
     """
     source = arrays.x
     kind = "device" if source.device else "private"
@@ -172,13 +175,15 @@ def _bind_arrays(
     # If x itself, not a contiguous (packed) copy, is in node-shared memory, the ranks can add it where it lies.
     if compiled.may_be_shared and not source.packed:
         return _bind_in_place(channel, compiled, source.host, result=None, arrays=arrays)
-    if arrays.turn is None:
+    if arrays.turn is None:  # host arrays: only GPU arrays have this record of their device and CUDA stream
         return compiled, (source.host, arrays.target.host), PRIVATE, None, arrays
     device = arrays.turn.device
     arrays.algorithm = algorithm
+    # Find out if this rank can use CUDA IPC, unless MPI's or NCCL's own collective was requested, and NCCL.
     if writer_named(algorithm) not in (Writer.NATIVE, Writer.NCCL):
         arrays.peers = ipc.offer(channel, device)
     arrays.nccl = routes.offer(channel, device, algorithm)
+    # A transport is used only if all ranks can use it, so add these flags to the compared code, from base OFFERING.
     offers = (OFFERS_IPC if arrays.peers else 0) | (OFFERS_NCCL if arrays.nccl else 0)
     location = OFFERING + offers if offers else DEVICE
     return compiled, (None, None), location, None, arrays
@@ -272,26 +277,27 @@ class Arrays:
     def __init__(self, channel: Channel, collective: str, x: Array, out: Array, root: int) -> None:
         """Wrap a collective's input x and output `out` as flat vectors. Raise ValueError or TypeError if unusable.
 
-        Which arrays this rank reads and writes depends on the collective and the root. Without `out` the call is in
-        place, and `target` is `x`. For GPU arrays, `turn` orders the collective after the caller's kernels.
+        Which arrays this rank reads and writes depends on the collective and the root. The algorithm reads `self.x` and
+        writes `self.target`, which are the same without `out`. `_result` is the object that the user gets back.
         """
         x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
         self._result = None
         if has_result:
             self._result = x if out is None else out
-            if type(out) is Parts:
+            if type(out) is Parts:  # several output arrays, packed into one: return them as the user gave them
                 self._result = out.given
         reduced = collective in _REDUCING
         broadcasts = collective == "broadcast" and channel.rank == root
         # x must be writable only if the result goes into it.
         x_gets_result = out is None and has_result and not broadcasts
         self.x = self.target = as_user_array(x, is_read=True, writable=x_gets_result, reduced=reduced)
+        # Most broadcast algorithms also write to the root's array. If it may be read-only, give them a temporary one.
         if broadcasts and out is None and _must_not_be_written(self.x):
-            out = new_like(x, self.x.layout.shape)  # most algorithms also pass the data through the root's array
-        self._share: slice | None = None
+            out = new_like(x, self.x.layout.shape)
+        self._share: slice | None = None  # this rank's shard of an in-place reduce-scatter, set by `compile`
         if out is not None:
             self.target = as_user_array(out, is_read=False, reduced=reduced)
-            # As in MPI's in-place forms, the root's piece may be part of the whole array: then work on a copy.
+            # As in MPI's in-place forms, the root's piece may be part of the whole array: then use a (`staged`) copy.
             if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
                 self.x = as_user_array(staged(x), is_read=True)
             elif collective in ("scatter", "scatterv") and shares_memory(self.x, self.target):
@@ -303,7 +309,7 @@ class Arrays:
                 # Compute into a temporary array on the GPU of x; `deliver` copies it to out.
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
                 self.target = UserArray(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
-            self.turn = Turn(device)
+            self.turn = Turn(device)  # records a CUDA event, so that the collective follows the caller's kernels
 
     def compile(
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
@@ -361,21 +367,22 @@ class Arrays:
         return (lambda: result) if result is None or type(result) is ndarray else self.result
 
     def deliver(self, turn: Turn) -> None:
-        """Launch the copy of a GPU result into the user's array, if it was computed elsewhere; keep it for `result`.
+        """Copy a GPU collective's output from its working buffer, `target`, to the user's array, if the two differ.
 
-        It was computed elsewhere if that array is not contiguous, or is on another GPU than x. An in-place
-        reduce-scatter returns only this rank's shard. `turn` holds the GPU of x and the caller's CUDA stream.
+        They differ if the user's array is not contiguous, or is on another GPU than x. Also set `_device_result`, what
+        the call will return: the user's array (`_result`), or after an in-place reduce-scatter this rank's slice
+        (`_share`) of it. `turn` holds the GPU of x and the caller's CUDA stream.
         """
         self._device_result = self._result
         if self._result is not None:
-            self.target.unpack()
+            self.target.unpack()  # if it is a contiguous copy, write it back to the original
         if self._share is not None:
             if self.x.layout.contiguous or self.x.layout.has_flat_view():
                 self._device_result = self.x.array.reshape(-1)[self._share]
             else:  # reshape would allocate, and could fail on this rank alone
                 self._device_result = self.x.flat[self._share]
                 turn.device.protect(self._device_result, turn.caller)  # as torch's record_stream
-        if self._out_on_other_gpu is not None:
+        if self._out_on_other_gpu is not None:  # `target` is a temporary on the GPU of x: copy it to the user's out
             out, out_turn = self._out_on_other_gpu
             turn.device.synchronize()
             with out_turn.device.on(out_turn.caller):

@@ -43,13 +43,15 @@ def steps_of(
 ) -> Steps:
     """Bind, compile, check and run a collective. Yield each request to wait for, and return the result.
 
-    `bind_and_compile` returns this rank's compiled plan and its buffers. The check is a handshake in which the ranks
-    compare a hash of their calls. `channel` is the library's state for the communicator, `operation` the call's entry
-    in the flight recorder, and `form` blocking or non-blocking. `move` moves x to shared memory after the call, if all
-    ranks can do so. `keep_alive` references the arrays' memory. The C kernel may block for `patience_ns` before this
-    yields.
+    `bind_and_compile` returns this rank's compiled sends, receives and additions, and their buffers. The check is a
+    handshake in which the ranks compare a hash of their calls. `channel` is the library's state for the communicator,
+    `operation` the call's entry in the flight recorder, and `form` blocking or non-blocking. `keep_alive` references
+    the arrays' memory. The C extension may block for `patience_ns` before this yields.
+
+    `move` relocates the input, a DDP bucket, to node-shared memory, so that later all-reduces of it need no copies. It
+    runs last, and only if the check shows that all ranks can do it (MOVABLE).
     """
-    # Bind the arrays to a signature, and compile its plan unless that is cached.
+    # Compile the call unless cached. `execution` is any part that Python must drive, such as a GPU transfer, or None.
     try:
         bound = bind_and_compile()
         buffers, execution = _allocate(channel, form, bound)
@@ -67,14 +69,14 @@ def steps_of(
 
     check = None
     try:
-        # Check that all ranks make the same call. For host arrays the kernel goes straight on to run the plan.
-        # The low bits of the value say in which kind of memory x lies. A non-blocking call gets an MPI tag from its
-        # sequence number, since several may be in flight.
+        # Start the check. For host arrays the C extension then runs the compiled instructions (`program`) too. The low
+        # bits of the compared value give the input's kind of memory. Blocking calls share one MPI tag (PLAIN); a
+        # non-blocking call gets one from its sequence number, since several may be in flight.
         check_value = call_hash | (MOVABLE if move else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, compiled.program, buffers, tag, patience_ns)
         if check.state == DONE and arrays is None and execution is None and move is None:
-            operation[CHECKED] = check.met_ns
+            operation[CHECKED] = check.met_ns  # when the handshake ended
             return mark_modified(result)
 
         # Run what is left: for GPU arrays, everything.
@@ -110,10 +112,11 @@ def run_after_check(
 ) -> Steps:
     """Wait until the ranks have compared their calls, run the `execution` if there is one, and return the result.
 
-    `check` is that comparison, already started in the C kernel, which usually goes on to move host data itself.
-    `execution` is what Python must drive instead: a transfer of GPU arrays, or MPI's own all-reduce. If the ranks'
-    arrays are in different kinds of memory, the call falls back to plain messages. Otherwise `move`, which moves x to
-    node-shared memory, runs at the end.
+    `check` is that comparison, already started in the C extension, which usually goes on to transfer host data itself.
+    `execution` is what Python must drive instead: a transfer of GPU arrays, or MPI's own (`native`) all-reduce. `form`
+    is blocking or non-blocking. If the ranks' arrays are in different kinds of memory, the call falls back to
+    point-to-point messages. Otherwise `move` finally relocates the input to node-shared memory, which saves copies in
+    later all-reduces of the same array.
     """
     compiled, _, _, result, arrays = bound
     # MPI matches its own non-blocking all-reduces by their order, but checks end in any order; so these calls queue.
@@ -130,8 +133,9 @@ def run_after_check(
             _, execution = yield from fall_back_to_messages(channel, operation, form, bound, lowest, highest)
         if execution is not None:
             if execution.native and queues_for_mpi:
-                execution.native.ticket = check
+                execution.native.ticket = check  # it starts when this entry is first in `channel.natives`
             yield from execution.prepare(operation)
+            # The argument is the MPI tag: a fixed one for blocking calls, and else one from the sequence number.
             yield from execution.run(PLAIN if form == BLOCKING else channel.tag(operation[NUMBER]))
         result = mark_modified(result) if arrays is None else arrays.result()
         if move and lowest == highest:
@@ -195,12 +199,15 @@ def run_blocking(
 ) -> Any:
     """Run a blocking collective, and return its result. If any rank's arguments are invalid, all ranks raise.
 
-    This is the general path, for any arrays. It opens an entry in the flight recorder, and drives the generator
-    `steps_of` to its end. `patience_ns` is how long the C kernel may wait for other ranks without returning to Python.
+    This is the general path, for any arrays. The generator `steps_of` does the work: it validates the arguments and
+    compiles this rank's messages (by `binder`), verifies that all ranks make the same call, and transfers the data.
+    `finish` runs it to its end, waiting for each request that it yields.
     """
     binder = bind if counts is None else _bind_with_counts
     bind_and_compile = partial(binder, channel, collective, x, op, algorithm, out, root, counts)
-    patience_ns = NO_WAIT_NS if in_flight else KERNEL_WAIT_NS  # only Python advances the other calls in flight
+    # How long the C extension may block: not at all if other calls are in flight, since only Python advances those.
+    patience_ns = NO_WAIT_NS if in_flight else KERNEL_WAIT_NS
+    # Log the call and the user's source line for hang reports. Its description and number are filled in later.
     operation = begin(NAMELESS, number=0, run=0, depth=USER_FRAME_DEPTH)
     try:
         return finish(steps_of(channel, operation, bind_and_compile, patience_ns=patience_ns))

@@ -65,13 +65,15 @@ def compile_call(
 ) -> Code:
     """Choose a collective's algorithm, and return the instructions for the rank at `position` in the topology.
 
-    Raises ValueError or TypeError for an invalid call. Short data may travel inside the messages by which the ranks
-    compare their calls, but not in a `persistent` plan, which does not compare them in each run. `spared` maps the
-    nodes that get no share of a streamed all-reduce's additions to the reason: "slow" or "late".
+    Raises ValueError or TypeError for an invalid call. Before a call the ranks exchange messages to verify that they
+    all make the same one. Short data may travel inside those, except in a `persistent` collective, which verifies only
+    once. `spared` is for load balancing in the pipelined all-reduce: it lists the nodes that are to do none of the
+    additions, each with its reason, "slow" or "late".
     """
     signature.check(position.rank, position.size)
     call = signature.in_bytes(position.size)  # a type that is only copied, such as a record, is treated as bytes
     n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
+    # The algorithm that the user asked for (None for auto), and its name for that verification.
     named_algorithm, compared_name = requested(call, position)
     # Only `radix`, the algorithm for short arrays, can carry its data in those messages.
     is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_piggyback(call, position, n)
@@ -79,7 +81,8 @@ def compile_call(
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
     )
-    # Fill in the instructions: by the generator for compressed ("relayed") messages, or by the algorithm's own.
+    # Generate the instructions. `Relayed` wraps an algorithm whose messages carry compressed data, and has its own code
+    # generator.
     if isinstance(call.algorithm, relay.Relayed):
         assert isinstance(algorithm, Algorithm)
         relay.write(code.script, call, algorithm, n, position.rank, position.size)
@@ -226,14 +229,15 @@ def _schedule_of(code: Code) -> Algorithm:
 
 
 def _rank_schedule(code: Code) -> RankSchedule:
-    """Return this rank's rounds of sends and receives. Nodes found slow or late get no part of the vector to add.
+    """Return this rank's part of the call's algorithm: the index ranges that it sends and receives in each round.
 
-    `code.ballot` holds the load balancing between nodes; its `shares` are 0 for such nodes and 1 for the others.
     `call.edges` are the boundaries of the ranks' parts of the vector, if these are uneven.
     """
     call = code.call
     position = code.position
-    algorithm = _schedule_of(code)
+    algorithm = _schedule_of(code)  # the algorithm for all ranks, reordered to suit the network's switches
+    # In earlier calls the ranks may have voted that some nodes are slow or late. Those have a share of 0 and the others
+    # of 1, so that only the others get a part of the vector to add.
     if code.ballot and code.ballot.shares:
         algorithm = with_shares(algorithm, code.ballot.shares)
     ranks = range(position.size)
@@ -242,10 +246,11 @@ def _rank_schedule(code: Code) -> RankSchedule:
 
 
 def _write_rounds(code: Code, vectors: Vectors) -> None:
-    """Append this rank's rounds of the collective's algorithm to its instructions, as MPI messages and additions.
+    """Translate this rank's part of the algorithm into Isend, Irecv, wait and add instructions, to be run later.
 
-    `vectors` says where the input and the result lie. The divisor turns sums into means, and `_pacing` gives the length
-    of the segments into which messages are cut.
+    They are appended to the list `code.script`. `_rank_schedule` gives the index ranges that this rank exchanges in
+    each round, `_schedule_of` the algorithm itself, for its properties, and `_pacing` the length of messages. `vectors`
+    says where the input and the result lie. The divisor turns sums into means.
     """
     rank = code.position.rank
     size = code.position.size
@@ -254,11 +259,12 @@ def _write_rounds(code: Code, vectors: Vectors) -> None:
 
 
 def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
-    """Append the collective with all messages of a round started at once, as suits GPUs. Return whether it did.
+    """Append instructions to `code.script` that start all messages of a round at once, if that suits this GPU call.
 
-    It does so if NCCL carries the messages. Over MPI it does so for 3 to `PEERS` GPUs that add 16-bit floats in
-    float32, or that add in rank order on one node. `PEERS` is the most peers with which a rank has messages in flight
-    at once. If it returns False, the caller writes the usual rounds, which add each segment as it arrives.
+    Return whether it did; if not, the caller generates the usual ones, which receive and add a few segments at a time.
+    It always suits NCCL. Over MPI, with 3 to `PEERS` ranks (the limit on simultaneous peers), it suits two cases. Sums
+    in rank order (`ordered`) on one node can then add all of a round's terms in one kernel. And 16-bit floats that are
+    added in float32 (`widens`) would otherwise take many small passes, each of which drains the GPU's pipeline.
     """
     call = code.call
     rank = code.position.rank
@@ -313,10 +319,12 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
 
 
 def _pacing(code: Code) -> Pacing:
-    """Return how the call's messages are pipelined. Only host arrays on several nodes are cut into segments.
+    """Return the options for cutting the call's data into messages and pipelining them.
 
-    For `stream`, the algorithm that adds segments while later ones still arrive, it also lists the peers on other
-    nodes, whose messages may be compressed losslessly.
+    They are: whether the arrays are on a GPU; the segment length, set only for host arrays on several nodes; whether
+    finished sums may be sent back while terms still arrive; the state of load balancing between nodes (`ballot`); the
+    peers whose messages may be compressed losslessly; and whether the network is RDMA. `position` is this rank's place
+    in the topology.
     """
     call = code.call
     position = code.position
@@ -328,6 +336,7 @@ def _pacing(code: Code) -> Pacing:
         nbytes = code.n * code.script.itemsize // lanes
         nodes = len(position.nodes)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
+        # Only `stream`, as the algorithm between nodes (`flat`), compresses, and only for peers on other nodes.
         if code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
             coded_peers = {*range(position.size)} - {*position.node}
     mirrored = call.collective == "allreduce"  # the sums return along the paths by which their terms came

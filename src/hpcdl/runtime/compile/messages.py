@@ -75,21 +75,23 @@ def write(
     """
     finished = schedule.finished
     sums_region = vectors.target
-    is_streamed = algorithm.flat.writer is Writer.STREAM
+    is_streamed = algorithm.flat.writer is Writer.STREAM  # it, or its inter-node level, is the pipelined `stream`
     mirrored = is_streamed and pacing.mirrored
     max_message_bytes = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
     if vectors.n * script.itemsize > (pacing.segment_bytes or inf):
-        script.ahead = script.ahead or AHEAD  # with several segments, messages may start this many rounds early
-    if not algorithm.own:  # the rounds of a user-defined algorithm are never split
+        script.ahead = script.ahead or AHEAD  # pipeline the segments: post a message up to this many rounds early
+    # Split rounds with very many peers into batches, to bound the open requests; but not a user's (`own`) algorithm.
+    if not algorithm.own:
         distributing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
         schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, distributing)
     if script.op is not None:
-        kept = overlap(finished, vectors.held)
+        kept = overlap(finished, vectors.held)  # those of its sums that belong in this rank's own output
         if kept.size < finished.size:  # the result has no room for all of this rank's sums: use scratch
             sums_region = script.reserve(finished.size, first=finished.lo)
         segment_bytes = MESSAGE_BYTES if pacing.devices else SEGMENT_BYTES
         if is_streamed:
             stream = StreamWriter(script, vectors.source, sums_region, rank, divisor, pacing)
+            # Multiplying by the bool passes the distributing rounds only if they overlap the reduction.
             stream.write(schedule.reducing, finished, schedule.handing * mirrored, segment_bytes)
         else:
             windowed = WindowedWriter(
@@ -101,7 +103,7 @@ def write(
         return
     for whole_round in schedule.handing:
         batches = [whole_round] if algorithm.own else _in_batches([whole_round], rank, size)
-        # Each batch fills the link, so a pipeline would gain little; and it takes half of a root's set-up.
+        # Do not pipeline batches: each fills the link anyway, and planning it would double a root's compile time.
         with script.in_lockstep() if len(batches) > 1 else nullcontext():
             for steps in batches:
                 sends = [s for s in steps if isinstance(s, Send)]
@@ -135,9 +137,10 @@ def _touches(line: Line, buffer: int, span: Span) -> bool:
 def _in_batches(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:
     """Split each round of more than 2 * PEERS steps into batches, by the distance from sender to receiver.
 
-    Both ends of a message see the same distance, and take the short ones first, so there is no deadlock. Such rounds of
-    the built-in algorithms add in that order anyway, and never to what they send. The batches bound the MPI requests
-    and the scratch in use at once: at most PEERS peers in each direction.
+    The batches bound the MPI requests and the scratch in use at once: at most PEERS peers in each direction. Both ends
+    of a message see the same distance, and take the short ones first, so there is no deadlock. Nor does the result
+    change: in such rounds the built-in algorithms already add the received data in order of distance, and no addition
+    modifies data that a later batch sends.
     """
     batched: list[Round] = []
     for steps in rounds:

@@ -35,8 +35,12 @@ def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, R
 
 
 def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
-    """Return where a rank's input and result lie, and which of the vector's `n` elements its result has room for."""
-    # The sum that a rank finishes in an exclusive scan is the next rank's result.
+    """Return the buffers and offsets of a rank's input and output, in a collective on a vector of `n` elements.
+
+    The last field, `held`, is the index range in which sums that this rank computes may be stored in its output. It is
+    empty on a non-root of a reduce, and only the rank's shard for a reduce-scatter into a separate `out`.
+    """
+    # In an exclusive scan rank r computes the sum over ranks 0 to r for rank r+1, and receives its own result from r-1.
     keeps_result = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
     held = Span(0, n if keeps_result else 0)
     if call.collective == "reduce_scatter" and call.out is not None:

@@ -112,8 +112,9 @@ class ReductionWriter(ABC, Generic[Where]):
     def _runs(self, piece: Span, uses: int = -1) -> list[tuple[Span, Where | None, bool]]:
         """Split an index range of the vector into stretches whose current values lie in one buffer.
 
-        Return each stretch, that buffer, and whether it is part of this rank's result and has exactly `uses` sends and
-        receives left, after which its sum is complete. With the default `uses` that flag is never set. The state is
+        Return (stretch, buffer, is_last) for each. A caller that is about to add k received messages passes `uses=k`.
+        Then is_last says that no other message touches the stretch afterwards and that it is part of this rank's
+        result, so the sum can go straight to the output. Other callers leave -1, which matches no count. The state is
         kept per interval: the elements between two consecutive message boundaries (`edges`).
         """
         first = self._edge_index[piece.lo]

@@ -66,13 +66,14 @@ class Script:
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
         self.ahead = 0
-        """By how many rounds a message of host arrays may start early, if its data is ready; see pipeline.py."""
+        """How many rounds before its own a host message may be posted, if its data is ready; see pipeline.py."""
         self.ahead_if_fast = 0
-        """A smaller `ahead` that the rank may choose alone, on a fast link; 0 if there is none."""
+        """A smaller `ahead` to use if the network proves fast, or 0. The peers need not make the same choice."""
         self.lockstep: list[tuple[int, int]] = []
-        """Where each part that is not pipelined begins and ends, as the numbers of lines and messages before it."""
+        """The start and the end, alternately, of each section that is not pipelined: (line index, message number)."""
         self.early: set[int] = set()
-        """The messages that may start before the ranks know that their calls match. Both ends must be early."""
+        """The messages that may be posted before the ranks have verified that they make the same call. The sender and
+        the receiver must both list such a message."""
         self.watched: dict[int, int] = {}
         """The messages whose arrival is timed to find slow nodes, each with the scratch offset for its time."""
         self.messages = self.scratch_bytes = self.sent_bytes = self._waits = 0
@@ -96,10 +97,11 @@ class Script:
         return Region(SCRATCH, start - first * itemsize, itemsize, wide)
 
     def begin_round(self) -> None:
-        """Mark the start of a round of messages. All earlier messages must have been waited for.
+        """Mark in this list of instructions that the next message begins a new round of the algorithm.
 
-        It notes the number of the next message. Pipelining counts rounds to limit how early a message starts, and GPU
-        transfers size their pinned memory by the largest round.
+        All earlier messages must have been waited for. Two later passes read the marks. One moves each Isend and Irecv
+        up the list, by a limited number of rounds, so that rounds overlap. The other sizes the pinned memory of GPU
+        transfers by the largest round.
         """
         self.rounds.add(self.messages)
 

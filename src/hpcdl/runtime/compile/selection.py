@@ -52,17 +52,21 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
 def chosen(named: Entry | None, call: Signature, position: Position, nbytes: int, *, is_short: bool) -> Entry:
     """Return the algorithm to run: the one that the caller `named`, or else the best for this size and topology.
 
-    A request for the shared-memory algorithm is also overridden if shared memory cannot be used. `is_short` says that
-    the data fits into the messages by which the ranks verify that they make the same call.
+    A request for the shared-memory algorithm (`Writer.SHARED`) is overridden if shared memory cannot be used.
+    `is_short` says that the data fits into the messages by which the ranks verify that they make the same call. FLAT
+    and UNSCHEDULED are tables of algorithms by name: those defined as rounds of messages that ignore node boundaries,
+    and those with an implementation of their own.
     """
     in_memory = shares_memory(call, position)
     is_pairwise = call.collective in PAIRWISE  # a gather, scatter or all-to-all
     if named is not None and (in_memory or named.writer is not Writer.SHARED):
         return named
-    # On one node shared memory wins, unless a table of tuning measurements has a say.
+    # On one node use shared memory. But if the cluster has been benchmarked (`table`), let the timings decide below;
+    # they do not cover gathers, scatters and all-to-alls.
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):
         return UNSCHEDULED["shared"]
     if is_pairwise:
+        # `radix` combines short pieces into few messages; `direct` sends each piece straight to its rank.
         return UNSCHEDULED["radix"] if is_short else FLAT["direct"]
     kind = "device" if call.kind == "nccl" else call.kind  # same algorithm, so same bits, by NCCL or MPI
     name = choose_for(call.collective, nbytes, position.shape, call.dtype, kind, position.table)
@@ -72,8 +76,9 @@ def chosen(named: Entry | None, call: Signature, position: Position, nbytes: int
 def shares_memory(call: Signature, position: Position) -> bool:
     """Return whether the call's data can pass through the shared memory of each node.
 
-    The communicator must have its shared-memory queues, data must be allowed in them (`memory`), and the arrays must be
-    in host memory.
+    `position` describes the communicator's layout. Some node must have several ranks with shared memory set up between
+    them (`has_queues`). Its use for data must not have been turned off, by HPCDL_SHARED=0 or because it ran out
+    (`memory`). And the arrays must be in host memory.
     """
     return position.has_queues and position.memory and call.kind in HOST
 

@@ -143,7 +143,9 @@ class Signature(NamedTuple):
         Without `with_shape` it gives only the number of elements. A long list of counts is cut, and followed by its
         CRC, so that different lists still compare as different.
         """
-        if isinstance(self.counts, str):  # a preliminary exchange of lengths, named after the call that it prepares
+        # A collective of unequal lengths may begin with an internal all-to-all of the lengths. That has no counts, so
+        # the field holds the name of the user's call instead, which is what the ranks should compare and report.
+        if isinstance(self.counts, str):
             return self.counts
         collective = self.collective
         lengths = self.common_shape if with_shape else (prod(self.common_shape),)

@@ -38,19 +38,19 @@ class WindowedWriter(ReductionWriter[int]):
         segment_bytes: int,
         longest_bytes: int,
     ) -> None:
-        """Prepare to write reducing rounds with little scratch: choose the segment length and how many are in flight.
+        """Set up the generation of a reduction's instructions: choose the message length and where partial sums go.
 
-        Partial sums stay in the source or the result if they can. Those of 16-bit floats need float32 scratch, so a
-        long vector is then reduced in stripes (every k-th block at a time). `script` gets the instructions, `vectors`
-        locates the input and the result, and `final` is for the finished sums. `segment_bytes` is the preferred length
-        of a message, and `longest_bytes` its limit.
+        `script` gets the instructions, `vectors` locates the input and the output, and `final` is for the finished
+        sums. Data travels in messages (segments) of preferably `segment_bytes`, and at most `longest_bytes`. To save
+        scratch memory, only a few receives per peer, normally WINDOW, are posted at a time.
         """
         super().__init__(script, SOURCE, final, rank, divisor)
         self._source = vectors.source
         self._n = vectors.n
         self._is_user_defined = algorithm.own
         is_two_ranks = size == 2 and not algorithm.own  # one addition, so there are no partial sums
-        # 16-bit floats travel as float32 unless only original inputs are sent, as by a `raw` algorithm.
+        # Partial sums of 16-bit floats travel as float32. A `raw` algorithm sends only the original inputs, unless
+        # these are already sums over a node (`summed`).
         self._sends_float32 = self._adds_in_float32 and (vectors.summed or not (algorithm.raw or is_two_ranks))
         sent_itemsize = 4 if self._sends_float32 else script.itemsize
         self._segment = max(1, min(segment_bytes, longest_bytes) // sent_itemsize)
@@ -59,11 +59,15 @@ class WindowedWriter(ReductionWriter[int]):
         self._block = max(1, vectors.n)
         self._stripes = 1
         self._partial: Region | None = None
-        if vectors.summed:  # the source is itself a partial sum, and may be overwritten
+        # Keep partial sums in the input if it is our own intermediate sum, or in the output if that has their type and
+        # holds the whole vector. Otherwise `_partial` stays None, and they go to scratch.
+        if vectors.summed:
             self._partial = vectors.source
         elif not self._adds_in_float32 and vectors.held.size == vectors.n:
             self._partial = vectors.target
         elif self._adds_in_float32 and not is_two_ranks:
+            # Bound the float32 scratch to about one block per rank, a block being what one peer has in flight: reduce a
+            # longer vector in k passes (stripes), of which pass i takes the blocks i, i+k, i+2k, ...
             block = WINDOW * max(1, segment_bytes // 4)
             if vectors.n > size * block:
                 self._block = block
@@ -72,7 +76,11 @@ class WindowedWriter(ReductionWriter[int]):
         """Slots of scratch, for one segment each."""
 
     def write(self, schedule: RankSchedule) -> None:
-        """Append all reducing rounds, one stripe (every k-th block) at a time, up to this rank's finished sums."""
+        """Append the reduction phase of `schedule` to the rank's instructions; it leaves the rank with its final sums.
+
+        To bound the scratch for float32 partial sums, the phase is repeated k = `_stripes` times, usually once. Pass i
+        reduces only the vector's blocks i, i+k, i+2k, ..., which are called a stripe.
+        """
         received_lengths = [step.span.size for steps in schedule.reducing for step in steps if isinstance(step, Reduce)]
         self._slot_length = min(self._segment, max(received_lengths, default=0))  # elements per receive buffer
         for number in range(self._stripes):
@@ -82,10 +90,10 @@ class WindowedWriter(ReductionWriter[int]):
     def _write_round(self, steps: CutRound) -> None:
         """Append one round of a reduction: the first few receives from each peer, all sends, then waits and additions.
 
-        Each addition frees a receive buffer for that peer's next segment, which bounds the scratch. Additions that
-        would overwrite data still being sent are deferred to the end. A "slot" is such a buffer, and the "window" is
-        the number of receives that may be posted for one peer. A `Reduce` step receives and adds; a `Copy` step
-        receives and overwrites.
+        `steps` pairs each transfer with the index ranges of its messages (segments). A `Reduce` step receives into a
+        scratch buffer (slot) and adds; a `Copy` step receives straight into the partial sums (PARTIAL). To bound the
+        scratch, only `_window` receives per peer are posted at first, and each addition frees a slot for the next.
+        Additions that would overwrite data still being sent are deferred to the end.
         """
         script = self._script
         sends = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
@@ -98,9 +106,9 @@ class WindowedWriter(ReductionWriter[int]):
             if not isinstance(step, Send):
                 late = late or any(not being_sent.isdisjoint(self._intervals(piece)) for piece in pieces)
                 receives += [(step, piece, late) for piece in pieces]
-        # A window keeps a peer waiting until this rank gets to it. The built-in algorithms send all that a round needs
-        # at once, so there is no deadlock; a user's need not. And messages between two ranks keep their order, so
-        # a peer's segments cannot wait for the window if others of its messages follow them.
+        # Holding receives back blocks the sender meanwhile. That cannot deadlock the built-in algorithms, but could a
+        # user's with several peers, so all its receives are posted at once (`unwindowed`). So are those from a peer
+        # with a deferred addition, whose slot is not freed, or with a `Copy`, as MPI matches receives in posting order.
         peers = {step.peer for step, _, _ in receives}
         unwindowed = {step.peer for step, _, late in receives if late or isinstance(step, Copy)}
         unwindowed = peers if self._is_user_defined and len(peers) > 1 else unwindowed
@@ -111,7 +119,7 @@ class WindowedWriter(ReductionWriter[int]):
 
         def receive(peer: int, piece: Span, slot: Operand) -> None:
             """Append the Irecv of a peer's segment into a slot, and queue it for its addition."""
-            if script.ahead:  # the next round begins with the slots that are free first
+            if script.ahead:  # rounds overlap: move the slot to the end, so that the next round reuses it last
                 self._receive_slots[slot] = self._receive_slots.pop(slot)
             posted[peer].append((script.post(Irecv, slot, piece.size, peer), slot))
 
@@ -119,7 +127,7 @@ class WindowedWriter(ReductionWriter[int]):
         for step, piece, _ in receives:
             if isinstance(step, Copy):
                 others.append(script.post(Irecv, self._place(PARTIAL, piece.lo), piece.size, step.peer))
-                self._note_use(piece, PARTIAL)
+                self._note_use(piece, PARTIAL)  # record where this range's newest values now lie
             elif step.peer in unwindowed or len(posted[step.peer]) < self._window:
                 receive(step.peer, piece, next(slots))
             else:
@@ -144,8 +152,10 @@ class WindowedWriter(ReductionWriter[int]):
     def _gather_for_send(self, piece: Span) -> Operand:
         """Return the buffer and offset from which a range of the vector can be sent as one message.
 
-        It is sent straight from the input if it is all still there, in the type in which it travels. Otherwise this
-        appends copies that collect it among the partial sums.
+        An element's current value is in the input (SOURCE) until something is added to it, and then in the buffer of
+        partial sums (PARTIAL); `_runs` splits the range accordingly. Send from the input if the whole range is
+        unchanged and needs no conversion to float32 (`wide` says that it is float32 already). Otherwise append copies
+        that complete the range in PARTIAL, and send from there.
         """
         runs = self._runs(piece)
         sends_source = self._source.wide == self._sends_float32 and all(where == SOURCE for _, where, _ in runs)
@@ -153,17 +163,18 @@ class WindowedWriter(ReductionWriter[int]):
         for (lo, hi), where, _ in runs:
             if where != destination:
                 self._script.move(self._place(destination, lo), (self._place(where, lo),), hi - lo)
-        self._note_use(piece, destination)
+        self._note_use(piece, destination)  # count this send, and record where the values now lie
         return self._place(destination, piece.lo)
 
     def _add(self, peer: int, piece: Span, slot: Operand) -> None:
-        """Append the addition of a peer's segment, received in `slot`, to this rank's values of `piece`.
+        """Append the addition of a peer's message, in the receive buffer `slot`, to this rank's index range `piece`.
 
-        The lower rank's term comes first, so that both ranks get the same bits. An element's last addition divides and
-        writes to the result; earlier ones write to the partial sums. `_runs` splits the index range `piece` by where
-        its current values lie, and `wide` marks float32 sums of 16-bit floats.
+        The lower rank's term comes first, so that both ranks get the same bits. Sums go to the buffer of partial sums,
+        but an element's last one goes to the output (destination None), and for a mean is divided by the number of
+        terms. `wide` marks float32 sums of 16-bit floats.
         """
         buffer, offset, wide = slot
+        # Take each subrange whose values lie in one buffer. `is_last`: this one message is all that its sum lacks.
         for run, where, is_last in self._runs(piece, uses=1):
             local = self._place(where, run.lo)
             destination = None if is_last else PARTIAL
@@ -186,7 +197,11 @@ class WindowedWriter(ReductionWriter[int]):
         return self._partial.at(element // period * self._block + element % self._block)
 
     def _slots(self) -> Iterator[Operand]:
-        """Yield receive buffers for one segment each, without end: first those of earlier rounds, then new scratch."""
+        """Yield scratch buffers without end, each for one received message: first existing ones, then new ones.
+
+        Those of earlier rounds are free, since a round adds all that it has received before it ends. Each is given by
+        the position of its element 0, and holds float32 (`wide`) if 16-bit floats travel as such.
+        """
         yield from [*self._receive_slots]
         while True:
             slot = self._script.reserve(self._slot_length, wide=self._sends_float32).at(0)
