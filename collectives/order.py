@@ -20,16 +20,17 @@ def starting_at(order: tuple[int, ...], root: int) -> tuple[int, ...]:
 def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: str = "allreduce") -> Algorithm:
     """Return the algorithm with its ranks arranged in `order`, so that its neighbours are close in the network.
 
-    `order` is a permutation of the ranks, and is rotated to begin at the group's first rank. Each result still ends on
-    the same rank as without it. Scans, users' functions and algorithms in which every rank sends to every other are
-    returned unchanged.
+    `order` is a permutation of the ranks, and is rotated to begin at the group's first rank. This changes which rank
+    reduces which block, but not the collective's result: the caller routes the blocks by the new `owners`. Scans,
+    users' functions and algorithms in which every rank sends to every other are returned unchanged.
     """
-    # `own` marks a user's function. A built-in algorithm without `stages`, its traffic pattern, is all-to-all.
+    # `own` marks a user's function. The last test looks up the built-in algorithm (for a hierarchical one, that used
+    # between the nodes): if it declares no traffic pattern (`stages`), it is all-to-all, and the order cannot help.
     if order is None or collective in SCANS or algorithm.own or FLAT[resolve(algorithm.name)[1]].stages is None:
         return algorithm
 
     def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
-        """Return the rounds of the rank at index `me` of the group, at its position in the new order."""
+        """Return the reduce-scatter rounds of the rank at index `me` of the group, at its position in the new order."""
         ranks = starting_at(order, group[0])
         return algorithm.gather(ranks, ranks.index(group[me]), span)
 
@@ -40,5 +41,5 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
         places = {rank: place for place, rank in enumerate(group)}
         return ((places[ranks[place]], piece) for place, piece in algorithm.owners(ranks, span, part))
 
-    # `gather` generates the reduce-scatter. `in_order` would promise that it leaves block r at index r.
+    # `gather` is an algorithm's reduce-scatter phase, not MPI_Gather. Block r no longer ends on rank r.
     return replace(algorithm, gather=gather, owners=owners if algorithm.owners else None, in_order=False)

@@ -72,11 +72,11 @@ def program(
     root: int = 0,
     edges: Sequence[int] | None = None,
 ) -> RankSchedule:
-    """Derive one rank's schedule for a collective from an algorithm's reduce-scatter.
+    """Return the rounds of messages that one rank performs in a collective, derived from an algorithm's reduce-scatter.
 
-    The schedule has the reducing rounds, the span that this rank then holds fully reduced, and the rounds that
-    distribute the results. An all-reduce distributes by reversing the reducing rounds; the other collectives use one of
-    the two halves, and a round that moves the blocks to or from the ranks that own them.
+    The result has the reducing rounds, the span that this rank then holds fully reduced, and the rounds that distribute
+    the results. An all-reduce is the reduce-scatter followed by its reverse. A reduce-scatter or reduce instead adds
+    one round, which sends each reduced piece to the rank where MPI's call would leave it.
 
     `me` and `root` are indices into `group`. In a reduce-scatter or an all-gather with uneven blocks, index r has the
     elements `edges[r]` to `edges[r + 1]`.
@@ -92,7 +92,8 @@ def program(
         group = (*group[root:], *group[:root])
         me = (me - root) % size
 
-    # `gather` generates the reduce-scatter's rounds, and returns the span that this rank has then fully reduced.
+    # `algorithm.gather` is not MPI_Gather: each rank collects and adds the terms of its part, which is a
+    # reduce-scatter. `drain` lists its rounds, and returns the span that this rank has then fully reduced.
     reducing, finished = drain(algorithm.gather(group, me, span))
     if collective == "allreduce":
         return RankSchedule(reducing, finished, mirror(reducing))

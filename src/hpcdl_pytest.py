@@ -111,12 +111,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Run the marked methods of a unittest.TestCase on ranks, for which pytest does not call `pytest_generate_tests`.
+    """Parametrise the unittest.TestCase methods that run under MPI, and start MPI even if collection fails.
 
-    Each such method is replaced by one test for each number of ranks. A rank that could not collect a file also starts
-    MPI here, by `role`: the others may have found tests on ranks in it, and would wait for this rank.
+    Those methods have `pytest.mark.ranks`, or use the fixture `comm`. pytest does not call `pytest_generate_tests` for
+    them, so each is replaced here by one test for each number of ranks.
     """
     report = yield
+    # Other ranks may have collected this file and be waiting in MPI_Init, so this one must call it too, as creating the
+    # plugin by `role` does. A skipped file counts only if mpi4py is installed: its absence may be why it skips.
     if not report.passed and is_rank() and may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
         role(collector.config)
     collected: list[pytest.Item | pytest.Collector] = []

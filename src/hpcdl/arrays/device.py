@@ -184,9 +184,10 @@ class Claim:
     _entered = False
 
     def __init__(self, device: Device, ready: list[Event]) -> None:
-        """Create a collective's entry for the queue of calls that wait to use the GPU's communication stream.
+        """Create a collective's place in the queue for the one CUDA stream on which a GPU's collectives communicate.
 
-        `ready` are the CUDA events after which its input is computed. It joins the queue only at `enter`.
+        `ready` are the CUDA events after which its input is computed. Making the stream wait for them would also stall
+        earlier collectives that still have work to launch, hence the queue. `enter` later appends this object to it.
         """
         self._claims = device.claims
         self._ready = ready

@@ -131,9 +131,10 @@ def _only_for_training(line: CommandLine, request: Request) -> str | None:
 
     Keys of a --config file are not checked, so that the training's file can be reused.
     """
-    # OURS is the prefix "hpcdl.", which marks a flag as the trainer's even if the task has one of that name.
+    # The flags that were typed, except those for the user's task. The optional prefix "hpcdl." (OURS) is dropped.
     names = [name.removeprefix(OURS) for name in line.flags if name not in request.task_options]
-    # TRAIN_OPTIONS are the trainer's options that an evaluation uses too, such as the device.
+    # Of those, reject each that sets an option of hpcdl train (`request.given`), unless it is in TRAIN_OPTIONS, the few
+    # that evaluation shares with training, such as --device.
     unused = [flag(name) for name in names if name in request.given and name not in TRAIN_OPTIONS]
     return f"hpcdl evaluate does not take {listed(unused)}, which only training needs" if unused else None
 

@@ -10,4 +10,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "hpcdl run [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]"
     parser.description = hpcdl.launch.__doc__
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    # If the arguments have an attribute `more`, hpcdl's main parser puts unknown words there instead of rejecting them.
     parser.set_defaults(more=[])

@@ -80,6 +80,7 @@ def summarise(trace: Trace) -> Row:
                 "outside_us": end - begin - exposed,
                 "exposed_us": exposed,
                 "hidden_us": hidden,
+                # All the time with a background call in flight. Unlike hidden_us, it includes waiting for that call.
                 "beside_us": length((each.start, each.end) for each in in_background[rank]),
                 "came_last": lateness.times[rank],
                 "others_waited_us": lateness.blame(rank),
@@ -91,8 +92,8 @@ def summarise(trace: Trace) -> Row:
         "collectives": totals_by_kind(events),
         "operations": len(complete),
         "slowest": lateness.slowest(rows),
-        "left_out": left_out,
-        # Messages on which nodes got a smaller share of the streamed all-reduces, and why.
+        "left_out": left_out,  # by rank, the number of calls that did not fit into the trace file
+        # The algorithm "stream" can stop giving a slow node a part of the array to reduce. Notes on each such change.
         "shares": [*shares],
         "saved_bytes": saved_bytes,
     }

@@ -157,14 +157,16 @@ def run(arguments: argparse.Namespace) -> int:
             on_gpu = None if kind in HOST else gpu
             seconds = remaining_s / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
-            # The algorithm radix sends its data inside the messages by which the ranks check that they make the same
-            # call, so it is only a candidate if the array is short enough for that.
+            # Drop the algorithm radix unless the array is short enough (`rides`) to be sent inside the messages by
+            # which the ranks check that they make the same call.
             names = tuple(
                 name
                 for name in names
                 if entry_of(name).writer is not Writer.RADIX or rides("allreduce", nbytes, shape, dtype, kind)
             )
+            # An algorithm over MAX_SLOWDOWN times slower than the fastest is `hopeless`, and only gets a trial timing.
             options = BenchOptions(names, dtype, buffers=kind, seconds=seconds, hopeless=MAX_SLOWDOWN)
+            # Force CUDA IPC (`switched`) and NCCL (`routes.switched`) on or off, to time the intended transport.
             with switched(comm, kind == "ipc"), routes.switched(comm, by_nccl):
                 rows = compete_on_device(comm, options, nbytes, on_gpu) if on_gpu else compete_at(comm, options, nbytes)
             for name in (each["algorithm"] for each in rows if each["wrong"] and each["algorithm"] != "native"):
@@ -332,8 +334,8 @@ def fit_links(comm: MPI.Intracomm, world_channel: Channel, dtype: str, largest: 
 
 def modelled_algorithms(size: int) -> list[str]:
     """Return the message-based all-reduces for `size` ranks whose time the cost model predicts well."""
-    # The candidates for ordinary host arrays on one node without shared memory. BY_RULE marks those that the model
-    # misjudges.
+    # Take the algorithms for ordinary ("private") host arrays on one node, with shared memory off (`memory=False`).
+    # Then drop those marked BY_RULE: the model misjudges them, so algorithm="auto" picks them only by an explicit rule.
     names = candidates("allreduce", Shape((size,), memory=False), "private")
     return [name for name in names if entry_of(name).auto is not Auto.BY_RULE]
 

@@ -45,10 +45,10 @@ class Launch(NamedTuple):
 
 
 def classify(environ: Mapping[str, str] = os.environ) -> Launch:
-    """Return this process's launcher. A SLURM job's name is not used, since users also name jobs bash.
+    """Return what launched this process, judged by environment variables.
 
     The result also has the job's size, this process's rank and the process management interface, as far as the
-    environment gives them.
+    environment gives them. The launcher is NOBODY if there is none, and UNKNOWN if HPCDL_DETECT=0 forbids detection.
     """
     if not _detect(environ):
         return Launch(UNKNOWN)
@@ -71,11 +71,13 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
         intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
         return Launch(INTEL if intel else HYDRA, size, rank, "pmi1")
     step, size = number("SLURM_STEP_ID"), number("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
-    if step is not None and step not in NO_STEPS:  # NO_STEPS: the IDs of the batch script and salloc's shell
+    if step is not None and step not in NO_STEPS:  # NO_STEPS: reserved IDs, which no step of srun has
         return Launch(SRUN, size, number("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
     if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
         return Launch(OPEN_MPI, None, number("PMIX_RANK"), "pmix")
     if "SLURM_JOB_ID" in environ:
+        # A batch script has SLURM_TASK_PID and no step ID; salloc's shell lacks the former or has a reserved step ID.
+        # The job's name cannot tell them apart, since users also name batch jobs bash.
         batch = "SLURM_TASK_PID" in environ and step not in NO_STEPS
         return Launch(BATCH if batch else SHELL, number("SLURM_NTASKS"))
     return Launch(NOBODY)

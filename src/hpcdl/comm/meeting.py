@@ -170,16 +170,17 @@ def start_check(
     tag: int = PLAIN_TAG,
     patience_ns: int = 0,
 ) -> Started:
-    """Start the check that all ranks make the same call, in the C kernel. Return the handle of the started call.
+    """Start a collective in the C extension, beginning with a check that all ranks make the same call.
 
-    The ranks compare `check_value`, a hash of the call. `program` begins with that check, and goes on to move the data
-    in `buffers`; with None only the check runs. The call's sequence number is stored in `operation`, its flight
-    recorder entry. The kernel returns when the call has ended, or nothing has moved for `patience_ns`. `channel` is the
-    state of the communicator, and its `port` the kernel's queue of its calls. A program is a compiled list of
-    instructions for the kernel.
+    The ranks compare `check_value`, a hash of the call. `program` is a compiled list of instructions that does that
+    check and then moves the data in `buffers`, by messages with the MPI tag `tag`; with None only the check runs. The
+    call's sequence number is stored in `operation`, its flight recorder entry.
+
+    The C code advances the call until it ends or has stalled for `patience_ns`, so the returned handle may or may not
+    be complete. `channel` is hpcdl's state for the communicator, and its `port` the C code's queue of calls on it.
     """
-    # On one node the ranks compare in shared memory (`board`), without a program. Otherwise they exchange messages,
-    # which need a scratch buffer.
+    # Ranks with a common shared-memory area (`board`) compare there, without a program. Others need one that only
+    # exchanges the hashes by messages, and a scratch buffer for it, taken from the pool `spare` if possible.
     if program is None and channel.board is None:
         program = channel.only_check
         nbytes = channel.check.scratch_bytes

@@ -72,11 +72,11 @@ _turns = count(0, WINDOW)
 
 
 def drive_all(but: object = None) -> bool:
-    """Drive the operations in flight except `but`, and return whether anything moved.
+    """Advance the non-blocking operations other than `but`, and return whether any made progress.
 
-    If there are very many, drive the oldest and a rotating window of the others.
+    Python's signal handlers are postponed meanwhile if some operations are `hidden`: started by hpcdl's torch code,
+    without a handle for the user. If a handler raised inside one, as Ctrl-C does, it would be lost on all ranks.
     """
-    # `hidden` has the operations that hpcdl has started by itself, which the user's signal handlers must not interrupt.
     if not hidden:
         return _drive_all(but)
     with signals_postponed():
@@ -103,24 +103,25 @@ def _drive_all(excluded: object) -> bool:
 def poll() -> bool:
     """Advance the operations in flight from a computing thread, as in a gradient's hook. Return whether any moved.
 
-    On a busy core that costs less than waking the progress thread, which therefore pauses while the polls keep coming.
-    A caller that mostly waits, as for data or a GPU, leaves the work to that thread, which then does not delay it.
+    On a busy core that costs less than waking the background progress thread, which pauses while the polls keep coming.
+    If the caller mostly idles, as when it waits for data or a GPU, do nothing: that thread can have the core for free.
     """
     moves = 0
-    # At most once in POLL_NS, and for at most TURNS rounds of progress. Without MPI_THREAD_MULTIPLE there is no
-    # progress thread, so any caller polls.
+    # Poll at most once in POLL_NS, and for at most TURNS passes (`turn`) over MPI and the operations. Without
+    # MPI_THREAD_MULTIPLE there is no progress thread, so any caller polls.
     if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
         while moves < TURNS and turn():
             moves += 1
+        # Tell the progress thread both that its work has just been done, and that the core is busy computing.
         engine.polled_ns = engine.computing_ns = now()
     return moves > 0
 
 
 def give_way() -> None:
-    """Make the progress thread wake less often for a while, if the caller is computing and cannot call `poll`.
+    """Record that the calling thread is busy computing, if it has used the CPU for most of the recent time.
 
-    That thread advances non-blocking operations in the background, and each of its wake-ups takes the core and the GIL
-    from the computation.
+    The background thread that advances non-blocking operations reads this time stamp, and wakes less often for a while,
+    since each wake-up takes the core and the GIL from the computation. Unlike `poll`, this advances nothing itself.
     """
     if _caller.is_computing():
         engine.computing_ns = now()
@@ -191,10 +192,12 @@ class Engine:
         """Set up the state of the progress thread, which the first `wake` starts."""
         self.idle = True  # whether the thread must be woken for a new operation
         self.attended = False
-        """Set by another thread that drives all calls, so that this one need not."""
-        self.polled_ns = self.computing_ns = 0  # when the rank last called `poll`, and last was seen computing
+        """Set by a thread that advances all operations while it waits for one. The progress thread then stays out."""
+        # When the user's thread last advanced the operations itself (`poll`), and when it last reported that it is
+        # using the CPU. After either, the progress thread wakes less often, to leave it the core.
+        self.polled_ns = self.computing_ns = 0
         self.link_ns = float("inf")
-        """The nanoseconds per byte received from other nodes, once long calls have measured that."""
+        """The network's nanoseconds per byte, as timed in large transfers. It limits the sleeps, lest the link idle."""
         self.unfinished: dict[object, Callable[[], object]] = {}
         """By owner, a function that completes its background communication before MPI is finalised."""
         self._asleep = False  # whether it sleeps without a timeout
@@ -236,16 +239,19 @@ class Engine:
             self.alert()
 
     def run(self, job: Callable[[], object]) -> None:
-        """Queue a job for the progress thread. It may block, but must not raise. Requires MPI_THREAD_MULTIPLE.
+        """Queue `job` to run on the progress thread, and return at once. Requires MPI_THREAD_MULTIPLE.
 
-        A blocked job must hold up nothing else, as the ranks may wait in different orders. So if there is other work
-        meanwhile, a second thread takes over.
+        The job may block, but must not raise. While it blocks, `_run_job` lets a new progress thread handle the other
+        jobs and operations. Otherwise ranks that wait for them in different orders could deadlock.
         """
         self._jobs.append(job)
         self.alert()
 
     def is_current(self) -> bool:
-        """Return whether the caller is the progress thread. While that runs a queued job, it does not count as such."""
+        """Return whether the caller is the progress thread.
+
+        It is False inside a queued job, since `_run_job` clears `_thread` so that another thread can take over.
+        """
         return self._thread is threading.current_thread()
 
     def stop(self) -> None:
@@ -275,19 +281,21 @@ class Engine:
         """
         scan_s = FIRST_SCAN_S
         while self._jobs or not self._stopped:
-            # Never switch this thread back to GPU 0, which would create a CUDA context there. A job may undo this.
+            # After GPU work this thread must not return to its default, GPU 0, which would create a CUDA context there.
+            # That is set anew in each pass, since a job that selects a GPU resets it.
             leave_device_unchosen()
             if self._jobs:
                 if not self._run_job():
                     return
                 continue
             self.idle = not in_flight
-            self.attended = False
-            if not self._is_urgent():
+            self.attended = False  # a thread that advances the operations itself sets this again during the sleep
+            if not self._is_urgent():  # urgent: the rank is blocked until this thread completes an operation
                 self._nap(scan_s)
             scan_s = min(2 * scan_s, LAST_SCAN_S)
             if self._has_work():
                 self._drive()
+                # If the user's thread keeps advancing the operations by `poll`, this one is seldom needed.
                 scan_s = LAST_SCAN_S if self.is_polled() else FIRST_SCAN_S
             elif self.idle:
                 self._asleep = True
@@ -322,17 +330,18 @@ class Engine:
     def _has_work(self) -> bool:
         """Return whether the progress thread should advance the operations in flight now.
 
-        It should if one is urgent, or if one has had no waiter for a while and no other thread is advancing it. Queued
-        jobs and a request to stop come first.
+        It should if the rank is blocked on one (it is urgent), or if one has no waiter and no other thread is advancing
+        it. Return False if a job is queued or a stop is requested, so that the thread's main loop handles that first.
         """
         if self._stopped or self._jobs:
             return False
         if self._is_urgent():
             return True
-        # A waiting thread is advancing all operations, or a computing one has just done so by `poll`.
+        # A waiting thread is advancing all operations, or the user's thread did so by `poll` within BACKLOG_POLLED_NS.
         if self.attended or now() < self.polled_ns + BACKLOG_POLLED_NS:
             return False
-        # While such polls keep coming, step in only for an operation that is so old that they evidently fall behind.
+        # Take on an operation without a waiter once it is NEGLECTED_NS old. If the user's thread polls regularly, allow
+        # it the much longer BACKLOG_NS: only an operation that old shows that polling alone is too slow.
         before_ns = now() - (BACKLOG_NS if self.is_polled() else NEGLECTED_NS)
         return any(each.is_neglected(before_ns) for each in list(in_flight))
 
@@ -341,7 +350,11 @@ class Engine:
         return now() < self.polled_ns + POLLED_NS
 
     def is_computing(self) -> bool:
-        """Return whether the rank has just been computing beside its calls, as `poll` and `give_way` report."""
+        """Return whether the user's thread reported, within the last POLLED_NS, that it is busy computing.
+
+        Communication then competes with it for the core. Callers use this to decide whether compressing messages is
+        worth the CPU time, and whether a transfer's duration reflects the network's speed.
+        """
         return now() < self.computing_ns + POLLED_NS
 
     def _drive(self) -> None:
@@ -354,11 +367,13 @@ class Engine:
         backoff = Backoff(self._nap, shares_core=True)
         was_urgent = False
         while self._has_work():
-            moved = turn()
+            moved = turn()  # one pass over MPI and all operations
             is_urgent = self._is_urgent()
+            # The network's time for NAP_BYTES; `link_ns` is its measured nanoseconds per byte.
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
-            # Back off from short sleeps, unless nothing has moved and the rank has computed within the last
-            # STAND_IN_NS.
+            # Normally the sleeps start short and double. They start over after progress, or when an operation has just
+            # become urgent. But if nothing has moved and the user's thread has computed within STAND_IN_NS, this thread
+            # is only a backup for that one's polls, and takes the long sleep STAND_IN_NAP_S to leave it the core.
             if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
                 longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)
                 backoff.pause_in_background(moved or is_urgent > was_urgent, longest_s)
@@ -404,7 +419,11 @@ class Sequel:
         engine.wake()
 
     def drive(self) -> bool:
-        """Run the action if those operations have ended, and return whether it ran."""
+        """Run the deferred callback once the operations that it must follow have ended, and return whether it ran.
+
+        This object is polled like a non-blocking operation, and removes itself from `in_flight` afterwards. It serves
+        to free a communicator's resources after the last calls on it.
+        """
         if any(each in in_flight for each in self._operations):
             return False
         try:
@@ -418,9 +437,10 @@ class Sequel:
         return True
 
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether the awaited operations have ended, so that the progress thread should run the action.
+        """Return whether this deferred callback is due, since all operations that it must follow have ended.
 
-        No thread ever waits for the action, so its age, and hence `before_ns`, does not matter.
+        The progress thread asks this of everything in flight, to find work that no other thread will do. No thread ever
+        waits for the callback, so that is the case as soon as it is due, whatever the age limit `before_ns`.
         """
         return not any(each in in_flight for each in self._operations)
 

@@ -136,7 +136,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def names(text: str) -> list[str]:
     """Parse a comma-separated list of algorithms, and drop duplicates.
 
-    A FILE.py:NAME entry is loaded here, so that a broken file is reported as an invalid argument.
+    An entry is a built-in algorithm's name, or FILE.py:NAME for a user's function. For the latter, `named` runs the
+    file, so that a broken one is reported now as an invalid argument. Only the strings are returned.
     """
     parsed = [name.strip() for name in text.split(",")]
     if not all(map(named, parsed)):

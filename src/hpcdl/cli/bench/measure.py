@@ -172,8 +172,9 @@ class Contents:
     def __init__(self, comm: MPI.Intracomm, nbytes: int, dtype: str, op: str) -> None:
         """Describe the test data for all-reduces of `nbytes` with `op`. Nothing is allocated yet.
 
-        `size` is the number of ranks, and `count` that of elements. `after(calls)` gives the start of the expected
-        result of that many in-place all-reduces, and is cached.
+        `size` is the number of ranks, and `count` that of elements. The data is periodic, so `after(calls)` computes
+        and caches only the first elements of the expected result of that many in-place all-reduces; the rest repeats
+        them.
         """
         self.rank = comm.rank
         self.size = comm.size
@@ -183,10 +184,10 @@ class Contents:
         self.after = cache(self._after)
 
     def drawn(self, rank: int) -> NumPyArray:
-        """Return the start of a rank's test input, which is repeated to fill its array.
+        """Return a pattern of test values, which is repeated to fill the input array of `rank`.
 
-        The data has a period of PERIOD elements. Up to 64 periods are returned, as longer pieces are faster to write
-        and compare.
+        The module's function `drawn` generates PERIOD values, chosen so that reducing them by `op` over `size` ranks is
+        exact. They are tiled up to 64 times here, as longer pieces are faster to write and compare.
         """
         return np.resize(drawn(self.dtype.name, self.op, rank, self.size), min(self.count, 64 * PERIOD))
 
@@ -214,8 +215,11 @@ class Contents:
         return max(1, int((bits - math.log2(LARGEST)) / math.log2(self.size)))
 
     def competitor(self, call: Callable[[], object], x: NumPyArray, out: NumPyArray | None = None) -> Competitor:
-        """Wrap `call`, an all-reduce of `x` into `out` (or in place), as a Competitor with checked results."""
-        pattern = self.drawn(self.rank)
+        """Bundle an all-reduce to be timed with a function that resets its input and one that counts wrong elements.
+
+        `call` reduces `x` into `out`, or in place if that is None.
+        """
+        pattern = self.drawn(self.rank)  # this rank's test values
         result = x if out is None else out
 
         def prepare() -> None:
@@ -226,6 +230,7 @@ class Contents:
             if out is not None:
                 out.fill(0)  # no correct result is 0
 
+        # `after(n)` is the expected result of n all-reduces in place. With `out`, each call has the same input: n is 1.
         return Competitor(call, prepare, lambda calls: count_wrong(result, self.after(calls if out is None else 1)))
 
 

@@ -114,18 +114,18 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
 def compete_on_routes(
     comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, missing: dict[str, str]
 ) -> list[Row]:
-    """Time each algorithm on every available route at one size, and return the rows (a collective call).
+    """Time each algorithm over each GPU transport at one size, and return the report's rows (a collective call).
 
-    A route is a transport for GPU arrays. If NCCL is available, its own all-reduce is timed too, through hpcdl
-    (BY_NAME) and directly. A row's "buffers" holds its route. For each unavailable route, the reason is stored in
-    `missing`.
+    The transports, or routes, are staging through the host, CUDA-aware MPI, CUDA IPC and NCCL. For each unavailable
+    one, the reason is stored in `missing`. NCCL's own all-reduce is timed too if it is available, under two more
+    labels: BY_NAME for a call through hpcdl, and DIRECTLY. Each row has its route or label under the key "buffers".
     """
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
 
-    contents = Contents(comm, nbytes, options.dtype, options.op)
-    x = Mirrored(gpu, contents)
+    contents = Contents(comm, nbytes, options.dtype, options.op)  # the test input and the expected results
+    x = Mirrored(gpu, contents)  # a GPU array, with a host copy for filling and checking it
     out = x if options.in_place else Mirrored(gpu, contents)
     keywords = {"op": options.op, "out": None if out is x else out.array}
     launches: dict[Name, Callable[[], object]] = {}
@@ -158,7 +158,8 @@ def compete_on_routes(
             )
             launches[Name("nccl", DIRECTLY)] = partial(communicator.api.all_reduce, *arguments)
         competitors = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
-        # Limit the calls in a row to those with exact sums. NCCL rounds every partial sum to float16.
+        # Repeated in-place sums grow, so the input is reset after `most_calls`, before rounding would fail the check.
+        # On many ranks float16 allows only one call, since NCCL rounds every partial sum to float16.
         most_calls = 1 if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16 else contents.exact_calls()
         return rows(
             contents, timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)

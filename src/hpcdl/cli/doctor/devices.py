@@ -49,9 +49,11 @@ def ask() -> dict[str, Any]:
 
 
 def probe_all() -> None:
-    """Probe MPI, torch, CuPy and NCCL in turn, and print the results as JSON lines. This is the subprocess of `ask`.
+    """Probe MPI, torch, CuPy and NCCL in turn. hpcdl doctor runs this in a subprocess, since a probe may crash.
 
-    The step that is most likely to crash, sending GPU memory through MPI, comes last.
+    Each `print_progress` prints a JSON line with the stage that starts next ("its end" if none) and the results of the
+    last. The parent merges the lines, and so knows what was found and where a crash or hang occurred. The step that is
+    most likely to crash, sending GPU memory through MPI, comes last.
     """
     print_progress("mpi4py.MPI")
     mpi = or_error(about_mpi)
@@ -64,7 +66,8 @@ def probe_all() -> None:
     print_progress("its end", nccl=or_error(with_nccl) if has_gpus else {})
     if mpi.get("aware") and has_gpus:
         library = "cupy" if cupy.get("devices") else "torch"
-        # Report a crash in advance. The next line overwrites that if the process survives.
+        # "tried" is the outcome of that send. It is reported as a crash in advance, and overwritten if the process
+        # survives: by "right" if the data arrived intact, or else by the problem.
         print_progress("sending device memory through MPI", mpi=mpi | {"tried": "it crashes"})
         print_progress("its end", mpi=mpi | {"tried": "right"} | or_error(lambda: try_device_send(library), "tried"))
 
@@ -83,7 +86,11 @@ def or_error(probe: Callable[[], dict[str, Any]], error_key: str = "error") -> d
 
 
 def with_torch() -> dict[str, Any]:
-    """Return torch's version, its GPUs, a hash of a CPU computation, and "broken" if it cannot add on the GPU."""
+    """Probe torch: return its version, its GPUs' names, and under "broken" the reason if it cannot add on a GPU.
+
+    "bits" is a hash of a small network's gradients on the CPU. The ranks compare it, to find nodes whose processors
+    round differently and so would not train bitwise identical models.
+    """
     import torch
 
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0

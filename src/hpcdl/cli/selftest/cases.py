@@ -139,9 +139,10 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
 
 
 def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
-    """Return whether a combination of type, operation and layout can be built and checked.
+    """Return whether the self-test can build and check a case with this type, operation and kind of input array.
 
-    Combinations that the library rejects are included, since the rejection is tested too.
+    `layout` names the kind of input: its library, device or memory order, or random values. `here.ranks` is the job's
+    size. Combinations that the library rejects are included, since the rejection is tested too.
     """
     # "random" stands for random values, which test that all ranks round their sums identically.
     if layout == "random":
@@ -149,7 +150,8 @@ def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
     # Only torch has bfloat16. The layout "cuda" is a torch tensor on a GPU.
     if dtype == "bfloat16" and layout not in (*TORCH, "cuda"):
         return False
-    # A GPU divides complex numbers differently from NumPy, so a mean is only exact if the ranks are a power of two.
+    # A GPU divides complex numbers differently from NumPy, which computes the expected result. So a complex mean can be
+    # compared exactly only on the host, or if the divisor, the number of ranks, is a power of two.
     exact = not here.ranks & (here.ranks - 1) or layout not in DEVICES
     return exact or op != "mean" or not dtype.startswith("complex")
 

@@ -21,22 +21,24 @@ class NotSimulated(Exception):
 
 
 def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
-    """Return a Timer that uses the cost model of `auto` where it applies, and otherwise simulates each message.
+    """Return a function that maps an all-reduce algorithm's name to its predicted seconds as a function of bytes.
 
-    The cost model covers only the candidates of `auto`, and no stragglers or slow links (`trouble` must be CALM). A
-    Timer maps an algorithm's name to a function from bytes to seconds. `shape` has the ranks on each node, `kind` is
-    the arrays' kind of memory, and `links` has the latencies and bandwidths.
+    It uses the cost formulas by which algorithm="auto" chooses, if they cover the algorithm and there are no stragglers
+    or slow links (`trouble` is CALM). Otherwise it simulates the messages. `shape` has the ranks on each node, `kind`
+    is the arrays' kind of memory, and `links` has the latencies and bandwidths.
     """
 
     def timer(name: str) -> Callable[[int], float]:
         """Return a function from bytes to the predicted seconds of the algorithm `name`, or raise NotSimulated."""
         if trouble == CALM and name in candidates("allreduce", shape, kind):
             return lambda nbytes: predict(name, "allreduce", nbytes, shape, kind, links)
+        # The message simulator, `clock`, supports neither the shared-memory algorithm nor radix, that for short arrays.
         if name in ("shared", "radix"):
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
-        # The cost of a message inside a node, which is that of shared memory if this algorithm can use it.
+        # The latency and bandwidth inside a node, which are those of shared memory if this algorithm can use it.
         node_link = inside(name, shape, kind, links)
-        # `clock` builds the simulator that times each message. It does not model a topology, so `predicted` does that.
+        # Build the simulator; `named` loads a user's FILE.py:NAME. The simulator knows nothing of switches, so with a
+        # network topology the estimate comes from `predicted`, which models them.
         simulation = clock(named(name), shape.sizes, trouble)
         if trouble == CALM and links.topology:  # `clock` has already validated the schedule and its size
             return lambda nbytes: predicted(named(name), nbytes, shape.sizes, node_link, links.between, links.topology)

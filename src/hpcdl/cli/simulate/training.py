@@ -137,7 +137,11 @@ def allreduce_on(
 
 
 def headline() -> Iterator[str]:
-    """Yield the report of --headline: each run's published and predicted figures, its source and the assumptions."""
+    """Yield the lines of hpcdl simulate --headline, which tests the model of training time against the literature.
+
+    RUNS lists well-known multi-GPU ImageNet trainings from papers and benchmarks. Each gets a row with its published
+    and predicted figures, followed by its source and by the values that had to be assumed.
+    """
     rows = [("published / predicted", "model", "devices", "minutes", "images/s", "efficiency")]
     notes = [""]
     for run in RUNS:
@@ -147,11 +151,12 @@ def headline() -> Iterator[str]:
             f"{published:{form}} / {prediction:{form}}" * bool(published) for published, prediction, form in figures
         )
         rows.append((run.who, run.model, f"{run.devices} {run.device}", minutes, images, efficiency))
-        # The published efficiency is relative to `run.against` devices. `run.alone` is one device's speed and source.
+        # Scaling efficiency is relative to a baseline of `run.against` devices. `run.alone` is a pair: the images/s of
+        # a single device, and the source of that figure.
         against = f"; efficiency is against {run.against}" if run.against > 1 else ""
         notes.append(
             f"\n    {run.source}; {run.batch} images on each{against}"
             f"\n    alone {run.alone[0]:g} images/s ({run.alone[1]}); assumed: {run.assumed}"
         )
     yield from map(str.__add__, columns(rows), notes)
-    yield HEADLINE
+    yield HEADLINE  # a closing note on the limits of the predictions

@@ -164,22 +164,24 @@ def _set_defaults(variables: dict[str, str], site: Site) -> list[str]:
 
 
 def _count_ranks(variables: dict[str, str], site: Site, record: str) -> int:
-    """Return as many ranks as plain srun would start, and make the variables that launchers read agree with that.
+    """Return the number of ranks to start in a SLURM job, and correct the task counts in its environment `variables`.
 
-    `record` is the output of `scontrol show job`. It has "NtasksPerN:B:S:C=0:" if the job has no --ntasks-per-node.
+    That is the allocation's task slots, unless the job asked for fewer. srun reads SLURM_NTASKS as --ntasks, but it may
+    be left over from the job that submitted this one. So it is removed, and restored only where it is needed. `record`
+    is the output of `scontrol show job`, which has "NtasksPerN:B:S:C=0:" if the job has no --ntasks-per-node.
     """
     requested = variables.pop("SLURM_NTASKS", "")
     layout = variables.get("SLURM_TASKS_PER_NODE") or requested or "1"
     # The tasks that the allocation has room for. A layout of "2(x3),1" is three nodes of 2 tasks and one of 1.
     slots = sum(int(tasks) * int(nodes or 1) for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", layout))
-    # Given both --ntasks and --ntasks-per-node, SLURM fills the slots from the second, and srun follows the first.
-    # Without the second, the slots are right, and SLURM_NTASKS may be inherited.
+    # With --ntasks-per-node there can be more slots than --ntasks asks for, and srun then starts only --ntasks. Without
+    # it, the slots are the job's --ntasks, so a different SLURM_NTASKS is a leftover.
     if requested.isdecimal() and 0 < int(requested) < slots and "NtasksPerN:B:S:C=0:" not in record:
         variables["SLURM_NTASKS"] = requested
         variables["SLURM_TASKS_PER_NODE"] = site.task_layout(int(requested)) or layout
         return int(requested)
     if requested == str(slots) and "SLURM_NTASKS_PER_NODE" not in variables:
-        variables["SLURM_NTASKS"] = requested  # else an srun in $LAUNCH would start one task a node
+        variables["SLURM_NTASKS"] = requested  # or an srun given by the user would start only one task a node
     return slots
 
 

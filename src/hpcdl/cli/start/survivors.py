@@ -34,7 +34,11 @@ def time_allowed() -> float:
 
 
 def time_before_limit(left: float | None) -> float:
-    """Return a little less than the seconds that the job has left; infinity if they are unknown or unlimited."""
+    """Return how long mpiexec may run if the job has `left` seconds; infinity if those are unknown or unlimited.
+
+    The margin leaves time to end a hung mpiexec and report it before SLURM kills the job. It is 50 s, or about half of
+    the time if at most 100 s are left.
+    """
     if not left:
         return inf
     return left - 50 if left > 100 else left // 2 + 1

@@ -42,7 +42,8 @@ def before_mpi(arguments: argparse.Namespace) -> None:
     Importing `hpcdl.survive.pulse` does both.
     """
     with suppress(ConfigError):  # `run` reports it, once for all ranks
-        # The flag without a value has an empty tuple. `provisional` also reads a value, or a --config file.
+        # A bare --survive is recognised at once, by its empty tuple of values. With a value, or in a --config file, it
+        # takes `provisional`, which parses hpcdl's options without loading the user's code; `given` has those set.
         if arguments.line.flags.get("survive") == () or provisional(arguments.line).given.get("survive"):
             from hpcdl.survive import pulse  # noqa: F401
 

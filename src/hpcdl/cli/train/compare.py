@@ -51,7 +51,10 @@ def compare(run: Run, remark: str = "") -> bool:
 
 
 def compare_survivors(run: Run) -> None:
-    """Run `compare` on the ranks that are left after a --survive run, and retry if another one fails."""
+    """After a fault-tolerant run, print how much faster the surviving ranks train than one rank alone (--compare).
+
+    If a rank fails during the measurement, `compare` returns False, and it is repeated on the remaining ranks.
+    """
     strategy: Any = run.strategy
     run.callbacks = []  # the run is over, and its log closed
     try:
@@ -69,8 +72,8 @@ def compare_survivors(run: Run) -> None:
 def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
     """Return the seconds of a step on all ranks, and of a step on the same batch by rank 0 alone.
 
-    The second value is only meaningful on rank 0. The two kinds of step alternate, and the minimum of each is returned,
-    since other load on the machine can only slow them down.
+    The second value is only meaningful on rank 0. The two kinds alternate in blocks of TURN steps, and the minimum of
+    each is returned, since other load on the machine can only slow them down.
     """
     strategy = run.strategy
     group = run.strategy.group
@@ -96,8 +99,8 @@ def _time_steps(run: Run, batch: GlobalBatch) -> tuple[float, float]:
             return min(together), min(alone)
         together += [timed(lambda: strategy.step(batch)) for _ in range(TURN)]
         alone += [timed(step_alone if group.rank == 0 else lambda: None) for _ in range(TURN)]
-        # The other ranks sleep while rank 0 steps alone: in a barrier, or with fault tolerance for as long as its last
-        # solo steps took.
+        # The other ranks sleep while rank 0 steps alone, normally in `rest`, a barrier that does not spin. In a
+        # fault-tolerant mode (`fails_alone`), they instead sleep for as long as its last solo steps took.
         if not strategy.fails_alone:
             rest(run.comm)
         elif group.rank:  # fault-tolerant waits spin, which could slow rank 0 on a shared core

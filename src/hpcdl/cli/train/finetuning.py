@@ -33,11 +33,11 @@ def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
 def implied_options(
     functions: Mapping[str, Any], given: Mapping[str, Any], config: TrainConfig, comm: MPI.Intracomm, evaluates: bool
 ) -> dict[str, Any]:
-    """Return defaults for finetune's options that are not in `given`; {} for other tasks (a collective call).
+    """Return defaults for the options of the built-in task finetune that are not in `given` (a collective call).
 
-    A resumed run keeps the data handling and the type of frozen weights with which it started. A new LoRA run in half
-    precision keeps a half-precision model's frozen weights in that precision. hpcdl evaluate (`evaluates`) scores the
-    --validation file.
+    `functions` are the task's functions by name, such as model() and data(); if neither is finetune's, return {}. A
+    resumed run keeps the dtype of its frozen weights. A new LoRA run in half precision keeps a half-precision model's
+    frozen weights in that precision. hpcdl evaluate (`evaluates`) scores the --validation file.
     """
     has_model = _is_from_finetune(functions, "model")
     has_data = _is_from_finetune(functions, "data")
@@ -48,6 +48,8 @@ def implied_options(
 
     # The task options in the checkpoint that is resumed, or None for a new run.
     saved = of_resumed_run(config, comm, lambda state: state.get("run", {}).get("task_options", {}))
+    # `legacy` parses and tokenises the data as version 0.3.0 did, with fewer checks, so that a run begun then resumes
+    # on the same samples. Its checkpoints lack the key.
     if has_data and saved is not None and saved.get("legacy", True):
         logger.info("an earlier version began this run, which reads its data as that did; a new run checks more")
         implied["legacy"] = True
@@ -68,14 +70,15 @@ def implied_options(
 
 
 def finished(task: Task, evaluates: bool) -> Task:
-    """Return a finetune task adjusted for training, or for hpcdl evaluate if `evaluates`. Other tasks are unchanged.
+    """Apply the last adjustments to a loaded task, if it uses the data() of the built-in task finetune, and return it.
 
-    Options that need not match a checkpoint's are removed from `task.options`. An evaluation without a test set uses
-    the training data.
+    `task.options` are later compared with those saved in a checkpoint, so options that may differ are removed from
+    them. For hpcdl evaluate (`evaluates`), a task without a test set is scored on its training data.
     """
     if not _is_from_finetune(task.functions, "data"):
         return task
-    # Options in which a later run may differ from the one that wrote a checkpoint.
+    # --show only logs a sample. An evaluation may also use other files, another dtype for the frozen weights, and the
+    # current data reader where the training used the old one (--legacy).
     validation = task.options["validation"]
     unchecked = ["show"]
     if evaluates:

@@ -56,11 +56,11 @@ class FirstStep(Callback):
         return self
 
     def on_setup(self, run: RunState) -> None:
-        """Check the task early in modes where the ranks cannot agree on an error in the first step.
+        """Report a broken loss function before training, in modes where the ranks could not agree on its error later.
 
-        With fault tolerance or parameter servers, if the start-up check of the loss failed, rank 0 tests whether
-        training would fail too. If so, all ranks raise Refused. Error handling is then turned off on ranks that may
-        fail alone or never get `on_step`.
+        Those are fault tolerance (`fails_alone`) and parameter servers. If the loss raised in its trial on a small
+        batch at start-up, rank 0 retries it in training mode. If it shows a programming error (`recurring_error`), all
+        ranks raise Refused with a short message.
         """
         strategy = run.strategy
         if strategy.fails_alone or isinstance(run.config.mode, ServedConfig):
@@ -68,6 +68,8 @@ class FirstStep(Callback):
             error = recurring_error(self._task, strategy.model, strategy.batches) if is_suspect else None
             if text := watched(self._comm).bcast(error and explain(error, self._task)):
                 raise Refused(f"{text}\n{TRACEBACK_HINT}")
+        # Stop turning errors into short messages (set `_is_inactive`) where other ranks may be dead, or where
+        # `on_step`, which normally stops it, is never called.
         if strategy.fails_alone or not strategy.runs_callbacks:
             self._deactivate()
 
@@ -88,9 +90,10 @@ class FirstStep(Callback):
             self._error_comm.Free()
 
     def _defer_note(self, record: logging.LogRecord) -> bool:
-        """Hold back the start-up check's log records about an error that may recur (a logging filter).
+        """Hold back the log message that the user's loss raised in its trial before training (a logging filter).
 
-        If the first step raises that error, it is then reported only once. Otherwise `_deactivate` logs the records.
+        That record has the attribute `may_recur`. If the first training step raises too, the error is thus reported
+        only once. Otherwise `_deactivate` logs the record and sets `_is_inactive`, after which every record passes.
         """
         is_deferred = not self._is_inactive and hasattr(record, "may_recur")
         if is_deferred:

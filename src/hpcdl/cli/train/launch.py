@@ -190,7 +190,7 @@ def build(
     """Create and check the Run, resumed if requested, with the console output and `watchers` as callbacks.
 
     This is a collective call, which raises Refused on all ranks if the task or the configuration is invalid.
-    `make_strategy` overrides how the strategy is created.
+    `make_strategy` overrides the creation of the strategy, the object that distributes a training step over the ranks.
     """
     from hpcdl.cli.train.console import Console
     from hpcdl.torch.checkpoint import CheckpointError
@@ -206,7 +206,8 @@ def build(
         run.check()
     except (ValueError, TypeError, HpcdlError, CheckpointError) as error:  # the same on all ranks
         raise Refused(explain(error, task) or str(error)) from error
-    # Record the task and its options, as they would be typed, for the settings in the run's log.
+    # Add the command line to the settings in the run's log. "more" has the task and its options as they would be typed.
+    # "compare" is the flag --compare, which stays None unless it is among the options that the user has `given`.
     more = [*filter(None, [request.task]), *(f"{flag(name)}={each}" for name, each in request.task_options.items())]
     run.extra_settings |= {"compare": None, "more": more, **request.given}
     return run

@@ -213,12 +213,13 @@ def _explanation(option: TaskOption, functions: Mapping[str, Callable[..., Any]]
 
 
 def _task_row(option: TaskOption, explanation: str) -> str:
-    """Format the help entry of a task's option, with its explanation, type and default.
+    """Format the help entry of an option of the task (the user's training code): its explanation, type and default.
 
-    If hpcdl's option of the same name would take the flag, it is shown as --task.NAME.
+    If --NAME would set hpcdl's own option of that name and not the task's, the entry shows --task.NAME instead.
     """
     name = option.name
-    # The task gets a flag of the same name in three cases: instead of hpcdl (YIELDING), or as well (FORWARDED, device).
+    # Despite such a clash, --NAME reaches the task for the names in YIELDING, where the task has priority, and for
+    # those in FORWARDED and --device, which set both options.
     shadowed = name in OPTIONS and name not in (*YIELDING, *FORWARDED, "device")
     default = "required" if option.default is REQUIRED else f"default: {option.default!r}"
     functions = ", ".join(f"{each}()" for each in option.functions)

@@ -84,19 +84,23 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     try:
         # The names that both hpcdl and the task have, and that are not yet assigned to one of them.
         shared = [name for name in hpcdl_values if name in options and name in unprefixed and name not in explicit]
+        # `given` has those of hpcdl's options that the user has set, parsed.
         config, given = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
         # FORWARDED lists options such as --seed and --lr, which mean the same to the task.
         for name in shared:
             if name in hpcdl_values and name != "device":  # the task is always given the device
                 _forward_to_task(options[name], hpcdl_values[name], task_values, notes)
         # Reject names that the task does not have, and convert its values to their types.
-        check_names(options, task_values, task or "the task digits", OPTIONS)
+        check_names(options, task_values, task or "the task digits", OPTIONS)  # digits is the default task
         typed = {name: options[name].convert(each) for name, each in task_values.items()}
+        # Point out a string given for an option with a numeric default: it may be meant (padding "same"), or a typo.
         notes += [
             f"{flag(name)} {typed[name]} goes to the task as a word; its default is {options[name].default!r}"
             for name, each in task_values.items()
             if options[name].is_word(each)
         ]
+        # Record the forwarded options. A resumed run of a release that did not forward them reverts to the task's
+        # defaults, so those without a default are left out.
         forwarded = {
             name
             for name in shared
@@ -185,13 +189,14 @@ def _resolve_negations(flags: Mapping[str, Words], options: Mapping[str, TaskOpt
 def _configure_with_fallback(
     hpcdl_values: dict[str, Any], task_values: dict[str, Any], shared: list[str], notes: list[str]
 ) -> tuple[TrainConfig, dict[str, Any]]:
-    """Build hpcdl's configuration, and give the task each `shared` option that hpcdl rejects.
+    """Build hpcdl's configuration, and pass options with values that it rejects to the task, the user's training code.
 
-    `shared` lists the names that both have: --split 0.8, for example, can only be meant for the task. Such options move
-    from `hpcdl_values` to `task_values`, with a message in `notes`. Other errors, and errors in FORWARDED options, are
-    raised.
+    This applies to `shared`, the option names that both have: --split 0.8, for example, can only be meant for the task.
+    Such options move from `hpcdl_values` to `task_values`, with a message in `notes`. Other errors are raised. So are
+    those in FORWARDED options such as --lr, which mean the same to both, so that a bad value is a mistake.
     """
-    # First the values that earlier releases passed to the task, so that existing commands keep their meaning.
+    # Some values that are valid now were invalid in earlier releases, and so went to the task. They still do, so that
+    # existing commands keep their meaning. The note names hpcdl's own flag, --hpcdl.NAME.
     for key in [each for each in shared if _was_refused(each, hpcdl_values)]:
         task_values[key] = hpcdl_values.pop(key)
         notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + key)}")
@@ -210,11 +215,13 @@ def _configure_with_fallback(
 
 
 def _was_refused(name: str, hpcdl_values: Mapping[str, Any]) -> bool:
-    """Return whether earlier releases rejected this value of an option, and so passed it on to the task.
+    """Return whether this option's value is valid for hpcdl now, but was not in earlier releases.
 
-    It is now accepted, but must still go to the task, so that existing commands keep their meaning. This applies
-    to --min-lr with a decay schedule, and to alternative spellings of a choice.
+    If the user's task has an option of the same name, it gets any value that is invalid for hpcdl. These values must
+    still go there, so that existing commands keep their meaning. They are --min-lr with a decay schedule, and a choice
+    written in another case or as a synonym, which `spelt` turns into the standard spelling.
     """
+    # Values from the command line are `Words`, tuples of strings. Those from a --config file are plain values.
     words = {key: " ".join(each) if isinstance(each, Words) else each for key, each in hpcdl_values.items()}
     if name == "min_lr":
         return words.get("schedule") in DECAYS

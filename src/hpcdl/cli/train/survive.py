@@ -53,7 +53,8 @@ def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
 def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
     """Train as the replacement of a failed rank, and then exit the process.
 
-    The surviving ranks have spawned this process with their command line.
+    The surviving ranks have spawned this process with their command line, `line`. `early` is a preliminary parse of it,
+    made before the user's task is loaded; `load` returns the final one, `request`.
     """
 
     def train() -> NoReturn:
@@ -74,7 +75,11 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
 
 
 def fit_alone(run: Run, compares: bool = False) -> int:
-    """Train to the end, and exit this process without waiting for other ranks. `compares` is --compare."""
+    """Train with the other ranks in a fault-tolerant mode, then exit this process on its own, also after an error.
+
+    It does not wait for the others, since some may be dead, and an error here must not abort them. With `compares`
+    (--compare), the speed-up over a single rank is measured after the training.
+    """
     return _exit_alone_on_error(partial(_fit_and_leave, run, compares))
 
 
