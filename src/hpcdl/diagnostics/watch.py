@@ -120,7 +120,7 @@ class Watch:
 
     def _answer(self, question: Answer) -> Answer:
         """Handle one query from another rank's watchdog, and return the reply. `question["ask"]` is its kind."""
-        self.exits.callers.add(tuple(question.get("host", ())))  # no firewall blocks that host
+        self.exits.callers.add(tuple(question.get("host", ())))  # evidence that this host can reach us
         tracer = self.relay.tracer
         match question["ask"]:
             case "time":  # to align the clocks of a trace

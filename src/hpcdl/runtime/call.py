@@ -51,25 +51,26 @@ def steps_of(
     `move` relocates the input, a DDP bucket, to node-shared memory, so that later all-reduces of it need no copies. It
     runs last, and only if the check shows that all ranks can do it (MOVABLE).
     """
-    # Compile the call unless cached. `execution` is any part that Python must drive, such as a GPU transfer, or None.
+    # Bind the user's arrays to flat buffers, and compile the call unless it is cached.
+    # `execution` is any part that Python must drive, such as a GPU transfer, or None.
     try:
         bound = bind_and_compile()
         buffers, execution = _allocate(channel, form, bound)
     except Exception as error:
         yield from agree(channel, "", error, operation)  # which raises on all ranks
         raise
-    compiled, _, location, result, arrays = bound
+    compiled, _, location, result, arrays = bound  # `arrays` is None if the buffers are the user's arrays themselves
     if location != PRIVATE:  # only an array in ordinary host memory can be moved
         move = None
     if form == BLOCKING:
-        operation[ABOUT] = compiled.about
+        operation[ABOUT] = compiled.about  # the call's description, for reports
         call_hash = compiled.call_hash
     else:
         operation[ABOUT], call_hash = compiled.nonblocking_header
 
     check = None
     try:
-        # Start the check. For host arrays the C extension then runs the compiled instructions (`program`) too. The low
+        # Check. For host arrays the C extension then runs the compiled instructions (`program`) too. The low
         # bits of the compared value give the input's kind of memory. Blocking calls share one MPI tag (PLAIN); a
         # non-blocking call gets one from its sequence number, since several may be in flight.
         check_value = call_hash | (MOVABLE if move else location)

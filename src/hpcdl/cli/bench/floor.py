@@ -39,8 +39,9 @@ def add_and_copy(op: str, x: NumPyArray, out: NumPyArray, size: int) -> None:
 
 
 def floor(work: Timed, barriers: Timed, size: int, cores: int) -> Timed:
-    """Return the lower bound of an all-reduce's time in each round: one rank's work plus two barriers.
+    """Return a lower bound on a shared-memory all-reduce's time, for each repetition of the benchmark.
 
+    `work` times one rank's additions and copies, and `barriers` the two that say "inputs ready" and "results ready".
     If the `size` ranks outnumber the `cores`, the work is multiplied by the number of ranks per core.
     """
     ranks_per_core = size / min(size, cores)

@@ -30,7 +30,10 @@ def has_parent() -> bool:
 
 
 def run_surviving(comm: MPI.Intracomm, request: Request, task: Task) -> int:
-    """Train with --survive as one of the original ranks. This exits the process, unless it raises Refused."""
+    """Train with --survive on a rank that the launcher started, as opposed to a later replacement of a failed one.
+
+    Each rank exits by itself at the end, without waiting for the others. Invalid options raise Refused instead.
+    """
     from hpcdl.cli.train.first_step import FirstStep  # imports torch
 
     strategies: list[AmongSurvivors] = []

@@ -281,8 +281,9 @@ class Lane:
         if self._owner != get_ident():
             self.tasks.append(task)
             return
-        # The caller is a callback of the task that has just ended. Only the head of the lane is the same position on
-        # all ranks, whatever they have queued since. The callback may block on the result, so the task runs now.
+        # This thread is driving the queue, so the caller is a callback of the task that has just ended. Ranks may have
+        # queued different numbers of later tasks, so only the front keeps one order on all. The callback may block on
+        # the result, so the task runs now.
         self.tasks.appendleft(task)
         self.wait(task)
 

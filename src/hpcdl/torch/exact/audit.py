@@ -13,7 +13,7 @@ Row = Sequence[int]
 def audited_parts(fraction: float, parts: int, seed: int, step: int) -> list[int]:
     """Return the indices of this step's micro-batches that are computed twice: on average `fraction` of them.
 
-    All ranks draw the same ones.
+    Comparing the two results reveals silent data corruption. All ranks draw the same ones.
     """
     generator = Random(f"{seed} {step}")
     return generator.sample(range(parts), int(fraction * parts + generator.random()))
