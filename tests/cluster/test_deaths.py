@@ -20,7 +20,7 @@ CALLS = "buckets", "blocking", "asynchronous", "short_sends", "recv", "objects",
 
 PAIRS = [
     *("killed:buckets:2:before", "exits:short_sends:2:before", "terminated:asynchronous:3:before"),
-    *("vanishes:monitored:2:before", "raises:blocking:2:before"),
+    *("exits:monitored:3:before", "raises:blocking:2:before"),
     *("killed:meeting:2", "terminated:creating:2", "vanishes:opening:3"),
     *("killed:buckets:2:20", "killed:long:2:20"),
 ]

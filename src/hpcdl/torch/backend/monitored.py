@@ -87,7 +87,7 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
 
 def _report(group: Any, timeout_s: float) -> str:
     if absent := group.absent(0):
-        return f"{absent}, so monitored_barrier cannot complete"
+        return f"{absent}, so monitored_barrier cannot complete{_other_absences(group)}"
     wire, number = group.channel.wire, group.monitored
     word, answer = np.array([number]), np.zeros(8 + TEXT_BYTES, np.uint8)
     sent = keep_alive(wire.Isend(word, 0, CAME))
@@ -104,10 +104,18 @@ def _report(group: Any, timeout_s: float) -> str:
     try:
         if _wait_for(group, [0], answered, timeout_s + GRACE_S):
             return bytes(answer[8:]).rstrip(b"\0").decode(errors="replace")
+    except RankEndedError as error:
+        raise RankEndedError(f"{error}{_other_absences(group)}") from None
     finally:
         _cancel(request)
     doing = "\n".join(watch.watch().doing(group.channel, [0]))
     return f"rank 0 did not answer in monitored_barrier within {timeout_s:g} s, and {GRACE_S:g} s more:\n{doing}"
+
+
+def _other_absences(group: Any) -> str:
+    """Name up to 8 ranks that have also ended. Rank 0 may have left because of them, with its verdict undelivered."""
+    ended = [*filter(None, map(group.absent, range(1, group.channel.size)))]
+    return "".join(f"; {each}" for each in ended[:8])
 
 
 def _cancel(receives: Iterable[MPI.Request]) -> None:
