@@ -609,9 +609,13 @@ def test_ranks_meet_whether_or_not_they_are_direct_blocking_or_late(begin, comm,
             assert same(output.as_subclass(torch.Tensor), expected)
 
 
+def kernel_reads_tensors(group):
+    return group.channel.all_native and hasattr(torch.Tensor, "__dlpack_c_exchange_api__")
+
+
 @pytest.mark.ranks(2)
 def test_plain_tensors_go_straight_to_the_kernel_as_one_recorded_call(world, comm, monkeypatch):
-    if not world.channel.all_native or not hasattr(torch.Tensor, "__dlpack_c_exchange_api__"):
+    if not kernel_reads_tensors(world):
         pytest.skip("the C kernel cannot read tensors")
     for call, arguments, _ in every_call(comm.rank, comm.size):  # compiles the plans
         call(*arguments, async_op=False)
@@ -650,7 +654,7 @@ def test_a_sparse_sum_is_one_call_and_equals_the_dense_sum(begin, comm, monkeypa
         terms = [term(rank, *case).to_dense() for rank in range(comm.size)]
         assert mine.is_coalesced() and torch.equal(mine.to_dense(), terms[0] + terms[1] + terms[2])
         assert mine.indices().tolist() == mine.clone()._coalesced_(False).coalesce().indices().tolist()
-        if case is cases[0] and not comm.allreduce(is_general) and world.channel.all_native:
+        if case is cases[0] and not comm.allreduce(is_general) and kernel_reads_tensors(world):
             assert world.channel.begun == number + 1
     with pytest.raises(RuntimeError, match=r"(?s)sparse float32 9.*sparse float32 10"):
         dist.all_reduce(term(0, (9 + comm.rank,), 1, 3, torch.float32))
