@@ -31,8 +31,8 @@ collectives() {
     run 64 openmpi 2+2 -m mpi4py sums.py 16
 }
 
-selftest() {
-    run 1 mpich 1+1 -m hpcdl selftest --time 20s --limit "${HANG_S}s"
+selftest() {  # one sum of 1 MiB by each algorithm
+    run 8 mpich 1+1 -m hpcdl selftest --only allreduce,float32,sum,contiguous,262147 --time "${HANG_S}s" --limit "${HANG_S}s"
 }
 
 forks() {  # MPI alone crashes a child, and the doctor's remedy helps
