@@ -190,6 +190,16 @@ def test_a_timeout_reaches_cpp(world: Any, comm: MPI.Intracomm) -> None:
     together(comm)
 
 
+@pytest.mark.ranks(3)
+def test_a_monitored_barrier_after_rank_0_has_ended_names_the_other_ended_ranks(world, comm, monkeypatch):
+    if comm.rank == 2:
+        ended = {0: "rank 0 has ended", 1: "rank 1 is gone"}
+        with monkeypatch.context() as patch:
+            patch.setattr(type(world), "absent", lambda _, rank: ended.get(rank, ""))
+            with pytest.raises(RuntimeError, match=r"^rank 0 has ended, .*; rank 1 is gone$"):
+                monitored_barrier()
+
+
 def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracomm, monkeypatch) -> None:
     monkeypatch.setattr(monitored, "GRACE_S", HANG_S)
     monitored_barrier()
