@@ -4,7 +4,7 @@ Time: each contender is a job of its own, with its own heap. They take turns, in
 between. A step is the slowest rank's, and each ratio is the median over the rounds, with its 90 % confidence interval.
 The first heat, which has most rounds, is against a plain loop in which ranks do not communicate and against torch's DDP
 over gloo; the second has the others.
-Memory: the growth of the sum of all ranks' Pss, at its highest while training, saving and resuming.
+Memory: the growth of all ranks' resident memory, at its highest while training, saving and resuming.
 distilgpt2 needs transformers; its weights are random, so nothing is downloaded. Timing takes up to five minutes.
 """
 
@@ -40,6 +40,7 @@ from hpcdl.torch.sharded.drop_in.heap import release_freed_memory
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
+from benchmarks.sharded.resident import resident_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -172,27 +173,13 @@ def step_times(
     return {name: each[WARM_UP:] for name, each in times.items()}
 
 
-def pss_bytes(processes: Sequence[int]) -> int:
-    """Return the sum of these processes' proportional set sizes, as if no other process mapped their files.
-
-    Else each job that starts or ends on the machine changes their share of torch's libraries, by tens of MiB.
-    """
-
-    def total(process: int, file: str, *names: str) -> int:
-        text = Path(f"/proc/{process}/{file}").read_text()
-        return 1024 * sum(int(text.partition(f"\n{name}:")[2].split()[0]) for name in names)
-
-    in_files = max(total(each, "status", "RssFile") for each in processes)  # the ranks map the same files
-    return in_files + sum(total(each, "smaps_rollup", "Pss_Anon", "Pss_Shmem") for each in processes)
-
-
 def peak_bytes(comm: MPI.Intracomm, work: Callable[[], object]) -> int:
-    """Return the highest Pss of all ranks together while they do the work, sampled by a thread of rank 0."""
+    """Return the peak resident memory of all ranks while they do the work, sampled by a thread of rank 0."""
     processes, is_done, samples = comm.allgather(os.getpid()), threading.Event(), [0]
 
     def sample() -> None:
         while comm.rank == 0 and not is_done.wait(0.02):
-            samples.append(pss_bytes(processes))
+            samples.append(resident_bytes(processes))
 
     sampler = threading.Thread(target=sample)
     sampler.start()
@@ -202,7 +189,7 @@ def peak_bytes(comm: MPI.Intracomm, work: Callable[[], object]) -> int:
     finally:
         is_done.set()
         sampler.join()
-    return int(comm.bcast(max(*samples, pss_bytes(processes))))
+    return int(comm.bcast(max(*samples, resident_bytes(processes))))
 
 
 def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transformer") -> dict[str, float]:

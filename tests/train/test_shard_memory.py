@@ -4,6 +4,7 @@ import json
 
 import pytest
 from limits import HANG_S
+from pages import ROOT
 
 from hpcdl.testing import run_ranks
 
@@ -24,6 +25,9 @@ from hpcdl.torch.sharded.drop_in.heap import release_freed_memory
 from hpcdl.train import Recipe, Run, Task, TrainConfig
 from hpcdl.train.config import SyncConfig
 
+sys.path.append({str(ROOT)!r})
+from benchmarks.sharded.resident import resident_bytes, status_bytes
+
 comm, LAYERS, WIDTH = MPI.COMM_WORLD, 24, 1024
 PARAMETERS = LAYERS * WIDTH * (WIDTH + 1)
 processes, SHARD = comm.allgather(os.getpid()), sys.argv[1]
@@ -43,10 +47,6 @@ def train(shard, width=WIDTH, layers=LAYERS):
         gc.collect()
         release_freed_memory()
         comm.Barrier()
-
-
-def field(name, file):
-    return 1024 * int(Path("/proc", file).read_text().partition(f"\\n{{name}}:")[2].split()[0])
 
 
 def peak(work, measure):
@@ -76,19 +76,14 @@ def peak(work, measure):
 
 
 def node():
-    if comm.rank:
-        return 0
-    # Files count once and whole: the ranks' share of torch's libraries changes with other jobs on the machine.
-    in_files = max(field("RssFile", f"{{each}}/status") for each in processes)
-    names = "Pss_Anon", "Pss_Shmem"
-    return in_files + sum(field(name, f"{{each}}/smaps_rollup") for each in processes for name in names)
+    return 0 if comm.rank else resident_bytes(processes)
 
 
 train(SHARD, 128, 2)  # imports and communication buffers come before the measurement
 if SHARD == "model":
-    cap = field("VmData", "self/status") + {CAP} * PARAMETERS
+    cap = status_bytes(os.getpid(), "VmData") + {CAP} * PARAMETERS
     resource.setrlimit(resource.RLIMIT_DATA, (cap, cap))
-found = peak(lambda: train(SHARD), node if SHARD == "optimizer" else lambda: field("RssAnon", "self/status"))
+found = peak(lambda: train(SHARD), node if SHARD == "optimizer" else lambda: status_bytes(os.getpid(), "RssAnon"))
 if comm.rank == 0:
     Path("found.json").write_text(json.dumps(found))
 comm.Barrier()
