@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpcdl.api import barrier
 from hpcdl.arrays.device import HOST
 from hpcdl.compress.updates import Compress
 from hpcdl.diagnostics.record import ENDED, About, begin, now
@@ -57,6 +58,7 @@ class Gossip(CompressedAveraging):
 
         self.seed, self._tag = seed, PLAIN + 4
         super().__init__(model, comm, every=every, seed=seed, compress=compress, wire_dtype=wire_dtype)
+        barrier(self.comm)  # a rank still in the first check would refuse the gossip of a faster partner
         if self.compression:
             self.compression.keeps_momentum = self.compression.keeps_residuals = False
         self._restart()
