@@ -250,6 +250,14 @@ def run(*words: str) -> str:
 ip = partial(run, "ip")
 
 
+def shell_on(name: str, line: str) -> list[str]:
+    """Return the command that runs a shell's command line on the host of that name."""
+    others = sorted(int(path.name.removeprefix(NAMES)) for path in NAMESPACES.glob(f"{NAMES}[0-9]*"))
+    known = "127.0.0.1 localhost\n" + "".join(f"{ADDRESSES}{other} {NAMES}{other}\n" for other in others)
+    apart = ["unshare", "--uts", "--ipc", "--mount", "sh", "-c", ENTER, name, known, line]
+    return ["nsenter", f"--net={NAMESPACES / name}", *apart]
+
+
 def main(words: Sequence[str]) -> None:
     """Become a shell's command line on that host, as ssh would run it, but with this process's environment."""
     rest = list(words)
@@ -262,10 +270,7 @@ def main(words: Sequence[str]) -> None:
     namespace = NAMESPACES / f"{NAMES}{number[1] if number else ''}"
     if number is None or not namespace.exists():
         sys.exit(f"hosts.py: there is no host {host}")
-    others = sorted(int(path.name.removeprefix(NAMES)) for path in NAMESPACES.glob(f"{NAMES}[0-9]*"))
-    known = "127.0.0.1 localhost\n" + "".join(f"{ADDRESSES}{other} {NAMES}{other}\n" for other in others)
-    apart = ["unshare", "--uts", "--ipc", "--mount", "sh", "-c", ENTER, namespace.name, known, line]
-    os.execvp("nsenter", ["nsenter", f"--net={namespace}", *apart])
+    os.execvp("nsenter", shell_on(namespace.name, line))
 
 
 if __name__ == "__main__":

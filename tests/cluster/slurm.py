@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import stat
 import subprocess
@@ -140,7 +141,8 @@ class Slurm:
         """What a command prints on that host; RuntimeError with what it complains of if it fails."""
         path = f"{os.environ['PATH']}:{SBIN}"
         variables = {**(os.environ if env is None else env), "PATH": path, "SLURM_CONF": str(self.conf)}
-        command = self.hosts.command(host, argv)
+        # Not Hosts.command, which starts Python: polling a job by that would take half a core.
+        command = hosts.shell_on(f"{NAMES}{host}", shlex.join(argv))
         with tempfile.TemporaryFile("w+") as said:  # not a pipe: a daemon that stays would keep its reader waiting
             streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": said, "stderr": said}
             done = subprocess.run(command, cwd=cwd or self.folder, env=variables, timeout=HANG_S, **streams)
@@ -228,4 +230,4 @@ def until(true: Callable[[], object], log: Callable[[], str], what: str) -> None
     while not true():
         if time.monotonic() > end:
             raise TimeoutError(f"not within {HANG_S} s: {what}\n{log()}")
-        time.sleep(0.1)
+        time.sleep(0.2)
