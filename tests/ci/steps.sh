@@ -1,30 +1,44 @@
 # The steps of CI, and how they are set up, run and reported. .ci/run and all.sh source this in the repository's root.
 
 ci() {
-    step make check
-    step make test
+    beside static_checks quick_tests
     beside launches on_ranks
     step .venv/bin/python tests/ci/ran.py "$TEST_RECORD"
 }
 
+static_checks() { step make check; }
+quick_tests() { step make test; }
+
 launches() {
+    step on_core 0 make test-rest TESTS=tests/releases
+    step make test-finetune
     step make cluster-test
     step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_deaths.py  # under Open MPI
-    step make test-rest ARGS="--ignore=tests/cluster --ignore=tests/mpi"
-    step make test-finetune
+    step make test-rest ARGS="$(echo --ignore=tests/{cluster,mpi,programs,releases,survive,train})"
+    remaining_steps
 }
 
 on_ranks() {
-    step make test-rest TESTS=tests/mpi
-    step make test-gpu
-    step make test-newest
-    step make test-numpy
+    step on_core 1 make test-rest TESTS=tests/mpi/train
+    step make test-rest TESTS=tests/mpi ARGS=--ignore=tests/mpi/train
+    remaining_steps
+}
+
+remaining_steps() {  # the longest first, so that both lanes end at about the same time
+    once make test-gpu
+    once make test-rest TESTS=tests/programs
+    once make test-newest
+    once make test-rest TESTS=tests/survive
+    once make test-rest TESTS=tests/train
+    once make test-numpy
 }
 
 mkdir -p build
 export TEST_RECORD=$PWD/build/test-record  # each case, with its outcome and seconds
 steps=$PWD/build/test-steps
 : >"$TEST_RECORD" 2>"$steps"
+claimed=$PWD/build/test-claimed
+rm -rf "$claimed" && mkdir "$claimed" || exit 1
 
 step() {  # a failure does not stop later steps, so that one run shows everything that is wrong
     echo "== $*"
@@ -32,6 +46,18 @@ step() {  # a failure does not stop later steps, so that one run shows everythin
     "$@" || outcome=FAILED
     echo "== $outcome in $((SECONDS - began)) s: $*" | tee -a "$steps"
     [ "$outcome" = passed ]
+}
+
+once() {  # a step for the lane that reaches it first
+    local name=$*
+    if mkdir "$claimed/${name//\//-}" 2>/dev/null; then step "$@"; fi
+}
+
+# on_core N COMMAND: run it on the Nth allowed core. Ranks that share a core hand it over when they wait. Spread over
+# cores that the other lane uses too, they spin for peers that are not running.
+on_core() {
+    local choose='import os, sys; cores = sorted(os.sched_getaffinity(0)); print(cores[int(sys.argv[1]) % len(cores)])'
+    taskset --cpu-list "$(.venv/bin/python -c "$choose" "$1")" "${@:2}"
 }
 
 # beside FIRST SECOND: run two commands at once, each in the time that the other waits. The first one's output comes last.
