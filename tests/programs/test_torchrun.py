@@ -254,6 +254,7 @@ CALLS = (
     "bystanders",
 )
 PAIRS = [f"{EVENTS[i]}:{CALLS[j]}:{2 + (i + j) % 2}" for i in range(5) for j in range(5)]
+SAMPLE = PAIRS[2::3]  # has each of their events and calls
 OTHERS = [f"{event}:{call}:3" for event in EVENTS for call in CALLS if f"{event}:{call}:3" not in PAIRS]
 OTHERS += [f"killed:{call}:3" for call in ("new_group", "meeting", "creating", "opening")]
 
@@ -263,9 +264,11 @@ BY_TCP |= {"OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"}
 
 
 @pytest.mark.parametrize(
-    ("cases", "variables"), [(PAIRS, {}), (PAIRS[::6], BY_TCP), (OTHERS, {})], ids=["pairs", "tcp", "others"]
+    ("cases", "variables"),
+    [(SAMPLE, {}), (PAIRS, {}), (PAIRS[::6], BY_TCP), (OTHERS, {})],
+    ids=["sample", "pairs", "tcp", "others"],
 )
-@pytest.mark.exhaustive(only="others")
+@pytest.mark.exhaustive(only=["pairs", "others"])
 def test_when_a_rank_leaves_the_survivors_fare_as_with_gloo(tmp_path, cases, variables):
     done = run(tmp_path, str(Path(__file__).with_name("leaving.py")), *cases, **variables)
     for case, found in zip(cases, map(json.loads, done.stdout.splitlines()), strict=True):

@@ -114,6 +114,7 @@ def test_a_late_rank_with_another_call_is_an_error_on_all(comm, monkeypatch, n, 
 
 @pytest.mark.ranks(4, 7)
 @pytest.mark.parametrize("memory", ["private", "shared", "none"])
+@pytest.mark.exhaustive(only=["private-np7", "none-np7"])
 def test_under_by_node_the_nodes_shares_change_no_bit(comm, monkeypatch, memory):
     count_by(monkeypatch, at_random)
     monkeypatch.setattr("hpcdl.settings.SHARED", memory != "none")

@@ -123,6 +123,9 @@ def gradients(loop, wrap, rank):
     ],
 )
 @pytest.mark.thorough(but=["nanogpt-2", "flag_off_for_a_second_forward-2"])
+@pytest.mark.exhaustive(
+    only=["textbook-2", "no_sync-1+1", "gan-2", "skipping_scaler-1+1", "clipping-2", "two_losses-1+1"]
+)
 def test_a_loop_has_the_gradients_of_torchs_wrapper(comm, begin, loop, nodes):
     begin("gloo")
 

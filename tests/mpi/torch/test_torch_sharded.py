@@ -59,6 +59,9 @@ class Normalised(optim.SGD):
 @pytest.mark.ranks(1, 3, 4)
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
 @pytest.mark.thorough(but="sgd-shared-np3")
+@pytest.mark.exhaustive(only=["sgd-private-np3", "sgd-nodes-np3", "adamw-shared-np3", "adamw-nodes-np3"])
+@pytest.mark.exhaustive(only=["lars-shared-np3", "lars-private-np3", "sgd-shared-np4", "sgd-nodes-np4"])
+@pytest.mark.exhaustive(only=["adamw-shared-np4", "adamw-private-np4", "lars-private-np4", "lars-nodes-np4"])
 def test_any_loop_follows_the_plain_one(comm, placement, make, request):
     with placed(comm, placement) as (own, options):
         for seed in range(2 if request.config.getoption("--all") else 1):

@@ -107,6 +107,7 @@ def deferred(model):
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.thorough(but="sgd")
+@pytest.mark.exhaustive(only=["adamw-np3", "sgd-np4", "lars-np4"])
 def test_any_loop_follows_the_plain_one(nodes, make, seeds):
     for seed in seeds:
         twins, dice = Twins(nodes, make, **OVERLAP), random.Random(f"{seed} {nodes.size} {make.func.__name__}")

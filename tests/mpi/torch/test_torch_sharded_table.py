@@ -108,6 +108,7 @@ def stepped(twins):
 @pytest.mark.parametrize(("make", "tied"), [(SGD, True), (FUSED, False)], ids=["tied", "untied"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.thorough(but="tied")
+@pytest.mark.exhaustive(only=["untied-np3", "tied-np4"])
 def test_any_loop_follows_the_plain_one(nodes, make, tied, seeds):
     for seed in seeds:
         twins, dice = twins_on(nodes, make, tied=tied), random.Random(f"{seed} {nodes.size} {tied}")

@@ -45,6 +45,7 @@ class Killed(Exception):
     [("dgc", "flat"), ("dgc", "by_node"), pytest.param("qsgd", "flat", marks=pytest.mark.thorough)],
 )
 @pytest.mark.thorough(but="dgc-flat-np2")
+@pytest.mark.exhaustive(only=["flat-np4", "by_node-np2"])
 def test_a_resumed_training_goes_on_to_the_bit(comm: MPI.Intracomm, folder: Path, name: str, exchange: str) -> None:
     """Killed behind one step, and gone on with from another, within the warm-up of dgc."""
     options: dict[str, Any] = {"exchange": exchange}

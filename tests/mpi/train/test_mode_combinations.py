@@ -118,6 +118,9 @@ def test_dgc_at_density_1_is_synchronous_sgd_with_momentum(comm, name):
     [(DGCConfig(density=0.05), "fp16"), ("qsgd", "fp32")],
 )
 @pytest.mark.thorough
+@pytest.mark.exhaustive(
+    only=["fp16-elastic", "fp16-federated", "fp16-pipeline", "fp32-gossip", "fp32-parameter-server"]
+)
 def test_a_run_that_is_cut_twice_resumes_to_the_same_bits(comm, folder, mode, compress, precision):
     """The cuts are between two averages and inside a round. The loss is so large that the loss scale falls."""
     mode, given = replace(mode, compress=compress), task(loss_factor=10.0)

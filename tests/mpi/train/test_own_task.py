@@ -64,6 +64,7 @@ def last_loss(done: CompletedProcess[str]) -> float:
 @pytest.mark.thorough
 @pytest.mark.parametrize("norm", ["nn.BatchNorm2d(4)", "nn.GroupNorm(2, 4)"], ids=["batch norm", "group norm"])
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.exhaustive(only="group norm")
 def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, norm: str) -> None:
     (task := folder / "task.py").write_text(TASK.replace("NORM", norm))
     done = train(task, "--mode", mode, "--epochs", 3, *["--backups", 0] * (mode == "backup-workers"))

@@ -155,11 +155,13 @@ def assert_resumes(comm, folder, at, *, is_abandoned=True, within=12, kind=Watch
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.exhaustive(only=["exact model", "exact pipeline", "gpipe"])
 def test_a_long_step_is_abandoned(comm, folder, mode):
     assert_resumes(comm, folder, (1, 3), **MODES[mode])
 
 
 @pytest.mark.parametrize("mode", ["exact", "exact model", "exact pipeline"])
+@pytest.mark.exhaustive(only="exact model")
 def test_exact_sums_are_abandoned_while_they_repeat_a_step_with_other_scales(comm, folder, mode):
     class Shrinking(Watcher):
         def forward(self, module, inputs):
