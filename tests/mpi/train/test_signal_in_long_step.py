@@ -161,7 +161,6 @@ def test_a_long_step_is_abandoned(comm, folder, mode):
 
 
 @pytest.mark.parametrize("mode", ["exact", "exact model", "exact pipeline"])
-@pytest.mark.exhaustive(only="exact model")
 def test_exact_sums_are_abandoned_while_they_repeat_a_step_with_other_scales(comm, folder, mode):
     class Shrinking(Watcher):
         def forward(self, module, inputs):
