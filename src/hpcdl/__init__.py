@@ -71,7 +71,7 @@ from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedEr
 from hpcdl.preemption import preemption
 from hpcdl.startup import install_hooks
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "HpcdlError",

@@ -1,7 +1,7 @@
 """Store data with a release (`stored.py write`) and load it with the checkout (`stored.py read`), on 2 ranks.
 
 Under the release each case first writes its files into the working directory. Under both versions it then loads them,
-continues the work and returns numbers, which must agree. A word after `write` or `read` picks cases by their names.
+continues the work and returns numbers, which must agree. Further arguments name the cases to run; without any, all do.
 """
 
 import io
@@ -33,7 +33,7 @@ import hpcdl.torch as ht
 from hpcdl import compress, settings, sgd
 from hpcdl.cli.main import parse
 
-comm, ACT, WORD = MPI.COMM_WORLD, sys.argv[1], "".join(sys.argv[2:])
+comm, ACT, CHOSEN = MPI.COMM_WORLD, sys.argv[1], sys.argv[2:]
 WRITES, PATIENCE_S = ACT == "write", 30
 if WRITES and comm.rank == 0:
     novelties = find_spec("hpcdl.train"), hasattr(ht, "ShardedOptimizer"), hasattr(ht, "start_checkpoint")
@@ -502,7 +502,7 @@ def main() -> None:
     comm.Barrier()
     problems, verdicts = {}, comm.Dup()
     for number, (name, case) in enumerate(CASES.items()):
-        if WORD not in name:
+        if CHOSEN and name not in CHOSEN:
             continue
         file, problem = f"expected-{number}-{comm.rank}.pt", None
         try:

@@ -24,6 +24,7 @@ RELEASES = [
     "73688df",
     "45e7756",
     "216d903",
+    "25de798",
 ]
 CONFLICTS = {
     "8368694": [
@@ -38,14 +39,32 @@ CONFLICTS = {
     ]
 }
 """Where two releases contradict each other the later one holds; docs/how-to/upgrade.md has the steps."""
+FORMATS = {
+    # Checkpoints and states of version 1 in its first layout, tuning tables of version 1, traces and logs.
+    "8368694": [
+        *("save_checkpoint", "state Gossip", "state Compression dgc", "tuning table", "trace", "log"),
+        "train --compress dgc --weight-decay 0.001 --schedule cosine",
+    ],
+    # Version 1 in its second layout.
+    "b8bc976": [
+        *("save_checkpoint", "fully_shard", "state FederatedAveraging", "train --mode elastic --every 3"),
+        "train loader.py --how distributed --schedule cosine",
+    ],
+    # Version 2.
+    "b33d3a6": ["ShardedOptimizer", "state DiLoCo", "tuning table", "train --shard model"],
+    # Version 3.
+    "73688df": ["several optimisers, frozen weights", "tuning table with a topology", "train --ema 0.9"],
+    # The trainer's state of version 4.
+    "45e7756": ["train on samples that are loaded on demand"],
+}
+"""For each release that changed a format, the cases of stored.py that CI runs."""
 HERE = Path(__file__).parent
 TRACED = "import hpcdl, numpy; [hpcdl.allreduce(numpy.ones(9)) for _ in range(5)]"
 
 
 @pytest.mark.parametrize(
-    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:4]), *RELEASES[4:]]
+    "release", [*(pytest.param(each, marks=pytest.mark.thorough) for each in RELEASES[:-1]), RELEASES[-1]]
 )
-@pytest.mark.usefixtures("forked")
 def test_the_interface_of_a_release_is_still_offered(release: str) -> None:
     command = [sys.executable, HERE / "surface.py", "check", HERE / f"{release}.json"]
     env = os.environ | importing(ROOT) | {"OMP_NUM_THREADS": "1"}
@@ -64,21 +83,28 @@ def test_the_first_argument_has_the_names_of_both_releases(keyword: str) -> None
 
 
 @pytest.mark.thorough
-@pytest.mark.exhaustive(only="216d903")  # it stores the formats of 45e7756
-@pytest.mark.parametrize("release", RELEASES)
-def test_data_stored_by_a_release_loads_and_leads_to_the_same_numbers(release: str, tmp_path: Path) -> None:
+@pytest.mark.exhaustive(only="all")
+@pytest.mark.parametrize(
+    ("release", "chosen"),
+    [pytest.param(release, chosen, id=f"{release}-formats") for release, chosen in FORMATS.items()]
+    + [pytest.param(release, [], id=f"{release}-all") for release in RELEASES],
+)
+def test_data_stored_by_a_release_loads_and_leads_to_the_same_numbers(
+    release: str, chosen: list[str], tmp_path: Path
+) -> None:
     def run(tree: Path, *arguments: str, **variables: str) -> None:
         env = importing(tree) | {"OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(tmp_path / "cache"), **variables}
         done = run_ranks(2, *arguments, env=env, cwd=tmp_path, timeout_s=HANG_S)
         assert done.returncode == 0, done.stdout + done.stderr
 
     old = export(release, tmp_path / "old")
-    run(old, "-c", TRACED, HPCDL_TRACE="trace.json")
+    if "trace" in chosen or not chosen:
+        run(old, "-c", TRACED, HPCDL_TRACE="trace.json")
     for tree, action in ((old, "write"), (ROOT, "read")):
-        run(tree, "-m", "hpcdl.run", str(HERE / "stored.py"), action)
+        run(tree, "-m", "hpcdl.run", str(HERE / "stored.py"), action, *chosen)
         cases = json.loads((tmp_path / f"{action}.json").read_text())
         broken = [f"cannot {action} {name}: {problem}" for name, problem in cases.items() if problem]
-        assert cases and not broken, "\n".join(broken)
+        assert cases and cases.keys() >= {*chosen} and not broken, "\n".join(broken)
 
 
 def importing(tree: Path) -> dict[str, str]:
