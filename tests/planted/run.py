@@ -1,7 +1,7 @@
 """Plant each fault of faults.py in a copy of the repository, and tell which test notices: as a table of Markdown.
 
-A fault's test files run one after the other as `make test` runs them; if all pass, as `make test-all` does. The exit
-status is 1 if a fault was not caught that is not known for that.
+A fault's test files run one after the other as `make test` runs them; if all pass, as CI does, and then with their
+exhaustive cases. The exit status is 1 if CI misses a fault that is not known for that, or if one no longer applies.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from planted import writers
 from planted.faults import FAULTS, Fault
 from planted.waits import WAITS
+from startup import one_session
 from startup.fork_server import serving
 
-WAYS = {"make test": (), "make test-all": ("--tiers=thorough,exhaustive",)}
+WAYS = {"make test": "quick", "CI": "thorough", "make test-all": "exhaustive"}
 PYTEST = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line"]
 STARTUP = Path(__file__).resolve().parents[1] / "startup"
 FORKED: dict[str, str] = {}
-"""The variables of a fork server. Tests on ranks use it, as importing torch would take most of their time."""
+"""The variables of a fork server. All runs share it, as importing torch would take most of their time."""
 LIMIT_S = 1800  # of one file, whose tests have limits of their own
 
 
@@ -38,10 +40,15 @@ def main() -> int:
     parser.add_argument("--sound", action="store_true", help="first run the files without a fault: they must pass")
     parser.add_argument("--waits", action="store_true", help="plant those of waits.py, on the emulated GPUs")
     given = parser.parse_args()
-    faults = WAITS if given.waits else FAULTS
-    chosen = {number: fault for number, fault in enumerate(faults, 1) if is_wanted(number, fault, given.faults)}
+    stale = [fault.name for fault in FAULTS + WAITS if not applies(fault, given.tree)]
+    stale += [name for name, row in writers.PLANTED.items() if not writers.applies(*row[:4])]
+    complaints = "".join(f"no longer applies: {name}\n" for name in stale)
+    print(complaints, end="", flush=True)
+    faults = enumerate(WAITS if given.waits else FAULTS, 1)
+    chosen = {n: fault for n, fault in faults if is_wanted(n, fault, given.faults) and fault.name not in stale}
     with tempfile.TemporaryDirectory(prefix="planted-") as name, ExitStack() as stack:
         os.environ["PYTHONPATH"] = str(STARTUP)
+        one_session.preload()
         FORKED.update(stack.enter_context(serving(sys.executable)), OMP_NUM_THREADS="1")
         folder = Path(name)
         copy(given.tree.resolve(), folder)
@@ -54,13 +61,21 @@ def main() -> int:
     for number, way in enumerate(WAYS, 1):
         count = sum(each in [*WAYS][:number] for each in found.values())
         print(f"{way} catches {count} of {len(found)}, {count / max(1, len(found)):.0%}")
-    missed = [chosen[number] for number, way in found.items() if not way]
-    print(*(f"not caught: {fault.name} {fault.known}" for fault in missed), sep="\n")
-    return int(any(not fault.known for fault in missed))
+    missed = [chosen[number] for number, way in found.items() if way not in ("make test", "CI")]
+    print(*(f"not caught by CI: {fault.name} {fault.known}\n" for fault in missed), complaints, sep="", end="")
+    return int(bool(stale) or any(not fault.known for fault in missed))
+
+
+def applies(fault: Fault, tree: Path) -> bool:
+    """Return whether the fault has exactly one place in the tree, and its test files exist."""
+    file = tree / "src/hpcdl" / fault.file
+    has_tests = all((tree / "tests" / f"{name}.py").exists() for name in fault.tests.split() if "=" not in name)
+    return has_tests and file.exists() and file.read_text().count(fault.old) == 1 and fault.new != fault.old
 
 
 def is_wanted(number: int, fault: Fault, words: list[str]) -> bool:
-    return not words or any(word == str(number) or word in f"{fault.name} {fault.file}" for word in words)
+    text = f"{fault.name} {fault.file}"
+    return not words or any(word == str(number) if word.isdecimal() else word in text for word in words)
 
 
 def copy(tree: Path, folder: Path) -> None:
@@ -87,9 +102,9 @@ def plant(folder: Path, number: int, fault: Fault) -> str:
 def caught(folder: Path, tests: str) -> tuple[str, str] | None:
     """The first test of these files that fails, behind the way in which it was run."""
     variables = dict(word.split("=") for word in tests.split() if "=" in word)
-    for way, options in WAYS.items():
+    for way, tier in WAYS.items():
         for name in dict.fromkeys(word for word in tests.split() if "=" not in word):
-            if failed := first_failure(folder, [f"tests/{name}.py", *options], variables):
+            if failed := first_failure(folder, [f"tests/{name}.py", f"--tiers={tier}"], variables):
                 return way, failed
     return None
 
@@ -99,7 +114,7 @@ def first_failure(folder: Path, arguments: list[str], variables: dict[str, str])
     mark = str(time.time_ns())
     # Many faults hang, so the limit is short. The copy comes ahead of the installed package.
     env = {"TEST_HANG_SECONDS": "60"} | os.environ | variables | {"PYTHONPATH": str(folder / "src"), "PLANTED": mark}
-    if arguments[0].startswith("tests/mpi/"):
+    if not arguments[0].startswith("tests/gpu/"):  # the emulators need a server of their own
         env |= FORKED | {"PYTHONPATH": f"{folder}/src{os.pathsep}{folder}/tests/startup"}
     gpu = (
         ["env", "FAKECUDA_ORDER=late", f"PYTHON={sys.executable}", "tests/gpu/run.sh"]
