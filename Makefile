@@ -114,6 +114,7 @@ check-extras: $(READY)
 
 # Two jobs at once use the time in which ranks wait. Another launcher may have room for only one.
 test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
+	$(PYTHON) tests/testing/test_canary.py
 	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(TESTS) $(ARGS)
 
 test-rest: TIERS = thorough
