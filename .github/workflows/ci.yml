@@ -1,11 +1,19 @@
 name: CI
-on: [push, pull_request]
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 2 * * 0"
 permissions:
   contents: read
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:  # each week also the other parts of make test-all, each as a job of its own
+        part: ${{ fromJSON(github.event_name == 'schedule' && '["ci", "exhaustive", "openmpi", "gpus", "versions", "guests"]' || '["ci"]') }}
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: ${{ matrix.part == 'ci' && 90 || 360 }}
     container:
       image: python:3.11-bookworm
       # The tests make hosts in network namespaces, and ranks share memory in /dev/shm.
@@ -16,4 +24,8 @@ jobs:
           fetch-depth: 0  # tests/releases exports the earlier releases
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run
+      - if: github.event_name != 'schedule'
+        run: .ci/run
+      - if: github.event_name == 'schedule'
+        run: . tests/ci/debian.sh && make test-all PARTS=${{ matrix.part }}
+        shell: bash
