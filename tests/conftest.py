@@ -10,7 +10,8 @@ import runpy
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from functools import cache
 from io import StringIO
@@ -19,13 +20,15 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import TYPE_CHECKING
 
+import cpu
 import numpy
 import pytest
 import tiers
 from limits import HANG_S
-from startup.fork_server import serving
+from startup import fork_server
 
 from hpcdl_pytest import is_rank
+from hpcdl_pytest_marks import ranks_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -52,7 +55,9 @@ if not is_rank():  # a second of each, to import what none of them uses
     settings.load_profile("hpcdl")
 
 RECORD = None if is_rank() else os.environ.pop("TEST_RECORD", None)
+PROCESSES = cpu.Tree(int(os.environ.pop(cpu.ROOT, os.getpid())))
 LEFT_OUT = pytest.StashKey[int]()
+SERVERS = ExitStack()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -64,6 +69,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "thorough(only=ids, but=ids): runs in CI, but not in make test")
     config.addinivalue_line("markers", "exhaustive(only=ids, but=ids): runs only in make test-all")
+    config.addinivalue_line("markers", "real_start(only=ids, but=ids): the programs that it starts are no forks")
+    if not is_rank():
+        config.option.test_record = RECORD  # the plugin passes all options to the ranks
+        config.add_cleanup(SERVERS.close)
+        if fork_server.FOLDER not in os.environ:
+            os.environ.update(forks_of(sys.executable))
+
+
+@cache
+def forks_of(python: str) -> dict[str, str]:
+    """Start the fork servers of a Python, and return their variables. Another launcher may use other hosts."""
+    can_fork = sys.platform == "linux" and "MPIEXEC" not in os.environ
+    return SERVERS.enter_context(fork_server.serving(python)) if can_fork else {}
 
 
 def pytest_collection() -> None:
@@ -94,10 +112,29 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
         record(f"{report.outcome} {report.duration:.2f} {report.nodeid}")
 
 
-def record(*lines: str) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Record a case's CPU seconds. Ranks run ahead of this process, so each records its own."""
+    path = getattr(item.config.option, "test_record", None)
+    if not path or (ranks_of(item) and not is_rank()):
+        return (yield)
+    began = cpu_seconds()
+    result = yield
+    record(f"cpu {max(0, cpu_seconds() - began):.2f} {item.nodeid}", path=path)
+    return result
+
+
+def cpu_seconds() -> float:
+    if not is_rank():
+        return PROCESSES.seconds()
+    Path("/proc/self/comm").write_text(cpu.SHARED_RANK)
+    return time.process_time() + sum(os.times()[2:4])
+
+
+def record(*lines: str, path: str | None = RECORD) -> None:
     """Note what was collected and what has run, for ci/ran.py."""
-    if RECORD:
-        with open(RECORD, "ab", buffering=0) as file:  # in one write: two steps run at once
+    if path:
+        with open(path, "ab", buffering=0) as file:  # in one write: two steps run at once
             file.write("".join(f"{line}\n" for line in lines).encode())
 
 
@@ -163,20 +200,18 @@ def fresh_state() -> Iterator[None]:
     os.environ.update(variables.items() - os.environ.items())
 
 
-@pytest.fixture(scope="session")
-def fork_servers() -> Iterator[Callable[[str], dict[str, str]]]:
-    """Start the fork server of a Python at its first use, and return its variables."""
-    with ExitStack() as stack:
-        yield cache(lambda python: stack.enter_context(serving(python)))
-
-
-@pytest.fixture
-def forked(request: pytest.FixtureRequest, fork_servers: Callable[[str], dict[str, str]], fresh_state: None) -> None:
-    """Start this test's ranks with torch already imported. startup/fork_server.py says which tests cannot."""
-    if "open_mpi" in request.fixturenames:
-        request.getfixturevalue("open_mpi")  # which changes sys.executable
-    if not is_rank() and "MPIEXEC" not in os.environ:  # another launcher may start ranks on other hosts
-        os.environ.update(fork_servers(sys.executable))
+@pytest.fixture(autouse=True)
+def forks(request: pytest.FixtureRequest, fresh_state: None) -> None:
+    """Let the programs that a test starts be forks (startup/fork_server.py), unless it has the mark `real_start`."""
+    if any(tiers.applies(request.node, **mark.kwargs) for mark in request.node.iter_markers("real_start")):
+        os.environ.pop(fork_server.FOLDER, None)
+        return
+    os.environ["OMP_NUM_THREADS"] = "1"  # as in the servers
+    if "open_mpi" in request.fixturenames and not is_rank():
+        python = sys.executable
+        request.getfixturevalue("open_mpi")  # which may choose another Python
+        if sys.executable != python:
+            os.environ.update(forks_of(sys.executable))
 
 
 @pytest.fixture

@@ -52,7 +52,6 @@ def test_the_fast_products_give_the_gradients_of_autocast(tmp_path):
 
 
 @pytest.mark.thorough
-@pytest.mark.usefixtures("forked")
 def test_the_ranks_count_saved_bytes_and_compare_bits(tmp_path):
     pytest.importorskip("torch")
     port = "29573"  # below the range from which outgoing connections take theirs

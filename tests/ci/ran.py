@@ -1,6 +1,7 @@
 """Check that every case that is not exhaustive has run: `python tests/ci/ran.py RECORD`, the last step of CI.
 
-conftest.py writes RECORD. A line has a case's tier when it is collected, or its outcome, then its seconds and its name.
+conftest.py writes RECORD. A line has a word, seconds and a case's name. The word is the case's tier when it is
+collected, its outcome with its wall time, or "cpu" with the CPU time of its processes, of which each rank writes one.
 """
 
 import ast
@@ -9,7 +10,7 @@ import zlib
 from collections import Counter, defaultdict
 from pathlib import Path
 
-SLOWEST = 20
+COSTLIEST = 20
 
 
 def functions(root):
@@ -27,14 +28,14 @@ def functions(root):
 
 
 def check(root, record):
-    """Print the slowest functions, what has not run, and a checksum of the cases. Return 1 if any is missing."""
+    """Print the costliest functions, what has not run, and a checksum of the cases. Return 1 if any is missing."""
     seconds, cases = Counter(), defaultdict(set)
     for line in record.read_text(encoding="utf-8").splitlines():
         word, duration, case = line.split(" ", 2)
         cases[word].add(case)
-        seconds[case.partition("[")[0]] += float(duration)
-    for name, duration in seconds.most_common(SLOWEST):
-        print(f"{duration:5.0f} s {name}")
+        seconds[case.partition("[")[0]] += float(duration) if word == "cpu" else 0
+    for name, duration in seconds.most_common(COSTLIEST):
+        print(f"{duration:5.0f} CPU s {name}")
     ran = cases["passed"] | cases["failed"]
     selected, every = ran | cases["skipped"], functions(root)
     missing = (cases["quick"] | cases["thorough"]) - selected | every - {case.partition("[")[0] for case in selected}

@@ -8,8 +8,6 @@ from pages import ROOT
 
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 torch = pytest.importorskip("torch", reason="torch is not installed")
 EXAMPLE = (ROOT / "examples" / "own_loop.py").read_text()
 SIGNAL = "step += 1; step == 40 and hpcdl.rank() and __import__('signal').raise_signal(10)"

@@ -9,8 +9,6 @@ from pages import ROOT, blocks
 
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 
 def planted(program: str, signal: str, when: str, before: str) -> str:
     """The program, signalling itself if `when` holds, just before the one line that starts with `before`."""

@@ -10,7 +10,7 @@ from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
-pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("forked")]
+pytestmark = pytest.mark.thorough
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 
 TRIALS = """

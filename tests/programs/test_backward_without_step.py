@@ -5,8 +5,6 @@ from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 pytest.importorskip("torch", reason="torch is not installed")
 
 PROGRAM = """

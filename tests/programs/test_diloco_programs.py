@@ -8,8 +8,6 @@ from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 PROGRAM = """
 import sys, threading, time
 import mpi4py

@@ -292,6 +292,6 @@ for call in lambda: dist.all_reduce(torch.ones(1), group=group), lambda: dist.re
 """
 
 
-def test_under_mpiexec_too_a_destroyed_group_and_an_ended_sender_are_errors(forked):
+def test_under_mpiexec_too_a_destroyed_group_and_an_ended_sender_are_errors():
     done = run_ranks(2, "-c", LEAVES_IN_ORDER, timeout_s=HANG_S)
     assert (done.returncode, len(re.findall(r"(?m)^rank 1 \S+ has", done.stdout))) == (0, 2), done.stderr

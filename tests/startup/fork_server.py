@@ -1,57 +1,80 @@
 """Start Python programs as forks of a process that has imported torch, which saves each rank seconds.
 
-Inside `serving(python)`, sitecustomize.py calls `hand_over` in each new process of that Python. The process passes its
-descriptors, variables and arguments to the server, forwards signals to the fork, and exits as the fork does. MPI and
-hpcdl are loaded only in the fork.
+Inside `serving(python)`, sitecustomize.py calls `hand_over` in each new Python process. If that process is set up like
+the server, it passes its descriptors, variables and arguments there, forwards signals to the fork, and exits as the
+fork does. Otherwise it runs its program itself. MPI and hpcdl are loaded only in the fork.
 
-A fork has another parent, and the server's hash seed, and torch has read its variables already. So tests of launchers,
-import order, memory use and process clean-up need real starts.
+A fork has another parent and process ID, begins with torch in its memory, and skips torch's destructors. So tests of
+imports, exits, process trees and a whole process's memory take the mark `real_start`.
 """
 
 import marshal
 import os
-import signal
-import socket
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from importlib.machinery import PathFinder
 
-SOCKET, PREFIX = "TEST_FORK_SERVER", "TEST_FORK_PREFIX"
-FORWARDED = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT
+FOLDER = "TEST_FORK_SERVER"
+"""Holds the servers' sockets, and the file `setup`."""
+PRELOADED = ("numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint")
+READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKECUDA_", "LD_", "MALLOC_", "LANG", "LC_")
+"""Prefixes of the variables that the server's Python, libc or torch has read already."""
+ADOPTED = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_ASYNC_ERROR_HANDLING")  # the last is torchrun's, and read late
+SERVERS = 2  # even and odd ranks differ in their hash seeds and addresses, as real ranks do
 MAX_DESCRIPTORS = 253  # that Linux passes in one message
 
 
 @contextmanager
 def serving(python):
-    """Run a server of that Python, and yield the variables with which processes use it."""
+    """Run the servers of that Python, and yield the variables with which processes use them."""
     import subprocess
     import tempfile
 
-    env = {name: value for name, value in os.environ.items() if name != SOCKET} | {"OMP_NUM_THREADS": "1"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with (
-        tempfile.TemporaryDirectory(prefix="forks-", dir="/tmp") as folder,  # a socket's path must be short
-        subprocess.Popen([python, __file__, f"{folder}/socket"], env=env, **pipes) as server,
-    ):
-        try:
-            prefix = server.stdout.readline().rstrip("\n")
-            assert prefix, "the fork server did not start"
-            yield {SOCKET: f"{folder}/socket", PREFIX: prefix}
-        finally:
-            server.kill()
+    env = {name: value for name, value in os.environ.items() if name not in (FOLDER, "PYTHONUNBUFFERED")}
+    options = {"env": env | {"OMP_NUM_THREADS": "1"}, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="forks-", dir="/tmp"))  # a short socket path
+        for number in range(SERVERS):
+            server = stack.enter_context(subprocess.Popen([python, __file__, folder, str(number)], **options))
+            stack.callback(server.kill)
+            assert server.stdout.readline(), "the fork server did not start"
+        yield {FOLDER: folder}
+
+
+def setup():
+    """Describe what a fork cannot take over from another process."""
+    import resource
+
+    variables = [each for each in os.environ.items() if each[0].startswith(READ_AT_START) and each[0] not in ADOPTED]
+    path = [each for each in sys.path if each != os.path.dirname(__file__)]
+    modules = [getattr(PathFinder.find_spec(name, path), "origin", None) for name in ("sitecustomize", "torch")]
+    host = [os.readlink(f"/proc/self/ns/{name}") for name in ("net", "mnt", "pid", "user")]
+    limits = [resource.getrlimit(each) for each in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE)]
+    return ascii([sys.prefix, sys.flags, sys.warnoptions, sorted(variables), modules, host, limits, os.getuid()])
 
 
 def hand_over():
-    """Run this process's program in a fork, and exit with it. Return if the server's Python is not like this one."""
-    first = sys.orig_argv[1] if sys.orig_argv[1:] else "-"
-    is_plain = first in ("-m", "-c") or os.path.isfile(first)
-    if not is_plain or os.environ[PREFIX] != sys.prefix or os.environ.get("OMP_NUM_THREADS") != "1":
+    """Run this process's program in a fork, and exit with it. Return if a fork cannot stand in for this process."""
+    first = "".join(program_words()[:1])
+    if first not in ("-m", "-c") and not os.path.isfile(first):
         return
+    try:
+        with open(f"{os.environ[FOLDER]}/setup") as file:
+            if file.read() != setup():
+                return
+    except OSError:  # another user's server, or another host's
+        return
+
+    import signal
+    import socket
+
     fds = [int(fd) for fd in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{fd}")]
+    rank = int(os.environ.get("PMI_RANK") or os.environ.get("PMIX_RANK") or 0)
     line = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    line.connect(os.environ[SOCKET])
+    line.connect(f"{os.environ[FOLDER]}/{rank % SERVERS}")
     program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.sched_getaffinity(0), os.getppid()
     socket.send_fds(line, [marshal.dumps(program)], fds)
-    for each in FORWARDED:
+    for each in signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT:
         signal.signal(each, lambda number, _: line.send(bytes([number])))
     for fd in fds:  # so that peers see it when the fork closes one
         if fd > 2:
@@ -64,34 +87,63 @@ def hand_over():
     os._exit(status)
 
 
-def accept(path):
-    """Serve until standard input ends. Return each connection in a fork of its own."""
-    import gc
-    import select
-    from importlib import import_module
+def program_words():
+    """Return Python's arguments without a leading -u, which torchrun adds."""
+    return sys.orig_argv[1 + (sys.orig_argv[1:2] == ["-u"]) :]
 
+
+def preload():
+    """Import the large libraries, and let forks exit without taking them down, which takes most of a second."""
+    import atexit
+    import ctypes
+    import gc
+    import weakref
+
+    before, libraries = {*sys.modules}, {}
+    atexit.register(lambda: [sys.modules.pop(name, None) for name in libraries])  # runs last
     with suppress(ModuleNotFoundError):
-        for name in ("numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint"):
-            import_module(name)
+        for name in PRELOADED:
+            __import__(name)
     assert not {"mpi4py", "hpcdl"} & sys.modules.keys()
+    libraries.update({name: module for name, module in sys.modules.items() if name not in before})
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(libraries))
+    for finalizer in [*weakref.finalize._registry]:  # they unregister torch's operators
+        finalizer.atexit = False
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # Python's finalisation, and the destructors of libraries loaded later, come first
+        libc.on_exit(libc._exit, None)
+
+
+def accept(folder, number):
+    """Serve until standard input ends. Return each connection in a fork of its own."""
+    import select
+    import socket
+
+    os.setpgid(0, 0)  # Ctrl-C is for the tests
+    with open(f"{folder}/setup", "w") as file:
+        file.write(setup())
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
-        server.bind(path)
+        server.bind(f"{folder}/{number}")
         server.listen()
-        print(sys.prefix, flush=True)
+        print("ready", flush=True)
+        if select.select([server, 0], [], [])[0] == [server]:  # a run that starts no program imports nothing
+            preload()
         while select.select([server, 0], [], [])[0] == [server]:
             line, _ = server.accept()
             if not os.fork():
-                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                os.setpgid(0, 0)  # Ctrl-C must not end the process that cleans up
+                os.setpgid(0, 0)  # the group that `supervise` kills
                 return line
             line.close()
+            with suppress(ChildProcessError):  # ignoring SIGCHLD would lose their CPU time
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
     os._exit(0)
 
 
 def supervise(pid, line):
     """Pass signals to the fork and its status back. Kill it and its children when the original process is gone."""
+    import signal
     import threading
 
     def report():
@@ -110,6 +162,9 @@ def supervise(pid, line):
 def adopt(program, received):
     """Take over the descriptors and the settings of the original process."""
     import fcntl
+    import io
+    import signal
+    import tempfile
 
     fds, env, cwd, sys.orig_argv, sys.path[:], cores, parent = marshal.loads(program)
     copies = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(fds) + 1) for fd in received]
@@ -122,21 +177,29 @@ def adopt(program, received):
     os.environ.update(env)
     os.chdir(cwd)
     os.sched_setaffinity(0, cores)
+    tempfile.tempdir = None
     me, real = os.getpid(), os.getppid
     os.getppid = lambda: parent if os.getpid() == me else real()  # by which hpcdl finds its launcher
     sys.stdout.reconfigure(line_buffering=os.isatty(1))
+    if sys.orig_argv[1] == "-u" or env.get("PYTHONUNBUFFERED"):
+        for name, old in ("stdout", sys.stdout), ("stderr", sys.stderr):
+            raw = io.FileIO(old.fileno(), "w", closefd=False)
+            setattr(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if "torch" in sys.modules:  # else ranks would begin with the same weights by accident
         sys.modules["torch"].default_generator.seed()
+        sys.modules["multiprocessing.process"].ORIGINAL_DIR = cwd
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
 
 
 def run(first, *rest):
     """Do what `python FIRST REST` does."""
+    import builtins
     import runpy
 
-    main = sys.modules["__main__"] = type(sys)("__main__")
+    main = sys.modules["__main__"] = sys.modules["__mp_main__"] = type(sys)("__main__")
+    main.__builtins__ = builtins
     if first == "-m":
         sys.argv = [first, *rest[1:]]
         sys.path.insert(0, os.getcwd())
@@ -154,11 +217,13 @@ def run(first, *rest):
 
 
 if __name__ == "__main__":
-    with accept(sys.argv[1]) as connection:
+    import socket
+
+    with accept(*sys.argv[1:]) as connection:
         message, descriptors, _, _ = socket.recv_fds(connection, 1 << 18, MAX_DESCRIPTORS)
         if child := os.fork():
             for descriptor in descriptors:
                 os.close(descriptor)
             supervise(child, connection)
     adopt(message, descriptors)
-    run(*sys.orig_argv[1:])
+    run(*program_words())

@@ -38,7 +38,7 @@ def stale_ids(items):
     found = {}
     for item in items:
         for node, mark in item.iter_markers_with_node():
-            for ids in mark.kwargs.values() if mark.name in TIERS else ():
+            for ids in mark.kwargs.values() if mark.name in (*TIERS, "real_start") else ():
                 for each in listed(ids):
                     key = f"{node.nodeid.partition('[')[0]}: {each}"
                     found[key] = found.get(key) or has_id(item, each)

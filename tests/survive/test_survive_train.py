@@ -21,8 +21,6 @@ from ulfm import IS_OURS, PYTHON, loses_ranks, open_mpi  # noqa: F401  open_mpi 
 from hpcdl.survive import Fault
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 has_torch = find_spec("torch") if IS_OURS else [*PYTHON.parents[1].glob("lib/python*/site-packages/torch")]
 needs_torch = pytest.mark.skipif(not has_torch, reason="torch is not installed beside Open MPI")
 ULFM = ("--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1")

@@ -6,8 +6,6 @@ from pages import ROOT
 
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 pytest.importorskip("torch", reason="torch is not installed")
 
 

@@ -79,7 +79,6 @@ class TestLost:
 
 @pytest.mark.thorough
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-@pytest.mark.usefixtures("forked")
 def test_a_frozen_worker_is_given_up_and_the_job_ends(tmp_path: Path) -> None:
     words = "--mode parameter-server --epochs 6 --step-time 2ms --lr 0.02 --worker-timeout 6s"
     done = strike(tmp_path, 4, 3, "SIGSTOP", words, options=())

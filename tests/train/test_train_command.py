@@ -13,8 +13,6 @@ from limits import HANG_S
 
 from hpcdl.testing import Job, run_ranks
 
-pytestmark = pytest.mark.usefixtures("forked")
-
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 
 

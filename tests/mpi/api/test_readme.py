@@ -63,7 +63,6 @@ def test_a_program_for_three_ranks_runs(block: pages.Block, folder: Path, monkey
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("block", FOR_TORCHS_GROUPS, ids=str)
-@pytest.mark.usefixtures("forked")
 def test_a_program_with_a_group_of_torchs_runs(block: pages.Block, tmp_path: Path) -> None:
     ranks, name = block.start
     (tmp_path / name).write_text(block.text)
@@ -84,7 +83,6 @@ def test_the_tutorials_ranks_drop_out_others(
 
 @loses_ranks
 @pytest.mark.parametrize("block", [block for block in BLOCKS if "ULFM" in block.why_not], ids=str)
-@pytest.mark.usefixtures("forked")
 def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: Path) -> None:
     ranks, name = block.start
     (tmp_path / name).write_text(block.text)
@@ -93,7 +91,6 @@ def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: 
     assert done.returncode == 0 and "Error" not in done.stderr, done.stderr  # a rank that raises is lost, and no more
 
 
-@pytest.mark.usefixtures("forked")
 def test_the_first_one_runs_for_a_reader_who_has_set_nothing(tmp_path: Path) -> None:
     first = next(block for block in BLOCKS if block.page.name == "examples.md")
     (tmp_path / "sum.py").write_text(first.text)
@@ -120,7 +117,6 @@ def test_an_example_learns(
 
 
 @pytest.mark.thorough
-@pytest.mark.usefixtures("forked")
 def test_the_example_of_a_pipeline_lowers_the_loss() -> None:
     done = run_ranks(4, "-m", "hpcdl.run", str(pages.ROOT / "examples" / "pipeline.py"), timeout_s=HANG_S)
     losses = [float(loss) for loss in re.findall(r"^epoch \d: loss (\S+) over 4 ranks$", done.stdout, re.MULTILINE)]
