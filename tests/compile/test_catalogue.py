@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from limits import HANG_S
-from pages import ROOT
+from pages import ROOT, blocks
 
 import hpcdl
 from hpcdl.collectives import COLLECTIVES
@@ -99,5 +99,13 @@ def test_a_new_algorithm_is_drawn_proved_simulated_run_and_chosen(tmp_path):
 
 
 def test_the_manual_shows_the_reference_executor_whole():
-    source = (PACKAGE / "runtime/reference.py").read_text()
-    assert source[source.index("def execute") :] in (ROOT / "docs/explanation/schedules.md").read_text()
+    def without_local_names(text):
+        (function,) = (node for node in ast.parse(text).body if getattr(node, "name", "") == "execute")
+        names = [node for node in ast.walk(function) if isinstance(node, ast.Name)]
+        assigned = [*dict.fromkeys(name.id for name in names if isinstance(name.ctx, ast.Store))]
+        for name in names:
+            name.id = f"local{assigned.index(name.id)}" if name.id in assigned else name.id
+        return ast.unparse(function)
+
+    (shown,) = (each.text for each in blocks(ROOT / "docs/explanation/schedules.md") if "def execute" in each.text)
+    assert without_local_names(shown) == without_local_names((PACKAGE / "runtime/reference.py").read_text())
