@@ -4,7 +4,7 @@ set -u
 cd "$(dirname "$0")/../.." || exit 1
 . tests/ci/steps.sh
 
-on_core() { "${@:2}"; }  # unbound, for the races that need ranks to run at the same time
+bound_step() { step "${@:2}"; }  # unbound, for the races that need ranks to run at the same time
 
 exhaustive() {
     step make test-rest TIERS=exhaustive ARGS=--ignore=tests/cluster

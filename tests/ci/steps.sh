@@ -10,7 +10,7 @@ static_checks() { step make check; }
 quick_tests() { step make test; }
 
 launches() {
-    step on_core 0 make test-rest TESTS=tests/releases
+    bound_step 0 make test-rest TESTS=tests/releases
     step make test-finetune
     step make cluster-test
     step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_deaths.py  # under Open MPI
@@ -19,7 +19,7 @@ launches() {
 }
 
 on_ranks() {
-    step on_core 1 make test-rest TESTS=tests/mpi/train
+    bound_step 1 make test-rest TESTS=tests/mpi/train
     step make test-rest TESTS=tests/mpi ARGS=--ignore=tests/mpi/train
     remaining_steps
 }
@@ -31,10 +31,11 @@ remaining_steps() {  # the longest first, so that both lanes end at about the sa
     once make test-rest TESTS=tests/survive
     once make test-rest TESTS=tests/train
     once make test-numpy
+    once bash tests/ci/as_user.sh tests/testing tests/launch tests/jobs
 }
 
 mkdir -p build
-export TEST_RECORD=$PWD/build/test-record  # each case, with its outcome and seconds
+export TEST_RECORD=$PWD/build/test-record  # each case, with its outcome, wall time and CPU time
 steps=$PWD/build/test-steps
 : >"$TEST_RECORD" 2>"$steps"
 claimed=$PWD/build/test-claimed
@@ -42,9 +43,9 @@ rm -rf "$claimed" && mkdir "$claimed" || exit 1
 
 step() {  # a failure does not stop later steps, so that one run shows everything that is wrong
     echo "== $*"
-    local began=$SECONDS outcome=passed
-    "$@" || outcome=FAILED
-    echo "== $outcome in $((SECONDS - began)) s: $*" | tee -a "$steps"
+    local began=$SECONDS outcome=passed cpu=$claimed/cpu-$BASHPID
+    python3 tests/support/cpu.py "$cpu" "$@" || outcome=FAILED
+    echo "== $outcome in $((SECONDS - began)) s, $(<"$cpu") CPU s: $*" | tee -a "$steps"
     [ "$outcome" = passed ]
 }
 
@@ -53,11 +54,12 @@ once() {  # a step for the lane that reaches it first
     if mkdir "$claimed/${name//\//-}" 2>/dev/null; then step "$@"; fi
 }
 
-# on_core N COMMAND: run it on the Nth allowed core. Ranks that share a core hand it over when they wait. Spread over
-# cores that the other lane uses too, they spin for peers that are not running.
-on_core() {
+# bound_step N COMMAND: a step on the Nth allowed core. Ranks that share a core hand it over when they wait. Spread over
+# cores that the other lane uses too, they spin for peers that are not running. But one core hides races, so this is
+# not for tests of threads or messages.
+bound_step() {
     local choose='import os, sys; cores = sorted(os.sched_getaffinity(0)); print(cores[int(sys.argv[1]) % len(cores)])'
-    taskset --cpu-list "$(.venv/bin/python -c "$choose" "$1")" "${@:2}"
+    step taskset --cpu-list "$(python3 -c "$choose" "$1")" "${@:2}"
 }
 
 # beside FIRST SECOND: run two commands at once, each in the time that the other waits. The first one's output comes last.
@@ -86,6 +88,6 @@ set_up() {  # everything is installed before the first test runs
 
 report() {
     cat "$steps"
-    echo "$SECONDS s in all"
+    echo "$SECONDS s in all, and $(awk '{ sum += $6 } END { print sum }' "$steps") CPU s in the steps"
     ! grep -q FAILED "$steps"
 }
