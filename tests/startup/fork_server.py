@@ -16,10 +16,12 @@ from importlib.machinery import PathFinder
 
 FOLDER = "TEST_FORK_SERVER"
 """Holds the servers' sockets, and the file `setup`."""
-PRELOADED = ("numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint")
-READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKECUDA_", "LD_", "MALLOC_", "LANG", "LC_")
-"""Prefixes of the variables that the server's Python, libc or torch has read already."""
+PRELOADED = ("numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint", "peft")
+"""Up to the first that is not installed. peft, which imports Transformers, is only there for tests/finetune."""
+READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKECUDA_", "HF_", "LD_", "MALLOC_", "LANG", "LC_")
+"""Prefixes of the variables that the server's Python and its libraries have read already."""
 ADOPTED = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_ASYNC_ERROR_HANDLING")  # the last is torchrun's, and read late
+HOST = ("net", "uts", "ipc", "mnt")  # the namespaces that make a host of tests/cluster
 SERVERS = 2  # even and odd ranks differ in their hash seeds and addresses, as real ranks do
 MAX_DESCRIPTORS = 253  # that Linux passes in one message
 
@@ -41,16 +43,25 @@ def serving(python):
         yield {FOLDER: folder}
 
 
+def variables():
+    """Return those of this process's variables that ranks in a bare environment need to become forks."""
+    return {name: value for name, value in os.environ.items() if name == FOLDER or name.startswith(READ_AT_START)}
+
+
+def namespaces(names):
+    return [os.readlink(f"/proc/self/ns/{name}") for name in names]
+
+
 def setup():
     """Describe what a fork cannot take over from another process."""
     import resource
 
-    variables = [each for each in os.environ.items() if each[0].startswith(READ_AT_START) and each[0] not in ADOPTED]
+    read = sorted(each for each in variables().items() if each[0] not in (*ADOPTED, FOLDER))
     path = [each for each in sys.path if each != os.path.dirname(__file__)]
     modules = [getattr(PathFinder.find_spec(name, path), "origin", None) for name in ("sitecustomize", "torch")]
-    host = [os.readlink(f"/proc/self/ns/{name}") for name in ("net", "mnt", "pid", "user")]
+    user = os.getuid(), namespaces(["pid", "user"])
     limits = [resource.getrlimit(each) for each in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE)]
-    return ascii([sys.prefix, sys.flags, sys.warnoptions, sorted(variables), modules, host, limits, os.getuid()])
+    return ascii([sys.prefix, sys.flags, sys.warnoptions, read, modules, user, limits])
 
 
 def hand_over():
@@ -60,19 +71,22 @@ def hand_over():
         return
     try:
         with open(f"{os.environ[FOLDER]}/setup") as file:
-            if file.read() != setup():
-                return
-    except OSError:  # another user's server, or another host's
+            expected, host = file.read().splitlines()
+    except OSError:  # another user's server
+        return
+    # On another host only ranks move: SLURM must find a job's launchers among its own descendants.
+    is_rank = {"PMI_RANK", "PMIX_RANK", "LOCAL_RANK"} & os.environ.keys()
+    if setup() != expected or not (is_rank or str(namespaces(HOST)) == host):
         return
 
     import signal
     import socket
 
     fds = [int(fd) for fd in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{fd}")]
-    rank = int(os.environ.get("PMI_RANK") or os.environ.get("PMIX_RANK") or 0)
+    number = int(os.environ.get("PMI_RANK") or os.environ.get("PMIX_RANK") or 0) % SERVERS
     line = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    line.connect(f"{os.environ[FOLDER]}/{rank % SERVERS}")
-    program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.sched_getaffinity(0), os.getppid()
+    line.connect(f"{os.environ[FOLDER]}/{number}")
+    program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.getpid(), os.getppid()
     socket.send_fds(line, [marshal.dumps(program)], fds)
     for each in signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT:
         signal.signal(each, lambda number, _: line.send(bytes([number])))
@@ -122,7 +136,7 @@ def accept(folder, number):
 
     os.setpgid(0, 0)  # Ctrl-C is for the tests
     with open(f"{folder}/setup", "w") as file:
-        file.write(setup())
+        file.write(f"{setup()}\n{namespaces(HOST)}")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
         server.bind(f"{folder}/{number}")
         server.listen()
@@ -159,6 +173,18 @@ def supervise(pid, line):
     os.killpg(0, signal.SIGKILL)
 
 
+def enter_host_of(pid):
+    """Move this process into the namespaces of another."""
+    import ctypes
+
+    libc = ctypes.CDLL(None, use_errno=True)
+    for name, current in zip(HOST, namespaces(HOST), strict=True):
+        if os.readlink(path := f"/proc/{pid}/ns/{name}") != current:
+            with open(path) as namespace:
+                if libc.setns(namespace.fileno(), 0):
+                    raise OSError(ctypes.get_errno(), f"cannot enter {path}")
+
+
 def adopt(program, received):
     """Take over the descriptors and the settings of the original process."""
     import fcntl
@@ -166,7 +192,8 @@ def adopt(program, received):
     import signal
     import tempfile
 
-    fds, env, cwd, sys.orig_argv, sys.path[:], cores, parent = marshal.loads(program)
+    fds, env, cwd, sys.orig_argv, sys.path[:], original, parent = marshal.loads(program)
+    enter_host_of(original)
     copies = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(fds) + 1) for fd in received]
     for fd in received:
         os.close(fd)
@@ -176,7 +203,7 @@ def adopt(program, received):
     os.environ.clear()
     os.environ.update(env)
     os.chdir(cwd)
-    os.sched_setaffinity(0, cores)
+    os.sched_setaffinity(0, os.sched_getaffinity(original))
     tempfile.tempdir = None
     me, real = os.getpid(), os.getppid
     os.getppid = lambda: parent if os.getpid() == me else real()  # by which hpcdl finds its launcher
