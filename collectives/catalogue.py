@@ -142,9 +142,15 @@ HIERARCHICAL = {"by_node": (by_node, by_node_cost), "by_master": (by_master, by_
 BETWEEN_NODES = FLAT["ring"]
 """What they run unless the name says otherwise."""
 
+AUTO = "auto"
+"""The `algorithm=` that lets hpcdl choose."""
+NAMES = (*FLAT, *HIERARCHICAL, *UNSCHEDULED, AUTO)
+"""Every name that `algorithm=` accepts, apart from aliases and the forms by_node:X and by_master:X."""
 ALIASES = {
     "rabenseifner": "folded",
     "halving_doubling": "folded",
+    "recursive_halving_doubling": "folded",
+    "recursive_halving": "halving",
     "recursive_doubling": "doubling",
     "hierarchical": "by_node",
 }
@@ -172,16 +178,24 @@ def _resolved(name: str) -> tuple[str, str]:
     else:
         outer, flat = "", ALIASES.get(name, name)
     if flat not in FLAT:
-        known = [*ALGORITHMS, *ALIASES]
-        if ".py:" in name:
-            raise ValueError(f"{name!r} is for command lines: in Python, import the function and pass it")
-        close = get_close_matches(name, [*known, *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in FLAT)], 1)
-        raise ValueError(
-            f"no algorithm is called {name!r}; {f'did you mean {close[0]}? There' if close else 'there'} are "
-            f"{', '.join(known)}, and {' and '.join(f'{outer}:X' for outer in HIERARCHICAL)} with X one of "
-            f"{', '.join(FLAT)}"
-        )
+        raise ValueError(_why_refused(name))
     return outer, flat
+
+
+def _why_refused(name: str) -> str:
+    """Return the error message for a name that is not that of a schedule."""
+    if ".py:" in name:
+        return f"{name!r} is for command lines: in Python, import the function and pass it"
+    if name in NAMES:
+        return f"{name} cannot be used here: choose one of the schedules {', '.join(ALGORITHMS)}"
+    known = [*NAMES, *ALIASES]
+    hierarchical = [f"{outer}:{flat}" for outer in HIERARCHICAL for flat in FLAT]
+    close = get_close_matches(name.lower(), [*known, *hierarchical], 1)
+    return (
+        f"no algorithm is called {name!r}; {f'did you mean {close[0]}? There' if close else 'there'} are "
+        f"{', '.join(known)}, and {' and '.join(f'{outer}:X' for outer in HIERARCHICAL)} with X one of "
+        f"{', '.join(FLAT)}"
+    )
 
 
 @lru_cache(maxsize=16)

@@ -26,6 +26,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl import collectives
+from hpcdl.collectives.catalogue import NAMES
 from hpcdl.collectives.schedule import block
 from hpcdl.diagnostics.record import traffic
 from hpcdl.tuning.units import whole_number
@@ -561,7 +562,7 @@ def algorithms() -> tuple[str, ...]:
     node share; "radix" takes the fewest rounds between nodes, for short arrays; "by_node:X" runs X between nodes, with
     X any of the names before by_node. For GPU arrays there is also "nccl", NCCL's own collectives.
     """
-    return (*collectives.ALGORITHMS, "shared", "radix", "native", "auto")
+    return tuple(name for name in NAMES if name != "nccl")  # programs loop over these with host arrays
 
 
 def choose(

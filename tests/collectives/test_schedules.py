@@ -427,7 +427,7 @@ def test_what_cannot_be_says_what_is_wrong_and_what_there_is() -> None:
         (
             "by_node:rnig",
             {},
-            r"mean by_node:ring\?.*by_node, by_master, rabenseifner.*by_node:X and by_master:X with X one",
+            r"mean by_node:ring\?.*by_node, by_master, .*rabenseifner.*by_node:X and by_master:X with X one",
         ),
         ("by_node:by_node", {}, "no algorithm is called 'by_node:by_node'"),
         ("ring:ring", {}, "no algorithm is called 'ring:ring'"),

@@ -1,6 +1,7 @@
 """An algorithm is one file and one line in the catalogue, and no other code knows its name."""
 
 import ast
+import re
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from limits import HANG_S
 from pages import ROOT, blocks
 
 import hpcdl
-from hpcdl.collectives import COLLECTIVES
+from hpcdl.collectives import COLLECTIVES, find
 from hpcdl.collectives.catalogue import ALGORITHMS, ALIASES, UNSCHEDULED
 from hpcdl.testing.launch import environment, mpiexec
 
@@ -37,6 +38,42 @@ def test_no_code_compares_the_names_of_algorithms():
             if words and not (words <= {"shared", "nccl"} and "kind" in ast.unparse(node)):
                 found.append(f"{file.name}:{node.lineno}")
     assert found == []
+
+
+ACCEPTED = {*hpcdl.algorithms(), "nccl"}
+
+
+def refusal(name):
+    with pytest.raises(ValueError) as refused:
+        find(name)
+    return str(refused.value)
+
+
+def test_an_unknown_name_is_answered_with_every_accepted_one():
+    assert ACCEPTED | {*ALIASES} <= {*re.findall(r"\w+", refusal("xyz"))}
+
+
+def test_a_misspelt_name_is_sent_to_the_one_that_was_meant():
+    for name in ACCEPTED | {*ALIASES}:
+        for typed in (name + name[-1], name.upper()):
+            assert f"did you mean {name}?" in refusal(typed)
+
+
+def test_the_literatures_names_for_halving_run_a_halving():
+    assert find("recursive_halving") is find("halving")
+    assert find("recursive_halving_doubling") is find("halving_doubling") is find("folded")
+
+
+def test_a_name_that_is_no_schedule_is_not_called_unknown():
+    for name in ACCEPTED - {*ALGORITHMS}:
+        assert refusal(name).startswith(f"{name} cannot be used here: choose one of the schedules ring, halving, ")
+
+
+def test_the_manual_has_every_name_and_what_each_alias_runs():
+    page = (ROOT / "docs/how-to/choose-an-algorithm.md").read_text()
+    assert {*re.findall(r"`(\w+)`", page)} >= ACCEPTED
+    rows = re.findall(r"^\| \[`(\w+)`\]\(\S+\)([^|]*)", page, re.MULTILINE)
+    assert {alias: name for name, others in rows for alias in re.findall(r"`(\w+)`", others)} == ALIASES
 
 
 def test_a_class_name_means_one_thing():

@@ -11,13 +11,12 @@ from zlib import crc32
 
 from hpcdl.arrays.opaque import Opaque
 from hpcdl.arrays.vector import check_op
-from hpcdl.collectives import Span
+from hpcdl.collectives import Span, catalogue
 from hpcdl.collectives.catalogue import UNSCHEDULED
 from hpcdl.collectives.entry import Writer
 from hpcdl.collectives.schedule import blocks
 
-AUTO = "auto"
-"""The `algorithm=` that lets hpcdl choose."""
+AUTO = catalogue.AUTO
 ROOTED = ("reduce", "broadcast", "gather", "scatter", "gatherv", "scatterv")
 
 

@@ -13,6 +13,7 @@ from torch import distributed as dist
 
 from hpcdl import collectives
 from hpcdl.arrays.vector import TORCH
+from hpcdl.collectives.catalogue import AUTO, UNSCHEDULED
 from hpcdl.comm.channel import Channel, channel
 from hpcdl.diagnostics import watch
 from hpcdl.torch.private import never_compiled
@@ -76,7 +77,7 @@ class NamedGroup(Base):
 
     def _find(self, wanted: str, collective: str) -> str:
         """The algorithm that was asked for; where that serves all-reduces only, the others are left to "auto"."""
-        if wanted in ("auto", "native", "nccl", "shared", "radix"):
+        if wanted == AUTO or wanted in UNSCHEDULED:
             return wanted if collective == "allreduce" else "auto"
         try:
             return collectives.find(wanted, self.channel.size, collective, self.channel.nodes).name
