@@ -48,10 +48,8 @@ DATA = {
     "Function": "An algorithm: yields the rounds of one rank, and returns the span that it holds reduced.",
 }
 """What has no docstring at run time."""
-FORMS = """\
-Each collective has two more forms with the same arguments. `iallreduce` and the like start it, and return a `Work`.
-`plan_allreduce` and the like return a persistent `Plan` for these arrays.
-"""
+RULES = "Rules common to all collectives:"
+"""The line of the package's docstring from which its page repeats it."""
 OPTIONS_HEAD = """\
 # Options of hpcdl train
 
@@ -139,16 +137,17 @@ def row(name: str, thing: Any) -> str:
 
 def page(module: str) -> str:
     """The file."""
-    head = [f"# {module}", "", PAGES[module], f"`help({module}.NAME)` and the site (`make docs`) have the details.", ""]
+    head = [f"# {module}", "", PAGES[module], f"`help({module}.NAME)` has the details.", ""]
     names = public(module)
     forms = {f"{form}{name}" for name in names if f"plan_{name}" in names for form in ("i", "plan_")}
     table = ["| name | purpose |", "|---|---|", *(row(*each) for each in names.items() if each[0] not in forms), ""]
-    return "\n".join([*head, *([FORMS] if forms else []), *table])
+    _, heading, rules = (import_module(module).__doc__ or "").partition(RULES)
+    return "\n".join([*head, *([heading + rules] if heading else []), *table])
 
 
 def details(module: str) -> str:
     """What the site adds to it: whole docstrings, and methods."""
-    lines = [".. automodule:: hpcdl.api\n"] if module == "hpcdl" else []
+    lines = []
     for name, thing in public(module).items():
         if name in DATA and type(thing) is not type:
             lines.append(f".. py:data:: {module}.{name}\n\n   {DATA[name]}\n")

@@ -1,6 +1,20 @@
 """hpcdl: hand-written collectives for distributed deep-learning training, over mpi4py.
 
 Importing this starts no MPI; the first collective does.
+
+Rules common to all collectives:
+
+- Each has three forms with the same arguments: `allreduce` blocks, `iallreduce` returns a `Work`, and `plan_allreduce`
+  a persistent `Plan`.
+- `x` is a NumPy or CuPy array, a torch tensor, or anything with the buffer protocol or DLPack, of any layout, with the
+  same shape and type on all ranks. Reductions take float16, bfloat16, float32, float64, (u)int8 to (u)int64, bool,
+  complex64 and complex128; other calls take any type without objects, such as records, strings and dates.
+- `comm` is an mpi4py intracommunicator, by default `MPI.COMM_WORLD`. `algorithm` is one of `hpcdl.algorithms()`.
+- Calls work in place, but `gather`, `scatter`, `alltoall` and the `v` calls return a new array. With `out`, of any
+  shape with the right size, x is not modified.
+- Ranks make the same calls in the same form and order, or all raise `MismatchError`. For an unsupported array all raise
+  `UnsupportedArrayError` (a TypeError), and for another invalid argument ValueError, before any data moves.
+- Results are bitwise identical on all ranks, and between runs with the same ranks, sizes and algorithm.
 """
 
 from hpcdl import collectives

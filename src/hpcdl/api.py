@@ -1,22 +1,4 @@
-"""The public collectives. Each has three forms: blocking, non-blocking (i...) and persistent (plan_...).
-
-Common to all of them:
-
-- `x` is a NumPy array, a torch tensor, a CuPy array, or anything that exposes its memory through the buffer protocol or
-  DLPack; of type float16, bfloat16, float32, float64, (u)int8 to (u)int64, bool, complex64 or complex128; of any shape
-  and layout, the same shape and type on all ranks. Calls that reduce nothing take any type without objects, such as
-  records, strings and dates.
-- `comm` is an mpi4py intracommunicator, MPI.COMM_WORLD if not given.
-- They work in place, unless an `out` array is given; then x is not modified. `out` may have any shape with the right
-  number of elements. `gather`, `scatter`, `alltoall` and the calls whose names end in v return a new array instead of
-  working in place.
-- `algorithm` is one of `hpcdl.algorithms()`. For the calls that return a new array it is "auto", "shared", "radix" or
-  "direct", and for the scans "auto", "shared", "radix", "doubling" or "chain".
-- All ranks call the same collectives in the same order. If their calls differ, all raise `MismatchError`. If one
-  passes an unsupported array, all raise `UnsupportedArrayError` (a TypeError), and for any other invalid argument
-  ValueError. These errors are raised before any data has moved.
-- The result is bitwise identical on all ranks, and from run to run for the same ranks, sizes and algorithm.
-"""
+"""The public collectives. The docstring of the package has the rules common to all of them."""
 
 from __future__ import annotations
 
@@ -53,6 +35,14 @@ _NO_ROOT = 0
 def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "auto", out: Array = None) -> Array:
     """Reduce the x of all ranks element by element, and return the result on every rank, in x or `out`.
 
+    `x` is a NumPy array, a CuPy array or a torch tensor, on the host or on a GPU, with the same shape and type on all
+    ranks. The call works in place: it overwrites x and returns it. With `out` it writes there, and x is not modified.
+    `comm` is an mpi4py communicator, by default MPI.COMM_WORLD. `help(hpcdl)` has the rules common to all collectives.
+
+    `algorithm` is "auto", which chooses by the array's size and the ranks' placement; "ring"; "halving", recursive
+    halving and doubling, for 2**k ranks; "binary_blocks", the same for any number of ranks; another name from
+    `hpcdl.algorithms()`; or a function that generates a schedule.
+
     `op` is "sum", "prod", "mean" (not for integers or bool), "min" or "max" (not for complex numbers; NaN propagates),
     or the corresponding `MPI.Op`. Integers and bool also take the bitwise "band", "bor" and "bxor", and the logical
     "land", "lor" and "lxor". For bool, sum is logical or, and prod is logical and. Integers wrap around on overflow.
@@ -60,6 +50,17 @@ def allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Way = "
 
     Raises `MismatchError` if the ranks' calls differ, `UnsupportedArrayError` for an unsupported array, and ValueError
     for another invalid argument; each on all ranks, before any data moves.
+
+    For example, under `mpiexec -n 2`:
+
+    >>> import hpcdl, numpy
+    >>> x = numpy.full(3, hpcdl.rank() + 1.0)  # ones on rank 0, twos on rank 1
+    >>> hpcdl.allreduce(x, algorithm="ring")
+    array([3., 3., 3.])
+    >>> hpcdl.allreduce(x, op="prod", out=numpy.empty(3))
+    array([9., 9., 9.])
+    >>> x
+    array([3., 3., 3.])
     """
     return _running.run(comm, "allreduce", x, op, algorithm, out)
 
@@ -561,6 +562,9 @@ def algorithms() -> tuple[str, ...]:
     "auto" chooses; "native" is MPI's own all-reduce, for comparison; "shared" works in memory that the ranks of one
     node share; "radix" takes the fewest rounds between nodes, for short arrays; "by_node:X" runs X between nodes, with
     X any of the names before by_node. For GPU arrays there is also "nccl", NCCL's own collectives.
+
+    Gathers, scatters, all-to-alls and `allgatherv` take "auto", "shared", "radix" or "direct". The scans take "auto",
+    "shared", "radix", "doubling" or "chain".
     """
     return tuple(name for name in NAMES if name != "nccl")  # programs loop over these with host arrays
 
