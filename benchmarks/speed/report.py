@@ -33,6 +33,10 @@ SUMMARY = ("geometric mean", "cells slower", "worst")
 MARGIN = 1.1
 """The factor from which a difference between two launches is listed."""
 
+THREAD_LEVEL = (
+    "Unless marked, this page has mpi4py's default level, `multiple`, which turns off MPICH's shared-memory "
+    'collectives. `make bench ARGS="--only funneled"` times MPICH with them.'
+)
 METHOD = (
     "hpcdl and MPI (through mpi4py) take turns in the same processes, in blocks of up to 200 calls. A time is the "
     "median over at least three blocks, on the slowest rank. Data is non-zero, finite and never denormal, and is "
@@ -81,18 +85,20 @@ def summary(cells: Cells) -> list[str]:
 def overview(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the picture and its summary."""
     rows = []
-    for entry in of(entries, "map"):
+    for entry in of(entries, "funneled", "map"):
         cells = [cell for cell in entry["results"] if cell["row"] in MAP]
         auto = [cell for cell in cells if cell["row"] not in ("ring", "binary_blocks")]
         gaps = [cell["us"] - cell["baseline_us"] for cell in auto if cell["size"] < SMALL]
         large = sorted((cell for cell in auto if cell["size"] >= SMALL), key=lambda cell: cell["ratio"])
         slower, gap = sum(cell["ratio"] > 1 for cell in cells), f"{max(gaps):+.1f} us" if gaps else "-"
-        rows.append([MPIS[entry["mpi"]], mean(cells), len(cells) - slower, slower, gap, listed(large[-1:])])
+        peer = f"{MPIS[entry['mpi']]}, `{entry['header']['thread_level']}`"
+        rows.append([peer, mean(cells), len(cells) - slower, slower, gap, listed(large[-1:])])
     if rows:
         yield "## Two ranks on one host"
         yield "![hpcdl's time over MPI's, by call and size](speed-map.svg)"
         worst = [f"worst of `auto` {side} {show_bytes(SMALL)}" for side in ("below", "from")]
-        yield table(["against", "geometric mean", "cells faster", "cells slower", *worst], rows)
+        yield table(["against, at thread level", "geometric mean", "cells faster", "cells slower", *worst], rows)
+        yield wrapped(THREAD_LEVEL)
 
 
 def is_in_map(cell: Entry) -> bool:

@@ -31,7 +31,7 @@ from benchmarks.standard.run import BENCHMARKS, FOLDERS, ROOT, Measurement, mach
 
 RELEASE = "b8bc976"
 PARTS = ("map", "counts", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts", "counts_hosts")
-PARTS += ("fabric", "over_equal", "instructions")
+PARTS += ("fabric", "over_equal", "instructions", "funneled")
 AS_FABRIC = {"HPCDL_NODES": "1+1", "HPCDL_RDMA": "1"}
 LAYOUTS = {
     ("2x1", "TCP"): "4MiB",
@@ -66,9 +66,15 @@ class Job(NamedTuple):
         """Whether it needs hosts in network namespaces."""
         return not self.ranks.isdigit()
 
+    @property
+    def thread_level(self) -> str:
+        """What mpi4py asks of MPI. Its default, "multiple", turns off MPICH's shared-memory collectives."""
+        return "funneled" if self.part == "funneled" else "multiple"
+
 
 def jobs() -> Iterator[Job]:
     """Yield the complete set. The release runs right after the current code, to meet similar load."""
+    yield Job("funneled", "mpich", "map.py")
     for mpi in MPIS:
         yield Job("map", mpi, "map.py")
         yield Job("counts", mpi, "map.py --rows counts --sizes 64,256,1KiB,4KiB,16KiB,64KiB,256KiB,1MiB,4MiB")
@@ -126,12 +132,15 @@ def measure(job: Job, map_options: Sequence[str], scratch: Path) -> dict[str, An
     try:
         source = unpack(RELEASE, scratch) if job.code == "release" else ROOT / "src"
         variables = {"PYTHONPATH": str(source)} | ({"HPCDL_KERNEL": "0"} if job.code == "no kernel" else {})
+        variables["MPI4PY_RC_THREAD_LEVEL"] = job.thread_level
         variables |= AS_FABRIC if job.variant.startswith(STAND_IN) else {}
         kind, words = "network" if job.is_on_hosts else job.part, [str(BENCHMARKS / "speed" / program), *arguments]
         measurement = Measurement(kind, job.mpi, job.ranks, words, job.variant)
         problem, found = on_all_ranks(measurement, ROOT / FOLDERS[job.mpi] / "bin", variables)
         if not problem and not all(Path(file).is_relative_to(source) for file in found.pop("sources")):
             problem = "a rank imported another copy of hpcdl than the one to be measured"
+        if not problem and (level := found["header"]["thread_level"]) != job.thread_level:
+            problem = f"MPI ran at the thread level {level}, not {job.thread_level}"
         placed = found["header"].get("ranks_per_host", {})
         if not problem and job.is_on_hosts and (*placed.values(),) != sizes_of(job.ranks):
             problem = f"the launcher has placed the ranks as {placed}"

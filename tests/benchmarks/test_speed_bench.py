@@ -106,7 +106,7 @@ def invented(job: speed.Job, *_: object) -> dict[str, Any]:
     cells = [{"row": row, "size": size, "ratio": 0.5, "us": 1, "baseline_us": 2} for row in MAP for size in SIZES]
     if job.code == "current":
         cells[-1] |= {"ratio": 1.5, "us": 3}
-    header = {"date": "2026-01-01 00:00", "mpi": job.mpi, "versions": {}}
+    header = {"date": "2026-01-01 00:00", "mpi": job.mpi, "versions": {}, "thread_level": job.thread_level}
     return job._asdict() | {"machine": "2 cores", "header": header, "results": cells}
 
 
@@ -115,20 +115,37 @@ def test_parts_are_merged_and_losses_and_failures_are_shown(
 ) -> None:
     monkeypatch.setattr(speed, "unavailable", lambda job: "")
     monkeypatch.setattr(speed, "measure", invented)
-    for part in ("map", "ranks"):
+    for part in ("map", "funneled", "ranks"):
         assert speed.main(["--folder", str(tmp_path), "--only", part]) == 0
     monkeypatch.setattr(speed, "measure", lambda job, *_: job._asdict() | {"problem": "wrong result"})
     assert speed.main(["--folder", str(tmp_path), "--only", "memory"]) == 1
 
     entries = json.loads((tmp_path / "speed.json").read_text())
-    assert {entry["part"] for entry in entries.values()} == {"map", "ranks", "memory"}
+    assert {entry["part"] for entry in entries.values()} == {"map", "funneled", "ranks", "memory"}
     page = (tmp_path / "speed.md").read_text()
-    assert "| MPICH | 0.51 | 71 | 1 | -1.0 us | `broadcast` 32 MiB (1.50) |" in page
+    figures = "0.51 | 71 | 1 | -1.0 us | `broadcast` 32 MiB (1.50)"
+    assert f"| MPICH, `funneled` | {figures} |\n| MPICH, `multiple` | {figures} |" in page
     assert "| 3 | 32 MiB | MPICH | 0.51 | 1 of 72 | `broadcast` 32 MiB (1.50) |" in page and "wrong result" in page
     assert "1.02 of the release's time; slower: `broadcast` 32 MiB (3.00)" in capsys.readouterr().out
     picture = ElementTree.parse(tmp_path / "speed-map.svg")
     texts = [(each.text, each.get("font-weight")) for each in picture.iter()]
     assert (texts.count(("0.50", None)), texts.count(("1.50", "bold"))) == (3 * 71, 3)
+
+
+@pytest.mark.parametrize(("part", "level"), [("map", "multiple"), ("funneled", "funneled")])
+def test_a_job_asks_for_its_thread_level_and_fails_at_another(
+    part: str, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measured(granted: str | None) -> dict[str, Any]:
+        def launch(_: object, __: Path, variables: dict[str, str]) -> tuple[str, dict[str, Any]]:
+            header = {"thread_level": granted or variables["MPI4PY_RC_THREAD_LEVEL"]}
+            return "", {"header": header, "results": [], "sources": []}
+
+        monkeypatch.setattr(speed, "on_all_ranks", launch)
+        return speed.measure(next(job for job in speed.jobs() if job.part == part), [], tmp_path)
+
+    assert measured(None)["header"]["thread_level"] == level
+    assert measured("single")["problem"] == f"MPI ran at the thread level single, not {level}"
 
 
 def test_the_fabrics_cells_are_medians_and_both_kinds_of_sums_have_their_mean() -> None:
