@@ -1,15 +1,16 @@
-"""Draw the README's picture from results/speed.json, steps.json and racks.json: python benchmarks/overview.py
+"""Write the README's table of speed and draw its picture, from the same rows: python benchmarks/overview.py
 
-It measures nothing. `make bench` runs it after each of these three studies.
+It measures nothing, and reads speed.json, torchrun.json, steps.json and racks.json in results/.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import re
 import runpy
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, NamedTuple
@@ -18,11 +19,13 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.speed.picture import show_ratio, text
 from benchmarks.speed.report import Entry, of, sizes_of
-from benchmarks.speed.rows import OWN
+from benchmarks.speed.rows import LONG_BYTES, OWN
 from benchmarks.standard.report import MPIS
+from benchmarks.torchrun.report import ratios
 from hpcdl.tuning.units import show_bytes
 
 RESULTS = Path(__file__).resolve().with_name("results")
+README = RESULTS.parents[1] / "README.md"
 WIDTH, LINE = 880, 22  # pixels; a README shows this width unscaled
 LEFT, RIGHT, MEAN, SLOWER, WORST = 230, 530, 556, 616, 672
 TICKS = (0.125, 0.25, 0.5, 1, 2, 4, 8)
@@ -34,12 +37,30 @@ NAMED = {name: f"{name.replace('_', ' ')} all-reduce" for name in ("ring", "halv
 CALLS = dict.fromkeys(("allreduce", "iallreduce", "planned", "fresh", "torch", "float16", "bfloat16"), "all-reduce")
 CALLS |= {"allgather": "all-gather", "alltoall": "all-to-all"}
 
+ONE_NODE, BETWEEN_NODES = "one node", "between nodes"
+"""The columns of the table."""
+AUTO = "[collectives](benchmarks/results/speed.md) by `auto` / MPI"
+FUNNELED = "the same / MPICH at `funneled`"
+SHORT, LONG = (f"named all-reduces {side} {show_bytes(LONG_BYTES)}" for side in ("below", "from"))
+SCRIPTS = "[unchanged scripts](benchmarks/results/torchrun.md) / gloo"
+BACKEND = "[unchanged DDP, larger models](benchmarks/results/steps.md) / gloo"
+WRAPPER, TUNED = "hpcdl's DDP or trainer / torch's DDP", "the same / torch's, tuned"
+
 
 class Cell(NamedTuple):
     """hpcdl's time over the peer's in one case."""
 
     ratio: float
     case: str
+    commit: str
+
+
+class Row(NamedTuple):
+    """A row of the picture, with the line and column of the table that show its mean, if any."""
+
+    label: str
+    line: str = ""
+    column: str = ""
 
 
 class Panel(NamedTuple):
@@ -47,82 +68,135 @@ class Panel(NamedTuple):
 
     title: str
     note: str
-    rows: dict[str, list[Cell]]
+    rows: dict[Row, list[Cell]]
 
 
-def collectives(entries: Iterable[Entry], label_of: Callable[[Entry], str]) -> dict[str, list[Cell]]:
-    """Return the calls by their entries' labels, and in a last row all that name an algorithm."""
-    rows: dict[str, list[Cell]] = {}
-    named: list[Cell] = []
+def auto_row(entry: Entry) -> Row:
+    """Return the row of an entry's calls that name no algorithm."""
+    if entry["part"] == "funneled":
+        return Row("2 ranks, MPICH at funneled", FUNNELED, ONE_NODE)
+    if entry["part"] != "hosts":
+        return Row("2 ranks" if entry["part"] == "map" else "more ranks than cores", AUTO, ONE_NODE)
+    if entry["variant"] != "TCP":
+        return Row(f"with {entry['variant'].replace('us', 'µs')} of latency", AUTO, BETWEEN_NODES)
+    label = "one rank on each node" if max(sizes_of(entry["ranks"])) == 1 else "several ranks on a node"
+    return Row(label, AUTO, BETWEEN_NODES)
+
+
+def collectives(title: str, entries: Sequence[Entry], column: str) -> Panel:
+    """Return the calls by `auto`, and then the short and the long all-reduces that name an algorithm."""
+    rows: dict[Row, list[Cell]] = {}
+    short: list[Cell] = []
+    long: list[Cell] = []
     for entry in entries:
-        for each in entry["results"]:
-            if each["row"] not in OWN:
-                call = each["row"].removeprefix("rotating_").removeprefix("fresh_")
-                words = NAMED.get(call) or CALLS.get(call) or call.replace("_", "-")
-                row = named if call in NAMED else rows.setdefault(label_of(entry), [])
-                row.append(Cell(each["ratio"], f"{words} of {show_bytes(each['size'])}" if call != "barrier" else call))
-    return dict(sorted(rows.items())) | {"if you override the algorithm": named}
+        for each in (each for each in entry["results"] if each["row"] not in OWN):
+            call = each["row"].removeprefix("rotating_").removeprefix("fresh_")
+            words = NAMED.get(call) or CALLS.get(call) or call.replace("_", "-")
+            case = call if call == "barrier" else f"{words} of {show_bytes(each['size'])}"
+            cell = Cell(each["ratio"], case, entry["commit"])
+            if call not in NAMED:
+                rows.setdefault(auto_row(entry), []).append(cell)
+            elif entry["part"] != "funneled":  # the rows of named all-reduces have one thread level
+                (short if each["size"] < LONG_BYTES else long).append(cell)
+    named = {Row(label, f"{label} / MPI", column): cells for label, cells in ((SHORT, short), (LONG, long))}
+    return Panel(title, ", ".join(sorted({MPIS[each["mpi"]] for each in entries})), dict(sorted(rows.items())) | named)
 
 
-def inside(entries: Sequence[Entry]) -> Panel:
-    """Return the collectives on one host."""
-    labels = {"map": "2 ranks", "ranks": "more ranks than cores"}
-    rows = collectives(of(entries, *labels), lambda entry: labels[entry["part"]])
-    return Panel("Collectives on one machine, against MPI's own", peers(of(entries, *labels)), rows)
-
-
-def between(entries: Sequence[Entry]) -> Panel:
-    """Return the collectives between hosts."""
-
-    def label_of(entry: Entry) -> str:
-        if entry["variant"] != "TCP":
-            return f"with {entry['variant'].replace('us', 'µs')} of latency"
-        return "one rank on each machine" if max(sizes_of(entry["ranks"])) == 1 else "several ranks on a machine"
-
-    hosts = of(entries, "hosts")
-    return Panel("Collectives between emulated machines, against MPI's own", peers(hosts), collectives(hosts, label_of))
-
-
-def peers(entries: Iterable[Entry]) -> str:
-    """Return the names of the MPIs that were measured."""
-    return ", ".join(sorted({MPIS[each["mpi"]] for each in entries}))
+def scripts(parts: dict[str, Any]) -> Panel:
+    """Return the training steps of whole programs under torchrun."""
+    columns = {"programs": ONE_NODE, "programs-hosts": BETWEEN_NODES}
+    rows: dict[Row, list[Cell]] = {}
+    for name, part in sorted(parts.items()):
+        if column := columns.get(name.rstrip("-0123456789")):
+            rows.setdefault(Row(f"unchanged scripts, {column}", SCRIPTS, column), []).extend(
+                Cell(1 / ratios(times, "hpcdl")[1], program.replace("_", " "), part["commit"])
+                for program, times in part["found"].items()
+            )
+    title = "A step of programs with DDP, sharding, tensor or pipeline parallelism, against gloo"
+    return Panel(title, "between nodes at 1 Gbit/s", rows)
 
 
 def steps(entries: dict[str, Any]) -> Panel:
     """Return the training steps whose computation is real."""
     figures = runpy.run_path(str(RESULTS.with_name("steps") / "run.py"))["figures"]
     ways = {
-        "hpcdl's wrapper or trainer": ("ddp / gloo", "train / gloo"),
-        "the same, with PyTorch tuned": ("ddp / best gloo", "train / best gloo"),
-        "an unchanged script over hpcdl": ("backend / gloo",),
+        Row("torch's DDP, unchanged, over hpcdl", BACKEND, BETWEEN_NODES): ("backend / gloo",),
+        Row("hpcdl's DDP or trainer", WRAPPER, BETWEEN_NODES): ("ddp / gloo", "train / gloo"),
+        Row("the same, with torch tuned", TUNED, BETWEEN_NODES): ("ddp / best gloo", "train / best gloo"),
     }
-    rows: dict[str, list[Cell]] = {label: [] for label in ways}
+    rows: dict[Row, list[Cell]] = {each: [] for each in ways}
     for key, entry in entries.items():
         (model, ranks, *_), found = key.split(), figures(entry["seconds"])
-        for label, names in ways.items() if ranks == "2x1" else ():
-            rows[label] += [Cell(found[name], model) for name in names if name in found]
-    title = "A training step between emulated machines, against PyTorch's own"
-    return Panel(title, "2 machines at 1 Gbit/s", rows)
+        for each, names in ways.items() if ranks == "2x1" else ():
+            rows[each] += [Cell(found[name], model, entry["commit"]) for name in names if name in found]
+    return Panel("A step of larger models, against torch's DDP over gloo", "2 emulated nodes at 1 Gbit/s", rows)
 
 
 def racks(cases: Sequence[Entry]) -> Panel:
     """Return the simulated all-reduces, of an `auto` that does not know the topology."""
     cells = [
-        Cell(each["blind_simulated"] / each["open_mpi"], f"{show_bytes(each['nbytes'])}, {each['ranks']:,} machines")
+        Cell(
+            each["blind_simulated"] / each["open_mpi"],
+            f"{show_bytes(each['nbytes'])}, {each['ranks']:,} nodes",
+            each["commit"],
+        )
         for each in cases
     ]
     nodes = [each["ranks"] for each in cases]
     title = "All-reduce on a simulated cluster, against Open MPI's algorithms"
-    return Panel(title, "simulated, not measured", {f"{min(nodes)} to {max(nodes):,} machines": cells})
+    note = f"simulated, not measured, at commit {commits(cells)}"
+    return Panel(title, note, {Row(f"{min(nodes)} to {max(nodes):,} nodes"): cells})
 
 
 def panels() -> list[Panel]:
     """Read the results."""
-    speed, trained, simulated = (
-        json.loads((RESULTS / f"{name}.json").read_text()) for name in ("speed", "steps", "racks")
+    speed, programs, trained, simulated = (
+        json.loads((RESULTS / f"{name}.json").read_text()) for name in ("speed", "torchrun", "steps", "racks")
     )
     current = [each for each in speed.values() if each["code"] == "current"]
-    return [inside(current), between(current), steps(trained), racks(simulated)]
+    return [
+        collectives("Collectives on one node, against MPI's own", of(current, "map", "funneled", "ranks"), ONE_NODE),
+        collectives("Collectives between emulated nodes, against MPI's own", of(current, "hosts"), BETWEEN_NODES),
+        scripts(programs),
+        steps(trained),
+        racks(simulated),
+    ]
+
+
+def mean_of(cells: Iterable[Cell]) -> float:
+    """Return the geometric mean of the ratios."""
+    return geometric_mean(cell.ratio for cell in cells)
+
+
+def commits(cells: Iterable[Cell]) -> str:
+    """List the commits at which the cells were measured."""
+    return ", ".join(sorted({cell.commit for cell in cells}))
+
+
+def table(shown: Sequence[Panel]) -> str:
+    """Return the README's table. Where several rows of the picture share a place, it has the range of their means."""
+    lines: dict[str, dict[Row, list[Cell]]] = {}
+    for panel in shown:
+        for each, cells in panel.rows.items():
+            if each.line and cells:
+                lines.setdefault(each.line, {})[each] = cells
+    written = f"| hpcdl's time / the other's | {ONE_NODE} | {BETWEEN_NODES} | commit |\n|---|---|---|---|\n"
+    above = ""
+    for line, rows in lines.items():
+        ranges = []
+        for column in ONE_NODE, BETWEEN_NODES:
+            means = sorted(mean_of(cells) for each, cells in rows.items() if each.column == column)
+            ranges.append(" to ".join(dict.fromkeys(map(show_ratio, means[:1] + means[-1:]))))
+        measured_at = commits(cell for cells in rows.values() for cell in cells)
+        written += f"| {line} | {' | '.join(ranges)} | {'same' if measured_at == above else measured_at} |\n"
+        above = measured_at
+    return written
+
+
+def with_table(readme: str, shown: Sequence[Panel]) -> str:
+    """Return the README's text with its table written anew. Raise ValueError unless it has exactly one table."""
+    before, after = re.split(r"(?m)(?:^\|.*\n)+", readme)
+    return before + table(shown) + after
 
 
 def x_of(ratio: float) -> int:
@@ -133,7 +207,7 @@ def x_of(ratio: float) -> int:
 
 def row(label: str, cells: Sequence[Cell], y: int) -> Iterator[str]:
     """Yield a dot for each cell, a bar at their mean, and the losses in words."""
-    mean, worst = geometric_mean(cell.ratio for cell in cells), max(cells)
+    mean, worst = mean_of(cells), max(cells)
     yield text(LEFT - 8, y + 4, label, anchor="end")
     yield f'<path d="M{x_of(mean)} {y - 8}v16" stroke="#111" stroke-width="2.5"/>'
     for colour, is_slower in (BLUE, False), (ORANGE, True):
@@ -159,7 +233,7 @@ def picture(shown: Sequence[Panel]) -> str:
     ]
     y = 48
     for panel in shown:
-        rows = {label: cells for label, cells in panel.rows.items() if cells}
+        rows = {each.label: cells for each, cells in panel.rows.items() if cells}
         lines.append(f'<rect y="{y}" width="{WIDTH}" height="22" fill="#eef1f4"/>')
         lines.append(text(8, y + 15, panel.title, bold=True, anchor="start"))
         lines.append(f'<g fill="#555">{text(WIDTH - 8, y + 15, panel.note, anchor="end")}</g>')
@@ -178,4 +252,6 @@ def picture(shown: Sequence[Panel]) -> str:
 
 
 if __name__ == "__main__":
-    (RESULTS / "overview.svg").write_text(picture(panels()), encoding="utf-8")
+    recorded = panels()
+    (RESULTS / "overview.svg").write_text(picture(recorded), encoding="utf-8")
+    README.write_text(with_table(README.read_text(encoding="utf-8"), recorded), encoding="utf-8")

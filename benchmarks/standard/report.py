@@ -363,9 +363,9 @@ SCOPE = (
 )
 READING = (
     "A sum of float32. The competitors take turns in one run; a ratio is the median of the rounds' ratios, a time the "
-    "median of the slowest rank's. MPI_Allreduce is called through mpi4py, and the better of its in-place and "
-    "out-of-place forms counts. Every result is checked, element by element. [standard.json](standard.json) has the "
-    "time of each case."
+    "median of the slowest rank's. MPI_Allreduce is called through mpi4py, at its default thread level, `multiple`, "
+    "and the better of its in-place and out-of-place forms counts. Every result is checked, element by element. "
+    "[standard.json](standard.json) has the time of each case."
 )
 
 

@@ -1,4 +1,4 @@
-"""The README's picture shows the committed results, with their losses."""
+"""The README's table and picture show the committed results, with their losses."""
 
 import json
 import re
@@ -9,12 +9,12 @@ from xml.etree import ElementTree
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import overview
-from benchmarks.overview import Cell, Panel
+from benchmarks.overview import BETWEEN_NODES, ONE_NODE, Cell, Panel, Row
 
 
 def test_a_loss_is_drawn_counted_and_named():
-    cells = [Cell(0.25, "a"), Cell(0.25, "b"), Cell(2, "the loser")]
-    picture = ElementTree.fromstring(overview.picture([Panel("title", "source", {"row": cells})]))
+    cells = [Cell(0.25, "a", ""), Cell(0.25, "b", ""), Cell(2, "the loser", "")]
+    picture = ElementTree.fromstring(overview.picture([Panel("title", "source", {Row("row"): cells})]))
     assert {"0.50", "1 of 3", "2.00: the loser"} <= {each.text for each in picture.iter()}
     (lost,) = (each.get("d") for each in picture.iter() if each.get("stroke") == overview.ORANGE)
     assert re.findall(r"M(\d+)", lost) == [str(overview.x_of(2))]
@@ -25,10 +25,49 @@ def test_the_picture_is_that_of_the_results():
     assert stored == drawn, "python benchmarks/overview.py"
 
 
+def test_the_readmes_table_is_that_of_the_results():
+    stored = overview.README.read_text(encoding="utf-8")
+    assert stored == overview.with_table(stored, overview.panels()), "python benchmarks/overview.py"
+
+
+def test_the_table_has_the_means_of_the_pictures_rows_and_their_commits():
+    rows = {
+        Row("a", "sums", ONE_NODE): [Cell(0.125, "", "abc"), Cell(2, "", "abc")],
+        Row("b", "sums", BETWEEN_NODES): [Cell(1.5, "", "def")],
+        Row("c", "sums", BETWEEN_NODES): [Cell(0.75, "", "def")],
+        Row("d", "steps", BETWEEN_NODES): [Cell(2, "", "def")],
+        Row("e", "tuned", BETWEEN_NODES): [Cell(3, "", "def")],
+        Row("f", "not measured", ONE_NODE): [],
+    }
+    assert overview.table([Panel("", "", rows)]).splitlines()[2:] == [
+        "| sums | 0.50 | 0.75 to 1.50 | abc, def |",
+        "| steps |  | 2.00 | def |",
+        "| tuned |  | 3.00 | same |",
+    ]
+
+
+def test_short_long_and_funneled_calls_have_lines_of_their_own():
+    def entry(part, scale):
+        cases = [("allreduce", 16, 0.25), ("ring", 16, 2), ("fresh_halving", 256 << 10, 0.5)]
+        results = [{"row": row, "size": size, "ratio": scale * ratio} for row, size, ratio in cases]
+        return {"part": part, "mpi": "mpich", "commit": "abc", "results": results}
+
+    panel = overview.collectives("", [entry("funneled", 3), entry("map", 1)], ONE_NODE)
+    lines = re.findall(r"(auto|funneled|below|from).*? \| (\d\S+)", overview.table([panel]))
+    assert lines == [("auto", "0.25"), ("funneled", "0.75"), ("below", "2.00"), ("from", "0.50")]
+
+
+def test_a_script_that_beats_gloo_is_below_one():
+    times = {"ms": {"gloo": [4, 4], "hpcdl": [1, 1]}}
+    parts = {"programs-hosts-1": {"commit": "abc", "found": {"zero": times}}, "calls": {}}
+    assert overview.table([overview.scripts(parts)]).endswith("gloo |  | 0.25 | abc |\n")
+
+
 def test_every_measured_collective_is_one_dot_and_has_a_plain_name():
     speed = json.loads((overview.RESULTS / "speed.json").read_text()).values()
     entries = overview.of([each for each in speed if each["code"] == "current"], "map", "ranks", "hosts")
     ratios = [cell["ratio"] for each in entries for cell in each["results"] if cell["row"] not in overview.OWN]
-    cells = [cell for panel in overview.panels()[:2] for row in panel.rows.values() for cell in row]
+    rows = [row for panel in overview.panels()[:2] for row in panel.rows.items()]
+    cells = [cell for row, cells in rows if row.line != overview.FUNNELED for cell in cells]
     assert sorted(cell.ratio for cell in cells) == sorted(ratios)
     assert not [cell.case for cell in cells if re.search("_|fresh|rotating|planned", cell.case)]

@@ -44,7 +44,7 @@ ACCEPTED = {*hpcdl.algorithms(), "nccl"}
 
 
 def refusal(name):
-    with pytest.raises(ValueError) as refused:
+    with pytest.raises(ValueError, match=name) as refused:
         find(name)
     return str(refused.value)
 
