@@ -12,6 +12,9 @@ sys.path.append(str(ROOT))
 
 from benchmarks.sharded import resident
 
+pytestmark = pytest.mark.real_start
+
+
 MIB = 1 << 20
 PROGRAM = """
 import mmap, sys

@@ -16,6 +16,9 @@ from hpcdl.cli.main import main
 from hpcdl.logs import host
 from hpcdl.testing import run_ranks
 
+pytestmark = pytest.mark.real_start
+
+
 WRONG = {
     "": "the following arguments are required: COMMAND (see hpcdl --help)\n",
     "tarin": "argument COMMAND: invalid choice: 'tarin'",

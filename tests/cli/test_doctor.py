@@ -31,6 +31,8 @@ from hpcdl.comm.launch import BATCH, HYDRA, INTEL, NOBODY, OPEN_MPI, SRUN, TORCH
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import is_open_mpi, marked
 
+pytestmark = pytest.mark.real_start
+
 
 def alone(launch: Launch, vendor: str = "MPICH", mpiexec: tuple[str, str] = ("", "")) -> Iterable[Finding]:
     return about_launcher(launch, 1, vendor, mpiexec)

@@ -106,6 +106,7 @@ def test_what_cannot_be_proved_is_refused(words, capsys):
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_compiling_and_proving_need_no_mpi():
     code = "import sys; sys.modules['mpi4py'] = None; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"
     words = ["verify", "by_node:stream", "4", "--nodes", "2+1+1", "--compiled"]

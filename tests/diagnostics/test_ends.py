@@ -105,6 +105,7 @@ def run(end: End) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("ends", [ENDS, MORE_ENDS], ids=["some", "more"])
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_a_rank_that_ends_out_of_turn_ends_the_job_and_is_named(ends: dict[str, End]) -> None:
     found = side_by_side(lambda how: run(ends[how]), ends)
     for how, done in found.items():
@@ -126,6 +127,7 @@ MPI.COMM_WORLD.allreduce(1)  # which holds the GIL, so this rank's watchdog cann
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_a_rank_that_exits_while_another_is_in_a_call_of_mpi4pys_says_so(tmp_path: Path) -> None:
     report = r"hpcdl: rank 1 \S+ has ended its program, and has waited 0.5 s in MPI_Finalize for rank 2 .* -m mpi4py"
     with (tmp_path / "errors").open("wb") as errors, Job(3, "-c", EXITS_BESIDE_MPI4PY, stderr=errors) as job:
@@ -154,6 +156,7 @@ TOLD = {
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_what_ranks_raise_alike_is_told_once() -> None:
     for fault, done in side_by_side(lambda fault: run_ranks(3, "-c", ALIKE + fault, timeout_s=HANG_S), TOLD).items():
         assert done.returncode != 0, fault
@@ -190,6 +193,7 @@ builtins.kept = plan, other, in_place, *staged
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_rank() -> None:
     """Plans left open and communicators not freed: the exit hook frees what it can, and MPI says no word."""
     done = run_ranks(3, "-c", GOOD, timeout_s=HANG_S, env={"HPCDL_STALL_SECONDS": str(HANG_S)})
@@ -199,6 +203,7 @@ def test_a_good_end_prints_nothing_and_a_forked_child_takes_no_leave_for_its_ran
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("nodes", "unfit"), [("2+1", ("halving", "shared")), ("", ("halving",))])
+@pytest.mark.real_start
 def test_the_first_example_prints_the_right_sum_by_each_algorithm(nodes: str, unfit: tuple[str, ...]) -> None:
     import hpcdl
 

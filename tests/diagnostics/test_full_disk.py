@@ -13,7 +13,10 @@ from hpcdl.diagnostics import record
 from hpcdl.diagnostics.trace import Tracer
 from hpcdl.testing import run_ranks
 
-pytestmark = pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no /dev/full")
+pytestmark = [
+    pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no /dev/full"),
+    pytest.mark.real_start,
+]
 
 FILLS_UP = """
 import resource, sys

@@ -6,6 +6,9 @@ from limits import HANG_S
 
 from hpcdl.testing import run_ranks
 
+pytestmark = pytest.mark.real_start
+
+
 PROGRAM = """
 import numpy as np
 from mpi4py import MPI

@@ -170,6 +170,7 @@ print(peak() - before)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.real_start
 def test_loading_takes_little_more_memory_than_the_file(saved_model, tmp_path):
     small, large = (saved_model(tmp_path / str(each), TEMPLATE, torch.bfloat16, width=each) for each in (32, 2560))
     before = (tmp_path / "2560" / "model.safetensors").read_bytes()

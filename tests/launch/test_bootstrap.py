@@ -18,6 +18,8 @@ from hpcdl.launch.bootstrap import exchange, guard, interface, mpich, pmi_server
 from hpcdl.launch.bootstrap.exchange import consult
 from hpcdl.launch.bootstrap.pmi_server import Job, JobEndedError
 
+pytestmark = pytest.mark.real_start
+
 
 class Store(dict):
     """As much of torch's store as is used."""

@@ -80,6 +80,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.real_start
 def test_a_forkserver_preloads_the_programs_modules_without_starting_mpi(tmp_path, when):
     (script := tmp_path / "script.py").write_text(FORKSERVER + "    hpcdl.rank()\n")
     done = run_ranks(1, str(script), when, timeout_s=HANG_S)

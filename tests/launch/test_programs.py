@@ -76,6 +76,7 @@ hvd.allreduce_async(torch.ones(1))  # which nobody waits for
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_a_worker_that_imports_the_program_anew_starts_no_mpi(tmp_path: Path) -> None:
     text = """
 import multiprocessing

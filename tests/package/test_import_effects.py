@@ -10,6 +10,9 @@ import pages
 import pytest
 from limits import HANG_S
 
+pytestmark = pytest.mark.real_start
+
+
 PAGE = pages.ROOT / "docs" / "reference" / "imports.md"
 C10D = "torch.distributed.distributed_c10d"
 

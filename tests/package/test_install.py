@@ -9,7 +9,7 @@ import pytest
 from limits import HANG_S
 from pages import ROOT
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.real_start]
 # Without a compiler the build skips the optional kernel, which takes most of its time.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | {"CC": "false"}
 PROGRAM = """

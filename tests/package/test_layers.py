@@ -14,6 +14,9 @@ import pytest
 from limits import HANG_S
 from pages import ROOT
 
+pytestmark = pytest.mark.real_start
+
+
 SOURCE = ROOT / "src" / "hpcdl"
 HEART = [
     *(f"hpcdl.collectives.algorithms.{name}" for name in ("ring", "halving", "binary_blocks")),

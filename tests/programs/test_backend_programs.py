@@ -60,6 +60,7 @@ def run(folder, text):
 
 
 @needs_torch
+@pytest.mark.real_start
 def test_groups_are_made_again_whoever_is_late_and_the_program_ends_with_messages_pending(tmp_path):
     run(tmp_path, TRIALS)
 

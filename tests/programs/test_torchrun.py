@@ -70,6 +70,11 @@ def test_the_variable_moves_a_script_of_gloo_to_hpcdl_with_the_same_weights_and_
     assert said.count("hpcdl:") == said.count(REPLACED) == 1
 
 
+@pytest.mark.real_start
+def test_torchrun_starts_and_ends_real_processes_on_the_backend(tmp_path, weights):
+    assert trained(tmp_path, (*TORCHRUN, "--standalone"), "hpcdl")[0] == ["hpcdl", "0", weights, "2"]
+
+
 def test_under_mpiexec_the_variable_takes_mpis_ranks():
     code = (
         "import torch.distributed as d; d.init_process_group('gloo'); print(d.group.WORLD.name(), d.get_world_size())"
@@ -79,7 +84,7 @@ def test_under_mpiexec_the_variable_takes_mpis_ranks():
 
 
 @pytest.mark.parametrize("backend", ["gloo", "hpcdl"])
-@pytest.mark.exhaustive(only="hpcdl")
+@pytest.mark.real_start(only="hpcdl")
 def test_hpcdl_run_gives_these_weights_and_its_option_overrules_the_variable(tmp_path, weights, backend):
     launcher = ("-m", "hpcdl", "run", "--nproc-per-node", "2", "--backend", backend)
     assert trained(tmp_path, launcher, "gloo", HPCDL_REPLACE_GLOO="1")[0][:3] == [backend, "0", weights]

@@ -40,6 +40,7 @@ def test_the_first_rank_warns_of_a_later_version(version, rank, warnings, monkey
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_importing_the_torch_layer_warns_once() -> None:
     code = "import torch; torch.__version__ = '99.0.0'; import hpcdl.torch, hpcdl.horovod"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S)

@@ -34,6 +34,7 @@ def output(code: str, environ: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_torch_knows_the_backend_and_who_starts_processes_without_mpi_is_told_how_to(installed: dict[str, str]) -> None:
     """Importing torch loads nothing of ours, nor does importing our layer start MPI; one process needs no launcher."""
     code = """
@@ -65,6 +66,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_torch_can_be_imported_where_mpi_or_the_plugin_cannot_work(installed: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "mpi4py.py").write_text("raise ImportError('no MPI here')\n")
     code = """

@@ -184,6 +184,7 @@ def test_each_compression_method_has_the_options_and_defaults_of_its_class():
     assert (made.masking, made.momentum, made.clip_norm) == (False, 0.5, 2)
 
 
+@pytest.mark.real_start
 def test_help_imports_neither_torch_nor_mpi():
     code = "import sys, atexit; from hpcdl.cli.main import main; "
     code += "atexit.register(lambda: print({'torch', 'mpi4py.MPI'} & {*sys.modules})); main(['train', '--help'])"

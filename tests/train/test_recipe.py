@@ -41,6 +41,7 @@ sys.exit("torch._dynamo" in sys.modules)
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start
 def test_the_compiler_is_not_imported() -> None:
     subprocess.run([sys.executable, "-c", WITHOUT], check=True, timeout=HANG_S)
 

@@ -9,7 +9,7 @@ from pages import ROOT
 from hpcdl.testing import run_ranks
 
 pytest.importorskip("torch", reason="torch is not installed")
-pytestmark = [pytest.mark.thorough]
+pytestmark = [pytest.mark.real_start, pytest.mark.thorough]
 
 RANKS, CAP = 4, 12
 """The cap is in bytes a parameter. AdamW needs 16 unsharded."""

@@ -338,6 +338,7 @@ MPI.Finalize()
 
 
 @pytest.mark.parametrize("program", [WITHOUT_THREADS, FINALIZING], ids=["without threads", "finalizing"])
+@pytest.mark.real_start
 def test_programs_end_without_a_word(program):
     done = run_ranks(2, "-c", program, timeout_s=HANG_S, env={"HPCDL_NODES": "1+1"})
     assert (done.returncode, done.stdout + done.stderr) == (0, "")

@@ -22,6 +22,8 @@ from hpcdl.comm.pending import keep_alive, release_completed
 from hpcdl.survive.control import PendingReceive, PendingSend
 from hpcdl.survive.members import Members
 
+pytestmark = pytest.mark.real_start
+
 
 class Interrupted(BaseException):
     """Stands for KeyboardInterrupt, which would end pytest."""

@@ -16,6 +16,8 @@ sys.path.append(str(ROOT))
 from benchmarks.sharded.run import memory_of  # noqa: E402
 from hpcdl.torch.sharded.drop_in import heap  # noqa: E402
 
+pytestmark = pytest.mark.real_start
+
 
 @pytest.mark.thorough
 def test_memory_while_training_saving_and_resuming():
