@@ -195,7 +195,8 @@ def peak_bytes(comm: MPI.Intracomm, work: Callable[[], object]) -> int:
 def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transformer") -> dict[str, float]:
     """Return the node's memory while training, saving and resuming, above that with a tiny model.
 
-    A single rank runs the plain loop, for comparison.
+    "in use" leaves out the heap's free pages, whose number varies from run to run. A single rank runs the plain loop,
+    for comparison.
     """
 
     def begun(tiny: bool) -> tuple[dict[str, Any], Callable[[], None]]:
@@ -204,11 +205,17 @@ def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transfor
         optimizer = ShardedOptimizer(plain, model, comm=comm) if comm.size > 1 else plain
         return {"model": model, "optimizer": optimizer, "comm": comm}, stepper(model, optimizer, batch_for(model, 1, 4))
 
+    def in_use() -> int:
+        release_freed_memory()
+        comm.Barrier()
+        return peak_bytes(comm, lambda: None)
+
     def peaks(tiny: bool) -> dict[str, int]:
         (parts, step), saved = begun(tiny), folder / ("tiny" if tiny else name)
         found = {"training": peak_bytes(comm, lambda: [step() for _ in range(3)])}
         found["between steps"] = peak_bytes(comm, lambda: None)
         found["saving"] = peak_bytes(comm, lambda: hpcdl.torch.save_checkpoint(saved, **parts))
+        first_use = in_use()
         parts.clear()
         step = print  # drops the last reference to the model
         gc.collect()
@@ -216,6 +223,7 @@ def bytes_per_parameter(comm: MPI.Intracomm, folder: Path, name: str = "transfor
         parts, step = begun(tiny)
         found["loading"] = peak_bytes(comm, lambda: hpcdl.torch.load_checkpoint(saved, **parts))
         found["next step"] = peak_bytes(comm, step)
+        found["in use"] = max(first_use, in_use())
         return found | {"parameters": sum(each.numel() for each in parts["model"].parameters())}
 
     nn.TransformerEncoderLayer(512, 8)(torch.randn(4, 1, 512)).sum().backward()  # BLAS keeps buffers for these sizes
@@ -303,7 +311,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         print("| ranks | DDP: 16 p | 4 p + 12 | training | between steps | saving | loading | next step |")
         print("|---" * 8 + "|")
         for ranks in options.memory_ranks:
-            found = " | ".join(f"{each:.1f}" for each in memory_of(ranks, name).values())
+            found = " | ".join(f"{each:.1f}" for what, each in memory_of(ranks, name).items() if what != "in use")
             label = ranks if ranks > 1 else "a plain loop"
             print(f"| {label} | {16 * ranks} | {4 * ranks + 12} | {found} |", flush=True)
 

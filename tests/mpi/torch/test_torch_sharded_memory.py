@@ -21,12 +21,13 @@ pytestmark = pytest.mark.real_start
 
 @pytest.mark.thorough
 def test_memory_while_training_saving_and_resuming():
-    expected = 4 * 2 + 12
+    """In bytes a parameter, of which 4 * 2 + 12 are needed. A further copy of the parameters adds 4."""
     found = memory_of(2, "transformer")  # new ranks, whose baseline has nothing of earlier tests
-    assert 12 <= found.pop("loading") <= 1.15 * expected  # there are no gradients yet
-    assert found == pytest.approx(
-        dict.fromkeys(["training", "between steps", "saving", "next step"], expected), rel=0.15
-    )
+    assert 17 < found["in use"] < 23, found  # it is 20.6
+    assert found["saving"] - found["between steps"] < 2, found  # it is 0
+    assert 10 < found["loading"] < 20, found  # it is 13: there are no gradients yet
+    # The heap's free pages add at most 2. A heap that kept 15 freed gradients a rank would add 6.
+    assert max(found.values()) < 25, found
 
 
 PAGE_FAULTS = """
