@@ -11,17 +11,18 @@ from hpcdl.testing import run_ranks
 pytest.importorskip("torch", reason="torch is not installed")
 pytestmark = [pytest.mark.real_start, pytest.mark.thorough]
 
-RANKS, CAP = 4, 12
-"""The cap is in bytes a parameter. AdamW needs 16 unsharded."""
+CAP = 12
+"""In bytes a parameter. AdamW needs 16 unsharded."""
 PROGRAM = f"""
 import gc, json, os, resource, sys, threading
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from mpi4py import MPI
 from torch import nn
 
-from hpcdl.torch.sharded.drop_in.heap import release_freed_memory
+from hpcdl.torch.sharded.drop_in import heap
 from hpcdl.train import Recipe, Run, Task, TrainConfig
 from hpcdl.train.config import SyncConfig
 
@@ -30,7 +31,7 @@ from benchmarks.sharded.resident import resident_bytes, status_bytes
 
 comm, LAYERS, WIDTH = MPI.COMM_WORLD, 24, 1024
 PARAMETERS = LAYERS * WIDTH * (WIDTH + 1)
-processes, SHARD = comm.allgather(os.getpid()), sys.argv[1]
+processes, SHARD, trims = comm.allgather(os.getpid()), sys.argv[1], []
 
 
 def train(shard, width=WIDTH, layers=LAYERS):
@@ -45,7 +46,7 @@ def train(shard, width=WIDTH, layers=LAYERS):
         run.save(name)
         del run
         gc.collect()
-        release_freed_memory()
+        heap.release_freed_memory()
         comm.Barrier()
 
 
@@ -59,7 +60,9 @@ def peak(work, measure):
             seen.append(measure())
 
     def backward(*args, real=torch.Tensor.backward, **kwargs):  # the peak, which is too short for the thread
-        real(*args, **kwargs)
+        with patch.object(heap, "release_freed_memory", wraps=heap.release_freed_memory) as trim:
+            real(*args, **kwargs)
+        trims.append(trim.call_count)
         comm.Barrier()
         seen.append(measure())
         comm.Barrier()
@@ -89,26 +92,28 @@ if comm.rank == 0:
 comm.Barrier()
 if SHARD == "model":
     train(None)
+else:  # the holes that stay otherwise are too few, and vary too much, for a bound on the memory
+    assert trims[-1], f"the first backward pass after a resume keeps freed gradients: {{trims}}"
 """
 
 
-def measured(shard, folder):
+def measured(shard, ranks, folder):
     """Build, train, evaluate, write the output, save and resume. Return the launch and the peak bytes a parameter."""
     (folder / "program.py").write_text(PROGRAM)
     words = "-m", "mpi4py", "program.py", shard
-    done = run_ranks(RANKS, *words, cwd=folder, timeout_s=HANG_S, env={"OMP_NUM_THREADS": "1"})
+    done = run_ranks(ranks, *words, cwd=folder, timeout_s=HANG_S, env={"OMP_NUM_THREADS": "1"})
     assert (folder / "found.json").exists(), done.stderr
     print(found := json.loads((folder / "found.json").read_text()))
     return done, found
 
 
 def test_a_sharded_model_trains_under_a_cap_at_which_a_plain_one_fails(tmp_path):
-    done, each_rank = measured("model", tmp_path)
+    done, each_rank = measured("model", 4, tmp_path)
     assert done.returncode and "allocate memory" in done.stderr, done.stderr
     assert max(each_rank) < 8
 
 
 def test_a_sharded_optimiser_keeps_no_second_copy(tmp_path):
-    done, (node, *_) = measured("optimizer", tmp_path)
+    done, (node, _) = measured("optimizer", 2, tmp_path)  # on few ranks a copy is a larger part of the whole
     assert done.returncode == 0, done.stderr
-    assert 4 * RANKS < node < 1.15 * (4 * RANKS + 12)
+    assert 4 * 2 < node < 23.5  # the node's peak is 21, of which 4 * 2 + 12 are needed; a copy of the parameters adds 4
