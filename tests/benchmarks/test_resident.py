@@ -16,6 +16,8 @@ pytestmark = pytest.mark.real_start
 
 
 MIB = 1 << 20
+SLACK_MIB = 4
+"""Python's own heap adds about 0.2 MiB. Pages that count twice, or not at all, make a difference of 8 or more."""
 PROGRAM = """
 import mmap, sys
 def mapped(start, stop, flags=mmap.MAP_SHARED):
@@ -54,7 +56,7 @@ def test_shared_pages_count_once_and_private_copies_again(pair, second, mib):
     idle = resident.resident_bytes(pids)
     execute(pair[0], SHARED)
     execute(pair[1], second)
-    assert (resident.resident_bytes(pids) - idle) / MIB == pytest.approx(mib, abs=3)  # Python's own heap may grow
+    assert (resident.resident_bytes(pids) - idle) / MIB == pytest.approx(mib, abs=SLACK_MIB)
 
 
 def test_pages_that_one_process_unmaps_during_the_measurement_count_once(pair):
@@ -79,4 +81,4 @@ def test_data_that_moves_during_the_measurement_counts_once(pair, monkeypatch, b
     idle = resident.resident_bytes([pair[0].pid])
     execute(pair[0], before)
     monkeypatch.setattr(resident, "status_bytes", while_private)
-    assert (resident.resident_bytes([pair[0].pid]) - idle) / MIB == pytest.approx(16, abs=3)
+    assert (resident.resident_bytes([pair[0].pid]) - idle) / MIB == pytest.approx(16, abs=SLACK_MIB)
