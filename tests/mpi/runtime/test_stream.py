@@ -16,11 +16,11 @@ from hpcdl.arrays.vector import Vector
 from hpcdl.cli.trace import summarise
 from hpcdl.cli.trace_file import trace_of
 from hpcdl.comm.channel import channel
-from hpcdl.diagnostics import spared
+from hpcdl.diagnostics import record, spared
 from hpcdl.diagnostics.trace import Tracer
 from hpcdl.runtime.plan import finish
 from hpcdl.survive.exchange import Exchange, ExchangeContext
-from hpcdl.tuning.sparing import Tally
+from hpcdl.tuning.sparing import CALLS, Tally, late_places
 
 pytestmark = [pytest.mark.ranks(3, 4), pytest.mark.thorough(only=["np4", "np5", "np7"])]
 
@@ -135,24 +135,35 @@ def test_under_by_node_the_nodes_shares_change_no_bit(comm, monkeypatch, memory)
 
 @pytest.mark.parametrize("form", ["call", "plan", "switched off on one rank"])
 def test_a_late_rank_is_spared_until_it_is_on_time_again(comm, monkeypatch, form):
-    """Only a delay counts that no other process on this machine causes."""
-    monkeypatch.setattr("hpcdl.tuning.sparing.NOISE_US", 40_000)
+    """The votes are cast from the real times of arrival, but the late rank's are put off by more than any noise."""
+    monkeypatch.setattr("hpcdl.tuning.sparing.NOISE_US", HANG_S * 10**6)
     monkeypatch.setattr("hpcdl.settings.REBALANCE", not (form.startswith("switched") and comm.rank == 0))
-    x, is_late = terms(comm.rank), comm.rank == 1
+    x, arrivals, delay_ns = terms(comm.rank), {}, 0
+
+    def put_off(entered_ns, now_ns, spared):
+        arrivals.update(entered_ns)
+        entered_ns = {place: each + delay_ns * (place == 1) for place, each in entered_ns.items()}
+        return late_places(entered_ns, now_ns + delay_ns, spared)
+
+    monkeypatch.setattr("hpcdl.runtime.compile.ballot.late_places", put_off)
     with apart(comm) as on, hpcdl.plan_allreduce(x, on, out=(out := np.empty_like(x))) as plan:
 
-        def is_spared(late_s):
+        def is_spared(is_late):
+            nonlocal delay_ns
+            delay_ns = 3 * HANG_S * 10**9 * is_late
+            arrivals.clear()
             on.Barrier()
-            time.sleep(late_s * is_late)
+            time.sleep(0.02 * (is_late and comm.rank == 1))  # so that any other time than its arrival is too early
+            came = record.now()
             sent = sent_by(plan if form == "plan" else lambda: hpcdl.allreduce(x, on, out=out))
             assert out.tobytes() == loop(zip(range(comm.size))).tobytes()
+            came = on.allgather(came)
+            assert all(came[place] <= each <= record.now() for place, each in arrivals.items())
             return on.bcast(sent == x.nbytes, 1)
 
-        if form.startswith("switched"):
-            assert not any(is_spared(0.08) for _ in range(5))
-        else:
-            assert any(is_spared(0.08 * (1 + number // 4)) for number in range(24))
-            assert not all(is_spared(0) for _ in range(24))
+        # A call's votes count from the next call on.
+        found = [is_spared(is_late) for is_late in [True] * (2 * CALLS) + [False] * (CALLS + 1)]
+        assert found == [False] * CALLS + [not form.startswith("switched")] * (2 * CALLS) + [False]
 
 
 @pytest.mark.parametrize("odd", [0, 2], ids=["an owner", "the late rank"])
