@@ -148,18 +148,34 @@ def test_downpour_fetches_and_pushes_when_it_was_told_to(comm: MPI.Intracomm, n_
         assert seen == [*expected, server if steps % n_fetch == 0 else here]
 
 
+def straggling(comm: MPI.Intracomm, factor: int, steps: int) -> dict[str, Any]:
+    """Keywords by which the last rank takes so many steps, each while every other worker takes `factor` of its own.
+
+    Its last step lasts until rank 0, the only server, has finished.
+    """
+    workers, slow = comm.Split(min(comm.rank, 1)), comm.size - 1
+
+    def wait(rank: int, step: int, _: float) -> None:
+        if rank == slow:
+            workers.Barrier()  # it has begun a step
+            workers.Barrier() if step + 1 < steps else comm.recv(source=0)
+        elif step in range(0, factor * steps, factor):
+            for _ in range(2 if step else 1):  # let it end a step, and begin the next
+                workers.Barrier()
+
+    return {"pace": SimpleNamespace(wait=wait), "judge": lambda _: comm.send(None, slow) or 0}
+
+
 def test_the_fast_go_on_beside_a_slow_worker(comm: MPI.Intracomm) -> None:
     """It converges, and the staleness is told."""
-    model = nn.Linear(WIDTH, 1, dtype=torch.float64)
-    # 0.4 s or more: the slow one comes in time, if it starts late too
-    pace, samples = Pace(step_s=0.001, slow_rank=2, slow_factor=100), 400 * BATCH
-    report = parameter_server(model, lesson(model, comm.rank), RULES["sgd"], comm, samples=samples, pace=pace)
+    model, samples = nn.Linear(WIDTH, 1, dtype=torch.float64), 400 * BATCH
+    given = straggling(comm, factor=100, steps=4)
+    report = parameter_server(model, lesson(model, comm.rank), RULES["sgd"], comm, samples=samples, **given)
     if comm.rank == 0:
         assert lesson(model, 99)(0)[0].item() < 1e-3
         assert report.samples == samples and sum(report.staleness.values()) == 400
-        assert max(report.staleness) >= 5 and report.lost == ()
-    steps = comm.allgather(report.updates)
-    assert steps[1] > 4 * steps[2]
+        assert max(report.staleness) == 100 and report.lost == ()
+    assert comm.allgather(report.updates)[1:] == [397, 4]
 
 
 @pytest.mark.ranks(3, 5)
@@ -372,13 +388,13 @@ def test_the_late_hold_nobody_up_count_for_nothing_and_leave_steps_out(comm: MPI
         seen.append(step)
         return (model.weight * (100 if comm.rank == late else 1)).sum(), 1
 
-    pace = Pace(step_s=0.02, slow_rank=late, slow_factor=10)
-    report = backup_workers(model, loss, whole, comm, samples=steps * (comm.size - 2), backups=1, pace=pace)
+    given = straggling(comm, factor=10, steps=2)
+    report = backup_workers(model, loss, whole, comm, samples=steps * (comm.size - 2), backups=1, **given)
     every = comm.gather(seen)
     if every is not None:
         assert model.weight.item() == -steps and report.updates == steps
         assert all(each == list(range(steps)) for each in every[1:late])
-        assert every[late] == sorted(set(every[late])) and len(every[late]) < steps
+        assert every[late] == [0, 10]
         assert report.late.keys() == {late}
         assert report.late[late] in (len(every[late]), len(every[late]) - 1)  # the last one comes behind the end
 
