@@ -256,7 +256,8 @@ def test_at_the_end_all_ranks_have_what_was_evaluated(comm: MPI.Intracomm, kind:
     assert training.spread() == 0 and not training.remark.endswith("by up to 0")
     assert all(0 < epoch.communication < 1 for epoch in epochs)
     # The median: the rate is over the ranks' mean time, and a rank that begins an epoch late has a shorter one.
-    assert sorted(epoch.samples_per_s for epoch in epochs)[1] <= 48 / (4 * 0.01)
+    # The slow rank's steps take 10 ms or more, the others' 2 ms.
+    assert sorted(epoch.samples_per_s for epoch in epochs)[1] <= 48 / (4 * 0.008)
 
 
 @pytest.mark.parametrize("kind", [Pairs, Elastic, Local])
