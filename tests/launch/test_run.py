@@ -113,14 +113,13 @@ def test_it_learns_the_same_over_gloo() -> None:
 
 # ---- the end -------------------------------------------------------------------------------------------------------
 
-START = """
+START = f"""
 import os, sys, time
 import torch
 import torch.distributed as dist
 from datetime import timedelta
-from mpi4py import MPI
-MPI.COMM_WORLD.Barrier()  # who has loaded torch sooner does not wait by the group's clock
-dist.init_process_group("hpcdl", timeout=timedelta(seconds=int(os.environ.get("TIMEOUT", 100))))
+dist.init_process_group("hpcdl", timeout=timedelta(seconds={HANG_S}))
+assert dist.group.WORLD.timeout_s == {HANG_S}
 rank = dist.get_rank()
 dist.barrier()
 """
@@ -172,8 +171,9 @@ def test_a_rank_that_exits_with_a_status_ends_the_job_with_it(tmp_path: Path) ->
     ids=["does not come", "ends", "raises without hpcdl.run"],
 )
 def test_a_rank_that_others_wait_for_in_vain_ends_the_job(tmp_path: Path, begin: str, rest: str, says: str) -> None:
-    script = write(tmp_path, f"{begin}{START}{rest}\ndist.all_reduce(torch.ones(1))\n")
-    run = run_ranks(3, *([] if begin else RUN), script, env={"TIMEOUT": "2"}, timeout_s=HANG_S)
+    shorter = "dist.group.WORLD.set_timeout(timedelta(seconds=2))\n"  # only now: the start may take longer
+    script = write(tmp_path, f"{begin}{START}{shorter}{rest}\ndist.all_reduce(torch.ones(1))\n")
+    run = run_ranks(3, *([] if begin else RUN), script, timeout_s=HANG_S)
     assert run.returncode != 0 and re.search(says, run.stderr), run.stderr
 
 
