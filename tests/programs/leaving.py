@@ -32,7 +32,8 @@ sys.path.append(str(Path(__file__).parents[1]))
 from cluster import hosts
 
 AT_ONCE = 5
-GLOO_TIMEOUT = timedelta(seconds=3)  # only by this does gloo notice that a member of a new group is missing
+GLOO_TIMEOUT = timedelta(seconds=3)
+"""Only by this does gloo notice that a member of a new group is missing. It always expires: nothing has to beat it."""
 NEVER = timedelta(days=1)  # the test's own limit ends a hang
 
 
