@@ -49,7 +49,16 @@ def lengths(size: int) -> list[int]:
 
 @pytest.mark.parametrize("name", FLAT)
 def test_every_rank_counts_once_in_an_allreduce(name: str) -> None:
-    for size in (*range(1, 18), 24, 31, 33):
+    for size in range(1, 18):
+        for n in lengths(size) if name in collectives.names(size) else ():
+            verify(schedule(name, size, n))
+
+
+@pytest.mark.parametrize("name", FLAT)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["circulant", "folded", "bisection"])
+def test_every_rank_counts_once_among_many(name: str) -> None:
+    for size in (24, 31, 33):
         for n in lengths(size) if name in collectives.names(size) else ():
             verify(schedule(name, size, n))
     # One length of uneven pieces is enough, and 64 ranks where all do the same.
@@ -64,8 +73,10 @@ def test_every_rank_counts_once_in_an_allreduce(name: str) -> None:
     verify(schedule(name, *large.get(name, (64, 65))))
 
 
-def test_circulant_takes_the_fewest_rounds_and_the_least_data_on_any_number_of_ranks() -> None:
-    for size in range(1, 65):
+@pytest.mark.parametrize("sizes", [range(1, 20), range(20, 65)], ids=["few", "many"])
+@pytest.mark.exhaustive(only="many")
+def test_circulant_takes_the_fewest_rounds_and_the_least_data_on_any_number_of_ranks(sizes: range) -> None:
+    for size in sizes:
         whole = schedule("circulant", size, size)
         verify(whole)
         assert {len(whole.rounds(rank)) for rank in range(size)} == {2 * math.ceil(math.log2(size))}

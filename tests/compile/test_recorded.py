@@ -7,10 +7,13 @@ from pathlib import Path
 import pytest
 from limits import HANG_S
 
-OTHERS = [size for size in range(1, 18) if size != 3]
+SAMPLE = [2, 4, 7, 17]
+SIZES = {"3": [3], "sample": SAMPLE, "others": [size for size in range(1, 18) if size not in (3, *SAMPLE)]}
 
 
-@pytest.mark.parametrize("sizes", [[3], pytest.param(OTHERS, marks=pytest.mark.thorough)], ids=["3", "others"])
+@pytest.mark.parametrize("sizes", SIZES.values(), ids=SIZES)
+@pytest.mark.thorough(only="sample")
+@pytest.mark.exhaustive(only="others")
 def test_the_scripts_and_routines_are_those_recorded(sizes):
     command = [sys.executable, Path(__file__).with_name("record.py"), *map(str, sizes)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S)

@@ -84,10 +84,12 @@ def tokenizers_texts(tokenizer, fields):
                 continue
 
 
-def test_every_template_of_trl_is_trained_rightly_or_refused(bytewise):
+@pytest.mark.parametrize("every", [5, 1], ids=["each fifth", "all"])
+@pytest.mark.exhaustive(only="all")
+def test_every_template_of_trl_is_trained_rightly_or_refused(bytewise, every):
     files = sorted(Path(pytest.importorskip("trl").__file__).with_name("chat_templates").glob("*.jinja"))
     refused, longer, unended = Counter(), Counter(), Counter()
-    for file in files:
+    for file in files[::every]:
         tokenizer = bytewise(file.read_text("utf-8"))
         for kind, fields in KINDS.items():
             case, words = (file.stem, kind), re.findall(r"[QA]-\w+", json.dumps(fields))

@@ -31,7 +31,7 @@ def resident_kib() -> int:
     return int(Path("/proc/self/status").read_text().partition("VmRSS:")[2].split()[0])
 
 
-@pytest.mark.parametrize("times", [100, pytest.param(3000, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("times", [100, pytest.param(3000, marks=pytest.mark.exhaustive)])
 def test_communicators_leave_nothing_behind(comm: MPI.Intracomm, times: int) -> None:
     """MPICH has room for about 2,000 at once: were ours not freed with the user's, this would end early."""
     x = np.ones(10)
