@@ -159,6 +159,12 @@ def test_reduce_changes_the_root_alone(world: Any, comm: MPI.Intracomm) -> None:
             assert same(mine, total(comm.size, 17, dtype) if comm.rank == root else values(comm.rank, 17, dtype))
 
 
+@pytest.mark.ranks(2)
+def test_reduce_with_a_factor_leaves_the_other_ranks_unchanged(world: Any, comm: MPI.Intracomm) -> None:
+    dist.reduce(x := torch.ones(3), 1, op=dist._make_nccl_premul_sum(3.0))
+    assert x.tolist() == [6 if comm.rank == 1 else 1] * 3
+
+
 def test_reduce_scatter_gives_each_its_own_part(world: Any, comm: MPI.Intracomm) -> None:
     size, me = comm.size, comm.rank
     for dtype in ("float32", "bfloat16", "int32"):
@@ -347,6 +353,22 @@ def test_a_batch_of_messages_does_not_hang_whatever_its_order(world: Any, comm: 
         dist.irecv(received, left)
     together.wait()
     assert bool((received == left + 1).all())
+
+
+@pytest.mark.ranks(2)
+def test_a_batch_is_complete_only_when_all_its_parts_are(world: Any, comm: MPI.Intracomm) -> None:
+    if comm.rank:
+        dist.recv(torch.ones(1), 0)
+        comm.Barrier()
+        dist.send(torch.ones(1), 0)
+        return
+    world._start_coalescing(torch.device("cpu"))
+    dist.isend(torch.ones(1), 1).wait()
+    dist.irecv(torch.ones(1), 1)
+    batch = world._end_coalescing(torch.device("cpu"))
+    is_early = batch.is_completed()
+    comm.Barrier()
+    assert batch.wait() and batch.is_completed() and not is_early
 
 
 # ---- asynchronous --------------------------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """join(): ranks with fewer batches train as one process does on the batches that there are."""
 
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import nn  # noqa: E402
 from training import SMALL, WIDTH, Branches, assert_follows, data, follow, loss_of, network  # noqa: E402
 
+from hpcdl import MismatchError  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, SyncBatchNorm  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -97,3 +99,39 @@ def test_an_error_inside_join_is_not_hidden(comm: MPI.Intracomm) -> None:
     ddp = DistributedDataParallel(network(), comm)
     with pytest.raises(ArithmeticError), ddp.join():
         raise ArithmeticError
+
+
+@pytest.mark.parametrize("compares", [True, False])
+def test_the_check_for_diverged_parameters_is_restored_after_join(comm: MPI.Intracomm, compares: bool) -> None:
+    ddp = DistributedDataParallel(nn.Linear(2, 2, bias=False), comm, compare_parameters=compares)
+    with ddp.join():
+        ddp(torch.ones(2)).sum().backward()
+    nn.init.constant_(ddp.module.weight, comm.rank)
+    with pytest.raises(MismatchError) if compares else nullcontext():
+        for _ in range(3):
+            ddp(torch.ones(2)).sum().backward()
+
+
+@pytest.mark.parametrize("failures", [(True, False), (False, True)], ids=["first", "last"])
+def test_a_finished_rank_follows_a_backward_pass_that_raised(comm: MPI.Intracomm, failures: tuple[bool, ...]) -> None:
+    class Failing(nn.Sequential):
+        def forward(self, fails: bool) -> Any:
+            hidden = self[1](self[0](data(0, 0)))
+            if fails:
+                hidden.register_hook(lambda _: 1 / 0)
+            return self[4](self[3](self[2](hidden))).sum()
+
+    ddp, alone = DistributedDataParallel(Failing(*network()), comm, overlap=True, **SMALL), Failing(*network())
+    for _ in range(3):  # buckets start during backward from the second step on
+        ddp(False).backward()
+    alone(False).backward()
+    with ddp.join():
+        for fails in failures if comm.rank == 0 else ():
+            ddp.zero_grad()
+            with pytest.raises(ZeroDivisionError) if fails else nullcontext():
+                ddp(fails).backward()
+            if not fails:
+                torch.testing.assert_close(*([n * x.grad for x in m.parameters()] for n, m in ((2, ddp), (1, alone))))
+    ddp.zero_grad()
+    ddp(False).backward()
+    torch.testing.assert_close(*([each.grad for each in model.parameters()] for model in (ddp, alone)))
