@@ -7,7 +7,9 @@ import os
 import resource
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -147,3 +149,69 @@ def test_the_progress_thread_gives_way_to_backward_between_nodes_without_a_spare
     model(torch.full((2,), float(world.rank()))).sum().backward()
     assert len(calls) == gives_way
     assert model.module.weight.grad.tolist() == [[pytest.approx(1.0)] * 2]
+
+
+def is_moved(group: Any) -> bool:
+    """Sum a bucket of the least size that moves, and return whether it has."""
+    all_reduce_as_ddp(group, bucket := torch.ones(MOVED_BYTES // 4))
+    assert (bucket == group.size()).all()
+    return bucket.untyped_storage().is_shared()
+
+
+@pytest.mark.ranks(2)
+def test_a_bucket_moves_only_if_the_group_sums_in_shared_memory(world, comm, monkeypatch):
+    for algorithm, moves in {"auto": True, "shared": True, "by_node": True, "ring": False, "native": False}.items():
+        world.set_algorithm(algorithm)
+        assert is_moved(world) == moves, algorithm
+    alone = dist.new_group([0])
+    assert comm.rank or not is_moved(alone)
+    monkeypatch.setattr(settings, "SHARED", False)
+    assert not is_moved(dist.new_group())
+
+
+@pytest.mark.ranks(2)
+def test_a_bucket_moves_only_within_the_limits_of_dev_shm_and_of_descriptors(world, comm, monkeypatch):
+    def room_for(nbytes):
+        def refuse_more(file, offset, length):
+            if length > nbytes:
+                raise OSError("no space left")
+
+        return "os.posix_fallocate", refuse_more
+
+    def size_of(total):
+        return "shutil.disk_usage", lambda _: SimpleNamespace(total=total)
+
+    def limit_of(soft):
+        """`soft` is a function of the descriptor that was opened last."""
+        return "resource.getrlimit", lambda _: (soft(allocate.call_args.args[0]), 1 << 20)
+
+    assert is_moved(world)  # the group has its gate and its staging area
+    monkeypatch.setattr(os, "posix_fallocate", allocate := Mock(wraps=os.posix_fallocate))
+    cases = [
+        *((size_of(total), moves) for total, moves in [(0, True), (1 << 30, True), ((1 << 30) - 1, False)]),
+        (room_for(2 * MOVED_BYTES), True),
+        (room_for(2 * MOVED_BYTES - 1), False),
+        (limit_of(lambda _: -1), True),  # no limit
+        (limit_of(lambda file: 2 * file + 1), True),
+        (limit_of(lambda file: 2 * file), False),
+    ]
+    for number, (change, moves) in enumerate(cases):
+        with monkeypatch.context() as patch:
+            if comm.rank:
+                patch.setattr(*change)
+            assert is_moved(world) == moves, number
+    if comm.rank:
+        monkeypatch.setattr(buckets, "opened", Mock(side_effect=OSError("planted")))
+    is_moved(world)  # the sum is right all the same
+
+
+@pytest.mark.ranks(2)
+def test_the_progress_thread_gives_way_until_a_node_has_more_cores_than_threads(begin, monkeypatch):
+    monkeypatch.setattr(settings, "NODES", "1+1")
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 4)
+    model = DistributedDataParallel(nn.Linear(2, 1, bias=False), process_group=begin())
+    for cores in (4, 5):
+        monkeypatch.setattr(groups, "allowed_cores", lambda cores=cores: range(cores))
+        monkeypatch.setattr(groups, "give_way", give_way := Mock())
+        model(torch.ones(2)).sum().backward()
+        assert give_way.called == (cores == 4)

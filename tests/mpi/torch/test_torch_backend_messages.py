@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import time
 from datetime import timedelta
+from itertools import product
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 from conditions import stop_clock, until
 from limits import HANG_S
+from mpi4py import MPI
+from turns import rank_0_first
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 import torch.distributed as dist  # noqa: E402
+from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
 
 from hpcdl.comm import progress  # noqa: E402
 from hpcdl.diagnostics import record  # noqa: E402
@@ -149,3 +153,62 @@ def test_the_thread_takes_over_at_once_only_a_long_message_between_nodes(
         assert alert.called == at_once
     comm.Barrier()
     work.wait() if comm.rank else dist.send(torch.ones(length), 1)
+
+
+def test_the_short_forms_use_tag_0_and_a_rank_may_send_to_itself_with_the_largest_tag(world, comm):
+    me, other, largest = comm.rank, 1 - comm.rank, MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)
+    notes, sent = torch.zeros(4, 1), record.traffic.sent_bytes
+    receives = [world.recv(notes[3], me, largest), world.recv(notes[0], other), world.recv(notes[1], other, 0)]
+    receives.append(world.recv_anysource(notes[2]))
+    assert receives[0].source_rank() == -1
+    sends = [world.send(torch.tensor([n + 1.0]), *to) for n, to in enumerate([(other, 0), (other,), (other, 0)])]
+    sends.append(world.send(torch.tensor([4.0]), me, largest))
+    assert all(work.wait() for work in receives + sends) and notes.flatten().tolist() == [1, 2, 3, 4]
+    assert [work.source_rank() for work in receives + sends] == [me, other, other, other, -1, -1, -1, -1]
+    assert record.traffic.sent_bytes - sent == 16
+
+
+def test_a_message_carries_the_values_of_any_view_and_raises_only_the_receivers_version(world, comm):
+    class Subclass(torch.Tensor):
+        pass
+
+    numbers = torch.tensor([[1 + 2j, 3 - 4j], [5j, 6]])
+    views = {
+        "plain": torch.clone,
+        "conjugated": lambda x: x.conj().resolve_conj().conj(),
+        "negated": lambda x: torch._neg_view(-x),
+        "transposed": lambda x: x.t().contiguous().t(),
+        "subclass": lambda x: x.clone().as_subclass(Subclass),
+    }
+    wrong = []
+    for name, sender in product(views, (0, 1)):
+        is_sender = comm.rank == sender
+        x = views[name if comm.rank else "plain"](numbers * is_sender)
+        version = x._version
+        (world.send if is_sender else world.recv)(x, 1 - comm.rank).wait()
+        if not (x == numbers).all() or (x._version == version) != is_sender:
+            wrong.append((name, sender))
+    assert wrong == []
+
+
+def test_a_send_keeps_its_memory_if_the_tensor_is_given_other_memory(world, comm):
+    x = torch.full((LONG,), 1.0 - comm.rank)
+    with rank_0_first(comm):
+        work = (world.recv if comm.rank else world.send)(x, 1 - comm.rank)
+        if comm.rank == 0:
+            storage = StorageWeakRef(x.untyped_storage())
+            x.set_()
+            assert not storage.expired()
+    assert work.wait() and x.all()
+
+
+@pytest.mark.ranks(3)
+def test_all_pieces_of_a_message_from_any_rank_come_from_one_sender(world, comm, monkeypatch):
+    monkeypatch.setattr(messages, "MESSAGE_BYTES", 8)
+    for length in (1, 3):
+        if comm.rank:
+            dist.send(torch.arange(length) + 10 * comm.rank, 0, tag=length)
+        comm.Barrier()
+        for _ in range(0 if comm.rank else 2):
+            source = dist.recv(x := torch.zeros(length, dtype=torch.int64), tag=length)
+            assert x.tolist() == [10 * source + n for n in range(length)]
