@@ -132,10 +132,10 @@ def test_features_that_the_backend_lacks_are_refused(world, monkeypatch):
         patch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_SERIALIZED)
         with pytest.raises(hpcdl.HpcdlError, match=r"must be started with MPI\.THREAD_MULTIPLE"):
             dist.new_group()
+    monkeypatch.setattr(dist.distributed_c10d, "NanCheckHook", Mock(), raising=False)
     monkeypatch.setenv("TORCH_DIST_NAN_CHECK", "0")
     dist.new_group()
     monkeypatch.setenv("TORCH_DIST_NAN_CHECK", "1")
-    monkeypatch.setattr(dist.distributed_c10d, "NanCheckHook", Mock(), raising=False)
     with pytest.raises(ValueError, match="does not support TORCH_DIST_NAN_CHECK"):
         dist.new_group()
 
