@@ -1,4 +1,7 @@
-"""monitored_barrier: whom it waits for, for how long, and whom it names."""
+"""monitored_barrier: whom it waits for, for how long, and whom it names.
+
+Each test ends with a barrier that succeeds, or keeps its communicator: unreceived messages could reach a later group.
+"""
 
 import re
 from datetime import timedelta
@@ -62,6 +65,10 @@ def test_it_involves_only_the_given_group_and_takes_its_timeout(world, comm):
         pair.set_timeout(SHORTLY)
         assert failure(monitored_barrier, pair).startswith("rank 1 did not enter monitored_barrier within 0.001 s")
     elsewhere(comm)
+    if comm.rank == 2:
+        failure(monitored_barrier, pair)
+    if comm.rank:
+        monitored_barrier(pair, timedelta(seconds=HANG_S))
 
 
 def test_the_others_give_up_on_a_late_rank_0_and_ignore_its_late_answer(world, comm, monkeypatch):
@@ -76,6 +83,9 @@ def test_the_others_give_up_on_a_late_rank_0_and_ignore_its_late_answer(world, c
     if comm.rank < 2:
         assert "2 did not enter" in failure(monitored_barrier, timeout=SHORTLY, wait_all_ranks=True)
     elsewhere(comm)
+    if comm.rank == 2:
+        assert "2 did not enter" in failure(monitored_barrier)
+    monitored_barrier()
 
 
 def test_a_long_report_is_cut_for_the_other_ranks(world, comm, monkeypatch):
@@ -87,6 +97,7 @@ def test_a_long_report_is_cut_for_the_other_ranks(world, comm, monkeypatch):
     if comm.rank == 0:
         elsewhere(comm)
     assert text.startswith("rank 1 did not enter") and "é" * 100 in text and text.endswith("end") == (comm.rank == 0)
+    monitored_barrier()
 
 
 def test_a_timeout_must_be_positive(world):
@@ -98,10 +109,10 @@ def test_a_timeout_must_be_positive(world):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("leaving", [0, 2])
-def test_it_fails_on_all_others_when_a_rank_has_destroyed_the_group(world, comm, leaving):
+def test_it_fails_on_all_others_when_a_rank_has_left_the_group(world, comm, leaving):
     group = dist.new_group()
     if comm.rank == leaving:
-        dist.destroy_process_group(group)
+        group.abort()
     else:
         with pytest.raises(RuntimeError, match=rf"rank {leaving} .*destroyed.*monitored_barrier cannot complete"):
             monitored_barrier(group, timedelta(seconds=10 * HANG_S))
