@@ -1,0 +1,257 @@
+"""Which tests the plugin sends to ranks, which settings it refuses, and what it leaves to other plugins."""
+
+import sys
+from types import ModuleType, SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from testing.projects import collect, run_here, write
+
+import hpcdl_pytest
+from hpcdl.testing.asked import counts, time_limit_s
+from hpcdl_pytest_marks import FOLDER, ranks_of
+
+YEAR_S = 365 * 24 * 3600
+
+
+class Provider:
+    @pytest.fixture
+    def comm(self):
+        return "theirs"
+
+
+def names(session):
+    return [item.name for item in session.items]
+
+
+def test_ordinary_tests_come_first_and_the_others_once_for_each_count_in_ascending_order(tmp_path):
+    tests = """
+import unittest, pytest
+@pytest.mark.ranks(3, 1)
+@pytest.mark.parametrize("x", "ba")
+def test_marked(x): pass
+def test_z(): pass
+@pytest.fixture
+def indirect(comm): pass
+def test_fixture(indirect): pass
+@pytest.mark.ranks(5)
+class TestClass:
+    def test_inherits(self, comm): pass
+    @pytest.mark.ranks(2)
+    def test_overrides(self): pass
+class TestCase(unittest.TestCase):
+    @pytest.mark.ranks(2, 3)
+    def test_case(self): pass
+    @pytest.mark.usefixtures("comm")
+    def test_case_fixture(self): pass
+    def test_a(self): pass
+"""
+    write(tmp_path, test_it=tests, test_module="import pytest\npytestmark = pytest.mark.ranks(6)\ndef test_all(): pass")
+    session = collect(tmp_path, "--strict-markers", "-o", "ranks=1,4 7")
+    expected = "z a marked[b-np1] marked[a-np1] fixture[np1] case_fixture[np1] overrides[np2] case[np2] marked[b-np3] "
+    expected += "marked[a-np3] case[np3] fixture[np4] case_fixture[np4] inherits[np5] all[np6] fixture[np7] "
+    assert names(session) == [f"test_{name}" for name in f"{expected} case_fixture[np7]".split()]
+    assert [ranks_of(item) for item in session.items] == [0, 0, *(int(name[-2]) for name in names(session)[2:])]
+    assert all(f"np{ranks_of(item)}" in item.keywords for item in session.items if "case" in item.name)
+
+
+def test_the_defaults_are_2_ranks_60_seconds_and_no_start_ahead(tmp_path):
+    write(tmp_path, test_it="def test_it(comm): pass\ndef test_plain(): pass")
+    session = collect(tmp_path)
+    assert names(session) == ["test_plain", "test_it[np2]"] and time_limit_s(session.items[0]) == 60
+    assert session.config.getini("ranks_ahead") is False
+
+
+def test_the_mark_timeout_overrides_the_setting_and_0_is_no_limit(tmp_path):
+    marks = ["skip", "timeout(0.5)", "timeout(timeout=300)", "timeout(0)"]
+    tests = "".join(f"\n@pytest.mark.{mark}\ndef test_{n}(): pass" for n, mark in enumerate(marks))
+    write(tmp_path, test_it=f"import pytest{tests}")
+    *limits_s, none_s = map(time_limit_s, collect(tmp_path, "--strict-markers", "-o", "ranks_timeout=1.5").items)
+    assert limits_s == [1.5, 0.5, 300] and YEAR_S / 52 < none_s < 3 * YEAR_S  # some systems' timers take no more
+    assert [*map(time_limit_s, collect(tmp_path, "-o", "ranks_timeout=0").items)] == [none_s, 0.5, 300, none_s]
+
+
+@pytest.mark.parametrize("given", [(), (0,), (2, -1), ("two",), ([2, 3],)], ids=str)
+def test_counts_that_are_no_positive_numbers_are_refused(given):
+    with pytest.raises(pytest.UsageError, match="ranks takes numbers of ranks") as caught:
+        counts(SimpleNamespace(getini=lambda _: "2"), pytest.mark.ranks(*given).mark)
+    assert str(caught.value).endswith(f"got {given or 'nothing'}")
+
+
+@pytest.mark.parametrize(
+    ("jobs", "ahead", "error"),
+    [
+        ("2", "false", "ranks_jobs = 2 requires ranks_ahead = true"),
+        ("0", "true", "ranks_jobs must be a positive integer, got '0'"),
+        ("auto", "true", "ranks_jobs must be a positive integer, got 'auto'"),
+    ],
+)
+def test_ranks_jobs_that_cannot_be_honoured_is_refused(tmp_path, jobs, ahead, error):
+    write(tmp_path, test_it="def test_it(comm): pass")
+    done = run_here(tmp_path, "--collect-only", "-o", f"ranks_jobs={jobs}", "-o", f"ranks_ahead={ahead}")
+    assert done.status == pytest.ExitCode.USAGE_ERROR and f"ERROR: {error}\n" in done.output
+
+
+def test_a_missing_launcher_is_a_usage_error_only_if_a_selected_test_needs_it(tmp_path, monkeypatch):
+    write(tmp_path, test_it="def test_ranked(comm): pass\ndef test_plain(): pass")
+    monkeypatch.setenv("MPIEXEC", "nothere --fast")
+    done = run_here(tmp_path)
+    assert done.status == pytest.ExitCode.USAGE_ERROR and not done.verdicts
+    assert "ERROR: MPIEXEC=nothere --fast names a launcher that is not here: nothere\n" in done.output
+    assert run_here(tmp_path, "-k", "plain").status == pytest.ExitCode.OK
+    assert run_here(tmp_path, "-k", "neither").status == pytest.ExitCode.NO_TESTS_COLLECTED
+
+
+def test_a_request_for_ranks_that_collection_did_not_see_fails_its_test(tmp_path):
+    conftest = "import pytest\ndef pytest_collection_modifyitems(items): items[0].add_marker(pytest.mark.ranks(2, 3))"
+    tests = """
+import pytest
+def test_by_hook(): open("ran", "w").close()
+@pytest.mark.parametrize("n", [1, pytest.param(2, marks=pytest.mark.ranks(1))])
+def test_parameter(n): pass
+@pytest.fixture
+def marks(request):
+    request.applymarker(pytest.mark.ranks(2))
+def test_by_fixture(marks): pass
+def test_dynamic(request):
+    request.getfixturevalue("comm")
+"""
+    write(tmp_path, conftest=conftest, test_it=tests)
+    done = run_here(tmp_path)
+    failed = dict.fromkeys(["test_by_hook", "test_parameter[2]", "test_by_fixture", "test_dynamic"], "failed")
+    assert (done.status, done.verdicts) == (1, {"test_parameter[1]": "passed", **failed})
+    assert "test_by_hook cannot run on 2 or 3 ranks" in done.output and not (tmp_path / "ran").exists()
+    assert "test_dynamic is not known to need ranks" in done.output
+
+
+@pytest.mark.parametrize("order", [("other", "hpcdl_pytest"), ("hpcdl_pytest", "other")], ids=["before", "after"])
+def test_another_plugin_keeps_its_fixture_its_mark_and_its_ini_key(tmp_path, order):
+    other = """
+import pytest
+def pytest_addoption(parser):
+    parser.addini("ranks", "", "linelist", ["theirs"])
+def pytest_configure(config):
+    config.addinivalue_line("markers", "ranks(name): of a league")
+@pytest.fixture(name="comm", scope="session")
+def their_fixture():
+    return "theirs"
+"""
+    tests = """
+import pytest
+def test_fixture(comm, pytestconfig):
+    assert comm == "theirs" and pytestconfig.getini("ranks") == ["theirs"]
+@pytest.mark.ranks(2)
+def test_mark_and_fixture(comm): pass
+"""
+    write(tmp_path, other=other, test_it=tests)
+    done = run_here(tmp_path, load=order)
+    assert done.verdicts == {"test_fixture": "passed", "test_mark_and_fixture": "passed"}, done.output
+
+
+@pytest.mark.parametrize("line", ["ranks", "ranks: of a league", "ranks (name): of a league"])
+def test_a_mark_that_the_project_has_registered_starts_ranks_only_with_numbers(tmp_path, line):
+    tests = """
+import pytest
+@pytest.mark.ranks(1, "gold")
+def test_word(): pass
+@pytest.mark.ranks
+def test_bare(): pass
+@pytest.mark.ranks(3)
+def test_number(): pass
+@pytest.mark.ranks(3)
+def test_our_fixture(comm): pass
+"""
+    write(tmp_path, test_it=tests)
+    found = names(collect(tmp_path, "-o", f"markers={line}"))
+    assert found == ["test_word", "test_bare", "test_number[np3]", "test_our_fixture[np3]"]
+
+
+def test_a_mark_without_numbers_is_an_error_unless_the_project_has_registered_it(tmp_path):
+    write(tmp_path, test_it="import pytest\n@pytest.mark.ranks('gold')\ndef test_it(): pass")
+    done = run_here(tmp_path, "-o", "markers=ranks_first: another mark\nslow: needs many ranks")
+    assert done.status != 0 and "ranks takes numbers of ranks" in done.output
+
+
+def test_with_a_fixture_comm_of_the_project_only_the_mark_starts_ranks(tmp_path):
+    tests = "import pytest\ndef test_plain(comm): pass\n@pytest.mark.ranks(3)\ndef test_marked(comm): pass"
+    write(tmp_path, test_it=tests, conftest="import pytest\n@pytest.fixture\ndef comm(): pass")
+    assert names(collect(tmp_path)) == ["test_plain", "test_marked[np3]"]
+
+
+def test_only_a_fixture_named_comm_replaces_ours(tmp_path):
+    write(tmp_path, test_it="def test_it(comm): pass", other="def comm(): pass")
+    assert names(collect(tmp_path, plugins=[Provider()])) == ["test_it"]
+    assert names(collect(tmp_path, load=["other", "hpcdl_pytest"])) == ["test_it[np2]"]
+
+
+def test_a_fixture_of_a_plugin_object_is_refused_for_tests_on_ranks_only(tmp_path, monkeypatch):
+    class Local:
+        @pytest.fixture
+        def count(self):  # which is also a method of every plugin's name
+            return 1
+
+    fixture = "import pytest\n@pytest.fixture\ndef count(): pass"
+    write(tmp_path, test_it="def test_plain(count): pass\ndef test_ranked(comm, count): pass", by_name=fixture)
+    module, main = ModuleType("module"), ModuleType("__main__")
+    module.count = main.count = pytest.fixture(name="count")(lambda: 1)
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    for plugin in (Local(), main):
+        done = run_here(tmp_path, "--collect-only", plugins=[plugin])
+        assert done.status == pytest.ExitCode.USAGE_ERROR
+        assert "test_ranked[np2] runs on ranks, which cannot get the fixture 'count'" in done.output
+    assert len(collect(tmp_path, plugins=["by_name", module]).items) == 2
+
+
+@pytest.mark.parametrize("name", ["PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", FOLDER])
+def test_each_launchers_variable_makes_a_rank_and_a_batch_script_is_none(monkeypatch, name):
+    with monkeypatch.context() as patch:
+        patch.setenv("SLURM_PROCID", "0")
+        assert not hpcdl_pytest.is_rank()
+        patch.setenv(name, "0")
+        assert hpcdl_pytest.is_rank()
+
+
+BROKEN = "import absent\n"
+SKIPPED = "import pytest\npytest.importorskip('absent')\n"
+TAKES_COMM = "def test_it(\n    x, comm\n): pass\n"
+NEEDS_MPI = {
+    "mark": {"test_it": f"{BROKEN}pytestmark = pytest.mark.ranks(2)"},
+    "fixture": {"test_it": BROKEN + TAKES_COMM},
+    "skipped": {"test_it": SKIPPED + TAKES_COMM},
+    "conftest above": {"test_it": BROKEN, "../conftest": "def folder(comm): pass"},
+    "broken conftest": {"conftest": BROKEN, "deeper/test_it": TAKES_COMM},
+    "broken without mpi4py": {"test_it": BROKEN + TAKES_COMM},
+}
+NEEDS_NO_MPI = {
+    "similar words": {"test_it": f"{BROKEN}@pytest.mark.ranks_first\ndef test_it(command, telecomm): comm = 1"},
+    "their fixture": {"test_it": BROKEN + TAKES_COMM},
+    "skipped without mpi4py": {"test_it": SKIPPED + TAKES_COMM},
+    "readable": {"test_it": "def helper(comm): pass"},
+    "no rank": {"test_it": BROKEN + TAKES_COMM},
+}
+
+
+@pytest.mark.parametrize("case", [*NEEDS_MPI, *NEEDS_NO_MPI])
+def test_a_rank_that_cannot_collect_a_file_starts_mpi_only_if_the_others_may_wait_for_it(tmp_path, monkeypatch, case):
+    (tmp_path / "folder/deeper").mkdir(parents=True)
+    write(tmp_path / "folder", **(NEEDS_MPI | NEEDS_NO_MPI)[case])
+    with monkeypatch.context() as patch:
+        patch.setattr(hpcdl_pytest, "role", start := Mock())
+        if case != "no rank":
+            patch.setenv("PMI_RANK", "0")
+        if "without mpi4py" in case:
+            patch.setitem(sys.modules, "mpi4py", None)
+        run_here(tmp_path, plugins=[Provider()] if case == "their fixture" else [])
+    assert start.called == (case in NEEDS_MPI)
+
+
+def test_a_rank_that_needs_no_others_prints_all_its_output_in_order(tmp_path, monkeypatch):
+    write(tmp_path, test_it="def test_it(): print('running')", controller="def pytest_collection(): return True")
+    with monkeypatch.context() as patch:
+        patch.setenv("PMI_RANK", "1")
+        output = run_here(tmp_path, "-s").output
+        uncollected = run_here(tmp_path, "-p", "controller").output  # as the controller of pytest-xdist
+        assert run_here(tmp_path, "-p", "no:terminal").status == 0
+    assert output.count("session starts") == 1
+    assert output.index("session starts") < output.index("running") < output.index("1 passed")
+    assert "session starts" in uncollected

@@ -1,0 +1,184 @@
+"""When the pytest that a user runs starts and ends its jobs. A shell script stands in for mpiexec and its ranks."""
+
+import subprocess
+import sys
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from limits import HANG_S
+from testing.projects import run_here, use_launcher, write
+
+import hpcdl_pytest_marks
+from hpcdl.testing import starter
+from hpcdl.testing.asked import all_stacks
+
+TESTS = """
+import pytest
+def test_first(): pass
+def test_second(): open("go", "w").close()
+@pytest.mark.ranks(1, 2, 3)
+@pytest.mark.parametrize("n", [1, 2])
+def test_ranked(n): pass
+"""
+WAITING = "until [ -e go ]; do sleep 0.02; done"
+AHEAD = ["-o", "ranks_ahead=true"]
+
+
+class Watcher:
+    """A plugin that records the jobs, and which had been launched when each test began."""
+
+    def __init__(self):
+        self.jobs, self.before, self.is_worker = [], {}, False
+
+    def sizes(self):
+        return [int(job.args[3]) for job in self.jobs]
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_configure(self, config):
+        if self.is_worker:
+            config.workerinput = {}
+
+    def pytest_runtest_logstart(self, nodeid):
+        self.before[nodeid.partition("::")[2]] = self.sizes()
+
+
+@pytest.fixture
+def watcher(monkeypatch):
+    found, start = Watcher(), subprocess.Popen.__init__
+
+    def record(process, *arguments, **options):
+        start(process, *arguments, **options)
+        if process.args[0] == "sh":
+            found.jobs.append(process)
+
+    monkeypatch.setattr(subprocess.Popen, "__init__", record)
+    return found
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, watcher):
+    def run(script, *words, tests=TESTS):
+        write(tmp_path, test_it=tests)
+        use_launcher(tmp_path, monkeypatch, script)
+        return run_here(tmp_path, *words, plugins=[watcher])
+
+    return run
+
+
+def test_a_job_that_dies_at_its_start_fails_all_its_tests_with_the_end_of_its_output(run, watcher):
+    done = run(r"echo beginning; seq 10000; printf 'odd \377 byte\n'; echo reason $2 >&2; exit 7")
+    assert done.status == 1 and watcher.sizes() == [1, 2, 3] and watcher.before["test_second"] == []
+    for name, size in [(f"test_ranked[{n}-np{size}]", size) for n in (1, 2) for size in (1, 2, 3)]:
+        text = done.texts[name]
+        assert done.verdicts[name] == "failed" and "beginning" not in text
+        assert text.startswith(f"The {size} ranks ended before this test began, with status 7.")
+        assert "\n9800\n" in text and f"odd \ufffd byte\nreason {size}" in text
+    assert "6 failed, 2 passed in" in done.output
+
+
+def test_a_job_that_never_begins_a_test_is_killed(run, monkeypatch):
+    assert starter.START_LIMIT_S > hpcdl_pytest_marks.START_LIMIT_S >= 60  # the ranks dump their stacks first
+    monkeypatch.setattr(starter, "START_LIMIT_S", 0.05)
+    done = run("exec sleep 100000", "-k", "1-np2", "-o", "ranks_timeout=0")
+    assert done.status == 1 and "before this test began, with status -15" in done.texts["test_ranked[1-np2]"]
+
+
+@pytest.mark.parametrize(
+    ("words", "early"),
+    [(AHEAD, [1]), ([*AHEAD, "-o", "ranks_jobs=2"], [1, 2]), ([*AHEAD, "-s"], [])],
+    ids=["one", "two", "uncaptured"],
+)
+def test_ranks_jobs_is_how_many_jobs_start_ahead(run, watcher, words, early):
+    run(WAITING, *words)
+    assert watcher.before["test_first"] == watcher.before["test_second"] == early
+    assert watcher.sizes() == [1, 2, 3]
+
+
+def test_a_job_that_has_ended_makes_room_for_the_next(run, watcher):
+    watcher.pytest_runtest_call = lambda: watcher.jobs[0].wait(HANG_S)
+    run(f'[ "$2" = 1 ] || {WAITING}', *AHEAD)
+    assert watcher.before["test_second"] == [1, 2]
+
+
+def test_a_worker_of_xdist_starts_a_job_for_each_test_and_none_ahead(run, watcher, tmp_path):
+    watcher.is_worker = True
+    run("ls .pytest_cache/d/ranks | wc -l >> folders", *AHEAD, "-k", "not np3")
+    assert watcher.before["test_second"] == [] and watcher.sizes() == [1, 1, 2, 2]
+    assert (tmp_path / "folders").read_text().split() == ["1"] * 4
+
+
+def test_no_job_and_no_folder_outlive_a_run_that_stops_early(run, watcher, tmp_path):
+    watcher.pytest_runtest_call = lambda: pytest.fail("stop")
+    done = run("exec sleep 100000", *AHEAD, "-o", "ranks_jobs=2", "-x")
+    statuses = [job.poll() for job in watcher.jobs]
+    for job in watcher.jobs:
+        job.kill()
+    assert done.verdicts == {"test_first": "failed"} and statuses == [-15, -15]
+    assert not [*(tmp_path / ".pytest_cache/d/ranks").iterdir()]
+
+
+def test_jobs_start_without_pytests_cache_and_write_to_the_terminal_with_s(run, capfd):
+    done = run("echo out; echo err >&2; exit 7", "-p", "no:cacheprovider", "-s", "-k", "1-np2")
+    assert capfd.readouterr() == ("out\n", "err\n") and "with status 7" in done.texts["test_ranked[1-np2]"]
+
+
+def test_ranks_import_only_the_files_of_their_own_tests(run, watcher, tmp_path):
+    write(tmp_path, test_plain="def test_plain(): pass", test_more="def test_more(comm): pass")
+    run("", "-k", "not np3")
+    files = [[word.rpartition("/")[2] for word in job.args if word.endswith(".py")] for job in watcher.jobs]
+    assert files == [["test_it.py"], ["test_it.py", "test_more.py"]]
+
+
+@pytest.mark.parametrize("last", ["pass", "request.addfinalizer(lambda: 1 / 0)"], ids=["passes", "teardown fails"])
+def test_ordinary_tests_share_their_fixtures_which_are_torn_down_before_ranks_start(run, tmp_path, last):
+    tests = f"""
+import os, pytest
+@pytest.fixture(scope="session", autouse=True)
+def resource():
+    os.system("echo up >> events")
+    yield
+    os.system("echo down >> events")
+def test_ranked(comm): pass
+def test_first(): pass
+def test_last(request): {last}
+"""
+    run("echo ranks >> events", tests=tests)
+    assert (tmp_path / "events").read_text().split() == ["up", "down", "ranks"]
+
+
+def test_starting_ranks_ahead_does_not_scan_all_cases_before_each_test(run, monkeypatch):
+    calls, ranks_of = [], starter.ranks_of
+    monkeypatch.setattr(starter, "ranks_of", lambda item: calls.append(item) or ranks_of(item))
+    tests = "import pytest\n@pytest.mark.parametrize('n', range(40))\ndef test_plain(n): pass\ndef test_it(comm): pass"
+    assert len(run("", *AHEAD, tests=tests).verdicts) == 41 and len(calls) < 20 * 40
+
+
+def test_ranks_are_measured_with_the_settings_of_the_running_coverage(run, watcher, tmp_path, monkeypatch):
+    settings = {"source": ["a", "b"], "omit": ["c"], "include": ["d"], "data_file": "e", "branch": True}
+    current = Mock(get_option=lambda name: settings[name.removeprefix("run:")], config=Mock(config_file="my.rc"))
+    monkeypatch.setitem(sys.modules, "coverage", SimpleNamespace(Coverage=SimpleNamespace(current=lambda: current)))
+    launch = partial(run, "", "-k", "1-np2")
+    launch()
+    settings.update(source=None, omit=[], include=[], branch=False)
+    current.config.config_file = None
+    launch()
+    current = None
+    launch()
+    full, least, none = ({*job.args[5 : job.args.index("pytest") - 1]} for job in watcher.jobs)
+    assert not none and least == {"-m", "coverage", "run", "--parallel-mode", "--data-file=e"}
+    assert full == least | {"--branch", f"--rcfile={tmp_path}/my.rc", "--source=a,b", "--omit=c", "--include=d"}
+
+
+def test_stacks_are_shown_by_rank_without_pytests_frames_and_idle_threads(tmp_path):
+    def thread(name, *files):
+        return "".join([f"Thread {name}:\n", *(f'  File "{file}", line 1 in f\n' for file in files)])
+
+    pytests = ["/a/pluggy/b.py", "/a/_pytest/b.py", "/a/pytest/__main__.py", "<frozen runpy>"]
+    idle, busy = thread("idle", "/a/threading.py"), thread("busy", "/my.py", "/a/threading.py")
+    (tmp_path / "stacks-10").write_text(thread("ten", "/test_it.py"))
+    (tmp_path / "stacks-2").write_text("\n".join([idle, busy, thread("main", "/test_it.py", *pytests)]))
+    (tmp_path / "stacks-0").touch()
+    expected = f"Rank 2 was here:\n{busy}\n{thread('main', '/test_it.py')}\n"
+    assert all_stacks(tmp_path) == f"{expected}Rank 10 was here:\n{thread('ten', '/test_it.py')}\n"
