@@ -1,17 +1,10 @@
-"""A line for each of two ranks, and an option of the project's own."""
-
-import pytest
-from mpi4py import MPI
+"""A line for each of two ranks, and one that none of them runs."""
 
 
-@pytest.mark.ranks(2)
-def test_both_ranks_are_measured(comm: MPI.Intracomm) -> None:
+def test_both_ranks_are_measured(comm):
     if comm.rank == 0:
         assert comm.rank == 0
-    else:
+    elif comm.rank == 1:
         assert comm.rank == 1
-
-
-@pytest.mark.ranks(2)
-def test_the_options_reach_the_ranks(comm: MPI.Intracomm, pytestconfig: pytest.Config) -> None:
-    assert pytestconfig.getoption("colour") == "green"
+    else:
+        raise AssertionError
