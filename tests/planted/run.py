@@ -1,4 +1,4 @@
-"""Plant each fault of faults.py in a copy of the repository, and tell which test notices: as a table of Markdown.
+"""Plant each fault of this folder in a copy of the repository, and tell which test notices: as a table of Markdown.
 
 A fault's test files run one after the other as `make test` runs them; if all pass, as CI does, and then with their
 exhaustive cases. The exit status is 1 if CI misses a fault that is not known for that, or if one no longer applies.
@@ -20,11 +20,14 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from planted import writers
+from planted.backend_faults import BACKEND
 from planted.faults import FAULTS, Fault
+from planted.plugin_faults import PLUGIN
 from planted.waits import WAITS
 from startup import one_session
 from startup.fork_server import serving
 
+MUTANTS = FAULTS + BACKEND + PLUGIN
 WAYS = {"make test": "quick", "CI": "thorough", "make test-all": "exhaustive"}
 PYTEST = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line"]
 STARTUP = Path(__file__).resolve().parents[1] / "startup"
@@ -40,11 +43,11 @@ def main() -> int:
     parser.add_argument("--sound", action="store_true", help="first run the files without a fault: they must pass")
     parser.add_argument("--waits", action="store_true", help="plant those of waits.py, on the emulated GPUs")
     given = parser.parse_args()
-    stale = [fault.name for fault in FAULTS + WAITS if not applies(fault, given.tree)]
+    stale = [fault.name for fault in MUTANTS + WAITS if not applies(fault, given.tree)]
     stale += [name for name, row in writers.PLANTED.items() if not writers.applies(*row[:4])]
     complaints = "".join(f"no longer applies: {name}\n" for name in stale)
     print(complaints, end="", flush=True)
-    faults = enumerate(WAITS if given.waits else FAULTS, 1)
+    faults = enumerate(WAITS if given.waits else MUTANTS, 1)
     chosen = {n: fault for n, fault in faults if is_wanted(n, fault, given.faults) and fault.name not in stale}
     with tempfile.TemporaryDirectory(prefix="planted-") as name, ExitStack() as stack:
         os.environ["PYTHONPATH"] = str(STARTUP)
