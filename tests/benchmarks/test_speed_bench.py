@@ -38,7 +38,8 @@ def test_one_wrong_element_is_noticed(factor: float) -> None:
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.thorough(but="np3")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_every_row_passes_its_check() -> None:
     from benchmarks.speed import map as speed_map
 

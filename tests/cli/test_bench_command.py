@@ -128,6 +128,7 @@ def test_what_is_hopeless_is_measured_once(comm: Any) -> None:
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_the_table_says_where_it_was_made_and_has_a_line_a_result(bench: Bench) -> None:
     done = bench("--min", "8", "--max", "64KiB", "--factor", "64", "--algorithms", "ring,auto,native")
     lines = done.stdout.splitlines()
@@ -145,6 +146,7 @@ def test_the_table_says_where_it_was_made_and_has_a_line_a_result(bench: Bench) 
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_times_bandwidths_and_ratios_are_consistent(bench: Bench) -> None:
     given = ("--max", "1KiB", "--factor", "64", "--algorithms", "ring,native,shared", "--buffers", "both")
     done = bench(*given, "--format", "json", "--form", "call", "--dtype", "float64")
@@ -168,6 +170,7 @@ def test_times_bandwidths_and_ratios_are_consistent(bench: Bench) -> None:
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_csv_has_a_line_a_result_under_the_names(bench: Bench, folder: Path) -> None:
     given = ("--min", "12", "--max", "12", "--algorithms", "native", "--op", "max", "--dtype", "int32")
     done = bench(*given, "--format", "csv", "--output", folder / "results.csv")
@@ -201,6 +204,7 @@ def test_a_competitor_that_is_wrong_is_told_with_status_1(bench: Bench, monkeypa
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_what_cannot_begin_is_said_once_with_status_2(bench: Bench) -> None:
     for words, complaint in {
         "--min 5x": "argument --min: expected a size such as 64, 256KiB or 25MB",
@@ -243,6 +247,7 @@ def test_cores_are_written_as_ranges() -> None:
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("flag", ["--in-place", "--out-of-place"])
+@pytest.mark.thorough
 def test_the_place_and_the_rounds_are_those_asked_for(bench: Bench, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
     seen, real = set(), hpcdl.plan_allreduce
     monkeypatch.setattr(hpcdl, "plan_allreduce", lambda *args, **how: seen.add("out" in how) or real(*args, **how))

@@ -61,6 +61,7 @@ def test_old_options_set_what_todays_do_and_stay_out_of_the_help(old, new, capsy
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("dtype", ["bool", "complex64"])
+@pytest.mark.thorough
 def test_every_numpy_type_can_be_tuned(command, comm, folder, dtype):
     done = command("tune", "--dtype", dtype, "--max", "8", "--budget", "0.01", "--output", folder / "table.json")
     comm.Barrier()

@@ -121,6 +121,7 @@ def selftest(command: Command, monkeypatch: pytest.MonkeyPatch) -> Command:
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_the_table_counts_by_algorithm_and_type_once_for_all_ranks(selftest: Command) -> None:
     for layout, algorithm in (("contiguous", "native"), ("torch", "ring")):
         if layout == "torch":
@@ -181,6 +182,7 @@ def planted(what: str, real: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_a_planted_mistake_is_found_and_named(selftest: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     for what, name, words, problem in (
         ("one more", "allreduce", "ring,float32,sum,contiguous,9,plain", " (1 of 9 are wrong)"),

@@ -61,6 +61,7 @@ def place(call: Callable[[], object]) -> str:
 
 @pytest.mark.parametrize("shared", [True, False])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="True")
 def test_who_does_not_come_is_named_once_with_his_last_operation_and_place_and_all_goes_on(
     shared: bool, comm: MPI.Intracomm, said: Said, monkeypatch: pytest.MonkeyPatch
 ) -> None:

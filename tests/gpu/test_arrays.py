@@ -26,6 +26,7 @@ from hpcdl.runtime.device.kernels import Kernels
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(but="cupy-np3")
 def test_every_two_circumstances_meet_on_the_device(
     comm: MPI.Intracomm, library: Library, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +179,7 @@ def test_a_read_only_array_is_accepted_wherever_it_is_only_read(
         hpcdl.allreduce(cupy.asarray(host), comm, out=x)
 
 
+@pytest.mark.exhaustive(only="cupy")
 def test_the_selftest_is_right_about_device_arrays(
     library: Library, command: Callable[..., CompletedProcess[str]]
 ) -> None:

@@ -96,6 +96,7 @@ def outcome(call, rank, device, kind="float32", finish=wait):
 
 
 @pytest.mark.parametrize(("kind", "finish"), [*zip(KINDS, (through_futures, wait, wait), strict=True)], ids=[*KINDS])
+@pytest.mark.exhaustive(only=["default-float32", "side-transposed integers"])
 def test_every_call_gives_the_cpus_result(world, comm, gpu, stream, kind, finish):
     for name, call in calls(world, comm.rank).items():
         if kind != "uint16" or name.startswith(MOVING):

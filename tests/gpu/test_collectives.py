@@ -69,6 +69,7 @@ def compare(comm, library, rows, dtype):
     [(5, "default", "mpi"), (5, "side", "nccl"), (9001, "default", "nccl"), (9001, "side", "mpi")],
     indirect=["library_stream", "transport"],
 )
+@pytest.mark.exhaustive(only=["cupy", "9001-default-nccl"])
 def test_on_the_default_stream_and_on_another(comm, library, library_stream, transport, rows):
     for dtype in ("float32", "float16" if library.name == "cupy" else "bfloat16"):
         compare(comm, library, rows, dtype)
@@ -76,6 +77,7 @@ def test_on_the_default_stream_and_on_another(comm, library, library_stream, tra
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("rows", "transport"), [(5, "mpi"), (9001, "mpi"), (101, "nccl")], indirect=["transport"])
+@pytest.mark.exhaustive(but=["5-mpi", "torch-101-nccl"])
 def test_on_three_ranks(comm, library, transport, rows):
     with library.stream():
         for dtype in ("float32", "float16"):

@@ -94,6 +94,7 @@ def test_dgc_with_lars_steps_as_on_the_cpu(comm, gpu, stream):
     assert_same(trained(gpu), trained(CPU), "dgc", ROUNDING)
 
 
+@pytest.mark.exhaustive(only="side")
 def test_gradients_are_the_cpus_under_torchs_wrapper(comm, folder, gpu, stream):
     store = dist.FileStore(str(folder / "store"), comm.size)
     dist.init_process_group(
@@ -130,6 +131,7 @@ def test_the_default_device_may_be_a_gpu(comm, gpu):
 
 
 @every_method
+@pytest.mark.exhaustive(but=["randomk", "powersgd", "fp16", "bf16"])
 def test_a_state_resumes_on_any_device(comm, folder, gpu, name):
     for first in (CPU, gpu):
         wrapped, compression = compressed(comm, name, first)

@@ -46,6 +46,7 @@ def through_host(fakecuda, comm, x, **options):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(but="np3")
 def test_sums_are_right(comm, cupy):
     assert is_right(cupy, comm, SEGMENTS, "i", algorithm="ring")
     for algorithm in collectives.names(comm.size):

@@ -103,6 +103,7 @@ def loop_over_ranks(terms, op):
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("extent", ["sample", pytest.param("all", marks=pytest.mark.exhaustive)])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only=["cupy", "nccl"])
 def test_nothing_is_allocated_after_the_check(comm, library, route, monkeypatch, extent):
     """Every algorithm meets every collective. "all" has every type with every operation; each compiles a kernel."""
     if route == "ipc" and library.name != "cupy":
@@ -150,11 +151,12 @@ def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_c
 
 
 @pytest.mark.ranks(4)
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("algorithm", "by_nccl", "kernels"),
     [("ring", False, 6), ("halving", False, 6), ("binary_blocks", False, 6), ("auto", False, 2), ("auto", True, 1)],
 )
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only="ring-False-6")
 def test_each_addition_is_one_kernel(comm, cupy, fakecuda, nccl, monkeypatch, algorithm, by_nccl, kernels):
     """The messages are scaled: 400 KiB stand for 25 MiB."""
     monkeypatch.setattr(settings, "NCCL", by_nccl)
@@ -269,6 +271,7 @@ def test_more_terms_than_a_kernel_takes_are_added_in_the_same_order(comm, cupy, 
 
 @pytest.mark.ranks(3)
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="mpi")
 def test_cupys_bfloat16_is_rounded_once_and_moved_whole(comm, cupy, transport):
     bfloat16 = numpy_type("bfloat16")
     for n in (12, 120_000):  # eighths, whose float32 sums are exact in any order

@@ -41,6 +41,7 @@ def trained(comm, mode, device, epochs=2, **options):
 
 
 @every_mode
+@pytest.mark.exhaustive(but=["parameter-server", "backup-workers"])
 def test_a_mode_trains_the_cpus_model_and_resumes_on_either_device(comm, folder, gpu, mode):
     expected = trained(comm, mode, "cpu")
     for first, then in (("cpu", "cuda"), ("cuda", "cpu")):
@@ -50,6 +51,7 @@ def test_a_mode_trains_the_cpus_model_and_resumes_on_either_device(comm, folder,
 
 
 @every_mode
+@pytest.mark.exhaustive(only=["local", "elastic", "gossip", "diloco"])
 def test_so_it_does_with_compressed_updates(comm, folder, gpu, mode):
     mode = replace(mode, compress=config.TopKConfig(density=0.2))
     expected = trained(comm, mode, "cpu")

@@ -106,6 +106,7 @@ def calls_of(run, monkeypatch):
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("nodes", ["4", "2+2"])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="cupy")
 def test_a_planned_sum_stays_on_the_gpus_and_takes_few_calls(comm, library, emulator, nccl, nodes, monkeypatch):
     """The stripes are scaled: 256 KiB stand for 256 MiB, and 4 MiB for any greater length."""
     monkeypatch.setattr(rounds, "STRIPE_BYTES", 256 << 10)
@@ -145,6 +146,7 @@ def test_plans_share_their_scratch_and_communicators_their_connection(comm, libr
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.exhaustive(only="cupy")
 def test_the_bits_are_the_hosts_on_every_route(comm, library, nccl, monkeypatch):
     monkeypatch.setattr(rounds, "STRIPE_BYTES", 50_000)
     values = np.random.default_rng(comm.rank).standard_normal(70_001)
@@ -387,6 +389,7 @@ def test_a_job_can_insist_on_nccl(comm, library, nccl, fresh, monkeypatch):
 
 
 @pytest.mark.parametrize(("slowdown", "setting"), [(1, None), (100, None), (100, True)])
+@pytest.mark.exhaustive(but="1-None")
 def test_a_slow_nccl_between_nodes_is_named_and_avoided(comm, gpu, nccl, fresh, monkeypatch, slowdown, setting):
     """The factor leaves room for a busy machine. The next test has the threshold."""
     import torch
@@ -521,6 +524,7 @@ def test_a_launch_does_not_use_a_communicator_that_was_freed_meanwhile(comm, lib
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("n", [0, 2, 3000, 3001])
+@pytest.mark.exhaustive(but=["0", "torch"])
 def test_nccls_own_collectives_give_the_hosts_results(comm, library, nccl, n):
     cases = [("allreduce", op, "float32") for op in ("sum", "mean", "min", "max", "prod")]
     cases += [("allreduce", "sum", dtype) for dtype in ("float16", "int64", "complex64")]

@@ -56,6 +56,7 @@ def staged():
     ("n", "transport"), [(SHORT, "mpi"), (LONG, "mpi"), (LONG, "nccl"), (SEGMENTS, "mpi")], indirect=["transport"]
 )
 @pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.exhaustive(but=["1000-mpi", "100003-mpi", "100003-nccl", "torch-default-True"])
 def test_a_call_comes_between_earlier_and_later_kernels(comm, library, library_stream, transport, n, ordered):
     for form in ("plain", "i", "plan") if n < SEGMENTS else ("plain",):
         x = filled_late(library, numbers(n, comm.rank))
@@ -74,6 +75,7 @@ def test_a_result_is_complete_for_every_stream(comm, library, transport, n):
 
 
 @pytest.mark.parametrize("n", [SHORT, LONG, SEGMENTS])
+@pytest.mark.exhaustive(only="7340032")
 def test_calls_in_a_row_do_not_overwrite_what_is_yet_to_be_uploaded(comm, library, n):
     arrays = [filled_late(library, numbers(n, number + comm.rank)) for number in range(3)]
     with stream_ordered():
@@ -258,6 +260,7 @@ def test_the_host_never_waits_for_the_compute_stream(comm, gpu, stream, torchdev
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="cupy-np3")
 def test_a_short_staged_call_costs_one_host_wait_and_no_kernel(comm, library, emulator, staged):
     arrays = [library.ones(SHORT) for _ in range(100)]
     before = emulator.counts()
@@ -318,6 +321,7 @@ def test_new_arrays_compile_nothing_and_tell_nobody(comm, library, monkeypatch):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(but="torch-np3")
 def test_many_started_plans_share_one_pool_and_end_in_any_order(comm, library):
     """Together they need several times the pool, and each rank starts and waits in an order of its own."""
     lengths, dice = [3 << 20] * 6 + [SHORT, LONG] * 2, random.Random(comm.rank)
@@ -337,6 +341,7 @@ def test_a_plan_that_its_peer_starts_later_does_not_block_another(comm, library)
     assert (read((early or first.start()).result()) == comm.size).all()
 
 
+@pytest.mark.exhaustive(only="cupy")
 def test_without_pinned_memory_calls_still_work(comm, library, staged, monkeypatch):
     def refuse(nbytes):
         raise MemoryError("locked memory is limited")

@@ -154,6 +154,7 @@ def test_a_learner_computes_in_its_precision(gpu, precision, dtype):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("stages", "parts"), [(2, 1), (1, 1), (1, 2)], ids=["stages", "replicas", "parts"])
+@pytest.mark.exhaustive(only="default-parts")
 def test_a_pipeline_has_the_cpus_gradients(comm, folder, gpu, stream, stages, parts):
     from hpcdl.torch.pipeline.stages import Pipeline, mesh_of, own
 

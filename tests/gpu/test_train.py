@@ -123,6 +123,7 @@ def test_a_training_gives_the_cpus_result(comm, gpu, stream, way):
 
 
 @pytest.mark.parametrize("way", ["plain", "fp16 topk", "powersgd", "same result"])
+@pytest.mark.exhaustive(but=["plain", "same result"])
 def test_a_training_resumes_on_any_device(comm, folder, gpu, way):
     for first, then in (("cpu", "cuda"), ("cuda", "cpu"), ("cuda", "cuda")):
         result(saved := trainer(comm, way, first), 1)

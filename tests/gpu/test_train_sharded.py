@@ -29,6 +29,7 @@ def world(comm, folder):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("shard", ["optimizer", "model"])
+@pytest.mark.exhaustive(only="model")
 def test_between_nodes_the_overlapped_run_has_the_cpus_model(comm, folder, gpu, world, shard):
     case = generate(0, batches="pair", batch_size=12, tied=True, dtype=torch.float32)
     with on_nodes(comm, "1+1") as apart:
@@ -38,6 +39,7 @@ def test_between_nodes_the_overlapped_run_has_the_cpus_model(comm, folder, gpu, 
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("shard", ["optimizer", "model"])
+@pytest.mark.exhaustive(only="model")
 def test_a_run_that_resumes_on_gpus_ends_with_the_cpus_model(comm, folder, gpu, world, shard):
     case = generate(0, batches="pair", batch_size=12, tied=True, clip_norm=0.3, dtype=torch.float32)
     expected = train(case.task(), comm, SyncConfig(), **case.options()).model

@@ -32,6 +32,7 @@ def world(comm, folder):
 @pytest.mark.parametrize(
     ("stages", "split", "precision"), [(2, 1, "fp32"), (2, 1, "fp16"), (1, 1, "fp32"), (1, 2, "fp32")]
 )
+@pytest.mark.exhaustive(but="1-1-fp32")
 def test_a_run_that_resumes_on_gpus_ends_with_the_cpus_model(comm, folder, gpu, world, stages, split, precision):
     built = []
 

@@ -39,6 +39,7 @@ def test_gatherv_and_scatterv(comm, library, library_stream, rows):
         assert same(*(hpcdl.waitall(results) if started else results))
 
 
+@pytest.mark.exhaustive(only="cupy")
 def test_logical_operations(comm, library):
     for op in ("land", "lor", "lxor"):
         pair = twins(library, (40_001,), "float32", comm.rank, transposed=False)

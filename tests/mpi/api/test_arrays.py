@@ -182,6 +182,7 @@ def test_a_conjugate_or_negative_view_counts_as_what_it_shows(comm: MPI.Intracom
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_16_bit_floats_are_added_in_float32_and_rounded_once(comm: MPI.Intracomm) -> None:
     for algorithm in (*collectives.names(3), "shared"):
         for dtype, values, small in (
@@ -199,6 +200,7 @@ def test_16_bit_floats_are_added_in_float32_and_rounded_once(comm: MPI.Intracomm
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_a_nan_reaches_every_rank(comm: MPI.Intracomm) -> None:
     for algorithm in (*collectives.names(3), "shared", "native"):
         for op in ("sum", "mean", "prod", "min", "max"):
@@ -220,6 +222,7 @@ def test_an_overflow_is_no_error_whatever_numpy_has_been_told(comm: MPI.Intracom
 
 
 @pytest.mark.ranks(3, 4, 7)
+@pytest.mark.thorough
 def test_the_bits_of_zeros_of_both_signs_are_the_same_on_all_ranks(comm: MPI.Intracomm) -> None:
     zeros = np.resize(np.array([0.0, -0.0]), 101) * (-1) ** comm.rank
     for name in (*collectives.names(comm.size), "shared", "native"):
@@ -229,7 +232,7 @@ def test_the_bits_of_zeros_of_both_signs_are_the_same_on_all_ranks(comm: MPI.Int
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.thorough(but="np3")
+@pytest.mark.thorough
 def test_messages_longer_than_the_limit_are_cut(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcdl.runtime.compile.messages.MESSAGE_BYTES", 1024)
     for name in collectives.names(comm.size):

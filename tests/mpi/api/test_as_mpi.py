@@ -30,6 +30,7 @@ def frozen(x):
 
 
 @NODES
+@pytest.mark.thorough
 def test_placeholders_off_the_root_are_ignored(comm, nodes):
     root, counts, displs = 1, [1, 2, 3], [0, 1, 3]
     is_root, whole = comm.rank == root, np.arange(6.0)
@@ -58,6 +59,7 @@ def test_placeholders_off_the_root_are_ignored(comm, nodes):
 
 @NODES
 @pytest.mark.parametrize("shape", [(3, 4), (6, 2), (2, 6), (3, 2, 2), (3,), (3, 0), (3, 50_000)], ids=str)
+@pytest.mark.thorough(but=["(2, 6)", "(3, 2, 2)", "(3,)", "(3, 0)-3"])
 def test_the_root_gathers_and_scatters_in_place(comm, nodes, shape):
     right = np.arange(float(np.prod(shape))).reshape(3, -1)
     with on_nodes(comm, nodes) as on:
@@ -115,6 +117,8 @@ class Immutable(bytes):
 
 
 @pytest.mark.parametrize("wrap", [OldDLPack, IgnoresVersion, NewDLPack])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="OldDLPack")
 def test_dlpack_of_any_version_is_read_and_written(comm, wrap):
     twos, placed = {"counts": [2, 2, 2]}, {"counts": [2, 2, 2], "displs": [4, 2, 0]}
     calls = [(name, 6, n, {}) for name in ("allreduce", "reduce", "broadcast", "scan", "exscan") for n in (6, None)]

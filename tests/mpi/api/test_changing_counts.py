@@ -125,6 +125,8 @@ def random_call(comm, seed, convert=lambda array: array):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="two nodes-np3")
 def test_random_calls_give_what_mpi_gives_and_compile_nothing(on):
     hpcdl.barrier(on)  # a non-blocking call takes no shortcut during the set-up
     for seed in range(200):
@@ -140,6 +142,8 @@ def test_random_calls_give_what_mpi_gives_and_compile_nothing(on):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough(but="np2")
+@pytest.mark.exhaustive(but=["one node-np2", "a node each-np2", "two nodes-np3"])
 def test_random_tensors_in_flight_together_give_what_mpi_gives_also_if_one_rank_cannot_take_the_shortcut(on):
     torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -207,6 +211,8 @@ def test_pieces_that_overlap_are_read_before_they_are_written(on, rows):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("rows", [2, 40_000])
+@pytest.mark.thorough(but="np2")
+@pytest.mark.exhaustive(but=["2-np2", "one node-40000-np2", "two nodes-40000"])
 def test_what_only_the_counts_reveal_is_one_error_on_all_ranks_and_changes_no_array(on, rows):
     size, odd = on.size, on.rank == on.size - 1
     x, out, even = np.ones(size * rows), np.zeros(size * rows), [rows] * size
@@ -244,6 +250,7 @@ def test_what_only_the_counts_reveal_is_one_error_on_all_ranks_and_changes_no_ar
 
 @needs_kernel
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_long_pieces_go_straight_to_each_rank_unless_that_would_reach_a_node_twice(comm):
     x = np.full(1_500_000, comm.rank, "f4")  # more than one message
     for nodes, compiled in (("1+1+1", []), ("1+2", ["allgatherv"])):

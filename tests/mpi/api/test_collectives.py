@@ -114,6 +114,7 @@ def test_what_is_no_intracommunicator_is_refused(comm: MPI.Intracomm) -> None:
     hpcdl.barrier(comm)
 
 
+@pytest.mark.thorough
 def test_the_bits_of_all_ranks_are_combined(comm: MPI.Intracomm) -> None:
     """By our names and by MPI's own, which stand for the usual operations too."""
     ops = {

@@ -14,6 +14,7 @@ import hpcdl
 @pytest.mark.parametrize(
     ("algorithm", "nodes"), [("auto", "3"), ("shared", "3"), ("stream", "3"), ("stream", "2+1"), ("stream", "1+1+1")]
 )
+@pytest.mark.thorough(but=["auto-3", "shared-3"])
 def test_a_sum_depends_on_neither_length_nor_place(comm, algorithm, nodes):
     generator = random.Random(algorithm + nodes)
     with on_nodes(comm, nodes) as placed:

@@ -17,6 +17,7 @@ from hpcdl import collectives
 from hpcdl.cli.selftest.cases import Case, Shelf, cases
 
 
+@pytest.mark.thorough(but="np2")
 @pytest.mark.exhaustive(but=["np2", "np3"])
 def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
     found = every_two(comm)
@@ -42,6 +43,7 @@ def test_every_two_circumstances_meet_on_nodes(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough
 def test_what_cannot_be_served_is_refused_on_all_ranks_for_every_reason(comm: MPI.Intracomm) -> None:
     here, first = here_on(comm), dict[str, Case]()
     for case in cases(here, []):
@@ -79,7 +81,8 @@ def check_reused(comm: MPI.Intracomm, algorithms: Sequence[str]) -> None:
 
 
 @pytest.mark.ranks(1, 2, 3, 4)
-@pytest.mark.exhaustive(only=["np1", "np4"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_plan_is_right_again_and_again(comm: MPI.Intracomm) -> None:
     check_reused(comm, [*collectives.names(comm.size), "native", "shared"])
     for nodes in SHAPES.get(comm.size, ())[-3:]:
@@ -116,7 +119,8 @@ def sums(comm: MPI.Intracomm, algorithms: Sequence[str]) -> dict[str, bytes]:
 
 
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.exhaustive(only="np4")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_the_bits_do_not_depend_on_the_pieces(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """On the wire, through the staging area and in place: pieces so short that there are many, or none at all."""
     able = {"": [*collectives.names(comm.size), "shared"]}

@@ -47,6 +47,7 @@ def algorithms(nodes, *others):
 
 
 @NODES
+@pytest.mark.thorough
 def test_scans_give_what_mpi_gives(comm, nodes):
     kinds = [(MPI.SUM, "float32", 5), (MPI.PROD, "int64", 0), (MPI.MAX, "float64", 1), (MPI.SUM, "int32", 300_001)]
     with on_nodes(comm, nodes) as on:
@@ -79,6 +80,7 @@ def test_a_scan_of_16_bit_floats_is_rounded_once_and_its_mean_is_a_running_one(c
 
 
 @NODES
+@pytest.mark.thorough
 def test_gatherv_and_scatterv_give_what_mpi_gives_whoever_knows_the_counts(comm, nodes):
     me, layouts = comm.rank, [([2, 0, 5], (3,)), ([0, 0, 0], ()), ([1, 40_000, 7], ()), ([1, 2, 1], (0,))]
     with on_nodes(comm, nodes) as on:
@@ -298,6 +300,7 @@ def test_the_root_of_a_broadcast_may_be_read_only(comm, folder, nodes):
 
 @NODES
 @pytest.mark.parametrize("dtype", [PARTICLE, "U3", "datetime64[s]", ">f4", "V200001"], ids=lambda each: str(each)[:9])
+@pytest.mark.thorough(only="V200001")
 def test_calls_that_only_move_bytes_take_any_type(comm, nodes, dtype):
     me, counts = comm.rank, [2, 0, 4]
     parts = [noise(rank, (6,), dtype) for rank in range(3)]

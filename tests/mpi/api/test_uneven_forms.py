@@ -40,6 +40,7 @@ def layouts(seed, like):
 
 @NODES
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.thorough(only="plan")
 def test_pieces_at_any_displacements_give_what_mpi_gives(comm, nodes, form):
     me = comm.rank
     with on_nodes(comm, nodes) as on:
@@ -158,6 +159,7 @@ def test_tensors_are_placed_and_autograd_learns_of_it(comm):
 
 
 @NODES
+@pytest.mark.thorough
 def test_one_ranks_mistake_is_the_same_error_on_all_and_changes_no_array(comm, nodes):
     x, whole, out, twos, displs = np.ones((2, 2)), np.ones((7, 2)), np.zeros((7, 2)), [2, 2, 2], [5, 0, 2]
     usual = {

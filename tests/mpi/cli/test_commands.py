@@ -61,6 +61,7 @@ def test_ranks_that_outnumber_the_cores_are_told_so_once(command: Command, words
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_what_tune_writes_is_what_explain_goes_by(
     command: Command, comm: MPI.Intracomm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

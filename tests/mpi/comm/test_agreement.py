@@ -101,6 +101,7 @@ def test_one_ranks_refusal_is_every_ranks(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize("shared", [True, False])
+@pytest.mark.thorough(but="True-np2")
 def test_ranks_that_wait_for_each_other_in_different_forms_all_get_the_same_table(
     shared: bool, comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def before_the_others(comm, start):
 
 @on_ranks
 @pytest.mark.parametrize("algorithm", ["auto", "by_node", "native"])
+@pytest.mark.thorough(but=["np2", "native"])
 def test_no_start_waits_for_another_rank_and_the_calls_keep_their_order(comm, new, algorithm):
     def start():
         sums = [hpcdl.iallreduce(np.full(n, n), new, algorithm=algorithm) for n in LENGTHS * 2]
@@ -109,6 +110,7 @@ def test_a_first_call_advances_the_calls_in_flight(comm, new, monkeypatch, threa
 
 @on_ranks
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "by_node", "native"])
+@pytest.mark.thorough(only=["one node-auto-np2", "nodes-auto-np3", "nodes-ring-np3", "nodes-native-np3"])
 def test_a_call_completes_while_its_rank_is_in_a_call_of_mpis(comm, new, algorithm):
     x = np.ones(1 << 19)
     for form in ("first", "later", "plan"):

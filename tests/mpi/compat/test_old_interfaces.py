@@ -70,12 +70,14 @@ def train(comm: MPI.Intracomm, command, folder: Path, monkeypatch: pytest.Monkey
     return run
 
 
+@pytest.mark.thorough
 def test_accumulate_multiplies_the_batch(train) -> None:
     said, losses = train("--data images --epochs 2 --batch-size 16 --accumulate 3")
     assert "batch 48 in micro-batches of 8," in said
     assert losses == pytest.approx(train("--data images --epochs 2 --batch-size 48", "whole")[1], rel=1e-5)
 
 
+@pytest.mark.thorough
 def test_a_text_is_trained_on_without_naming_the_task(train) -> None:
     said, losses = train("--data words --model transformer --block-size 8 --compress topk --density 0.5")
     assert "task text" in said and "density 0.5" in said and len(losses) == 1

@@ -248,6 +248,7 @@ def test_as_many_bytes_are_sent_as_are_claimed(comm: MPI.Intracomm, kind: str) -
 @pytest.mark.ranks(2)
 @every_kind
 @pytest.mark.thorough(but="dgc")
+@pytest.mark.exhaustive(but=["dgc", "dgc with momentum", "bf16"])
 def test_a_network_learns_by_it(comm: MPI.Intracomm, kind: str) -> None:
     model, x, losses = network().float(), data(0, comm.rank).float(), []
     ddp = DistributedDataParallel(model, comm, overlap=False, **SMALL)

@@ -57,7 +57,8 @@ def waiting(method: Method, comm: MPI.Intracomm, key: str) -> Tensor:
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("exchange", ["flat", "by_node"])
 @pytest.mark.parametrize("average", [True, False])
-@pytest.mark.thorough(but="True-flat-np2")
+@pytest.mark.thorough(but="True")
+@pytest.mark.exhaustive(only=["np4", "True-by_node"])
 def test_gradients_come_in_the_end_whatever_the_nodes(comm: MPI.Intracomm, exchange: str, average: bool) -> None:
     for nodes in {2: ["1+1", "2"], 4: ["2+2", "1+1+1+1", "4"]}[comm.size]:
         with on_nodes(comm, nodes) as among:

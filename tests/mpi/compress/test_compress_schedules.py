@@ -113,8 +113,7 @@ def test_a_method_sends_only_along_the_schedule_and_gets_the_same_sums(comm, nam
 
 
 @pytest.mark.parametrize("length", [0, 1, 37])
-@pytest.mark.thorough(but="0")
-@pytest.mark.exhaustive(only=["np2", "np7", "np8"])
+@pytest.mark.exhaustive(but=["np1", "0-np3", "0-np4"])
 def test_payloads_arrive_where_they_belong(comm, length):
     every = torch.stack([integers(rank, comm.size, length) for rank in range(comm.size)])
     with on_nodes(comm, "+".join(map(str, filter(None, (comm.size - comm.size // 2, comm.size // 2))))) as among:
@@ -163,7 +162,8 @@ def gradient(among, method=None, exchange="flat", **options):
 
 
 @pytest.mark.ranks(2, 3, 5)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_the_wrappers_schedule_carries_its_compression_and_its_16_bits(comm):
     with on_nodes(comm, "+".join("1" * comm.size)) as among:
         before = hpcdl.sent_bytes()

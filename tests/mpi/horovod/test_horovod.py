@@ -96,7 +96,7 @@ def wrapped(kind=torch.optim.SGD, *, lr=1, **options):
 
 
 @pytest.mark.parametrize(("op", "total"), [(hvd.Average, 2), (hvd.Sum, 6)])
-@pytest.mark.thorough(but="mean-2")
+@pytest.mark.exhaustive(only="sum-6")
 def test_every_way_to_step_takes_the_reduced_gradient(rank: int, op: str, total: int) -> None:
     weight, optimizer = wrapped(op=op, backward_passes_per_step=2)
 

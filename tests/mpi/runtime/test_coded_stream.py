@@ -60,6 +60,8 @@ def drawn(dice, dtype, n):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.thorough(only="0")
+@pytest.mark.exhaustive(but="np2")
 def test_the_bits_do_not_depend_on_which_ranks_code(comm, monkeypatch, seed):
     dice, mine = random.Random(seed), random.Random(f"{seed} {comm.rank}")
     nodes = dice.choice(["", "", "+".join(["2", *"1" * (comm.size - 2)]) if comm.size > 2 else ""])
@@ -150,6 +152,8 @@ def test_the_trace_says_how_many_bytes_were_saved(comm, monkeypatch, folder):
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("shard", [None, "optimizer"])
+@pytest.mark.thorough(but="fp32")
+@pytest.mark.exhaustive(but=["None", "bf16"])
 def test_the_trainer_says_what_was_saved_and_trains_the_same_model(comm, shard, precision):
     torch = pytest.importorskip("torch")
     from hpcdl.train import Recipe, Task, TrainConfig, fit

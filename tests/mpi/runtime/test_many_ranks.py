@@ -50,6 +50,7 @@ def check_counts(sizes, rank, root, cases):
     ],
     ids=sum,
 )
+@pytest.mark.thorough
 @pytest.mark.exhaustive(but="1021")
 def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
     from benchmarks.scale.played import COLLECTIVES
@@ -60,6 +61,7 @@ def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_every_algorithm_has_bounded_requests_and_a_set_up_that_grows_with_its_messages(comm):
     sizes = (16,) * 43 + (13,)
     names = [name for name in collectives.names(sum(sizes), "reduce") if name != "by_node"] + ["by_node:folded"]
@@ -70,6 +72,7 @@ def test_every_algorithm_has_bounded_requests_and_a_set_up_that_grows_with_its_m
 @pytest.mark.ranks(3, 5, 8)
 @pytest.mark.parametrize("peers", [1, 2])
 @pytest.mark.thorough(but="np3")
+@pytest.mark.exhaustive(but=["np3", "2-np5"])
 def test_wide_rounds_in_batches_give_the_same_bits(comm, monkeypatch, peers):
     """Messages are so long that MPI does not buffer them, and so many that they wait for the window."""
     size, chance = comm.size, random.Random(1)

@@ -31,6 +31,8 @@ def layouts(comm):
             yield on, [*names, backwards]
 
 
+@pytest.mark.thorough(but="np2")
+@pytest.mark.exhaustive(but=["np2", "np3"])
 def test_calls_in_flight_give_the_bits_of_a_plan_which_has_no_check(comm):
     dice = np.random.default_rng(comm.rank)
     for on, algorithms in layouts(comm):

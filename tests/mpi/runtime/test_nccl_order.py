@@ -53,6 +53,7 @@ def simulate(nccl_order, monkeypatch, dice):
     pytest.fail(f"deadlock: the groups {groups} have launched {launched}")
 
 
+@pytest.mark.thorough
 def test_calls_of_overlapping_groups_are_launched_in_one_order(comm, monkeypatch):
     from hpcdl.runtime.device import nccl_order
 

@@ -59,6 +59,7 @@ def test_a_tensors_memory_lives_while_its_call_is_in_flight(comm):
         assert (work.result() == 2).all() and watch() is None
 
 
+@pytest.mark.thorough
 def test_memory_stays_flat_over_ever_new_lengths(comm):
     x, sizes = np.ones(4000, bool), []
     tracemalloc.start()

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.ranks(2, 3)
 
 
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])
+@pytest.mark.thorough(only=["allreduce", "np3"])
 def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatch, collective):
     lengths, longest, results = [], [], []
 

@@ -89,6 +89,7 @@ def test_an_array_outlives_its_communicator_and_its_memory_goes_with_the_last_vi
     assert opened() == files
 
 
+@pytest.mark.thorough
 def test_a_freed_communicator_and_a_closed_plan_keep_no_memory(comm: MPI.Intracomm) -> None:
     hpcdl.barrier(comm)
     before = mapped()
@@ -154,6 +155,7 @@ def test_a_forked_child_may_look_and_leave(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough(but="np2")
 def test_arrays_may_lie_anywhere_on_every_rank(comm: MPI.Intracomm) -> None:
     n, last = 10_000, comm.rank == comm.size - 1
     y, z = hpcdl.empty(2 * n, "float32", comm), hpcdl.empty(2 * n, "float32", comm)
@@ -221,6 +223,7 @@ def pause(monkeypatch: pytest.MonkeyPatch, pause_s: Callable[[], float]) -> None
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_the_result_may_go_to_a_shared_array(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where a rank is late with copying what it has there."""
     pause(monkeypatch, lambda: 0.003 if comm.rank == 2 else 0)
@@ -234,6 +237,7 @@ def test_the_result_may_go_to_a_shared_array(comm: MPI.Intracomm, monkeypatch: p
 
 
 @pytest.mark.ranks(3, 4)
+@pytest.mark.thorough
 def test_calls_in_any_order_with_any_rank_slow(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between a plan's runs nothing but the gates keeps the others back."""
     slow = 0
@@ -325,6 +329,7 @@ def test_messages_go_on_while_a_rank_waits_in_shared_memory(comm: MPI.Intracomm)
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_numbers_are_added_in_the_order_of_the_ranks(comm: MPI.Intracomm) -> None:
     """However they are spread over the ranks, wherever they lie, all ranks get these bits, and get them again."""
     spread = np.array(list(permutations([1e8, 1, -1e8, 1], comm.size))).T
@@ -346,6 +351,7 @@ def test_numbers_are_added_in_the_order_of_the_ranks(comm: MPI.Intracomm) -> Non
 
 
 @pytest.mark.ranks(3, 4, 5)
+@pytest.mark.thorough
 def test_the_form_of_a_call_changes_no_bit(comm: MPI.Intracomm) -> None:
     """And all ranks get the same. Not for every map of ranks to nodes: that is an order of adding."""
     values = np.random.default_rng(comm.rank).standard_normal(40_003).astype(np.float32)
@@ -381,6 +387,7 @@ def check_messages_only(comm: MPI.Intracomm, arrays: list[Any]) -> None:
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough
 def test_where_one_rank_gets_no_memory_none_does(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     own = np.ones(20_000, np.float32)
     for what, ask in {

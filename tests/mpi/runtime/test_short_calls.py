@@ -54,7 +54,8 @@ def test_pieces_with_counts_are_forwarded_through_all_rounds(comm, max_radix):
             assert np.array_equal(hpcdl.allgatherv(np.full(table[0, comm.rank], comm.rank), on), ranks.repeat(table[0]))
 
 
-@pytest.mark.exhaustive(only=["8-np4", "2-np5"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="2-np3")
 def test_every_short_call_takes_radix_and_gives_what_direct_does(comm, max_radix):
     chance = random.Random(0)
     for on in layouts(comm):
@@ -76,6 +77,8 @@ def test_sums_have_the_bits_of_the_proved_schedule_in_every_form(comm, max_radix
             assert call("allreduce", form, terms[comm.rank].copy(), on, op="mean").tobytes() == right.tobytes()
 
 
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_radix_by_name_serves_arrays_of_any_length(comm):
     x = np.arange(comm.size * 200_000.0) * (comm.rank + 1)
     for collective in COLLECTIVES:
@@ -116,6 +119,8 @@ def test_one_message_goes_from_each_node_to_each_and_a_long_call_still_knows_the
         assert not set(peers) & set(own.node)
 
 
+@pytest.mark.thorough(but="np2")
+@pytest.mark.exhaustive(but=["np2", "8-np3"])
 def test_any_two_calls_that_differ_meet_and_change_no_array(comm, max_radix):
     chance = random.Random(1)
     kinds = [*product(COLLECTIVES, (0, 1, 500, 8000, 40_000), FORMS)]

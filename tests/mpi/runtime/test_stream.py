@@ -75,6 +75,7 @@ def test_bfloat16_travels_in_16_bits_and_is_rounded_once(comm):
 @pytest.mark.ranks(3, 5)
 @pytest.mark.parametrize("form", ["blocking", "started", "plan"])
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.exhaustive(but=["plan-np3", "float16-blocking-np3", "float16-started-np3", "float16-plan"])
 def test_any_shares_give_the_bits_of_a_loop_over_the_ranks(comm, monkeypatch, form, dtype):
     count_by(monkeypatch, at_random)
     mine, expected, own = terms(comm.rank, dtype), loop(zip(range(comm.size)), dtype), random.Random(comm.rank)
@@ -114,7 +115,7 @@ def test_a_late_rank_with_another_call_is_an_error_on_all(comm, monkeypatch, n, 
 
 @pytest.mark.ranks(4, 7)
 @pytest.mark.parametrize("memory", ["private", "shared", "none"])
-@pytest.mark.exhaustive(only=["private-np7", "none-np7"])
+@pytest.mark.exhaustive(but="private-np4")
 def test_under_by_node_the_nodes_shares_change_no_bit(comm, monkeypatch, memory):
     count_by(monkeypatch, at_random)
     monkeypatch.setattr("hpcdl.settings.SHARED", memory != "none")
@@ -134,6 +135,8 @@ def test_under_by_node_the_nodes_shares_change_no_bit(comm, monkeypatch, memory)
 
 
 @pytest.mark.parametrize("form", ["call", "plan", "switched off on one rank"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_late_rank_is_spared_until_it_is_on_time_again(comm, monkeypatch, form):
     """The votes are cast from the real times of arrival, but the late rank's are put off by more than any noise."""
     monkeypatch.setattr("hpcdl.tuning.sparing.NOISE_US", HANG_S * 10**6)
@@ -245,6 +248,7 @@ def test_the_trace_and_the_summary_name_the_spared_node(comm, monkeypatch, folde
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.thorough
 def test_a_rank_that_finds_its_link_fast_has_fewer_messages_in_flight_and_the_same_bits(comm, monkeypatch):
     from hpcdl.runtime.host import programs
 

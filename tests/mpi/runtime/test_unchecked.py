@@ -31,6 +31,7 @@ def test_a_short_call_waits_for_no_comparison(hosts):
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "by_node", "native"])
+@pytest.mark.thorough(but=["np2", "apart", "auto"])
 def test_results_are_those_of_mpi(hosts, algorithm):
     lengths = np.random.default_rng(0).choice([0, 1, 5, 2048, 2049, 9000], 12)
     for at, n in enumerate(lengths):

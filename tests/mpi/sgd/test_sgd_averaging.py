@@ -230,7 +230,8 @@ def test_bad_or_different_arguments_are_refused_by_all(comm: MPI.Intracomm, kind
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_local_training_with_a_mean_in_every_step_follows_the_synchronous_one(comm: MPI.Intracomm) -> None:
     """Also where the last batch is not dealt out evenly, or leaves ranks without a sample."""
     task = noise(6 * comm.size + 1)
@@ -261,7 +262,7 @@ def test_at_the_end_all_ranks_have_what_was_evaluated(comm: MPI.Intracomm, kind:
 
 
 @pytest.mark.parametrize("kind", [Pairs, Elastic, Local])
-@pytest.mark.thorough(but="Pairs")
+@pytest.mark.thorough
 def test_a_saved_training_goes_on_to_the_bit_and_others_from_its_consensus(
     comm: MPI.Intracomm, folder: Path, kind: Any
 ) -> None:

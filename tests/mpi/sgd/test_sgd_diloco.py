@@ -110,8 +110,8 @@ def test_it_follows_the_papers_equations(comm, every, fragments, delay, mixing):
 
 
 @pytest.mark.parametrize(("delay", "mixing"), [(0, 0.0), (1, 0.5), (2, None)])
-@pytest.mark.thorough(but="0-0.0")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_compressed_it_follows_sparselocos(comm, delay, mixing):
     options = {"every": 3, "fragments": 3, "delay": delay, "mixing": mixing, "outer_lr": 0.8, "outer_momentum": 0.0}
     diloco = train(DiLoCo(network(), comm, compress=UpdateCompression(TopK(0.25), decay=0.9), **options), 14)
@@ -134,8 +134,17 @@ def test_with_outer_rate_1_no_momentum_and_no_delay_it_is_local_sgd(comm):
 
 @pytest.mark.parametrize("compress", [None, "chunked", "topk", "onebit", "powersgd", "bf16"])
 @pytest.mark.parametrize("merging", [{"delay": 3}, {"delay": 0, "mixing": 0.0}], ids=["in the model", "in a residual"])
-@pytest.mark.thorough(but="in the model-None")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(
+    only=[
+        "np2",
+        "chunked",
+        "in a residual-topk",
+        "in a residual-onebit",
+        "in a residual-powersgd",
+        "in a residual-bf16",
+    ]
+)
 def test_nothing_unsent_is_lost(comm, compress, merging):
     """With outer rate 1 and no momentum, the consensus has moved by the mean of all steps, whenever it is taken."""
     model = network()
@@ -190,8 +199,8 @@ def test_the_named_schedule_carries_it_on_another_thread(comm, compress):
 
 
 @pytest.mark.parametrize(("compress", "mixing"), [(None, None), ("chunked", None), ("qsgd", 0.5)])
-@pytest.mark.thorough(but="None-None")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="None-None-np3")
 def test_a_resume_in_mid_exchange_gives_the_same_bits_and_so_does_an_evaluation(comm, folder, compress, mixing):
     def made():
         return DiLoCo(network(norm=True), comm, every=6, delay=3, compress=compress, mixing=mixing)

@@ -85,7 +85,8 @@ def test_clients_count_by_their_samples(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_it_does_not_depend_on_the_number_of_ranks(comm: MPI.Intracomm) -> None:
     options = {"fraction": 0.6, "local_epochs": 2, "batch_size": 4, "drop_out": 0.3, "seed": 1}
     options |= {"optimizer": lambda module: Sgd(module.parameters(), lr=0.05, momentum=0.9)}
@@ -190,6 +191,7 @@ def training_of(comm: MPI.Intracomm) -> Federated:
     return Federated(noise(SAMPLES), comm, build().double(), clients=len(CLIENTS), fraction=0.3, **options)
 
 
+@pytest.mark.thorough
 def test_a_saved_training_goes_on_with_the_next_round_on_any_number_of_ranks(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, again, alone = training_of(comm), training_of(comm), training_of(comm), training_of(MPI.COMM_SELF)
     list(whole.train(4))
@@ -203,6 +205,7 @@ def test_a_saved_training_goes_on_with_the_next_round_on_any_number_of_ranks(com
     assert torch.equal(flat(again.model), flat(whole.model))
 
 
+@pytest.mark.thorough
 def test_an_epoch_is_over_when_as_many_samples_were_seen(comm: MPI.Intracomm) -> None:
     training = training_of(comm)
     seen: list[int] = []

@@ -166,6 +166,7 @@ def straggling(comm: MPI.Intracomm, factor: int, steps: int) -> dict[str, Any]:
     return {"pace": SimpleNamespace(wait=wait), "judge": lambda _: comm.send(None, slow) or 0}
 
 
+@pytest.mark.thorough
 def test_the_fast_go_on_beside_a_slow_worker(comm: MPI.Intracomm) -> None:
     """It converges, and the staleness is told."""
     model, samples = nn.Linear(WIDTH, 1, dtype=torch.float64), 400 * BATCH
@@ -257,6 +258,7 @@ def test_a_warm_start_is_one_workers(comm: MPI.Intracomm) -> None:
     "steps", [100, pytest.param(800, marks=pytest.mark.thorough)], ids=["wakes behind the end", "wakes in the midst"]
 )
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="wakes in the midst")
 def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm, steps, monkeypatch):
     """What it brings when it wakes does not count. The server's clock advances by 5 ms with each of rank 1's steps."""
     model, told, ticks, released = network(), list[tuple[int, str]](), [], []
@@ -293,6 +295,7 @@ def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm, steps, 
         assert report.updates == 4
 
 
+@pytest.mark.thorough
 def test_the_server_sleeps_while_workers_compute(comm: MPI.Intracomm, monkeypatch) -> None:
     """The workers compute until the server has slept for 0.4 s. If it spun, they would never finish."""
     model, naps, rested = network(), [], []

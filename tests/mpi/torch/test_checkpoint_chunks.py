@@ -45,6 +45,7 @@ def odd_tensor(chance, shape, dtype):
     return stored[1, ..., 0].permute([order.index(axis) for axis in range(len(shape))])
 
 
+@pytest.mark.thorough
 def test_any_dtype_and_layout_loads_into_any_other_layout(comm, folder, small_chunks):
     def model(seed):
         torch.manual_seed(seed)
@@ -66,10 +67,11 @@ def test_any_dtype_and_layout_loads_into_any_other_layout(comm, folder, small_ch
     assert loaded.extra["leaf"].requires_grad
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(2)
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("differ", [False, True], ids=["replicas", "each rank's own"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="replicas")
 def test_saving_and_loading_need_no_second_copy(comm, folder, differ):
     def mib(name):
         return int(re.search(rf"{name}:\s*(\d+)", Path("/proc/self/status").read_text())[1]) / 1024
@@ -134,7 +136,8 @@ class Sliced:
 
 
 @pytest.mark.parametrize("saved_by", [0, 2, 3], ids=["unsharded", "2 shards", "3 shards"])
-@pytest.mark.thorough(but="unsharded")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only="3 shards")
 def test_an_optimizer_resumes_on_any_ranks_with_or_without_sharding(comm, folder, small_chunks, saved_by):
     model, optimizer = trained(0, torch.channels_last)
     some = comm.Split(comm.rank < (saved_by or 1))
@@ -194,6 +197,7 @@ class Stage(nn.Sequential):
             read_into(state[name], each)
 
 
+@pytest.mark.thorough
 def test_a_model_saved_by_stage_is_whole_in_its_file_and_loads_into_other_stages(comm, folder, small_chunks):
     whole = trained(0, torch.channels_last)[0].state_dict()
     path = save_checkpoint(folder, model=Stage(trained(0, torch.channels_last)[0], comm), comm=comm)

@@ -59,7 +59,7 @@ def flip(file):
 
 
 @pytest.mark.parametrize("way", ["load, then save to the folder", "save to the checkpoint", "by a link"])
-@pytest.mark.thorough(but="load, then save to the folder")
+@pytest.mark.thorough
 def test_going_back_to_a_checkpoint_keeps_it_and_the_later_ones(comm, folder, way):
     folder /= "saved"
     _, named, _ = (save(folder, comm, step, keep=3) for step in (1, 2, 3))
@@ -73,6 +73,7 @@ def test_going_back_to_a_checkpoint_keeps_it_and_the_later_ones(comm, folder, wa
     assert (load(folder, comm), load(named, comm)) == (6, 2)
 
 
+@pytest.mark.thorough
 def test_loading_the_newest_by_name_protects_nothing_and_a_copy_loads_under_any_name(comm, folder):
     for step in (1, 2, 3):
         path = save(folder / "saved", comm, step)
@@ -265,8 +266,9 @@ def damage(path, seed):
 MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(3, 40)]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [*range(3), *MORE_SEEDS])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="2")
 def test_after_kills_full_disks_and_damage_the_newest_intact_checkpoint_loads(comm, folder, seed):
     """Also: no save leaves fewer intact ones than it could keep, and room for one more than `keep` is enough."""
     draw, keep, folder = random.Random(seed), 1 + (seed + 1) % 3, folder / "saved"

@@ -85,6 +85,7 @@ AVERAGINGS = {
 @pytest.mark.parametrize(
     ("name", "how"), [*((name, "fully_shard") for name in AVERAGINGS), ("streaming", "tensor parallel")]
 )
+@pytest.mark.exhaustive(only=["diloco-fully_shard", "streaming-tensor parallel"])
 def test_averaging_gives_the_unsharded_model(sites, name, how):
     def trained(how):
         model, seen = sites.model(how), []
@@ -141,6 +142,7 @@ def test_a_site_trains_a_federated_client_together(comm, sites, kind):
 
 
 @pytest.mark.parametrize("how", ["fully_shard", "tensor parallel"])
+@pytest.mark.exhaustive(only="fully_shard")
 def test_the_helpers_take_each_shard_from_the_roots_site(comm, sites, how):
     for ranks, root in (sites.between, 1), (comm, 3):
         model, plain = sites.model(how), sites.model("plain", seed=1)

@@ -60,8 +60,8 @@ def state(trainer: SameResult) -> bytes:
 
 
 @pytest.mark.parametrize("kind", ["sgd", "adam", "lars"])
-@pytest.mark.thorough(but="sgd")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="sgd-np3")
 def test_any_number_of_ranks_comes_to_the_bits_of_one(comm: MPI.Intracomm, kind: str) -> None:
     """With batch norm and dropout, a last batch that is short, and a slow rank."""
     alone = trained(MPI.COMM_SELF, kind, clip_norm=1.0)
@@ -73,7 +73,8 @@ def test_any_number_of_ranks_comes_to_the_bits_of_one(comm: MPI.Intracomm, kind:
     assert several.epochs[-1].loss == pytest.approx(alone.epochs[-1].loss)
 
 
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_more_or_fewer_ranks_go_on_to_the_same_bits(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, alone = trained(comm), trained(comm), trained(MPI.COMM_SELF)
     list(whole.train())
@@ -122,8 +123,8 @@ def test_an_overflow_in_backward_spares_the_running_statistics(comm: MPI.Intraco
 
 
 @pytest.mark.parametrize(("value", "parts"), [(2.0**-95, 4), (2.0**100, 4), (3.0, 3000)])
-@pytest.mark.thorough(but="2.524354896707238e")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough(but="2.524354896707238e-29-4")
+@pytest.mark.exhaustive(only=["np2", "3.0-3000"])
 def test_tiny_huge_and_many_gradients_add_up(comm: MPI.Intracomm, value: float, parts: int) -> None:
     model = nn.ParameterList([torch.zeros(length) for length in (0, 3, 5000)])
     for part in ExactGradients(model, comm).parts([value] * parts):
@@ -191,8 +192,8 @@ def test_ranks_that_cut_a_batch_differently_are_told(comm: MPI.Intracomm) -> Non
 
 
 @pytest.mark.parametrize("parts", [2, 5])
-@pytest.mark.thorough(but="2")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_under_ddp_each_backward_is_a_micro_batch(comm: MPI.Intracomm, parts: int) -> None:
     """With batch norm and dropout; ranks have different numbers of them, or none."""
 
@@ -293,7 +294,8 @@ def test_an_audit_does_not_mind_what_is_not_always_used(comm: MPI.Intracomm) -> 
     assert exact.steps == 12
 
 
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_an_audit_changes_no_bit_and_finds_nothing_where_nothing_is(comm: MPI.Intracomm) -> None:
     alone, audited = trained(MPI.COMM_SELF), trained(comm, audit=0.1)
     for trainer in (alone, audited):
@@ -326,7 +328,8 @@ class Played:
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("lost_in", [1, 4, 5, 12, 13])
-@pytest.mark.thorough(but="1")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="1")
 def test_where_a_rank_is_lost_the_others_come_to_the_bits_of_one(comm: MPI.Intracomm, lost_in: int) -> None:
     """In the search for a grid, over the sums of a step, and behind an epoch of three."""
     alone, changes = trained(MPI.COMM_SELF), list[Any]()

@@ -105,8 +105,8 @@ REFUSED = {
 
 @WAYS
 @pytest.mark.parametrize("name", REFUSED)
-@pytest.mark.thorough(but="calls-parts")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough(but="calls")
+@pytest.mark.exhaustive(only=["np2", "ddp", "queue", "running_mean"])
 def test_state_that_depends_on_the_order_of_micro_batches_is_refused_by_name(comm, way, name):
     for ranks, parts in ((MPI.COMM_SELF, 6), (comm, 6), (comm, comm.size), (comm, 2)):
         with pytest.raises(
@@ -146,8 +146,8 @@ ACCEPTED = {
 
 @WAYS
 @pytest.mark.parametrize("kind", ACCEPTED)
-@pytest.mark.thorough(but="moving average-parts")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough(but="moving average")
+@pytest.mark.exhaustive(only=["np2", "ddp", "flag"])
 def test_other_state_gets_the_bits_of_one_rank(comm, way, kind):
     assert_equal(train(ACCEPTED[kind](), comm, way), train(ACCEPTED[kind](), MPI.COMM_SELF, way))
 
@@ -238,8 +238,8 @@ def test_a_buffer_that_is_resized_between_steps_may_stay_but_not_change(comm, wa
 @WAYS
 @pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
-@pytest.mark.thorough(but="parts")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_scripted_batch_norm_is_averaged_like_the_plain_one(comm, way):
     assert_equal(train(torch.jit.script(nn.BatchNorm1d(4)), comm, way), train(nn.BatchNorm1d(4), comm, way))
 
@@ -301,6 +301,7 @@ def test_all_ranks_start_with_the_model_of_rank_0(comm):
 @pytest.mark.parametrize("when", [0, 2])
 @pytest.mark.parametrize("name", ["bias", "table"])
 @pytest.mark.thorough(but="bias-0-parts")
+@pytest.mark.exhaustive(only="table-2")
 def test_ranks_that_drift_apart_are_told(comm, way, when, name):
     model = Net(lambda m, x: None, table=torch.zeros(300_000))
 

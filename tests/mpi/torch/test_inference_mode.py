@@ -55,7 +55,8 @@ def on_the_thread(work):
 
 
 @pytest.mark.parametrize("wait", [lambda work: work.wait() and None, on_the_thread], ids=["waited", "thread"])
-@pytest.mark.thorough(but="waited")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="waited")
 def test_the_backend(world, comm, wait):
     root, other, later = comm.rank == 0, 1 - comm.rank, {"async_op": True}
     calls = {
@@ -88,6 +89,7 @@ def test_the_backend(world, comm, wait):
         assert made_inside or not sparse._values().is_inference()
 
 
+@pytest.mark.thorough
 def test_horovod(comm):
     calls = {
         "allreduce": lambda a, *_: hvd.allreduce(a),
@@ -112,7 +114,7 @@ def test_horovod(comm):
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
-@pytest.mark.thorough(but="auto")
+@pytest.mark.thorough
 def test_hpcdls_own_calls(comm, algorithm):
     by = {"algorithm": algorithm}
     calls = {

@@ -54,7 +54,7 @@ SHAPES = {
 
 
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.exhaustive(but="np3")
 def test_gradients_are_those_of_one_process(comm: MPI.Intracomm) -> None:
     """In float64: of 16 digits a few are lost, as the numbers are added in another order."""
     for replicas, stages, parts in SHAPES[comm.size]:
@@ -95,7 +95,8 @@ ROWS = {
 
 
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_training_in_stages_follows_that_of_one_rank(comm: MPI.Intracomm) -> None:
     """Also with a last batch that is short, and with a stage that holds up the others."""
     for model, stages, parts, schedule in ROWS[comm.size]:
@@ -150,7 +151,8 @@ def test_what_cannot_be_is_refused_by_all(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.parametrize(("stages", "parts"), [(2, 1), (1, 2)])
-@pytest.mark.thorough(but="2-1")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="2-1")
 def test_a_saved_training_goes_on_to_the_bit_and_in_other_stages(
     comm: MPI.Intracomm, folder: Path, stages: int, parts: int
 ) -> None:

@@ -84,6 +84,7 @@ class Training:
         return [tensors, scheduler.get_last_lr(), scaler.get_scale(), *states()]
 
 
+@pytest.mark.thorough
 def test_a_resumed_training_has_the_bits_of_one_that_was_not_interrupted(comm: MPI.Intracomm, folder: Path) -> None:
     whole = Training(comm, seed=0).go(6).bits()
     interrupted = Training(comm, seed=0).go(3)
@@ -97,6 +98,7 @@ def test_a_resumed_training_has_the_bits_of_one_that_was_not_interrupted(comm: M
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_the_pages_loop_goes_on_to_the_same_bits_and_says_by_its_status_that_it_must(
     comm: MPI.Intracomm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,7 +130,7 @@ def test_the_pages_loop_goes_on_to_the_same_bits_and_says_by_its_status_that_it_
 
 
 @pytest.mark.parametrize("stages", [False, True], ids=["averaged now and then", "each a stage of its own"])
-@pytest.mark.thorough(but="averaged now and then")
+@pytest.mark.thorough
 def test_ranks_that_differ_go_on_each_from_its_own(comm: MPI.Intracomm, folder: Path, stages: bool) -> None:
     """To the bits of a training that was not interrupted; others cannot go on from there."""
 
@@ -176,6 +178,7 @@ def test_running_statistics_may_differ_and_are_each_ranks_own(comm: MPI.Intracom
 
 @pytest.mark.ranks(3, 4)
 @pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_sharded_model_goes_on_on_more_or_fewer_ranks(
     comm: MPI.Intracomm, folder: Path, begin: Callable[..., Any]
 ) -> None:
@@ -219,6 +222,7 @@ def test_a_sharded_model_goes_on_on_more_or_fewer_ranks(
         assert losses == pytest.approx(whole, rel=1e-9)
 
 
+@pytest.mark.thorough
 def test_a_shard_that_is_damaged_or_cannot_be_written_leaves_the_checkpoint_before(
     comm: MPI.Intracomm, folder: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -317,6 +321,7 @@ def put(path: Path, content: bytes | None) -> None:
         path.write_bytes(content)
 
 
+@pytest.mark.thorough
 def test_the_newest_is_loaded_and_only_the_newest_are_kept(comm: MPI.Intracomm, folder: Path) -> None:
     assert load(folder, comm) is None
     on_rank_0(comm, os.makedirs, folder)
@@ -345,6 +350,7 @@ def damages(content: bytes, older: bytes) -> dict[str, bytes | None]:
     }
 
 
+@pytest.mark.thorough
 def test_instead_of_a_damaged_checkpoint_the_one_before_it_is_loaded(comm: MPI.Intracomm, folder: Path) -> None:
     """Where there is none before it, all ranks are told which file is damaged."""
     first, second = save(folder, comm, 1), save(folder, comm, 2)
@@ -376,6 +382,7 @@ def test_instead_of_a_damaged_checkpoint_the_one_before_it_is_loaded(comm: MPI.I
     assert load(folder, comm) == 2
 
 
+@pytest.mark.thorough
 def test_files_are_on_the_disk_before_they_have_their_names_and_the_manifest_is_the_last(
     comm: MPI.Intracomm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -426,7 +433,8 @@ class Failing:
 
 
 @pytest.mark.parametrize("call", ["replace", "fsync", "listdir"])
-@pytest.mark.thorough(but="replace")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="replace")
 def test_a_save_that_fails_on_one_rank_fails_on_all_and_leaves_the_one_before(
     comm: MPI.Intracomm, folder: Path, call: str
 ) -> None:
@@ -461,6 +469,7 @@ class Crash(BaseException):
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="its pathlib keeps the functions of os that it found first")
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_a_crash_at_any_point_leaves_the_one_before_or_the_new_one(comm: MPI.Intracomm, tmp_path: Path) -> None:
     """Of a rank by itself, as a crash is not agreed on: the ranks share the calls."""
     folder, alone = tmp_path / "own", MPI.COMM_SELF
@@ -606,6 +615,7 @@ def test_another_number_of_ranks_loads_the_shared_part_alone_and_only_if_asked_t
     assert states() == before
 
 
+@pytest.mark.thorough
 def test_a_model_that_does_not_fit_is_refused_by_all_ranks_and_nothing_changes(
     comm: MPI.Intracomm, folder: Path
 ) -> None:

@@ -83,6 +83,7 @@ def assert_loads(path, comm, model):
     assert_close(other.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.thorough
 def test_frozen_weights_are_written_once_while_they_stay_and_each_checkpoint_is_whole(comm, folder):
     model = adapted(0)
     paths = [save(folder / "run", comm, model, keep=5) for _ in range(2)]
@@ -129,7 +130,7 @@ def test_a_file_system_without_hard_links_gets_copies_and_a_warning(comm, folder
 
 @pytest.mark.filterwarnings("ignore:.*never completed")
 @pytest.mark.parametrize("is_sharded", [True, False])
-@pytest.mark.thorough(but="True")
+@pytest.mark.thorough
 def test_training_goes_on_while_the_state_of_the_start_is_written(comm, folder, monkeypatch, is_sharded):
     def make(seed):
         optimizer = optim.Adam((model := adapted(seed))[2].parameters())
@@ -155,6 +156,7 @@ def test_training_goes_on_while_the_state_of_the_start_is_written(comm, folder, 
     assert_close(*(each["optimizer"].state_dict()["state"] for each in (other, expected)), rtol=0, atol=0)
 
 
+@pytest.mark.thorough
 def test_saves_in_the_background_reuse_memory_and_each_holds_its_own_state(comm, folder, monkeypatch):
     model, write, addresses = adapted(0), files.write_tensors, []
 
@@ -183,6 +185,7 @@ def test_saves_in_the_background_reuse_memory_and_each_holds_its_own_state(comm,
         assert [each.to_dense().sum().item() for each in extra] == [3 * number, -3 * number, 2 * number]
 
 
+@pytest.mark.thorough
 def test_the_space_of_a_checkpoint_removed_in_the_background_is_free_before_the_next_save(comm, folder, monkeypatch):
     close, write, events = removal._close, files.write_tensors, []
     monkeypatch.setattr(removal, "_close", lambda *given: (time.sleep(0.2), close(*given), events.append("freed")))

@@ -46,7 +46,8 @@ def change(model: Any, choices: random.Random, seed: int) -> list[Any]:
 
 @pytest.mark.parametrize("way", ["wrapper", "overlap", "sum", "optimizer"])
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.thorough(but="0-wrapper")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["0-wrapper", "1-sum", "2-optimizer"])
 def test_any_sequence_of_changes_follows_one_process(comm: MPI.Intracomm, way: str, seed: int) -> None:
     ends = []
     for alone in (False, True):

@@ -122,7 +122,7 @@ def gradients(loop, wrap, rank):
         logging_process,
     ],
 )
-@pytest.mark.thorough(but=["nanogpt-2", "flag_off_for_a_second_forward-2"])
+@pytest.mark.thorough
 @pytest.mark.exhaustive(
     only=["textbook-2", "no_sync-1+1", "gan-2", "skipping_scaler-1+1", "clipping-2", "two_losses-1+1"]
 )

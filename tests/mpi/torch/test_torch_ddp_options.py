@@ -51,7 +51,7 @@ def test_what_is_ignored_stays_each_ranks_own(comm: MPI.Intracomm) -> None:
     assert (model.always.weight.grad == (comm.size - 1) / 2).all()
 
 
-@pytest.mark.thorough(but="at the end")
+@pytest.mark.thorough
 def test_outputs_of_any_form(comm: MPI.Intracomm, overlap: bool) -> None:
     @dataclasses.dataclass
     class Output:

@@ -106,6 +106,7 @@ def assert_trains_as_one_process(model, plain, comm, call=None):
 
 
 @pytest.mark.parametrize("kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated])
+@pytest.mark.thorough(only="Nested")
 def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
     plain = network(kind, nn.BatchNorm2d)
     converted = convert_sync_batchnorm(convert_sync_batchnorm(copy.deepcopy(plain)), comm)

@@ -116,6 +116,7 @@ def test_default_buckets_shrink_towards_the_last(comm, seed):
     assert default_caps(4 * sum(sizes), nodes=1) == (25 * MIB, None, None)
 
 
+@pytest.mark.thorough
 def test_a_given_cap_and_hooks_with_state_keep_their_buckets(nodes):
     def count(then=lambda _: None, **options):
         then(ddp := DistributedDataParallel(wide().float(), nodes, **options))
@@ -138,6 +139,7 @@ class Shuffled(nn.Module):
         return sum(branch(x).tanh().sum() for branch in rng.sample([*self.branches], rng.randint(4, 6)))
 
 
+@pytest.mark.thorough
 def test_the_bits_do_not_depend_on_overlap_or_on_the_order_of_gradients(nodes):
     ends = []
     for overlap in "auto", False:
@@ -241,7 +243,7 @@ def again(model):
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.thorough(but="0")
+@pytest.mark.thorough
 def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, seed):
     ends = []
     for overlap in True, False:
@@ -259,6 +261,7 @@ def test_whatever_ranks_do_before_the_step_sending_ahead_changes_no_bit(nodes, s
     assert torch.equal(*ends)
 
 
+@pytest.mark.thorough
 def test_gradients_that_are_always_clipped_first_are_soon_sent_only_once(nodes, all_in_backward):
     model, alone, sent = wide(), wide(), []
     optimizer, plain = DistributedOptimizer(SGD(model.parameters()), comm=nodes), SGD(alone.parameters())

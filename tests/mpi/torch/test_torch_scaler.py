@@ -64,7 +64,8 @@ def take(step: int, comm: MPI.Intracomm, model: Any, stepping: Any, scaler: Any,
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("way", [layer, overlapping, optimiser, fused_optimiser])
 @pytest.mark.parametrize("clips", [False, True])
-@pytest.mark.thorough(but="False-layer-np2")
+@pytest.mark.thorough(but="np2")
+@pytest.mark.exhaustive(but=["np1", "False-layer"])
 def test_scaled_steps_are_the_plain_ones_but_for_that_with_an_inf(comm: MPI.Intracomm, way: Any, clips: bool) -> None:
     ends = []
     for enabled, steps in ((True, range(5)), (False, [0, 1, 3, 4])):

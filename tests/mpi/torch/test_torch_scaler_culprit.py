@@ -138,7 +138,7 @@ def levels(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
 
 
 @pytest.mark.parametrize("way", [layer, optimiser])
-@pytest.mark.thorough(but="layer")
+@pytest.mark.thorough
 def test_sixty_steps_of_inf_end_at_the_floor_with_one_message(
     comm: MPI.Intracomm, way: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

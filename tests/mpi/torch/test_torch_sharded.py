@@ -58,10 +58,8 @@ class Normalised(optim.SGD):
 @everywhere
 @pytest.mark.ranks(1, 3, 4)
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
-@pytest.mark.thorough(but="sgd-shared-np3")
-@pytest.mark.exhaustive(only=["sgd-private-np3", "sgd-nodes-np3", "adamw-shared-np3", "adamw-nodes-np3"])
-@pytest.mark.exhaustive(only=["lars-shared-np3", "lars-private-np3", "sgd-shared-np4", "sgd-nodes-np4"])
-@pytest.mark.exhaustive(only=["adamw-shared-np4", "adamw-private-np4", "lars-private-np4", "lars-nodes-np4"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["sgd-shared-np3", "adamw-nodes-np1", "lars-nodes-np1"])
 def test_any_loop_follows_the_plain_one(comm, placement, make, request):
     with placed(comm, placement) as (own, options):
         for seed in range(2 if request.config.getoption("--all") else 1):
@@ -77,7 +75,8 @@ def test_any_loop_follows_the_plain_one(comm, placement, make, request):
 
 @pytest.mark.parametrize("make", [SGD, FUSED], ids=["sgd", "adamw"])
 @pytest.mark.ranks(2, 5)
-@pytest.mark.thorough(but="sgd-np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="sgd-np2")
 def test_a_loop_that_never_reads_gradients_follows_the_plain_one(comm, make):
     """There a rank does not copy the gradients that only it reads."""
     twins, dice = Twins(comm, make), random.Random(comm.size)
@@ -170,6 +169,7 @@ def test_fewer_elements_than_ranks_and_mixed_types(comm, make):
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("make", [SGD, partial(Normalised, lr=0.1)], ids=["cut", "dealt"])
 @pytest.mark.thorough(but="cut-shared-np3")
+@pytest.mark.exhaustive(but=["shared-np3", "cut-shared"])
 def test_master_weights_keep_updates_that_bfloat16_would_lose(comm, placement, make):
     with placed(comm, placement) as (own, options):
         ours, plain = nn.Parameter(torch.ones(300, dtype=torch.bfloat16)), nn.Parameter(torch.ones(300))
@@ -230,7 +230,8 @@ def test_gradients_of_many_pages_are_kept_and_later_moved(comm, monkeypatch):
 
 @everywhere
 @pytest.mark.ranks(3, 4)
-@pytest.mark.thorough(but="shared-np3")
+@pytest.mark.thorough(but="shared")
+@pytest.mark.exhaustive(only=["np4", "nodes"])
 def test_torchs_clipping_acts_on_the_mean(comm, placement):
     with placed(comm, placement) as (own, options):
         twins = Twins(own, **options)
@@ -392,7 +393,8 @@ def test_a_model_under_ddp(comm, world, wrapper, told):
 
 @pytest.mark.parametrize("placement", ["shared", "private"])
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
-@pytest.mark.thorough(but="sgd-shared")
+@pytest.mark.thorough(but="sgd")
+@pytest.mark.exhaustive(but=["sgd-shared", "adamw-private"])
 def test_exact_sums_give_the_bits_of_the_unsharded_step(comm, placement, make):
     def trained(is_sharded):
         model = Network(dtype=torch.float32)
@@ -419,7 +421,8 @@ def test_exact_sums_give_the_bits_of_the_unsharded_step(comm, placement, make):
 @everywhere
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("how", ["in place", "through data", "assigned"])
-@pytest.mark.thorough(but="in place-shared-np3")
+@pytest.mark.thorough(but="in place")
+@pytest.mark.exhaustive(but=["shared-np3", "assigned-private-np3", "assigned-nodes-np3"])
 def test_unequal_writes_are_an_error_until_they_are_mended(comm, placement, how):
     with placed(comm, placement) as (own, options):
         twins = Twins(own, **options).train(1)
@@ -523,7 +526,8 @@ def test_any_algorithm(comm, algorithm, make):
 
 @everywhere
 @pytest.mark.ranks(3, 4)
-@pytest.mark.thorough(but="shared-np3")
+@pytest.mark.thorough(but="shared")
+@pytest.mark.exhaustive(but="np3")
 def test_an_algorithm_that_is_set_later_gives_the_same_bits(comm, placement):
     with placed(comm, placement) as (own, options):
         first, later = Twins(own, algorithm="ring", **options), Twins(own, **options)

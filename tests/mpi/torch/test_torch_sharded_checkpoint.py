@@ -41,7 +41,8 @@ def test_a_resumed_training_has_the_same_bits(comm, folder, make, placement, dty
 @kinds
 @pytest.mark.parametrize("saved_by", ["sharded", "plain"])
 @pytest.mark.ranks(3, 5)
-@pytest.mark.thorough(but="sharded-cut-np3")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["np5", "plain-cut"])
 def test_any_number_of_ranks_resume_with_or_without_sharding(comm, folder, make, saved_by):
     first = Twins(comm, make).train(2)
     model, optimizer = first.both[saved_by == "plain"]

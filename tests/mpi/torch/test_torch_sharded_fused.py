@@ -43,7 +43,7 @@ def with_random_options(seed, parameters):
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.thorough(but="0")
+@pytest.mark.thorough
 def test_the_kernel_gives_the_bits_of_the_optimisers_step(comm, seed, own_steps, monkeypatch):
     def trained():
         network = partial(Network, dtype=torch.float32 if seed % 2 else torch.float64)

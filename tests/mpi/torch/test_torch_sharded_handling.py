@@ -211,7 +211,8 @@ def run_random_program(comm, kind, seed, length):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.thorough)])
-@pytest.mark.thorough(but="fused")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["0-fused", "sgd", "0-lars", "0-by name", "0-own methods"])
 def test_a_random_program_has_the_unsharded_result(comm, kind, seed):
     run_random_program(comm, kind, seed, 25 + 25 * seed)
 
@@ -482,6 +483,7 @@ def test_an_optimiser_that_draws_random_numbers_runs_whole_however_little_they_c
 
 
 @pytest.mark.filterwarnings("error")
+@pytest.mark.thorough
 def test_a_late_draw_is_refused_before_its_step(comm):
     twins = Twins(comm, partial(Drawing, draw=DRAWS["torch"], first=8), two_large_layers).train(7)
     with pytest.raises(RuntimeError, match="in step 8 its step draws random numbers"):

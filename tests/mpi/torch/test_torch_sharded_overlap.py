@@ -106,8 +106,8 @@ def deferred(model):
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("make", [SGD, FUSED, WHOLE], ids=["sgd", "adamw", "lars"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
-@pytest.mark.thorough(but="sgd")
-@pytest.mark.exhaustive(only=["adamw-np3", "sgd-np4", "lars-np4"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="sgd-np3")
 def test_any_loop_follows_the_plain_one(nodes, make, seeds):
     for seed in seeds:
         twins, dice = Twins(nodes, make, **OVERLAP), random.Random(f"{seed} {nodes.size} {make.func.__name__}")
@@ -126,7 +126,8 @@ def test_any_loop_follows_the_plain_one(nodes, make, seeds):
 @pytest.mark.parametrize(
     ("make", "dtype"), [(FUSED, None), (SGD, torch.float16), (WHOLE, torch.bfloat16)], ids=["adamw", "fp16", "lars"]
 )
-@pytest.mark.thorough(but="adamw")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_the_bits_do_not_depend_on_when_a_block_is_reduced(nodes, make, dtype):
     def trained(late):
         twins = Twins(nodes, make, partial(Network, dtype=torch.float32), wire_dtype=dtype, **OVERLAP)
@@ -233,6 +234,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.thorough
 def test_what_is_done_to_gradients_after_their_reduction_has_started_counts(nodes, reductions):
     twins = Twins(nodes, **OVERLAP)
     for name, change in CHANGES.items():
@@ -369,6 +371,8 @@ READERS = {
 
 @pytest.mark.ranks(2, 4)
 @pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np2")
 def test_every_use_of_a_parameter_waits_for_its_new_value(nodes, slow_network):
     twins = Twins(nodes, **OVERLAP)
     for name, read in READERS.items():
@@ -429,6 +433,7 @@ def test_parameters_that_are_used_outside_their_modules_forward(nodes, slow_netw
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
+@pytest.mark.thorough
 def test_scripted_layers_and_functions_get_the_new_values(nodes, slow_network):
     twins = Twins(nodes, **OVERLAP).train(2)
     scripted = torch.jit.script(twins.ours.expert)
@@ -448,6 +453,7 @@ def test_a_model_may_be_compiled_while_its_parameters_are_on_their_way(nodes, sl
     twins.check()
 
 
+@pytest.mark.thorough
 def test_two_optimisers_and_distributed_data_parallel(nodes):
     twins = Twins(nodes, lambda parameters: ADAMW([*parameters][:4]), **OVERLAP)
     others = [SGD([*model.parameters()][4:]) for model, _ in twins.both]
@@ -468,6 +474,8 @@ def test_two_optimisers_and_distributed_data_parallel(nodes):
 
 
 @pytest.mark.ranks(3, 4)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_checkpoint_moves_between_buckets_and_none(nodes, folder, slow_network):
     first = Twins(nodes, ADAMW, **OVERLAP).train(2)
     for options in {}, OVERLAP:

@@ -107,8 +107,8 @@ def stepped(twins):
 
 @pytest.mark.parametrize(("make", "tied"), [(SGD, True), (FUSED, False)], ids=["tied", "untied"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 8), marks=pytest.mark.exhaustive)], ids=str)
-@pytest.mark.thorough(but="tied")
-@pytest.mark.exhaustive(only=["untied-np3", "tied-np4"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="tied-np3")
 def test_any_loop_follows_the_plain_one(nodes, make, tied, seeds):
     for seed in seeds:
         twins, dice = twins_on(nodes, make, tied=tied), random.Random(f"{seed} {nodes.size} {tied}")
@@ -126,6 +126,7 @@ def test_any_loop_follows_the_plain_one(nodes, make, tied, seeds):
 # ---- the reduce-scatter ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_a_tied_table_starts_with_the_output_layers_part_and_only_rows_follow(nodes, events):
     twins = twins_on(nodes).train(1)
     twins.ours.convolution.bias.register_hook(lambda _: events.append("first layer"))
@@ -137,7 +138,8 @@ def test_a_tied_table_starts_with_the_output_layers_part_and_only_rows_follow(no
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.thorough(but="torch.float32")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, dtype):
     def trained(is_late):
         model = Wide(dtype=dtype)
@@ -155,6 +157,7 @@ def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, 
     assert events.count("rows") == 3
 
 
+@pytest.mark.thorough
 def test_a_table_whose_part_does_not_come_soon_stops_holding_up_the_other_blocks(nodes):
     twins, started = twins_on(nodes).train(2), []
     early = twins.optimizer._ranks.early
@@ -168,6 +171,7 @@ def test_a_table_whose_part_does_not_come_soon_stops_holding_up_the_other_blocks
     twins.check()
 
 
+@pytest.mark.thorough
 def test_a_table_of_which_most_rows_change_is_soon_sent_only_once(nodes, events):
     twins, counts = twins_on(nodes), []
     for model, _ in twins.both:
@@ -181,7 +185,8 @@ def test_a_table_of_which_most_rows_change_is_soon_sent_only_once(nodes, events)
 
 
 @pytest.mark.parametrize("then", ["step", "backward", "autograd.grad"])
-@pytest.mark.thorough(but="step")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_part_is_no_gradient_if_the_rest_does_not_come(nodes, then):
     twins = twins_on(nodes).train(1).train(1, idle=[1])
     for _, optimizer in twins.both:
@@ -201,7 +206,8 @@ def test_a_part_is_no_gradient_if_the_rest_does_not_come(nodes, then):
 
 
 @pytest.mark.parametrize("tied", [True, False])
-@pytest.mark.thorough(but="True")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_lookup_gets_the_new_rows_ahead_of_the_table(nodes, slow_table, tied):
     twins = twins_on(nodes, tied=tied).train(1)
     for tokens in (
@@ -217,6 +223,7 @@ def test_a_lookup_gets_the_new_rows_ahead_of_the_table(nodes, slow_table, tied):
     twins.check()
 
 
+@pytest.mark.thorough
 def test_one_rank_may_look_up_rows_while_the_others_are_in_mpi(nodes):
     twins, tokens = twins_on(nodes).train(1), torch.arange(0, ROWS, SPREAD)
     found = nodes.bcast(None if nodes.rank else twins.ours.embedding(tokens).detach())
@@ -243,6 +250,7 @@ def test_a_lookup_may_be_recomputed_by_a_checkpoint(nodes, slow_table, count):
     close(*gradients)
 
 
+@pytest.mark.thorough
 def test_a_table_that_is_needed_whole_is_soon_gathered_first(nodes, slow_table):
     twins, is_last = twins_on(nodes), []
     for _ in range(MOST_MISSES + 1):
@@ -261,6 +269,7 @@ def test_a_table_is_an_ordinary_parameter_after_the_forward_pass(nodes):
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_the_trainer_sends_rows_apart_by_default(nodes, events, slow_table, monkeypatch):
     monkeypatch.setattr("hpcdl.torch.sharded.overlap.streamed_choice", streamed_choice)
     model, is_ahead = nn.Sequential(), []

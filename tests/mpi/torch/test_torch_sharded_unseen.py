@@ -88,6 +88,7 @@ def handle():
     signal.signal(signal.SIGUSR2, before)
 
 
+@pytest.mark.thorough
 def test_one_rank_may_save_before_a_communicators_first_reduction_of_objects(run):
     earlier = run.comm
     for name in "allreduce", "reduce", "scan", "exscan":
@@ -143,6 +144,7 @@ def test_ctrl_c_during_the_all_gather_leaves_the_weights_whole_on_all_ranks(run,
     run.check(run.model.state_dict())
 
 
+@pytest.mark.thorough
 def test_ctrl_c_inside_the_step_leaves_the_weights_readable(run, monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt

@@ -90,6 +90,7 @@ def test_the_table_travels_before_the_lookups_gradient_and_only_its_rows_after_i
     assert sent[0] < sent[2] < 1.05 * sent[0]
 
 
+@pytest.mark.thorough
 def test_the_trainer_sends_it_early_too_and_trains_the_same_bits(nodes):
     def trained(overlap):
         model, marks = Model(), []
@@ -128,7 +129,7 @@ def play(ddp, comm, seed):
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.thorough(but="0")
+@pytest.mark.thorough
 def test_random_steps_have_the_bits_of_no_overlap(nodes, seed):
     dtype = [torch.float32, torch.float64, torch.bfloat16, torch.float32][seed]
     torch.set_default_dtype(dtype)
@@ -151,7 +152,7 @@ def test_nodes_of_several_ranks_have_them_too(comm, layout):
 
 
 @pytest.mark.parametrize("options", [{"algorithm": "ring"}, {"wire_dtype": torch.bfloat16}], ids=["ring", "16 bits"])
-@pytest.mark.thorough(but="ring")
+@pytest.mark.thorough
 def test_sums_whose_order_depends_on_the_place_keep_their_bits(nodes, options):
     early, plain = pair(nodes, **options)
     assert [*play(early, nodes, 1)] == [*play(plain, nodes, 1)]
@@ -160,7 +161,7 @@ def test_sums_whose_order_depends_on_the_place_keep_their_bits(nodes, options):
 @pytest.mark.parametrize(
     "way", ["sparse", "checkpoint", "late checkpoint", "autograd.grad", "raises", "unfreeze", "autocast"]
 )
-@pytest.mark.thorough(but="sparse")
+@pytest.mark.thorough
 def test_unusual_passes(nodes, way):
     def fail(_):
         raise ZeroDivisionError
@@ -202,6 +203,7 @@ def test_after_a_pass_that_raised_nothing_is_left_of_earlier_gradients(nodes):
     assert not ddp.module.head.weight.grad.any()
 
 
+@pytest.mark.thorough
 def test_ranks_that_have_joined_take_part(nodes):
     def trained(ddp):
         optimizer = torch.optim.SGD(ddp.parameters(), 0.1)
@@ -228,6 +230,7 @@ def test_one_rank_may_be_unable_to_start_early(nodes, way):
     assert bits(ddp) == bits(plain)
 
 
+@pytest.mark.thorough
 def test_a_resumed_run_keeps_the_bits_of_its_saved_algorithm(nodes, folder):
     def trained(overlap):
         data = torch.utils.data.DataLoader(torch.randint(ROWS, (600,), generator=torch.manual_seed(0)), 60)
@@ -257,6 +260,7 @@ def test_what_programs_did_with_their_gradients_still_works(nodes):
     assert kept[0].equal(table.grad)
 
 
+@pytest.mark.thorough
 def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):
     ddp, sent = DistributedDataParallel(Model(), nodes), []
     for step in range(5):

@@ -201,7 +201,7 @@ def test_the_zero_redundancy_optimizer(over_both: Both) -> None:
 
 
 @pytest.mark.parametrize(("reshard", "reduced"), [(True, None), (False, None), (True, torch.bfloat16)])
-@pytest.mark.thorough(but="True-None")
+@pytest.mark.thorough
 def test_fully_sharded_parameters(over_both: Both, reshard: bool, reduced: Any) -> None:
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
@@ -218,6 +218,7 @@ def test_fully_sharded_parameters(over_both: Both, reshard: bool, reduced: Any) 
     over_both(train, tolerance=1e-5 if reduced else 1e-12)
 
 
+@pytest.mark.thorough
 def test_tensor_parallel_layers(world: Any) -> None:
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
@@ -236,6 +237,7 @@ def test_tensor_parallel_layers(world: Any) -> None:
 
 
 @pytest.mark.skipif(torch.__version__ < "2.10", reason="its stages greet each other with 8 bytes and expect 4")
+@pytest.mark.thorough
 def test_a_pipeline(world: Any) -> None:
     from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
@@ -254,6 +256,7 @@ def test_a_pipeline(world: Any) -> None:
 # ---- checkpoints, and gloo beside it -------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_a_distributed_checkpoint_comes_back(world: Any, folder: Path) -> None:
     from torch.distributed.fsdp import fully_shard
 
@@ -288,8 +291,9 @@ def test_it_may_stand_beside_groups_of_gloo(begin: Callable[[str], Any]) -> None
     assert mine.tolist() == [size**2] * 2
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["around ddp", "inside ddp", "fully_shard", "fullgraph"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="fully_shard")
 def test_compiled(over_both: Both, how: str) -> None:
     def train() -> State:
         from torch.distributed.fsdp import fully_shard

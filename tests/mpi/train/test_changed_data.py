@@ -44,6 +44,7 @@ def train(comm, command, folder, monkeypatch):
     return run
 
 
+@pytest.mark.thorough
 def test_the_header_shows_a_checksum_only_of_data_that_it_covers(train):
     def checksum(kind, change=None):
         return re.findall(r"checksum (\w+)", train(f"--kind {kind} --max-steps 1", change).stdout)

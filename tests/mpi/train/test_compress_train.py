@@ -44,8 +44,8 @@ class Killed(Exception):
     ("name", "exchange"),
     [("dgc", "flat"), ("dgc", "by_node"), pytest.param("qsgd", "flat", marks=pytest.mark.thorough)],
 )
-@pytest.mark.thorough(but="dgc-flat-np2")
-@pytest.mark.exhaustive(only=["flat-np4", "by_node-np2"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["np4", "dgc-by_node"])
 def test_a_resumed_training_goes_on_to_the_bit(comm: MPI.Intracomm, folder: Path, name: str, exchange: str) -> None:
     """Killed behind one step, and gone on with from another, within the warm-up of dgc."""
     options: dict[str, Any] = {"exchange": exchange}
@@ -79,6 +79,7 @@ def test_a_resumed_training_goes_on_to_the_bit(comm: MPI.Intracomm, folder: Path
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_later_epochs_estimate_the_error_without_a_dense_all_reduce(comm: MPI.Intracomm) -> None:
     with on_nodes(comm, "1+1") as among:
         ready, sent = trainer(among, make("bf16")), [hpcdl.sent_bytes()]
@@ -89,6 +90,7 @@ def test_later_epochs_estimate_the_error_without_a_dense_all_reduce(comm: MPI.In
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_a_checkpoint_of_another_compression_is_refused_by_all(comm: MPI.Intracomm, folder: Path) -> None:
     for saved, other, words in (("topk", None, "compressed by topk"), (None, "dgc", "None, this one has compressed")):
         methods = [name and some(name) for name in (saved, saved, other)]
@@ -102,7 +104,7 @@ def test_a_checkpoint_of_another_compression_is_refused_by_all(comm: MPI.Intraco
 @pytest.mark.parametrize(
     ("name", "ratio", "errors"), [("topk", 10, (0.5, 1)), ("powersgd", 1.5, (0.1, 1)), ("fp16", 1.8, (1e-5, 1e-3))]
 )
-@pytest.mark.thorough(but="topk-10-errors0")
+@pytest.mark.thorough
 def test_what_is_told_is_what_happened(
     comm: MPI.Intracomm, name: str, ratio: float, errors: tuple[float, float]
 ) -> None:

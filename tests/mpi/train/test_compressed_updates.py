@@ -34,6 +34,8 @@ def is_same_on_all(comm, tensors):
     return len(set(comm.allgather(b"".join(each.detach().numpy().tobytes() for each in tensors)))) == 1
 
 
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_the_means_and_the_mean_residual_add_up_to_the_mean_of_the_updates(comm):
     wire = Wire(comm)
     for name in METHODS:
@@ -146,7 +148,8 @@ def test_layers_may_be_unfrozen_replaced_and_converted_under_compression(comm, k
 
 
 @pytest.mark.parametrize("kind", [LocalSGD, ElasticAveraging, Gossip])
-@pytest.mark.thorough(but="LocalSGD")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_state_dict_resumes_to_the_same_bits_and_needs_its_compression(comm, folder, kind):
     models = [network(), network()]
     first, resumed = (kind(each, comm, every=2, compress="terngrad") for each in models)
@@ -194,7 +197,7 @@ def sgd(module):
 @pytest.mark.parametrize(
     "options", [{"compress": "topk"}, {"compress": make("topk", density=0.9)}], ids=["few", "most"]
 )
-@pytest.mark.thorough(but="few")
+@pytest.mark.exhaustive(but=["few-np3", "most-np4"])
 def test_each_sampled_client_keeps_what_it_has_not_sent_and_a_failed_round_changes_nothing(comm, options):
     """Short messages are gathered, and long ones summed on their ranks."""
     model, clients, trouble = zeros(), [np.array([client]) for client in range(20)], []

@@ -37,8 +37,8 @@ def assert_equal(ours, theirs):
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2])
-@pytest.mark.thorough(but="0")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_in_its_limits_it_is_local_sgd_and_the_plain_loop(comm, seed):
     case = generate(seed + 15 * comm.size, clip_norm=None)
 
@@ -49,9 +49,9 @@ def test_in_its_limits_it_is_local_sgd_and_the_plain_loop(comm, seed):
     assert_same_model(trained(DiLoCoConfig(every=1, **AS_LOCAL)), plain_loop(case).model, case=case)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("mode", [COMPRESSED, DiLoCoConfig(every=4, delay=4, mixing=0.5, wire_dtype="float16")])
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="mode1-np3")
 def test_resumes_evaluations_and_outputs_in_mid_exchange_change_no_bit(comm, folder, mode):
     from safetensors.torch import load_file
 
@@ -66,7 +66,8 @@ def test_resumes_evaluations_and_outputs_in_mid_exchange_change_no_bit(comm, fol
     assert_equal(result.model.state_dict(), whole.model.state_dict())
 
 
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_another_number_of_ranks_resumes_from_all_that_was_learnt_and_the_outer_state(comm, folder):
     first = Run(task(), config(COMPRESSED, 5, checkpoint=folder), comm)
     saved = first.fit().model.state_dict()
@@ -79,6 +80,7 @@ def test_another_number_of_ranks_resumes_from_all_that_was_learnt_and_the_outer_
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_a_resume_names_the_flags_that_it_needs(comm, folder):
     fit(task(), config(COMPRESSED, 2, checkpoint=folder), comm)
     for changes, remedy in (({"fragments": 1}, "pass --fragments 3"), ({"compress": None}, "pass --compress chunked")):

@@ -62,7 +62,8 @@ def plain_loop():
 @pytest.mark.parametrize(
     "layout", ["", *(pytest.param(each, marks=pytest.mark.exhaustive) for each in ("--shard model", "--mode pipeline"))]
 )
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_it_equals_a_plain_loop(hpcdl, comm, folder, monkeypatch, layout):
     with monkeypatch.context() as patch:  # on other ranks than those that evaluate
         patch.setattr(MPI, "COMM_WORLD", comm if layout else MPI.COMM_SELF)
@@ -81,6 +82,7 @@ def test_it_equals_a_plain_loop(hpcdl, comm, folder, monkeypatch, layout):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_a_mistake_gets_one_message(hpcdl):
     hpcdl("train task.py --epochs 1 --checkpoint saved --output out")
     assert "was trained with --slope 0.1" in hpcdl("evaluate task.py --from saved --slope 0.5").stderr

@@ -87,7 +87,6 @@ def test_it_is_the_weighted_mean_of_a_plain_loop(comm):
     torch.testing.assert_close(ours.state_dict(), model.state_dict(), rtol=0, atol=1e-6)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("mode", "options"),
     [
@@ -97,6 +96,8 @@ def test_it_is_the_weighted_mean_of_a_plain_loop(comm):
     ],
     ids=["plain", "sparse", "fp16"],
 )
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="fp16")
 def test_the_hash_is_one_on_any_ranks_and_after_a_resume_on_others(comm, folder, mode, options):
     alone = run(replace(mode, algorithm=None, audit=0.0), MPI.COMM_SELF, 12, **options)
     assert any(each.skipped for each in alone.history) == ("precision" in options)
@@ -122,6 +123,7 @@ def test_every_compression_gives_one_model(comm):
     assert len(hashes) == len(COMPRESSIONS)
 
 
+@pytest.mark.thorough
 def test_a_compressed_model_is_close_to_that_of_float_sums(comm):
     def loss(model, indices):  # cross-entropy gives the two classes opposite gradients, a tie that rounding would break
         return 0.1 * nn.functional.mse_loss(model(X[indices]), X[indices, :2])

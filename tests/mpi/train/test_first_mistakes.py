@@ -54,6 +54,7 @@ def train(comm, command, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.thorough
 def test_a_mistake_gets_one_message(train):
     for source, words, where, wanted in MISTAKES:
         done = train(source, words)

@@ -125,6 +125,7 @@ def records(comm, folder):
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(("micro_batch", "clip"), [(None, None), (1, 0.1), (8, None)])
 @pytest.mark.thorough(but="None-None-sync")
+@pytest.mark.exhaustive(but=["None-None-sync", "None-None-overlap", "1-0.1-sync", "8-None-exact"])
 def test_padded_labels_give_the_plain_loop(comm, mode, micro_batch, clip):
     result = fit(task(), config(mode=MODES[mode], micro_batch=micro_batch, clip_norm=clip), comm)
     weights, loss = plain_loop(clip=clip)
@@ -133,6 +134,7 @@ def test_padded_labels_give_the_plain_loop(comm, mode, micro_batch, clip):
     torch.testing.assert_close(flat(result.model), weights, rtol=0, atol=tolerance)
 
 
+@pytest.mark.thorough
 def test_exact_sums_of_padded_labels_have_the_same_bits_on_any_ranks(comm):
     options = config(mode=SameResultConfig(), micro_batch=3)
     one, several = (fit(task(0.3, torch.float32), options, among) for among in (MPI.COMM_SELF, comm))
@@ -152,6 +154,7 @@ def test_a_loss_may_use_attributes_submodules_and_reentrant_checkpoints(comm, mo
     torch.testing.assert_close(flat(result.model), plain_loop()[0], rtol=0, atol=1e-12)
 
 
+@pytest.mark.thorough
 def test_a_loss_written_for_the_wrapper_still_finds_its_module(comm):
     def loss(model, batch):
         return nn.functional.cross_entropy(model(batch[0]).view(-1, model.module[3].out_features), batch[1].flatten())
@@ -168,6 +171,7 @@ def test_an_idle_rank_changes_no_running_statistics(comm):
     torch.testing.assert_close(several.state_dict(), one.state_dict())
 
 
+@pytest.mark.thorough
 def test_ranks_draw_different_random_numbers_also_after_a_resume_on_more(comm, folder):
     drawn = []
 
@@ -216,7 +220,8 @@ def test_a_tasks_optimiser_is_left_alone(comm):
 
 @pytest.mark.parametrize("mode", ["sync", "exact"])
 @pytest.mark.parametrize("step", [1, 2, 4])  # the signal is known a step later, so 2 stops at an epoch's last step
-@pytest.mark.thorough(but="1-sync")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="sync")
 def test_an_interrupted_run_resumes_to_the_same_bits(comm, folder, mode, step):
     options = config({"max_steps": 8, "schedule": "linear", "warmup_steps": 2}, mode=MODES[mode], eval_every=2)
     whole, events = fit(task(0.3), options, comm), Events()
@@ -230,6 +235,7 @@ def test_an_interrupted_run_resumes_to_the_same_bits(comm, folder, mode, step):
         assert [each[name] for each in second.history] == pytest.approx([each[name] for each in whole.history])
 
 
+@pytest.mark.thorough
 def test_a_run_that_ended_inside_an_epoch_can_be_extended(comm, folder):
     def run(steps):
         return fit(task(), config({"max_steps": steps}, checkpoint=folder, resume=True), comm)
@@ -242,6 +248,7 @@ def test_a_run_that_ended_inside_an_epoch_can_be_extended(comm, folder):
         fit(task(), config(checkpoint=folder), comm)
 
 
+@pytest.mark.thorough
 def test_the_all_reduce_is_auto_and_a_resumed_run_keeps_its_own(comm, folder):
     ring = config(mode=SyncConfig(algorithm="ring"))
     assert "all-reduce auto," in Run(task(), config(), comm).strategy.summary
@@ -251,6 +258,7 @@ def test_the_all_reduce_is_auto_and_a_resumed_run_keeps_its_own(comm, folder):
     assert flat(run.fit().model).equal(flat(fit(task(), ring, comm).model))
 
 
+@pytest.mark.thorough
 def test_early_stopping_and_the_best_model_survive_a_resume(comm, folder):
     from safetensors.torch import load_file
 
@@ -267,6 +275,7 @@ def test_early_stopping_and_the_best_model_survive_a_resume(comm, folder):
     assert flat(best).equal(events.evaluated[1][1])
 
 
+@pytest.mark.thorough
 def test_what_cannot_be_watched_is_named(comm, folder):
     with pytest.raises(ValueError, match="--early-stopping requires a test set"):
         fit(replace(task(), test=None), config(early_stopping=1), comm)
@@ -287,7 +296,7 @@ def test_a_diverged_run_fails_and_writes_no_model(comm, folder):
 
 
 @pytest.mark.parametrize("mode", ["sync", "exact"])
-@pytest.mark.thorough(but="sync")
+@pytest.mark.thorough
 def test_a_run_that_diverges_inside_an_epoch_ends_there_and_keeps_its_good_checkpoint(comm, folder, mode):
     class Spoil(Callback):
         def on_step(self, run, result):
@@ -342,6 +351,7 @@ def test_intervals_are_due_when_crossed_and_the_log_gets_its_end(comm, folder):
     assert max(folder.glob("checkpoint-*")).name == "checkpoint-000003"  # at 14, 21 and 35
 
 
+@pytest.mark.thorough
 def test_the_strategy_and_the_callback_of_the_manual_resume_and_export(comm, folder):
     from safetensors.torch import load_file
 
@@ -369,6 +379,7 @@ def test_the_strategy_and_the_callback_of_the_manual_resume_and_export(comm, fol
     assert (stopped.status, stopped.stopped_by, len(stopped.history)) == (0, "accurate enough", 1)
 
 
+@pytest.mark.thorough
 def test_every_override_of_a_released_method_is_called(comm, folder):
     names = ["wrap", "optimizer_of", "begin", "shares", "step", "pieces", "backward", "update", "advance", "summed"]
     names += ["figures", "judged", "evaluate", "settle", "common", "own", "restore", "spread", "besides", "updates"]
@@ -419,6 +430,7 @@ def test_models_are_compared_and_hashed_in_chunks(comm, monkeypatch):
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_the_end_of_a_run_and_a_resume_allocate_far_less_than_the_model(comm, folder):
     class Largest(TorchDispatchMode):
         elements = 0
@@ -444,7 +456,7 @@ def test_the_end_of_a_run_and_a_resume_allocate_far_less_than_the_model(comm, fo
 
 
 @pytest.mark.parametrize("keep", [1, 3])
-@pytest.mark.thorough(but="1")
+@pytest.mark.thorough
 def test_only_the_newest_checkpoints_are_kept(comm, folder, keep):
     fit(task(), config({"max_steps": 5}, checkpoint=folder, checkpoint_every=1, keep_checkpoints=keep), comm)
     comm.Barrier()

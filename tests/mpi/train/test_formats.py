@@ -60,7 +60,7 @@ def train(comm: MPI.Intracomm, command: Callable[..., Any], folder: Path, monkey
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.thorough(but="tensors")
+@pytest.mark.thorough
 def test_a_task_may_be_edited_but_its_data_and_options_may_not_change(train: Any, form: str) -> None:
     source = TASK.format(FORMS[form])
     assert train(source, "--epochs 1").returncode == 0
@@ -74,6 +74,7 @@ def test_a_task_may_be_edited_but_its_data_and_options_may_not_change(train: Any
     assert "save it as UTF-8" in train(source, encoding="utf-16").stderr
 
 
+@pytest.mark.thorough
 def test_the_flags_that_a_refusal_names_let_it_resume(train: Any) -> None:
     source = TASK.format(FORMS["tensors"])
     first = "--schedule step --milestones 1,2 --gamma 0.5 --epochs 3 --base-batch 48 --lr 0.07 --compress topk"
@@ -83,6 +84,7 @@ def test_the_flags_that_a_refusal_names_let_it_resume(train: Any) -> None:
     assert train(source, words).returncode == 0, words
 
 
+@pytest.mark.thorough
 def test_a_users_classes_may_be_renamed_and_a_mode_is_known_by_its_id(comm: MPI.Intracomm, folder: Path) -> None:
     def trainer(name: str, **attributes: str) -> Any:
         return type(name, (Local,), attributes)(training.noise(20, torch.float32), comm)
@@ -147,6 +149,7 @@ def test_a_newer_checkpoint_is_refused_and_not_passed_over(comm: MPI.Intracomm, 
         load_checkpoint(folder, model=model, comm=comm)
 
 
+@pytest.mark.thorough
 def test_a_trainer_refuses_a_newer_state_and_a_foreign_one(comm: MPI.Intracomm, folder: Path) -> None:
     trainer = Synchronous(training.noise(20, torch.float32), comm)
     for state, words in (({"format": "hpcdl training", "version": 5}, "format version 5"), ([1], "no trainer's state")):
@@ -172,6 +175,7 @@ def test_each_state_has_a_version_and_a_newer_one_is_refused(comm: MPI.Intracomm
             keeper.load_state_dict({"version": 3})
 
 
+@pytest.mark.thorough
 def test_residuals_of_version_1_follow_the_buckets_by_node(comm: MPI.Intracomm) -> None:
     def sent_afterwards(**wrapping: float) -> Any:
         """Return all that steps without a gradient bring out of the saved residuals."""
@@ -212,7 +216,8 @@ class Nested(torch.optim.Optimizer):
 
 @pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("kind", [Nested, torch.optim.NAdam])
-@pytest.mark.thorough(but="Nested")
+@pytest.mark.thorough(only="NAdam")
+@pytest.mark.exhaustive(only="Nested-True")
 def test_optimizer_state_keeps_its_dtype_and_bits(
     comm: MPI.Intracomm, folder: Path, kind: Any, sharded: bool, request: pytest.FixtureRequest
 ) -> None:

@@ -79,10 +79,10 @@ def deterministic(mode, comm):
 # ---- compression -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(2, 3)
 @every_mode
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="federated-np3")
 def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mode):
     mode = deterministic(mode, comm)
     plain, short = run(mode, comm), run(replace(mode, wire_dtype="float16"), comm)
@@ -106,7 +106,7 @@ def test_every_method_learns_on_fewer_bytes(comm, mode):
 
 
 @pytest.mark.parametrize("name", ["local", "backup-workers", "pipeline"])
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
 def test_dgc_at_density_1_is_synchronous_sgd_with_momentum(comm, name):
     mode = replace(MODES[name], compress=DGCConfig(density=1.0), **{"every": 1} if name == "local" else {})
     assert_same(run(mode, comm), run(SyncConfig(), comm), atol=1e-5)
@@ -118,9 +118,7 @@ def test_dgc_at_density_1_is_synchronous_sgd_with_momentum(comm, name):
     [(DGCConfig(density=0.05), "fp16"), ("qsgd", "fp32")],
 )
 @pytest.mark.thorough
-@pytest.mark.exhaustive(
-    only=["fp16-elastic", "fp16-federated", "fp16-pipeline", "fp32-gossip", "fp32-parameter-server"]
-)
+@pytest.mark.exhaustive(but="qsgd-fp32-backup-workers")
 def test_a_run_that_is_cut_twice_resumes_to_the_same_bits(comm, folder, mode, compress, precision):
     """The cuts are between two averages and inside a round. The loss is so large that the loss scale falls."""
     mode, given = replace(mode, compress=compress), task(loss_factor=10.0)
@@ -136,7 +134,7 @@ def test_a_run_that_is_cut_twice_resumes_to_the_same_bits(comm, folder, mode, co
 
 
 @pytest.mark.parametrize("steps", [1, 3, 4, 7])
-@pytest.mark.thorough(but="1")
+@pytest.mark.thorough
 def test_a_federated_run_that_is_cut_at_any_step_resumes_to_the_same_bits(comm, folder, steps):
     mode, recipe = FederatedConfig(clients=3, fraction=0.7, skew="sizes:5"), {"epochs": 2, "warmup_steps": 1}
     whole = run(mode, comm, recipe=recipe)
@@ -147,6 +145,7 @@ def test_a_federated_run_that_is_cut_at_any_step_resumes_to_the_same_bits(comm, 
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_clients_take_their_residuals_to_another_number_of_ranks(comm, folder):
     mode = replace(MODES["federated"], compress=SPARSE)
     whole = run(mode, comm)
@@ -158,7 +157,7 @@ def test_clients_take_their_residuals_to_another_number_of_ranks(comm, folder):
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", ["local", "backup-workers"])
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
 def test_another_number_of_ranks_delivers_all_that_was_not_sent(comm, folder, name):
     """With a loss of zero the resumed run only sends residuals: it ends where one uncompressed step does."""
     plain = replace(MODES[name], **{"every": 1} if name == "local" else {})
@@ -232,6 +231,7 @@ def test_replicas_of_stages_and_of_split_layers_compress_their_sum(comm, stages,
     assert history[-1].ratio > 2
 
 
+@pytest.mark.thorough
 def test_a_resumed_pipeline_keeps_its_algorithm(comm, folder, begin):
     class Layout(Callback):
         def on_start(self, run):
@@ -249,7 +249,7 @@ def test_a_resumed_pipeline_keeps_its_algorithm(comm, folder, begin):
 
 
 @pytest.mark.parametrize("mode", [*MODES.values(), DiLoCoConfig(every=3)], ids=[*MODES, "diloco"])
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
 def test_fp16_learns_from_gradients_that_would_vanish_without_loss_scaling(comm, mode):
     given, recipe = task(loss_factor=1e-7), {"lr": 0.05 / 1e-7, "epochs": 1}
     assert_same(
@@ -288,6 +288,7 @@ def test_clients_batches_grow(comm):
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_lars_on_several_servers_is_lars(comm):
     recipe = {"optimizer": "lars", "lr": 5.0, "weight_decay": 1e-3}
     found = run(ParameterServerConfig(servers=2), comm, recipe=recipe)

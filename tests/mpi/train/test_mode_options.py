@@ -271,7 +271,7 @@ def test_a_sharded_stage_keeps_the_names_of_its_parameters(comm, folder):
         (SignSGDConfig(feedback=True), lambda: SignSGD(feedback=True), SyncConfig, {"optimizer": "sgd"}),
     ],
 )
-@pytest.mark.thorough(but="options0")
+@pytest.mark.thorough
 def test_a_methods_object_gets_the_options_of_the_run(comm, options, method, mode, recipe):
     def trained(compress, clip_norm=0.01):
         settings = config(mode(compress=compress), recipe | {"max_steps": 8}, clip_norm=clip_norm)
@@ -317,7 +317,6 @@ class Sent(Callback):
         self.totals.append(hpcdl.sent_bytes())
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("mode", "ratio"),
     [
@@ -330,6 +329,8 @@ class Sent(Callback):
     ],
     ids=["sync", "optimizer", "buckets", "model", "replicas", "named"],
 )
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["optimizer", "model"])
 def test_gradients_cross_nodes_in_the_16_bits_of_the_precision(comm, begin, mode, ratio):
     found = {}
     with on_nodes(comm, "1+1") as apart:
@@ -364,7 +365,6 @@ def test_workers_push_the_16_bits_of_the_precision_and_resume_to_the_same_bits(c
     assert max(comm.bcast(ratios, 1)) == pytest.approx(0.5, abs=0.02)
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     "mode",
@@ -380,6 +380,8 @@ def test_workers_push_the_16_bits_of_the_precision_and_resume_to_the_same_bits(c
     ],
     ids=lambda mode: type(mode).__name__,
 )
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["SyncConfig1", "SameResultConfig", "ElasticConfig", "DiLoCoConfig"])
 def test_a_resumed_run_keeps_its_algorithm_if_that_can_serve_the_new_ranks(comm, folder, mode):
     two = comm.Split(0 if comm.rank < 2 else MPI.UNDEFINED)
     for algorithm, expected in (("halving", "auto"), ("ring", "ring")):

@@ -83,8 +83,8 @@ def assert_one_model(comm, result):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["local", "gossip", "parameter-server", "backup-workers"])
-@pytest.mark.thorough(but="local")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["local-np3", "gossip-np3"])
 def test_in_its_limit_a_mode_is_the_plain_loop(comm, name):
     if name == "gossip" and comm.size > 2:
         pytest.skip("only one pair is all ranks")
@@ -98,6 +98,7 @@ def test_in_its_limit_a_mode_is_the_plain_loop(comm, name):
 @pytest.mark.parametrize("name", ["local", "parameter-server", "backup-workers"])
 @pytest.mark.parametrize("container", ["tensors", "batch sampler", "stream"])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only=["local", "tensors-parameter-server", "stream"])
 def test_so_it_is_after_a_resume_inside_an_epoch(comm, folder, name, container):
     """The servers' momentum is restored too, on another number of them."""
     mode, fixed = limit(name, comm)
@@ -143,7 +144,7 @@ def test_easgd_is_the_papers(comm):
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("mode", [LocalConfig(every=3), MODES["backup-workers"]], ids=["local", "backup-workers"])
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
 def test_micro_batches_do_not_change_a_ranks_share(comm, mode):
     whole, cut = (trained(plain(micro_batch=size), mode, comm) for size in (None, 5))
     assert_same_model(cut.model, whole.model)
@@ -184,8 +185,8 @@ class Recorder(Callback):
 
 @pytest.mark.ranks(2, 3)
 @every_mode
-@pytest.mark.thorough(but="local")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["np2", "elastic", "gossip", "diloco", "federated"])
 def test_all_ranks_end_with_the_model_that_was_evaluated_last(comm, mode):
     result = run_noisy(mode, comm, callbacks=[recorder := Recorder()])
     assert_one_model(comm, result)
@@ -195,8 +196,9 @@ def test_all_ranks_end_with_the_model_that_was_evaluated_last(comm, mode):
         torch.testing.assert_close(result.model.state_dict(), [*recorder.evaluated.values()][-1], rtol=0, atol=0)
 
 
-@pytest.mark.thorough
 @every_mode
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="backup-workers")
 def test_a_run_that_a_signal_interrupts_resumes_to_the_same_bits(comm, folder, mode):
     recipe = Recipe(epochs=8, schedule="cosine")
     whole = run_noisy(mode, comm, recipe=recipe)
@@ -215,7 +217,7 @@ def test_a_run_that_a_signal_interrupts_resumes_to_the_same_bits(comm, folder, m
 
 
 @every_mode
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
 def test_limits_and_intervals_in_steps_hold(comm, folder, mode):
     options = {"eval_every": 2, "log_every": 4, "log_dir": folder, "eval_batch_size": 3, "batch_size": 3}
     recorder = Recorder()
@@ -229,7 +231,8 @@ def test_limits_and_intervals_in_steps_hold(comm, folder, mode):
 
 
 @every_mode
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["elastic", "gossip", "diloco", "federated"])
 def test_early_stopping_keeps_the_best_model(comm, folder, mode):
     from safetensors.torch import load_file
 
@@ -287,6 +290,7 @@ def test_the_tasks_optimizer_and_scheduler_decide_each_step(comm, mode):
 
 @every_mode
 @pytest.mark.thorough
+@pytest.mark.exhaustive(but=["parameter-server", "backup-workers"])
 def test_a_plateau_lowers_the_learning_rate_also_after_a_resume(comm, folder, mode):
     def scheduler(optimizer, *lengths):
         return {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "min", 0.5, 0), "monitor": "flat"}
@@ -307,7 +311,8 @@ def test_a_plateau_lowers_the_learning_rate_also_after_a_resume(comm, folder, mo
 
 @pytest.mark.parametrize("mode", list(MODES.values())[:-2], ids=list(MODES)[:-2])
 @pytest.mark.parametrize("schedule", [{"schedule": "step", "milestones": (1, 2)}, {"schedule": "onecycle"}], ids=str)
-@pytest.mark.thorough(but="{'schedule': 'step', 'milestones': (1, 2)}-local")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["local", "{'schedule': 'step', 'milestones': (1, 2)}-federated"])
 def test_other_ranks_resume_at_the_schedules_learning_rate(comm, folder, mode, schedule):
     config = TrainConfig(mode=mode, batch_size=11, recipe=Recipe(epochs=4, optimizer="sgd", lr=0.1, **schedule))
     first, alone = Run(noisy(), config, comm), Run(noisy(), config, MPI.COMM_SELF)
@@ -322,6 +327,7 @@ def test_other_ranks_resume_at_the_schedules_learning_rate(comm, folder, mode, s
 @every_mode
 @pytest.mark.parametrize("container", STREAMS)
 @pytest.mark.thorough
+@pytest.mark.exhaustive(but=["stream-elastic", "federated", "stream-parameter-server", "stream-backup-workers"])
 def test_a_stream_is_trained_on_or_refused_by_name(comm, mode, container):
     case = plain(container=container)
     if mode is MODES["federated"]:
@@ -382,6 +388,7 @@ def test_servers_refuse_a_stream_that_shards_itself(comm, mode):
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_asynchronous_workers_count_the_epochs_of_a_stream(comm):
     recorder, case = Recorder(), plain(container="stream")
     samples = []
@@ -395,7 +402,7 @@ def test_asynchronous_workers_count_the_epochs_of_a_stream(comm):
 
 
 @pytest.mark.parametrize("kind", [ParameterServer, BackupWorkers])
-@pytest.mark.thorough(but="ParameterServer")
+@pytest.mark.thorough
 def test_servers_classes_train_and_fit(comm, folder, kind):
     case = plain()
     options = case.options() | {"recipe": Recipe(epochs=2)} | ({"backups": 0} if kind is BackupWorkers else {})

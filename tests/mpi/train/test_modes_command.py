@@ -82,7 +82,7 @@ MODES = {
 
 
 @pytest.mark.thorough
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.exhaustive(but="np4")
 def test_each_mode_learns_and_says_what_it_did(comm: MPI.Intracomm, train: Train, folder: Path) -> None:
     for number, (mode, words, remark) in enumerate(MODES[comm.size]):
         log, batch = folder / str(number), 8 if mode.startswith("federated") else 8 * comm.size
@@ -143,6 +143,7 @@ def test_each_mode_honours_all_that_it_does_not_refuse(train: Train, folder: Pat
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_a_parameter_server_trains_and_tells_how_stale_gradients_were(train: Train, folder: Path) -> None:
     words = f"--step-time 2ms --log-dir {folder}/log --target-accuracy 0.9"
     done = train(f"--mode parameter-server --epochs 8 --batch-size 64 --lr 0.02 {words}")
@@ -183,6 +184,7 @@ def test_servers_and_every_remedy_go_together(comm: MPI.Intracomm, train: Train)
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_backup_workers_tell_who_was_late(train: Train) -> None:
     done = train("--mode backup-workers --epochs 3 --target-accuracy 0.5 --step-time 4ms --slow-rank 2 --slow-factor 5")
     assert done.returncode == 0, (done.stdout, done.stderr)
@@ -191,6 +193,7 @@ def test_backup_workers_tell_who_was_late(train: Train) -> None:
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_a_training_that_diverges_ends_and_says_so(train: Train) -> None:
     for mode, first in (("parameter-server", r"update \d+ from rank 1"), ("federated", r"step \d+ on rank 0")):
         done = train(f"--mode {mode} --epochs 9 --lr 1e30")
@@ -199,6 +202,7 @@ def test_a_training_that_diverges_ends_and_says_so(train: Train) -> None:
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.thorough
 def test_a_slow_rank_holds_up_synchronous_training(train: Train, folder: Path) -> None:
     done = train(f"--epochs 1 --log-dir {folder}/log --step-time 20ms --slow-rank 1 --jitter 0.2")
     assert done.returncode == 0, done.stderr
@@ -226,7 +230,8 @@ REFUSED = {
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_what_cannot_begin_is_said_once_with_status_2(
     comm: MPI.Intracomm, train: Train, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,8 +105,8 @@ OPTIONS = {
 
 @pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.parametrize("kind", [Outer, Counting])
-@pytest.mark.thorough(but="Outer-replicated")
-@pytest.mark.exhaustive(only=["Counting-sharded", "Outer-fp16"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["Outer-fp16", "Counting-sharded"])
 def test_a_resumed_list_trains_the_model_of_one_optimiser(comm, folder, tmp_path, kind, name):
     def trained(optimizer, comm=comm, **options):
         x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))

@@ -77,7 +77,7 @@ class Logs(Callback):
 
 
 @every_layout
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
 def test_clipping_by_value_and_the_logged_norm_are_those_of_the_plain_loop(comm, folder, layout):
     for seed, sums in enumerate(("floats", "exact")):
         if (layout, sums) not in REFUSED:
@@ -89,6 +89,7 @@ def test_clipping_by_value_and_the_logged_norm_are_those_of_the_plain_loop(comm,
 
 
 @every_layout
+@pytest.mark.thorough
 @pytest.mark.exhaustive(but="replicated")
 def test_logging_the_norm_changes_no_bit(comm, folder, layout):
     case, logs = case_for(1, layout, clip_norm=None, batch_size=12, dtype=torch.float32), Logs()
@@ -97,6 +98,7 @@ def test_logging_the_norm_changes_no_bit(comm, folder, layout):
     assert [each.grad_norm for each in logs.records] == pytest.approx(plain_loop(case).norms[1::2], rel=1e-4)
 
 
+@pytest.mark.thorough
 def test_scaled_losses_are_clipped_after_unscaling(comm, folder):
     case = generate(0, batches="pair", clip_norm=0.1, batch_size=12, padded=False, dtype=torch.float32)
     for layout in ("replicated", "sharded optimiser"):
@@ -104,6 +106,7 @@ def test_scaled_losses_are_clipped_after_unscaling(comm, folder):
         assert_same_model(result.model, plain_loop(case).model, 1e-3, layout)
 
 
+@pytest.mark.thorough
 def test_the_other_entries_of_a_loss_dict_are_logged_as_means_over_the_global_batch(comm, folder):
     case = generate(0, batches="pair", container="tensors", padded=False, micro_batch=2)
 
@@ -123,7 +126,7 @@ def test_the_other_entries_of_a_loss_dict_are_logged_as_means_over_the_global_ba
     [{"shard": "optimizer"}, SUMS["compressed"], SUMS["exact"], {"shard": "optimizer", **SUMS["compressed"]}],
     ids=str,
 )
-@pytest.mark.thorough(but="{'shard': 'optimizer'}")
+@pytest.mark.thorough
 def test_the_moving_average_of_the_manual_takes_the_options_of_synchronous_training(comm, folder, options):
     block = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/train-from-python.md").read_text(), re.DOTALL)
     if comm.rank == 0:

@@ -125,11 +125,12 @@ def test_a_run_resumes_on_other_stages_with_and_without_sharding(comm, folder):
     assert_same_model(model, plain_loop(case).model)
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize(
     ("optimizer", "precision", "compress"), [("adagrad", "fp16", None), ("lars", "fp32", DGCConfig(density=0.1))]
 )
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="adagrad-fp16-None")
 def test_sharding_halves_the_state_and_changes_no_bit_also_after_a_resume(comm, folder, optimizer, precision, compress):
     class Count(Callback):
         def on_end(self, run, result):

@@ -78,7 +78,8 @@ def test_split_layers_train_again_after_the_process_group_was_destroyed(comm, fo
 
 
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_a_run_resumes_on_other_stages_with_its_momentum(comm, folder):
     case = generate(1, batches="pair", container="collator", batch_size=8, micro_batch=1, tied=True, drop_last=False)
     options = case.options() | {"checkpoint": folder / "saved", "resume": True, "output": folder}
@@ -98,8 +99,9 @@ def small():
     return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 8), nn.Linear(8, 2))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("stages", "split"), SHAPES[2])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="1-1")
 def test_a_resumed_run_has_the_same_bits(comm, folder, stages, split):
     class Stop(Callback):
         def on_step(self, run, result):
@@ -115,6 +117,7 @@ def test_a_resumed_run_has_the_same_bits(comm, folder, stages, split):
     assert_same_model(loaded(small(), folder / "resumed"), loaded(small(), folder / "whole"), 0)
 
 
+@pytest.mark.thorough
 def test_a_rank_holds_only_its_stage(comm, folder):
     width, held = 61, []
 
@@ -149,7 +152,7 @@ class Flipped(torch.utils.data.Dataset):
 
 
 @pytest.mark.parametrize(("stages", "split"), SHAPES[2][:2])
-@pytest.mark.thorough(but="2-1")
+@pytest.mark.thorough
 def test_inputs_and_labels_come_from_one_draw(comm, stages, split):
     def loss(model, batch):
         x, y = batch.pop("x"), batch.pop("y")
@@ -193,7 +196,8 @@ def test_stages_may_pass_any_structure_or_be_frozen(comm, folder, frozen):
 
 @pytest.mark.parametrize(("stages", "split"), SHAPES[2][:2])
 @pytest.mark.parametrize("precision", [pytest.param("bf16", marks=pytest.mark.thorough), "fp16"])
-@pytest.mark.thorough(but="2-1")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="2-1")
 def test_half_precision_follows_full_precision(comm, precision, stages, split):
     def make():
         return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))

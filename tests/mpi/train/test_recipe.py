@@ -22,7 +22,7 @@ GROWTH = {"schedule": "step", "milestones": (1, 2), "gamma": 1 / 3, "grow_batch"
 
 
 @pytest.mark.parametrize("kind", RATES)
-@pytest.mark.thorough(but="sgd")
+@pytest.mark.thorough
 def test_several_ranks_are_one_rank_with_every_optimiser(comm: MPI.Intracomm, kind: str) -> None:
     one, several = (trainer(noise(40), each, kind=kind, clip_norm=1.0) for each in (MPI.COMM_SELF, comm))
     decayed, plain = several.optimizer.param_groups
@@ -40,6 +40,7 @@ def test_several_ranks_are_one_rank_with_every_optimiser(comm: MPI.Intracomm, ki
     assert_trained_alike(one, several)
 
 
+@pytest.mark.thorough
 def test_the_rates_are_those_that_were_asked_for(comm: MPI.Intracomm) -> None:
     def run(name: str, kind: str = "sgd", **options: Any) -> tuple[list[float], list[float]]:
         """Of 3 epochs with 10 updates each: rates as shares of the highest, and momenta."""
@@ -82,7 +83,7 @@ SCHEDULES = {
 
 
 @pytest.mark.parametrize(("kind", "options"), SCHEDULES.values(), ids=SCHEDULES)
-@pytest.mark.thorough(but="warm-up")
+@pytest.mark.thorough
 def test_a_schedule_resumes_to_the_bit(comm: MPI.Intracomm, folder: Path, kind: str, options: Any) -> None:
     whole, rates = trainer(noise(40), comm, kind=kind, **options), []
     list(whole.train(3, lambda _: rates.append([group["lr"] for group in whole.optimizer.param_groups])))
@@ -104,7 +105,7 @@ def test_a_schedule_resumes_to_the_bit(comm: MPI.Intracomm, folder: Path, kind: 
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("micro_batch", [None, 7])
-@pytest.mark.thorough(but="None")
+@pytest.mark.thorough
 def test_a_batch_grows_where_the_rate_would_fall(comm: MPI.Intracomm, micro_batch: int | None) -> None:
     one, several = (trainer(noise(100), each, micro_batch=micro_batch, **GROWTH) for each in (MPI.COMM_SELF, comm))
     sizes = []
@@ -122,7 +123,7 @@ def test_a_batch_grows_where_the_rate_would_fall(comm: MPI.Intracomm, micro_batc
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
-@pytest.mark.thorough(but="bf16")
+@pytest.mark.thorough
 def test_16_bits_stay_in_step_and_close_to_32(comm: MPI.Intracomm, precision: str) -> None:
     task = noise(48, torch.float32)
     exact, short = (trainer(task, comm, precision=each, passes=2, batch_size=16) for each in ("fp32", precision))
@@ -147,6 +148,7 @@ def inf_at(ready: Synchronous, steps: dict[int, int]) -> Iterator[None]:
     handle.remove()
 
 
+@pytest.mark.thorough
 def test_a_step_that_one_rank_cannot_take_is_taken_by_none(comm: MPI.Intracomm, folder: Path) -> None:
     states, options = list[Any](), {"precision": "fp16", "schedule": "polynomial", "clip_norm": 1.0}
     ready, resumed = (trainer(noise(72, torch.float32), comm, **options) for _ in range(2))

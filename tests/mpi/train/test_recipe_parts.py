@@ -42,7 +42,8 @@ def with_muon(parameters):
 
 
 @every_layout
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["replicated", "stages", "replicas of a stage"])
 def test_several_optimisers_are_those_of_the_plain_loop(comm, folder, layout):
     case = case_for(2, layout, padded=False)
     result = resumed(case, comm, folder, LAYOUTS[layout], replace(case.task(), optimizer=two))
@@ -50,7 +51,7 @@ def test_several_optimisers_are_those_of_the_plain_loop(comm, folder, layout):
 
 
 @pytest.mark.parametrize("layout", ["sharded optimiser", "replicated", "sharded model"])
-@pytest.mark.thorough(but="sharded optimiser")
+@pytest.mark.thorough
 def test_muon_beside_adamw(comm, folder, layout):
     case = generate(0, batches="pair", padded=False, batch_size=12)
     result = resumed(case, comm, folder, LAYOUTS[layout], replace(case.task(), optimizer=with_muon))
@@ -59,7 +60,7 @@ def test_muon_beside_adamw(comm, folder, layout):
 
 
 @pytest.mark.parametrize("schedule", ["cosine", "onecycle"])
-@pytest.mark.thorough(but="cosine")
+@pytest.mark.thorough
 def test_a_schedule_and_a_learning_rate_reach_all_optimisers(comm, folder, schedule):
     class Rates(Callback):
         def on_step(self, run, result):
@@ -83,7 +84,8 @@ def test_optimisers_that_cannot_step_together_are_refused(comm, folder):
 
 
 @every_layout
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["replicated", "sharded replicas"])
 def test_the_moving_average_is_torchs_and_is_evaluated_written_and_resumed(comm, folder, layout):
     case = case_for(1, layout, tied=False)
     average = AveragedModel(case.model(), multi_avg_fn=get_ema_multi_avg_fn(0.8))
@@ -127,7 +129,8 @@ def of_blocks(comm, folder, options):
 
 
 @pytest.mark.parametrize("layout", [*LAYOUTS][:-1])
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="replicated")
 def test_recomputing_activations_changes_no_bit_of_dropout_or_running_statistics(comm, folder, layout):
     plain, calls = of_blocks(comm, folder / "plain", LAYOUTS[layout])
     again, more = of_blocks(comm, folder / "again", LAYOUTS[layout] | {"activation_checkpointing": True})
@@ -151,8 +154,9 @@ def test_recomputed_blocks_keep_only_their_inputs_and_are_copied_with_the_model(
         forward.checkpoint_activations(nn.Linear(2, 2))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("layout", ["replicated", "sharded optimiser", "sharded model", "stages"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="sharded optimiser")
 def test_compiled_blocks_train_the_same_model(comm, folder, layout, monkeypatch):
     compiled = torch.compile
     monkeypatch.setattr(torch, "compile", lambda function: compiled(function, backend="aot_eager"))  # no C++
@@ -188,7 +192,8 @@ def test_what_cannot_be_honoured_is_refused(comm, folder, monkeypatch):
 
 
 @every_layout
-@pytest.mark.thorough(but="replicated")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="replicated")
 def test_checkpoints_in_the_background_share_the_frozen_weights_and_resume(comm, folder, layout, monkeypatch):
     monkeypatch.setattr(frozen, "LEAST_BYTES", 1)
     case = case_for(3, layout, frozen=True, batch_size=8)
@@ -204,7 +209,7 @@ def test_checkpoints_in_the_background_share_the_frozen_weights_and_resume(comm,
 
 
 @pytest.mark.parametrize("mode", ["local", "federated"])
-@pytest.mark.thorough(but="local")
+@pytest.mark.thorough
 def test_other_modes_take_these_options_and_keep_their_bits(comm, folder, mode):
     case = generate(0, batches="pair", micro_batch=None, drop_last=False, padded=False)
     task = replace(case.task(), optimizer=two)

@@ -145,7 +145,8 @@ def test_a_layer_sends_64_elements_and_steps_that_wait_keep_their_learning_rate(
     torch.testing.assert_close(later, waiting, rtol=1e-5, atol=1e-9)
 
 
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_loss_scaling_and_skipped_steps_leave_no_trace(comm):
     ends = []
     for scaler in (None, GradScaler(comm, init_scale=1024.0, growth_interval=2)):
@@ -166,8 +167,8 @@ def test_loss_scaling_and_skipped_steps_leave_no_trace(comm):
 
 
 @pytest.mark.parametrize(("precision", "nesterov"), [("bf16", False), ("fp16", False), ("fp32", True)])
-@pytest.mark.thorough(but="bf16-False")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="bf16-False-np3")
 def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, folder, precision, nesterov, monkeypatch):
     named, kept = dgc(0.05, nesterov=nesterov), dgc(0.05, None, nesterov)
     monkeypatch.setattr(oracle, "WIDTH", 32)  # smaller layers are sent whole
@@ -195,13 +196,14 @@ def test_the_whole_system_resumes_to_the_same_bits_by_its_own_schedule(comm, fol
     ],
     ids=str,
 )
-@pytest.mark.thorough(but="{'optimizer': 'adam', 'weight_decay': 0.1, 'momentum': 0.8}")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_dgc_that_sends_everything_is_any_optimisers_dense_run(comm, recipe, options):
     assert_same_model(trained(comm, dgc(1.0, **options), recipe), trained(comm, SyncConfig(), recipe))
 
 
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_dgc_with_adam_is_top_k(comm):
     mode = SyncConfig(compress=DGCConfig(density=0.1, warmup_epochs=0))
     models = [
@@ -245,7 +247,8 @@ def test_only_a_majority_vote_lowers_the_default_learning_rate(comm, method, rat
     assert Run(SINGLE.task(), settings, comm).learner.lr == pytest.approx(rate)
 
 
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_exact_sums_travel_by_the_named_schedule_to_the_same_bits(comm):
     models, sent = [], []
     for algorithm in (None, "tree"):

@@ -163,7 +163,7 @@ def weights(model):
 
 
 @pytest.mark.parametrize("block", ["router", "view", "noisy", "spectral norm", "parameter data", "starts in place"])
-@pytest.mark.thorough(but="router")
+@pytest.mark.thorough
 def test_the_trial_leaves_no_trace(comm, block):
     plain, again = (
         trained(comm, lambda: Model(BLOCKS[block]), activation_checkpointing=each) for each in (False, True)
@@ -190,7 +190,7 @@ def test_a_block_that_cannot_be_restored_on_one_rank_is_refused_on_all(comm, lay
 
 
 @pytest.mark.parametrize("layout", ["sharded model", "stages"])
-@pytest.mark.thorough(but="sharded model")
+@pytest.mark.thorough
 def test_a_trial_that_fails_on_one_rank_holds_no_rank_up(comm, layout):
     def fail(module, *_):
         assert comm.rank or torch.is_grad_enabled() or not module.training
@@ -207,7 +207,8 @@ def test_a_trial_that_fails_on_one_rank_holds_no_rank_up(comm, layout):
 
 
 @pytest.mark.parametrize("layout", ["sharded optimiser", "sharded model", "stages", "replicas of a stage"])
-@pytest.mark.thorough(but="sharded optimiser")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["sharded model", "stages"])
 def test_blocks_with_state_are_recomputed_in_other_layouts(comm, layout):
     def make():
         first, second = (BLOCKS["starts in place"]() for _ in range(2))
@@ -269,7 +270,8 @@ class Calling(Model):
 
 
 @pytest.mark.parametrize("how", IN_PLACE)
-@pytest.mark.thorough(but="after the block")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["in training only", "as a keyword", "a view"])
 def test_an_input_may_be_changed_in_place(comm, how):
     def run(**options):
         state = trained(comm, lambda: Calling(*IN_PLACE[how]), **options).state_dict()
@@ -351,12 +353,13 @@ def of_program(comm, line, **options):
 
 
 @pytest.mark.parametrize("where", OUTSIDE)
-@pytest.mark.thorough(but="global")
+@pytest.mark.thorough
 def test_a_variable_outside_the_block_that_matters_later_is_restored(comm, where):
     plain, again = (of_program(comm, OUTSIDE[where], activation_checkpointing=each)[0] for each in (False, True))
     torch.testing.assert_close(again, plain, rtol=0, atol=0)
 
 
+@pytest.mark.thorough
 def test_a_task_files_global_is_restored(comm, command, folder):
     data = "def data():\n    x = torch.eye(4).repeat(8, 1)\n    return (x, x[:, 0].long()), None\nmodel = make\n"
     if comm.rank == 0:
@@ -368,6 +371,7 @@ def test_a_task_files_global_is_restored(comm, command, folder):
     assert again == plain
 
 
+@pytest.mark.thorough
 def test_a_mere_counter_counts_the_recomputations_too(comm):
     plain, again = (of_program(comm, "passes += 1", activation_checkpointing=each)[1] for each in (False, True))
     assert again["passes"] == 2 * plain["passes"] > 0
@@ -379,6 +383,7 @@ def test_another_result_in_a_later_recomputation_ends_the_run_by_name(comm):
     assert not isinstance(caught.value, ConfigError)
 
 
+@pytest.mark.thorough
 def test_an_ordinary_block_is_recomputed_without_comparing_values():
     """A comparison would wait for a GPU."""
     width = 4

@@ -28,6 +28,7 @@ def test_an_unknown_or_missing_tracker_is_refused_once(train, monkeypatch):
         assert done.returncode == 2 and done.stderr.count(line) == 1, done.stderr
 
 
+@pytest.mark.thorough
 def test_rank_0_reports_under_one_key_and_outlives_a_tracker(train, comm, folder, monkeypatch):
     working, broken = Mock(), Mock(**{"return_value.log.side_effect": OSError("gone")})
     monkeypatch.setitem(TRACKERS, "mlflow", broken)

@@ -30,8 +30,9 @@ def thorough(*values):
     return pytest.param(*values, marks=pytest.mark.thorough)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("dtype", "algorithm"), [("bfloat16", None), ("float16", "binary_blocks")])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only="bfloat16-None")
 def test_gradients_travel_in_the_wires_dtype(comm, folder, dtype, algorithm):
     case = generate(12, dtype=torch.float32)
     for name in (None, dtype):
@@ -71,7 +72,7 @@ def test_compressed_gradients_stay_near_the_plain_ones_and_resume_to_the_same_bi
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
-@pytest.mark.thorough(but="auto")
+@pytest.mark.thorough
 def test_a_quantised_reduce_scatter_is_unbiased_and_passes_an_overflow_on(comm, algorithm):
     reduce = QuantisedReduceScatter(Wire(comm, algorithm), QSGD(bits=4, bucket=8))
     every = torch.randn(comm.size, comm.size, 21, generator=torch.Generator().manual_seed(0))
@@ -89,8 +90,9 @@ def fused(parameters):
     return torch.optim.AdamW([each for each in parameters if each.requires_grad], fused=True)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("optimizer", ["lars", fused, thorough("adagrad"), thorough(None)])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="fused")
 def test_optimisers_step_as_unsharded_with_unused_weights_buffers_and_a_schedule(comm, folder, optimizer):
     task, name = (replace(awkward(), optimizer=optimizer), None) if callable(optimizer) else (awkward(), optimizer)
     recipe = Recipe(epochs=2, optimizer=name, schedule="cosine", warmup_steps=2, weight_decay=0.1)
@@ -107,6 +109,8 @@ def test_optimisers_step_as_unsharded_with_unused_weights_buffers_and_a_schedule
     [(torch.float32, "fp16"), thorough(torch.float32, "bf16"), thorough(torch.bfloat16, "fp32")],
     ids=str,
 )
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="torch.float32-fp16")
 def test_16_bit_runs_follow_the_unsharded_one(comm, dtype, precision):
     options = {"recipe": Recipe(epochs=2, optimizer="sgd"), "batch_size": 8, "precision": precision, "clip_norm": 1.0}
     ours, theirs = (train(awkward(dtype), comm, mode, **options).history for mode in (SHARDED, SyncConfig()))
@@ -143,6 +147,7 @@ class Copies(TorchDispatchMode):
         return result
 
 
+@pytest.mark.thorough
 def test_autocast_keeps_no_copy_of_a_block_until_the_backward_pass(comm, folder):
     alive = []
 
@@ -183,6 +188,7 @@ class Built(nn.Module):
         return self.layers(x).mean(1)
 
 
+@pytest.mark.thorough
 def test_the_initial_weights_are_those_of_the_unsharded_run(comm, folder):
     x, private = torch.randn(6, 2, 128, generator=torch.Generator().manual_seed(0)).double(), []
 
@@ -210,6 +216,7 @@ class Routed(nn.Module):
         return self.experts[MPI.COMM_WORLD.rank % 2 if self.training else 0](x)
 
 
+@pytest.mark.thorough
 def test_ranks_may_use_different_parameters_of_a_block(comm, folder):
     task = replace(awkward(torch.float32), make=lambda: Routed([]), optimizer=fused)
     expected = train(task, comm, SyncConfig(), batch_size=6).model
@@ -222,6 +229,7 @@ def test_ranks_that_run_different_blocks_get_an_error(comm):
         train(replace(awkward(torch.float32), make=lambda: Routed(None)), comm, SHARDED, batch_size=6)
 
 
+@pytest.mark.thorough
 def test_what_cannot_be_sharded_is_refused(comm):
     for changes, message in [
         ({"make": lambda: nn.LazyLinear(2)}, "weight has no values yet"),

@@ -107,6 +107,7 @@ def test_same_result_sends_each_block_before_the_next_has_gradients(comm, monkey
 @pytest.mark.parametrize(
     ("dtype", "compress"), [(torch.float32, None), (torch.float64, "bf16"), (torch.float32, "qsgd")], ids=str
 )
+@pytest.mark.exhaustive(but="torch.float32-None")
 def test_overlap_changes_no_bit(comm, folder, dtype, compress):
     task, options = awkward(dtype), {"batch_size": 16, "micro_batch": 4, "recipe": Recipe(epochs=2, optimizer="sgd")}
     task = replace(task, optimizer=None)

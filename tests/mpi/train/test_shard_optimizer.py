@@ -19,8 +19,8 @@ SHARDED = SyncConfig(shard="optimizer")
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "rmsprop", "adagrad", "lars", None])
-@pytest.mark.thorough(but="sgd")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_every_optimiser_steps_as_unsharded_with_unused_weights_buffers_and_a_schedule(comm, folder, optimizer):
     recipe = Recipe(epochs=2, optimizer=optimizer, schedule="cosine", warmup_steps=2, weight_decay=0.1)
     options = {"recipe": recipe, "batch_size": 8, "micro_batch": 4, "clip_norm": 0.5}
@@ -30,19 +30,19 @@ def test_every_optimiser_steps_as_unsharded_with_unused_weights_buffers_and_a_sc
 
 
 @pytest.mark.parametrize("options", [{"compress": "topk"}, {"overlap": "on"}], ids=str)
-@pytest.mark.thorough(but="{'compress': 'topk'}")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_options_of_the_all_reduce_are_honoured(comm, options):
     expected = train(awkward(torch.float32), comm, SyncConfig(**options), batch_size=8)
     result = train(awkward(torch.float32), comm, replace(SHARDED, **options), batch_size=8)
     assert_same_model(result.model, expected.model, 0)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("dtype", "precision"), [(torch.float32, "bf16"), (torch.float32, "fp16"), (torch.bfloat16, "fp32")], ids=str
 )
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="torch.bfloat16-fp32-np3")
 def test_16_bit_runs_follow_the_unsharded_one_and_resume_to_the_same_bits(comm, folder, dtype, precision):
     task, options = awkward(dtype), {"recipe": Recipe(epochs=3, optimizer="sgd"), "batch_size": 8}
     options |= {"precision": precision, "clip_norm": 1.0}
@@ -61,8 +61,8 @@ def test_a_resumed_run_keeps_its_algorithm_unless_another_is_asked_for(comm, fol
 
 
 @pytest.mark.parametrize("optimizer", ["adam", "lars"])
-@pytest.mark.thorough(but="adam")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="np3")
 def test_same_result_has_the_hash_of_one_unsharded_rank(comm, folder, optimizer):
     case = replace(generate(57, clip_norm=0.3), dtype=torch.float32)
     options, mode = case.options() | {"recipe": Recipe(epochs=2, optimizer=optimizer)}, SameResultConfig()
@@ -114,6 +114,7 @@ def apart(comm):
     ],
     ids=["buckets", "auto", "on", "off"],
 )
+@pytest.mark.thorough
 def test_between_nodes_it_overlaps_and_is_the_plain_loop(comm, seed, options, words):
     case, seen = generate(seed), Watching()
     with apart(comm) as nodes:
@@ -137,9 +138,10 @@ def test_between_nodes_callbacks_see_the_steps_of_the_run_without_overlap(comm, 
     torch.testing.assert_close(seen[0].parameters, seen[1].parameters, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.thorough
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("began", [{"bucket_cap_mb": 2e-4}, {"overlap": "off"}], ids=str)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="{'overlap': 'off'}")
 def test_between_nodes_a_resumed_run_keeps_its_buckets_and_so_its_bits(comm, folder, began):
     mode, seen = replace(SHARDED, algorithm="ring"), Watching()
     options = {"batch_size": 8, "clip_norm": 0.1, "checkpoint": folder, "resume": True}

@@ -97,8 +97,9 @@ def assert_resumes(comm, folder, signals, stop_at=None, **options):
         assert one.is_meta or local(one).equal(local(other))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="server")
 def test_interrupted_evaluations_are_repeated_once(comm, folder, mode):
     """By steps, twice in a row; at an epoch's end; both at one step; and the last, inside an epoch."""
     signals = [3, 3, 6, 7] if mode == "federated" else [2, 2, 3, 6, 7]
@@ -116,10 +117,12 @@ def test_early_stopping_a_plateau_and_the_best_model_count_each_evaluation_once(
     assert one == other
 
 
+@pytest.mark.thorough
 def test_a_run_that_a_callback_has_stopped_stays_stopped(comm, folder):
     assert_resumes(comm, folder, [4], stop_at=4)
 
 
+@pytest.mark.thorough
 def test_a_complete_evaluation_is_not_repeated_for_its_epoch(comm, folder):
     class Signal(Callback):
         def on_step(self, run, result):

@@ -155,12 +155,13 @@ def assert_resumes(comm, folder, at, *, is_abandoned=True, within=12, kind=Watch
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.exhaustive(only=["exact model", "exact pipeline", "gpipe"])
+@pytest.mark.exhaustive(but=["plain", "dgc", "local", "diloco"])
 def test_a_long_step_is_abandoned(comm, folder, mode):
     assert_resumes(comm, folder, (1, 3), **MODES[mode])
 
 
 @pytest.mark.parametrize("mode", ["exact", "exact model", "exact pipeline"])
+@pytest.mark.exhaustive(but="exact")
 def test_exact_sums_are_abandoned_while_they_repeat_a_step_with_other_scales(comm, folder, mode):
     class Shrinking(Watcher):
         def forward(self, module, inputs):
@@ -195,6 +196,7 @@ def test_all_stages_and_replicas_abandon_a_step_at_the_same_pass(comm, folder, o
 
 
 @pytest.mark.parametrize("shard", [None, "optimizer", "model"])
+@pytest.mark.exhaustive(but="optimizer")
 def test_a_stream_that_shards_itself_may_have_ended_on_a_rank(comm, folder, shard):
     assert_resumes(comm, folder, (1, 3), data=Stream(BATCH if comm.rank else BATCH // 2, comm.rank), shard=shard)
 
@@ -205,6 +207,7 @@ def test_a_stream_that_all_ranks_read_goes_back_by_a_batch(comm, folder):
 
 @pytest.mark.parametrize(("layer", "mode"), [(Counting, "1f1b"), (Counting, "local"), (Codebook, "1f1b")])
 @pytest.mark.parametrize("step", [0, 1])
+@pytest.mark.exhaustive(but="0-Counting-local")
 def test_what_the_passes_have_changed_in_the_model_is_undone(comm, folder, layer, mode, step):
     assert_resumes(comm, folder, (step, 3), layer=layer, **MODES[mode])
 

@@ -41,6 +41,7 @@ def train(comm, command, folder, monkeypatch):
     return trained
 
 
+@pytest.mark.thorough
 def test_the_loaders_batch_size_drop_last_and_workers_hold(train):
     source = """
 def data():
@@ -54,6 +55,7 @@ def loss(model, batch):
     assert (found["step"], found["batch"]) == (3, 9) and "test_loss" not in found
 
 
+@pytest.mark.thorough
 def test_a_stream_of_dicts_trains_and_is_evaluated_in_micro_batches(train):
     source = """
 def rows():
@@ -72,6 +74,7 @@ def metrics(labels):
     assert (found["step"], found["samples_seen"]) == (5, 35)
 
 
+@pytest.mark.thorough
 def test_batch_norm_gets_no_lone_sample_and_no_statistics_of_an_idle_rank(train):
     source = """
 def model():
@@ -86,11 +89,13 @@ def measure(model, batch):
     assert train(source)["step"] == 3  # the last batch has 3 samples
 
 
+@pytest.mark.thorough
 def test_in_batch_negatives_learn_under_same_result(train):
     source = "def loss(model, b): return cross_entropy(model(b[0]) @ model(b[0] + 0.1).T, torch.arange(len(b[0])))"
     assert train(source, "--same-result", "--batch-size", 8)["loss"] > 0
 
 
+@pytest.mark.thorough
 def test_a_datasets_own_generator_gives_the_same_result_with_and_without_workers(train):
     source = """
 class Noisy(torch.utils.data.Dataset):

@@ -32,8 +32,8 @@ def some(model: str, n: int) -> Task:
     ("model", "options"),
     [("mlp", {"overlap": True, "bucket_cap_mb": 0.01}), ("cnn", {"algorithm": "native"}), ("transformer", {})],
 )
-@pytest.mark.thorough(but="mlp-options0-np3")
-@pytest.mark.exhaustive(only="np2")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only=["np2", "cnn-options1-np3", "transformer-options2-np4"])
 def test_several_ranks_follow_one_also_if_some_have_no_sample(comm: MPI.Intracomm, model: str, options: Any) -> None:
     task = some(model, 25)  # in the last batch there is one
     one, several = trainer(task, MPI.COMM_SELF, model=model), trainer(task, comm, model=model, **options)
@@ -43,7 +43,7 @@ def test_several_ranks_follow_one_also_if_some_have_no_sample(comm: MPI.Intracom
 
 
 @pytest.mark.parametrize("model", ["mlp", "transformer"])
-@pytest.mark.thorough(but="mlp")
+@pytest.mark.thorough
 def test_micro_batches_follow_one_large_batch_and_are_reduced_once(comm: MPI.Intracomm, model: str) -> None:
     task = some(model, 100)  # the last batch has 4 samples: one rank waits, or more
     one = trainer(task, MPI.COMM_SELF, batch_size=48, model=model)
@@ -97,6 +97,7 @@ def test_a_parameter_that_drifts_on_one_rank_is_seen_by_all(comm: MPI.Intracomm)
         assert not np.isfinite(spread(model, comm))
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_of_another_training_is_not_read(comm: MPI.Intracomm, folder: Path) -> None:
     ready = trainer(noise(20), comm, batch_size=6)
     assert ready.resume(folder) is None
@@ -112,6 +113,7 @@ def test_a_checkpoint_of_another_training_is_not_read(comm: MPI.Intracomm, folde
             trainer(noise(others.pop("n", 20)), comm, **{"batch_size": 6, **others}).resume(folder)
 
 
+@pytest.mark.thorough
 def test_more_or_fewer_ranks_go_on_with_the_same_batches(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, alone = (trainer(noise(20), among, batch_size=6) for among in (comm, comm, MPI.COMM_SELF))
     list(whole.train(3))

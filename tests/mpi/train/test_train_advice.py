@@ -43,7 +43,7 @@ def lines(comm, waited_s, **options):
     ],
     ids=str,
 )
-@pytest.mark.thorough(but="{}")
+@pytest.mark.thorough
 def test_a_run_that_communicates_much_is_told_what_helps(comm, monkeypatch, options):
     monkeypatch.setattr(communication.Meter, "read", lambda *_: (0.9, 0.0))  # which times sharded steps
     monkeypatch.setattr(communication, "measure_link", lambda comm: Link(0.1, 1e-3, 0))
@@ -51,6 +51,7 @@ def test_a_run_that_communicates_much_is_told_what_helps(comm, monkeypatch, opti
     assert head.startswith("communication took") and best.startswith("  --") and best.endswith("times as fast")
 
 
+@pytest.mark.thorough
 def test_others_are_told_of_a_slow_rank_or_nothing(comm):
     assert "rank 1 is the slowest" in lines(comm, [0.9, 0.01][comm.rank])[1]
     exposed, _ = lines(comm, 0.3)

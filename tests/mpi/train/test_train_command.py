@@ -128,6 +128,7 @@ def test_a_text_is_learnt_by_the_transformer_with_all_options_at_once(train: Tra
         assert all(tag in events.read_bytes() for tag in (b"train/loss", b"epoch/accuracy", b"epoch/test_loss"))
 
 
+@pytest.mark.thorough
 def test_a_large_batch_is_trained(train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboardX", None)
     words = "--optimizer lars --lr 4 --base-batch 20 --warmup-epochs 1 --weight-decay 1e-4 --clip-norm 10 --epochs 4"
@@ -147,6 +148,7 @@ def test_a_large_batch_is_trained(train: Train, images: Path, folder: Path, monk
 
 
 @pytest.mark.usefixtures("apart")
+@pytest.mark.thorough
 def test_16_bits_between_two_nodes_stay_in_step(train: Train, images: Path, folder: Path) -> None:
     done = train(f"--data {images} --epochs 2 --precision fp16 --schedule onecycle --micro-batch 32 --log-dir {folder}")
     assert done.returncode == 0, done.stderr
@@ -197,6 +199,7 @@ def test_a_skipped_step_names_its_rank_and_parameter(
 
 
 @pytest.mark.usefixtures("apart")
+@pytest.mark.thorough
 def test_a_compressed_training_tells_what_it_saves(train: Train, images: Path, folder: Path) -> None:
     words = "--compress dgc --compress-density 0.01 --compress-warmup-epochs 1 --epochs 3"
     words += " --clip-norm 5 --weight-decay 1e-3 --lr 0.02"
@@ -245,8 +248,9 @@ def models(folder: Path) -> list[str]:
     return [manifest["files"]["model.pt"]["sha256"] for manifest in manifests]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("more", ["", "--compress dgc --compress-density 0.02 --compress-warmup-epochs 2 --lr 0.02"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only="-np2")
 def test_a_training_that_broke_off_and_was_stopped_twice_ends_in_the_same_bits(
     train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, more: str
 ) -> None:
@@ -282,7 +286,7 @@ def test_a_training_that_broke_off_and_was_stopped_twice_ends_in_the_same_bits(
 
 
 @pytest.mark.parametrize("more", ["--workers 1", "--mode parameter-server"])
-@pytest.mark.thorough(but="--workers 1")
+@pytest.mark.thorough
 def test_ctrl_c_saves(train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, more: str) -> None:
     def press_twice(run: Run, result: Any) -> None:
         """As a terminal and a launcher do: to every process."""
@@ -308,6 +312,7 @@ def test_the_header_has_the_functions_and_the_trainable_parameters(train: Train,
     assert lines[2] == "parameters 15 (9 trainable), device cpu, fp32"
 
 
+@pytest.mark.thorough
 def test_a_full_disk_ends_the_log_alone_or_names_the_checkpoint(
     train: Train, images: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,7 +330,7 @@ def test_a_full_disk_ends_the_log_alone_or_names_the_checkpoint(
 
 
 @pytest.mark.parametrize("mode", ["elastic", "gossip", "local", "federated", "parameter-server", "backup-workers"])
-@pytest.mark.thorough(but="elastic")
+@pytest.mark.thorough
 def test_every_mode_is_saved_and_gone_on_from(train: Train, images: Path, folder: Path, mode: str) -> None:
     run = f"--data {images} --mode {mode} --batch-size 16 --checkpoint {folder}/saved"
     run += " --backups 0" * (mode == "backup-workers")
@@ -347,6 +352,7 @@ def test_exact_sums_are_compared_with_one_rank(train: Train, images: Path) -> No
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_what_cannot_begin_is_said_once_with_status_2(train: Train, folder: Path, comm: MPI.Intracomm) -> None:
     names = {"tiny": folder / "tiny", "text": folder / "a.txt", "full": folder / "full"}
     if comm.rank == 0:
@@ -514,6 +520,7 @@ def test_a_task_gets_its_options_and_its_scheduler(train: Train, folder: Path) -
 
 
 @pytest.mark.usefixtures("files")
+@pytest.mark.thorough
 def test_a_configuration_file_that_is_the_tasks_sets_nothing(train: Train) -> None:
     assert "got ('a', True, '1', 1, 'run.toml', 0, 0)" in train("task.py --file a --config run.toml").stdout
     assert "got ('a', True, '1', 9, 'base', 0, 9)" in train("task.py --file a --hpcdl.config run.toml").stdout

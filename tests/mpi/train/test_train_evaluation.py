@@ -94,6 +94,8 @@ MISTAKES = [
     ids=lambda mode: mode.name,
 )
 @pytest.mark.usefixtures("world")
+@pytest.mark.thorough
+@pytest.mark.exhaustive(only="sync1")
 def test_a_wrong_name_or_shape_is_refused_before_the_first_step(comm, folder, mode):
     for functions, options, words in MISTAKES:
         run = Run(task(**functions), config(mode=mode, output=folder, **options), comm)
@@ -118,6 +120,7 @@ def test_the_command_refuses_a_wrong_name_in_one_line(comm, folder, command):
     assert done.returncode == 2 and "did you mean accuracy?" in done.stderr and len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.thorough
 def test_metrics_that_need_more_samples_or_a_trained_model_are_not_refused(comm, folder):
     order = Y[24:].argsort()
 
@@ -171,7 +174,7 @@ class Resumable(IterableDataset):
 
 
 @pytest.mark.parametrize("make", [Merging, lambda: nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3), nn.Dropout())])
-@pytest.mark.thorough(but="Merging")
+@pytest.mark.thorough
 def test_the_trial_changes_no_bit_of_the_run(comm, monkeypatch, make):
     def measure(model, batch):
         model.eval()
@@ -235,7 +238,7 @@ def failing_save(directory):
     ],
     ids=["best", "last", "target", "save", "server"],
 )
-@pytest.mark.thorough(but="best")
+@pytest.mark.thorough
 def test_a_failed_run_replaces_nothing_and_its_model_is_kept_aside(comm, folder, functions, options, callbacks):
     good = values_of(fit(task(), config(1, output=folder), comm).model)
     assert fit(task(**functions), config(seed=1, output=folder, **options), comm, callbacks=callbacks).status == 1
@@ -261,7 +264,7 @@ def files_of(comm, folder):
         ("result", {"mode": modes.ParameterServerConfig()}),
     ],
 )
-@pytest.mark.thorough(but="result-options0")
+@pytest.mark.thorough
 def test_a_callback_reads_the_new_output_at_the_end_and_its_failure_brings_the_earlier_back(comm, folder, how, options):
     out, seen = folder / "out", []
 

@@ -29,6 +29,7 @@ def seen_in_an_epoch(comm, loader):
 
 @pytest.mark.parametrize("length", [23, 19])
 @pytest.mark.thorough(but="23")
+@pytest.mark.exhaustive(but=["np3", "19-np1"])
 def test_the_shards_of_all_ranks_are_trained_on_once(comm, length):
     seen, task = seen_in_an_epoch(comm, DataLoader(X, 3, sampler=range(comm.rank, length, comm.size)))
     assert seen == [*range(length)] and task.batch_size() == 3 * comm.size

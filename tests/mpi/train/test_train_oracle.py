@@ -35,6 +35,7 @@ def resumed(case, comm, mode, folder, steps):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.thorough
 @pytest.mark.exhaustive(but=["0-np3", "1-np3"])
 def test_synchronous_training_is_the_plain_loop_also_after_a_resume_on_other_ranks(comm, folder, seed):
     case = generate(seed)
@@ -50,6 +51,7 @@ def test_synchronous_training_is_the_plain_loop_also_after_a_resume_on_other_ran
 @pytest.mark.parametrize(
     "seed", [*range(57, 59), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(59, 65))]
 )
+@pytest.mark.thorough
 @pytest.mark.exhaustive(but="57-np3")
 def test_same_result_is_the_plain_loop_and_one_ranks_bits_also_after_a_resume(comm, folder, seed):
     case = replace(generate(seed), dtype=torch.float32)

@@ -95,7 +95,7 @@ def test_it_is_the_plain_loop(comm, case, mode):
 
 @pytest.mark.usefixtures("world")
 @pytest.mark.parametrize("case", ["class weights", "frozen batch norm"])
-@pytest.mark.thorough(but="class weights")
+@pytest.mark.thorough
 def test_in_a_pipeline(comm, case):
     options = CASES[case]
     loader = DataLoader(TensorDataset(X, Y), 12)
@@ -129,6 +129,7 @@ def test_what_a_loader_has_left_in_evaluation_mode_trains(comm, part):
     assert result.model[0][1].running_mean.any()
 
 
+@pytest.mark.thorough
 def test_runs_that_end_inside_epochs_resume_to_the_same_early_stop_and_plateaus(comm, folder):
     def plateau(optimizer):
         return torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
