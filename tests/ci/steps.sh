@@ -9,27 +9,31 @@ ci() {
 static_checks() { step make check; }
 quick_tests() { step make test; }
 
+# Threads and messages are not the subject of these, so they may share a core.
+programs=(tests/{releases,docs,benchmarks,train} tests/mpi/api/test_readme.py)
+# They are the subject of these tests of the trainer.
+concurrent=(tests/mpi/train/test_{signal_in_*,mode_strategies,gossip_start}.py)
+
 launches() {
-    bound_step 0 make test-rest TESTS=tests/releases
-    step make test-finetune
+    bound_step 0 make test-rest TESTS="${programs[*]}"
+    bound_step 0 make test-finetune
     step make cluster-test
     step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_deaths.py  # under Open MPI
-    step make test-rest ARGS="$(echo --ignore=tests/{cluster,mpi,programs,releases,survive,train})"
     remaining_steps
 }
 
 on_ranks() {
-    bound_step 1 make test-rest TESTS=tests/mpi/train
-    step make test-rest TESTS=tests/mpi ARGS=--ignore=tests/mpi/train
+    local others=($(find tests/mpi -mindepth 1 -maxdepth 1 -type d ! -name train ! -name __pycache__ | sort))
+    bound_step 1 make test-rest TESTS=tests/mpi/train ARGS="${concurrent[*]/#/--ignore=}"
+    step make test-rest TESTS="${others[*]} ${concurrent[*]}" ARGS="${programs[*]/#/--ignore=}"
     remaining_steps
 }
 
 remaining_steps() {  # the longest first, so that both lanes end at about the same time
+    once make test-rest ARGS="$(echo --ignore=tests/{cluster,mpi,programs,survive} "${programs[@]/#/--ignore=}")"
     once make test-gpu
-    once make test-rest TESTS=tests/programs
+    once make test-rest TESTS="tests/programs tests/survive"
     once make test-newest
-    once make test-rest TESTS=tests/survive
-    once make test-rest TESTS=tests/train
     once make test-numpy
     once bash tests/ci/as_user.sh tests/testing tests/launch tests/jobs
 }
