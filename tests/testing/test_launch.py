@@ -201,6 +201,17 @@ def test_a_job_removes_only_the_new_shared_memory_files_of_mpi_that_nobody_uses(
         assert {file.name for file in shm.iterdir()} == {*kept, "mpich_shm_just_made"}
 
 
+def test_a_job_leaves_the_shared_memory_files_of_another_user(launcher, tmp_path, monkeypatch):
+    launcher("")
+    monkeypatch.setattr(launch, "Path", lambda path: tmp_path if path == "/dev/shm" else Path(path))
+    with Job(1) as job:
+        job.process.wait(HANG_S)
+        (file := tmp_path / "mpich_shm_theirs").touch()
+        os.utime(file, (time.time(),) * 2)
+        monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
+    assert file.exists()
+
+
 @pytest.mark.thorough
 def test_a_job_leaves_no_rank_and_no_shared_memory_behind(tmp_path):
     code = """

@@ -116,12 +116,12 @@ def marked(mark: str) -> list[int]:
 
 
 def left_over(since: float) -> list[Path]:
-    """MPI's shared memory files that are younger than a job and that no process maps or has open."""
+    """This user's shared memory files of MPI that are younger than a job, and that no process maps or has open."""
     files = []
     for pattern in ("mpich_shm_*", "sm_segment.*"):
         for file in Path("/dev/shm").glob(pattern):
             with suppress(OSError):
-                if file.stat().st_mtime >= since:
+                if (status := file.stat()).st_mtime >= since and status.st_uid == os.geteuid():
                     files.append(file)
     if not files:
         return []
