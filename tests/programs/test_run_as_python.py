@@ -56,6 +56,7 @@ def start(*words, cwd, text=""):
         *("bom.py", "latin.py", "raises.py", "-m raises", "syntax.py", "-m nothere", "-c exit('why')", "-c exit(3)"),
     ],
 )
+@pytest.mark.real_start
 def test_the_program_runs_exactly_as_under_python(tmp_path, line):
     (tmp_path / "real").mkdir()
     for name, content in FILES.items():
@@ -123,6 +124,7 @@ def test_a_rank_with_its_own_excepthook_still_ends_the_job():
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+@pytest.mark.real_start
 def test_signals_reach_the_ranks(tmp_path, number):
     code = """
 import os, signal, time

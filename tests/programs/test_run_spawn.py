@@ -39,6 +39,7 @@ def run(folder, main, ranks=2, status=0, **env):
     return sorted(done.stdout.split()), done.stderr
 
 
+@pytest.mark.real_start
 def test_spawn_means_what_it_means_under_python(tmp_path):
     """spawning.txt is the output of `python spawning.py`, which takes a minute to start all its interpreters."""
     done = run_ranks(2, "-m", "hpcdl.run", str(HERE / "spawning.py"), cwd=tmp_path, timeout_s=HANG_S)
@@ -96,6 +97,7 @@ if rank == 1:
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.real_start(only="spawn")
 def test_workers_started_as_processes_train_once(tmp_path, method):
     main = f"""
 workers = [mp.get_context({method!r}).Process(target=work, args=(rank, "env://")) for rank in range(2)]
@@ -115,6 +117,7 @@ print("after")
     assert words == ["0:2:gloo", "1:2:gloo", "after"] and "only the first rank of each node continues" in errors
 
 
+@pytest.mark.real_start
 def test_workers_get_the_top_level_seed_and_the_parents_globals_and_may_stop_in_time(tmp_path):
     main = """
 for LEVEL in (1, 2):

@@ -109,6 +109,7 @@ def test_forked_workers_become_mpis_world_and_may_make_the_group_again(tmp_path,
     assert found == [["hpcdl", "hpcdl", True, size]] * size, said
 
 
+@pytest.mark.real_start
 def test_the_ways_to_ask_for_the_backend(tmp_path):
     cases = "by_env:2", "by_env:1", "beside_gloo:2", "names:2", "lightning:1"
     by_env, single, beside_gloo, names, lightning, said = workers(tmp_path, *cases)
