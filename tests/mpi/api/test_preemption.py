@@ -211,6 +211,7 @@ def test_an_error_leaves_at_once_and_puts_the_signals_back(comm: MPI.Intracomm) 
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.real_start
 def test_workers_are_left_alone_by_the_signals_and_end_when_their_rank_wants_it(
     comm: MPI.Intracomm, method: str
 ) -> None:

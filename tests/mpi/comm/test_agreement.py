@@ -121,6 +121,7 @@ def test_ranks_that_wait_for_each_other_in_different_forms_all_get_the_same_tabl
         own, x = comm.Dup(), np.ones(5, np.float32)
         plan, other = (hpcdl.plan_allreduce(x, own, op="mean", algorithm=algorithm) for _ in range(2))
         plan(), other()
+        comm.Barrier()  # else the table may show a slow rank in the first run
         with pytest.raises(hpcdl.MismatchError, match="wait for each other") as caught:
             call(x, own, other) if comm.rank == comm.size - 1 else plan.start().wait() if comm.rank else plan()
         assert len(set(comm.allgather(str(caught.value)))) == 1

@@ -43,7 +43,7 @@ def test_a_group_answers_what_torch_and_libraries_ask_of_a_backend(world):
     features = "splitting", "coalescing", "time_estimate", "reconfigure", "window"
     assert not any(getattr(group, f"supports_{each}") for each in features)
     assert isinstance(group.get_group_store(), dist.Store)
-    assert group.options._timeout == timedelta(seconds=HANG_S + 0.5)
+    assert group.options._timeout.total_seconds() == pytest.approx(HANG_S + 0.5, abs=0.01)  # torch rounds it
     group.options._timeout = longer = timedelta(days=2, milliseconds=250)
     assert (group.options._timeout, world.options._timeout) == (longer, timedelta(seconds=HANG_S))
 
