@@ -192,6 +192,7 @@ def test_a_plot_is_small_and_the_same_for_the_same_rows(tmp_path: Path) -> None:
     assert "ring@shared" in one and "stroke-dasharray" in one and "base64" not in one
 
 
+@pytest.mark.thorough
 def test_every_set_is_run_by_lines_that_bench_understands_and_every_comparison_is_measured() -> None:
     for quick in (True, False):
         run = list(standard.measurements(quick))

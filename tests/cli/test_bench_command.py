@@ -54,6 +54,7 @@ def contents(size: int, length: int, dtype: str = "float32", op: str = "sum") ->
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+@pytest.mark.thorough
 def test_sums_in_place_are_exact_for_as_many_calls_as_it_says(dtype: str) -> None:
     for size in (2, 3, 4, 7, 600):
         some = contents(size, 50, dtype)
@@ -182,6 +183,7 @@ def test_csv_has_a_line_a_result_under_the_names(bench: Bench, folder: Path) -> 
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.thorough
 def test_a_competitor_that_is_wrong_is_told_with_status_1(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     def planted(x: Any, comm: Any, real: Any = hpcdl.allreduce, **options: Any) -> None:
         """What tree gives is spoilt, on one rank or on all."""

@@ -105,6 +105,7 @@ def test_times_and_rates_are_read_with_their_units() -> None:
     assert [show_rate(parse_rate(text)) for text in ("10GB/s", "1Gbit/s", "12B/s")] == ["10 GB/s", "125 MB/s", "12 B/s"]
 
 
+@pytest.mark.thorough
 def test_verify_tells_a_right_algorithm_from_a_wrong_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "my.py").write_text("def idle(group, me, span):\n    yield from ()\n    return span\n")
     assert main(["verify", "binary_blocks", "100"]) == 0 and main(["verify", f"{tmp_path}/my.py:idle", "3"]) == 1
@@ -147,6 +148,7 @@ print([name for name in ("mpi4py.MPI", "torch", "rich", "matplotlib") if name in
 
 
 @pytest.mark.parametrize("launch", [{"HPCDL_DETECT": "0"}, {"SLURM_STEP_ID": "0", "SLURM_NTASKS": "1"}])
+@pytest.mark.thorough(but="launch0")
 def test_help_draw_and_simulate_start_neither_mpi_nor_torch(launch: dict[str, str]) -> None:
     environ = os.environ | launch
     done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=HANG_S, env=environ)

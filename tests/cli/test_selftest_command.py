@@ -56,6 +56,7 @@ def test_every_algorithm_meets_every_type_operation_and_layout() -> None:
         assert {getattr(case, field) for case in first} == {getattr(case, field) for case in found}, field
 
 
+@pytest.mark.thorough
 def test_the_words_of_a_case_name_it_alone() -> None:
     everything = cases(here(nodes=2), [])
     assert {"by_node:tree", "by_node:halving", "by_node:doubling"} <= {case.algorithm for case in everything}

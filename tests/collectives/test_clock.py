@@ -72,6 +72,7 @@ def test_the_documented_model_figures_come_out() -> None:
             assert not figure or f"{time:.{len(figure.partition('.')[2])}f}" == figure, (name, size)
 
 
+@pytest.mark.thorough
 def test_no_collective_gets_stuck() -> None:
     for collective, size in product(collectives.COLLECTIVES, (1, 2, 3, 5, 8)):
         sizes = (size - size // 3, size // 3) if size > 2 else (size,)

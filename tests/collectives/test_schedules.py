@@ -93,6 +93,7 @@ def test_every_collective_keeps_its_promise(collective: str) -> None:
 
 @given(st.data())
 @settings(max_examples=150, deadline=None)
+@pytest.mark.thorough
 def test_any_group_of_ranks_on_any_nodes_will_do(data: st.DataObject) -> None:
     group = data.draw(st.lists(st.integers(0, 1000), min_size=1, max_size=24, unique=True))
     labels = data.draw(st.lists(st.integers(0, 5), min_size=len(group), max_size=len(group)))
@@ -312,6 +313,7 @@ def mistakes(rounds: list[Round], at: int, size: int) -> Iterator[tuple[str, lis
 
 
 @pytest.mark.parametrize("collective", collectives.COLLECTIVES)
+@pytest.mark.thorough(but=["allreduce", "reduce_scatter"])
 def test_a_broken_schedule_is_found_out(collective: str) -> None:
     for size in (3, 4):
         for name, rank in product(collectives.names(size, collective), range(size)):

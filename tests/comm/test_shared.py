@@ -36,6 +36,7 @@ def files() -> set[str]:
     "end", ["killed inside an all-reduce", *(pytest.param(end, marks=pytest.mark.thorough) for end in ENDS)]
 )
 @pytest.mark.real_start
+@pytest.mark.thorough
 def test_nothing_is_left_in_dev_shm(end: str) -> None:
     script = f"""
 import os, signal, numpy as np, hpcdl

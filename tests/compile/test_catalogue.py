@@ -26,6 +26,7 @@ def nodes_of(*folders):
             yield from ((file, node) for node in ast.walk(ast.parse(file.read_text())))
 
 
+@pytest.mark.thorough
 def test_no_code_compares_the_names_of_algorithms():
     names, found = {*ALGORITHMS, *ALIASES, *UNSCHEDULED}, []
     for file, node in nodes_of("collectives", "tuning", "comm", "runtime"):

@@ -31,6 +31,7 @@ def rounds_of_the_check(signatures, positions):
 
 
 @pytest.mark.parametrize(("name", "sizes"), CASES, ids=str)
+@pytest.mark.thorough(only="ring-(2, 2, 2, 2, 2, 2, 2, 2)")
 def test_the_check_adds_no_network_round(name, sizes):
     for n, dtype in ((3, "float32"), (1001, "float32"), (1001, "bfloat16"), (14_000, "float32")):
         call = calls(name, nodes_of(sizes), -(-n // (max(sizes) if name == "doubling" else 1)), dtype)
@@ -72,6 +73,7 @@ def test_the_count_of_rounds_is_that_of_the_textbook():
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.thorough(only="1")
 def test_any_opening_gives_the_schedules_bits(seed):
     dice, riding = random.Random(seed), 0
     for _ in range(25):

@@ -18,6 +18,7 @@ from hpcdl.compress.selection import FEW, ROW, _above, _in_rows, count, draw, se
 
 
 @given(st.data(), st.sampled_from(WIDTHS), st.integers(0, 70), st.integers(1, 3), st.integers(0, 9))
+@pytest.mark.thorough
 def test_what_is_packed_comes_out_again(data: st.DataObject, bits: int, n: int, rows: int, behind: int) -> None:
     row = st.lists(st.integers(0, 2**bits - 1), min_size=n, max_size=n)
     drawn = [data.draw(row) for _ in range(rows)]

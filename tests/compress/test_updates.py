@@ -93,7 +93,7 @@ def test_density_1_sends_the_update_itself(name):
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-@pytest.mark.thorough(but="False")
+@pytest.mark.thorough
 def test_dgc_at_density_1_sends_the_steps_of_sgd_with_momentum(nesterov):
     weight = torch.zeros(4, 4, requires_grad=True)
     optimizer, total = torch.optim.SGD([weight], lr=1, momentum=0.5, nesterov=nesterov), torch.zeros(4, 4)

@@ -114,6 +114,7 @@ def sources():
     return {str(path.relative_to(PACKAGE)): path.read_text(encoding="utf-8") for path in sorted(PACKAGE.rglob("*.py"))}
 
 
+@pytest.mark.thorough
 def test_no_blocking_call_escapes_the_watchdog(sources):
     calls, used = [], set()
     blocking = re.compile(rf"\.({'|'.join(OF_BUFFERS + OF_OBJECTS)})\b")

@@ -72,6 +72,7 @@ def misplaced(sources: dict[str, str]) -> dict[str, set[str]]:
     return {path: each for path, each in foreign.items() if each and path not in HOMES}
 
 
+@pytest.mark.thorough
 def test_unstable_private_names_of_torch_stand_in_one_place() -> None:
     texts = {path.relative_to(SOURCE).as_posix(): path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py")}
     texts |= {f"../{path.name}": path.read_text(encoding="utf-8") for path in SOURCE.parent.glob("*.py")}

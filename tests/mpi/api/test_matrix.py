@@ -34,7 +34,7 @@ def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.
 
 
 @pytest.mark.ranks(*SHAPES)
-@pytest.mark.thorough(but="np3")
+@pytest.mark.thorough
 @pytest.mark.exhaustive(only="np4")
 def test_every_two_circumstances_meet_on_nodes(comm: MPI.Intracomm) -> None:
     for nodes in SHAPES[comm.size]:

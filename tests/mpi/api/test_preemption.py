@@ -95,6 +95,7 @@ def test_signals_to_several_ranks_are_one_stop_that_names_the_first(comm: MPI.In
     assert comm.allgather(stop.reason) == [f"SIGUSR1 at rank {comm.size // 2} ({host()})"] * comm.size
 
 
+@pytest.mark.thorough
 def test_a_storm_of_signals_in_the_middle_of_collectives_disturbs_none(comm: MPI.Intracomm) -> None:
     ended = threading.Event()
 

@@ -32,6 +32,7 @@ def resident_kib() -> int:
 
 
 @pytest.mark.parametrize("times", [100, pytest.param(3000, marks=pytest.mark.exhaustive)])
+@pytest.mark.thorough
 def test_communicators_leave_nothing_behind(comm: MPI.Intracomm, times: int) -> None:
     """MPICH has room for about 2,000 at once: were ours not freed with the user's, this would end early."""
     x = np.ones(10)
@@ -127,6 +128,7 @@ def test_a_thread_may_run_a_plan_while_another_calls_whatever_mpi_can_do(
         assert plan.result().tolist() == [2] * 3
 
 
+@pytest.mark.thorough
 def test_plans_made_thousands_of_operations_apart_are_kept_apart(comm: MPI.Intracomm) -> None:
     plans = [hpcdl.plan_allreduce(x := np.ones(3), comm, algorithm="ring")]
     for _ in range(8191):

@@ -341,6 +341,7 @@ MPI.Finalize()
 
 @pytest.mark.parametrize("program", [WITHOUT_THREADS, FINALIZING], ids=["without threads", "finalizing"])
 @pytest.mark.real_start
+@pytest.mark.thorough
 def test_programs_end_without_a_word(program):
     done = run_ranks(2, "-c", program, timeout_s=HANG_S, env={"HPCDL_NODES": "1+1"})
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
@@ -363,6 +364,7 @@ for late, is_same, algorithm in (0, True, "auto"), (1, False, "auto"), (2, False
 
 
 @pytest.mark.skipif(not kernel.NATIVE, reason="it takes the C kernel")
+@pytest.mark.thorough
 def test_a_first_call_does_not_hold_up_the_first_reduction_of_objects():
     """In that reduction mpi4py duplicates the communicator, and holds the GIL."""
     done = run_ranks(3, "-c", HOLDING_THE_GIL, timeout_s=HANG_S)

@@ -138,6 +138,7 @@ def test_the_bits_do_not_depend_on_when_a_block_is_reduced(nodes, make, dtype):
     close(trained(False), trained(nodes.rank == 1), 0)
 
 
+@pytest.mark.thorough
 def test_on_one_node_a_shared_copy_has_nothing_to_overlap(comm):
     for share in True, False:
         twins = Twins(comm, share_parameters=share, **OVERLAP).train(2)

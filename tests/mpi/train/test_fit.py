@@ -339,6 +339,7 @@ class Leaping(Strategy):
         return {"leaps": 5.0}
 
 
+@pytest.mark.thorough
 def test_intervals_are_due_when_crossed_and_the_log_gets_its_end(comm, folder):
     events, every = Events(), {"log_every": 10, "eval_every": 25, "checkpoint_every": 10}
     options = config({"max_steps": 35}, mode=CustomConfig(Leaping), log_dir=folder, checkpoint=folder, **every)

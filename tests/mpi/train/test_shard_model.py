@@ -224,6 +224,7 @@ def test_ranks_may_use_different_parameters_of_a_block(comm, folder):
     assert_same_model(loaded(task.make(), folder), expected, 1e-6)
 
 
+@pytest.mark.thorough
 def test_ranks_that_run_different_blocks_get_an_error(comm):
     with pytest.raises(MismatchError, match=r"rank 0 runs experts\.0 while rank 1 runs experts\.1"):
         train(replace(awkward(torch.float32), make=lambda: Routed(None)), comm, SHARDED, batch_size=6)
