@@ -50,11 +50,11 @@ def main() -> int:
     faults = enumerate(WAITS if given.waits else MUTANTS, 1)
     chosen = {n: fault for n, fault in faults if is_wanted(n, fault, given.faults) and fault.name not in stale}
     with tempfile.TemporaryDirectory(prefix="planted-") as name, ExitStack() as stack:
-        os.environ["PYTHONPATH"] = str(STARTUP)
-        one_session.preload()
-        FORKED.update(stack.enter_context(serving(sys.executable)), OMP_NUM_THREADS="1")
         folder = Path(name)
         copy(given.tree.resolve(), folder)
+        os.environ["PYTHONPATH"] = f"{folder}/src{os.pathsep}{STARTUP}"
+        one_session.preload()
+        FORKED.update(stack.enter_context(serving(sys.executable)), OMP_NUM_THREADS="1")
         if given.sound and (failed := caught(folder, " ".join(fault.tests for fault in chosen.values()))):
             print(f"without a fault this fails already, by {' '.join(failed)}")
             return 1

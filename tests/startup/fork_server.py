@@ -21,6 +21,7 @@ PRELOADED = ("numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distribu
 READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKECUDA_", "HF_", "LD_", "MALLOC_", "LANG", "LC_")
 """Prefixes of the variables that the server's Python and its libraries have read already."""
 ADOPTED = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_ASYNC_ERROR_HANDLING")  # the last is torchrun's, and read late
+LOADED_FROM_PATH = ("sitecustomize", "torch", "hpcdl_backend")
 HOST = ("net", "uts", "ipc", "mnt")  # the namespaces that make a host of tests/cluster
 SERVERS = 2  # even and odd ranks differ in their hash seeds and addresses, as real ranks do
 MAX_DESCRIPTORS = 253  # that Linux passes in one message
@@ -56,12 +57,16 @@ def setup():
     """Describe what a fork cannot take over from another process."""
     import resource
 
-    read = sorted(each for each in variables().items() if each[0] not in (*ADOPTED, FOLDER))
+    read = {name: value for name, value in sorted(variables().items()) if name not in (*ADOPTED, FOLDER)}
+    libraries = {*read.pop("LD_LIBRARY_PATH", "").split(":")} - {
+        "",
+        f"{sys.prefix}/lib",
+    }  # Open MPI's mpiexec adds that
     path = [each for each in sys.path if each != os.path.dirname(__file__)]
-    modules = [getattr(PathFinder.find_spec(name, path), "origin", None) for name in ("sitecustomize", "torch")]
+    modules = [getattr(PathFinder.find_spec(name, path), "origin", None) for name in LOADED_FROM_PATH]
     user = os.getuid(), namespaces(["pid", "user"])
     limits = [resource.getrlimit(each) for each in (resource.RLIMIT_AS, resource.RLIMIT_FSIZE)]
-    return ascii([sys.prefix, sys.flags, sys.warnoptions, read, modules, user, limits])
+    return ascii([sys.prefix, sys.flags, sys.warnoptions, read, sorted(libraries), modules, user, limits])
 
 
 def hand_over():
