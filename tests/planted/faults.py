@@ -194,7 +194,7 @@ FAULTS = [Fault(*row) for row in [
      "lazy = x.is_conj() or x.is_neg()",
      "lazy = x.is_neg()"),
     ("autograd does not hear that a tensor has changed",
-     "arrays/torch.py", "mpi/api/test_arrays",
+     "arrays/torch.py", "mpi/api/test_uneven_forms mpi/api/test_changing_counts mpi/api/test_arrays",
      "if not x.is_inference():\n            torch.autograd",
      "if x.is_inference():\n            torch.autograd"),
     ("a freed communicator's plans stay open",

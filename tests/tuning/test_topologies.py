@@ -51,6 +51,17 @@ def test_without_a_topology_auto_is_never_much_worse_than_the_best_on_one_switch
                 assert ours <= 1.15 * mpi, (count, nbytes, chosen, network)
 
 
+@pytest.mark.parametrize("count", [48, 100])
+def test_without_a_topology_auto_is_close_to_the_ring_on_every_likely_network(count: int) -> None:
+    """The best algorithm for one switch would take half as long again on a dragonfly."""
+    shape, nbytes = Shape((1,) * count, True), 25 << 20
+    chosen = choose_for("allreduce", nbytes, shape, table=FAST)
+    for network in LIKELY:
+        links = FAST.links._replace(topology=network)
+        ours, ring = (predict(name, "allreduce", nbytes, shape, "private", links) for name in (chosen, "ring"))
+        assert ours <= 1.15 * ring, (chosen, network)
+
+
 def test_few_nodes_and_short_calls_keep_their_algorithms() -> None:
     for sizes in ((1,) * 8, (1,) * 13, (4,) * 16, (64,)):
         for collective in collectives.COLLECTIVES:
