@@ -9,6 +9,7 @@
 ##SBATCH --gpus-per-node=2        # one for each rank, for --buffers device
 #SBATCH --exclusive               # other jobs on the nodes would disturb the times
 #SBATCH --time=00:30:00           # SLURM ends the job after this
+#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
 set -eo pipefail
 
@@ -24,6 +25,6 @@ FORMAT=${FORMAT:-json}            # json, csv or table
 RESULTS=${RESULTS:-results}       # the folder for the times
 mkdir -p "$RESULTS"
 
-# Remove exec to add an EXIT trap, a pipe or lines below.
+# exec lets signals reach the command. To add an EXIT trap, a pipe or lines below, remove it and the B: of --signal.
 exec "$PYTHON" -m hpcdl start \
     -m hpcdl bench --format "$FORMAT" --output "$RESULTS/$SLURM_JOB_NAME-$SLURM_JOB_ID.$FORMAT" "$@"

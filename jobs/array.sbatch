@@ -9,6 +9,7 @@
 #SBATCH --ntasks-per-node=2       # ranks on each node
 #SBATCH --cpus-per-task=1         # cores, and so torch's threads, for each rank
 #SBATCH --time=00:30:00           # the limit of each run
+#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
 #SBATCH --requeue                 # start again after status 75, or when a node is lost
 #SBATCH --open-mode=append        # and continue the log then
 #SBATCH --output=%x-%A_%a.log     # a log for each run, in the folder where you call sbatch
@@ -26,6 +27,6 @@ OPTION=${OPTION:---lr}            # what is varied
 export VALUES=${VALUES:-0.02 0.05 0.1 0.2}   # each run's value replaces {} below
 RESULTS=${RESULTS:-results/$SLURM_JOB_NAME-$SLURM_ARRAY_JOB_ID}   # gets a folder with log.jsonl for each value
 
-# exec lets scancel --batch --signal=USR1 reach the program. Remove it to add an EXIT trap, a pipe or lines below.
+# exec lets signals reach the command. To add an EXIT trap, a pipe or lines below, remove it and the B: of --signal.
 exec "$PYTHON" -m hpcdl start --batch-per-rank 32 \
     -m hpcdl train "$OPTION" {} --log-dir "$RESULTS/${OPTION#--}={}" "$@"

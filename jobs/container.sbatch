@@ -2,8 +2,7 @@
 # Runs a Python program in a container, by Pyxis: IMAGE=my.sqsh sbatch container.sbatch my.py ARGUMENTS
 # By a wrapper that enters the container, as with Apptainer: PYTHON=./wrapper sbatch container.sbatch my.py ARGUMENTS
 # By CSCS's Container Engine, or any srun line: LAUNCH="srun --environment=NAME" sbatch container.sbatch my.py ARGUMENTS
-# The host needs no hpcdl, so this job lacks what hpcdl start does there. It does not choose the MPI plugin, replace {}
-# by $VALUES, or requeue: after a stop before the limit it ends with status 75, and you submit it again.
+# The host needs no hpcdl, so unlike hpcdl start this job does not choose the MPI plugin, or replace {} by $VALUES.
 #SBATCH --job-name=hpcdl-container
 ##SBATCH --account=NAME           # who pays; remove one # to use such a line
 ##SBATCH --partition=NAME         # where to run
@@ -13,7 +12,8 @@
 ##SBATCH --gpus-per-node=2        # one for each rank, which takes $LOCAL_RANK modulo the number of GPUs it sees
 #SBATCH --time=01:00:00           # SLURM ends the job after this
 #SBATCH --signal=USR1@120         # ask the ranks to stop this many seconds earlier, as scancel --signal=USR1 does
-#SBATCH --open-mode=append        # continue the log if the job is queued again
+#SBATCH --requeue                 # start again after such a stop, or when a node is lost
+#SBATCH --open-mode=append        # and continue the log then
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
 set -eo pipefail
 
@@ -24,7 +24,13 @@ IFS=' ' read -ra launch <<<"${LAUNCH:-srun --export=ALL --kill-on-bad-exit=1}"
 export SLURM_MPI_TYPE=${SLURM_MPI_TYPE:-pmix}   # the plugin for the image's MPI: pmix for Open MPI, pmi2 for MPICH
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$SRUN_CPUS_PER_TASK}
-export HPCDL_STOPPED=/dev/null                  # with this set, SIGUSR1 does not kill a program that has no handler
+export HPCDL_REPORT=$PWD/.hpcdl-$SLURM_JOB_ID   # gets the status and the signal of the first rank that fails or stops
+rm -f "$HPCDL_REPORT"
 
 "${launch[@]}" ${IMAGE:+--container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD"} \
-    "$PYTHON" -m hpcdl.run "$@"
+    "$PYTHON" -m hpcdl.run "$@" && exit || status=$?
+if [ -s "$HPCDL_REPORT" ]; then read -r first signal <"$HPCDL_REPORT"; rm "$HPCDL_REPORT"; fi
+[ "${first-}" = 75 ] || exit "$status"          # after a stop, srun's status may be that of a rank that it has ended
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
+[ -z "$signal" ] || scontrol requeue "$job" || echo "Submit job $job again to continue." >&2
+exit 75

@@ -11,6 +11,7 @@
 #SBATCH --cpus-per-task=1         # a node's cores divided by its GPUs; --gres-flags=enforce-binding takes near ones
 #SBATCH --threads-per-core=1      # count whole cores, where nodes have hardware threads
 #SBATCH --time=00:10:00           # SLURM ends the job after this
+#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
 #SBATCH --open-mode=append        # continue the log if the job is queued again
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
 set -eo pipefail
@@ -30,5 +31,5 @@ case ${1-} in
 esac
 if [ "${PROGRAM-}" ]; then program=("$PROGRAM"); fi   # a program of your own
 
-# Remove exec to add an EXIT trap, a pipe or lines below.
+# exec lets signals reach the command. To add an EXIT trap, a pipe or lines below, remove it and the B: of --signal.
 exec "$PYTHON" -m hpcdl start "${program[@]}" "$@"

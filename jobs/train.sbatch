@@ -8,6 +8,7 @@
 #SBATCH --cpus-per-task=1         # cores, and so torch's threads, for each rank
 ##SBATCH --gpus-per-node=2        # one for each rank, to train on GPUs
 #SBATCH --time=01:00:00           # the limit; two minutes before it the ranks save, and the job is queued again
+#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
 #SBATCH --requeue                 # start again after status 75, or when a node is lost
 #SBATCH --open-mode=append        # and continue the log then
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
@@ -24,6 +25,6 @@ done
 CHECKPOINTS=${CHECKPOINTS:-checkpoints-$SLURM_JOB_ID}   # a folder that all nodes see; another job can resume from it
 EVERY=${EVERY:-100}               # steps between checkpoints: the most that a failed node costs
 
-# exec lets scancel --batch --signal=USR1 reach the program. Remove it to add an EXIT trap, a pipe or lines below.
+# exec lets signals reach the command. To add an EXIT trap, a pipe or lines below, remove it and the B: of --signal.
 exec "$PYTHON" -m hpcdl start --batch-per-rank 32 \
     -m hpcdl train --checkpoint "$CHECKPOINTS" --checkpoint-every "$EVERY" --resume "$@"

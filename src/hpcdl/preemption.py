@@ -17,6 +17,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl.api import plan_allreduce
+from hpcdl.comm.reporter import listen, report_stopping
 from hpcdl.comm.signals import SIGACTION_BYTES
 from hpcdl.logs import host, logger
 
@@ -111,6 +112,8 @@ class Preemption:
             install_error = error
         try:
             finish(agree(ranks, "preemption", install_error))  # raises on all ranks if any has an error
+            if signal.SIGUSR1 in self._previous:  # under hpcdl run, that has been done
+                listen(reports=ranks.rank == 0)
             # A communicator of its own, so that these all-reduces need no order with the program's collectives.
             self._wire: MPI.Intracomm = ranks.wire.Dup()
             self._message = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
@@ -190,6 +193,7 @@ class Preemption:
             self.reason = f"{signal.Signals(signal_number).name} at rank {rank} ({hostname})"
             if self._wire.rank == 0:
                 logger.warning("the ranks were asked to stop: %s", self.reason)
+                report_stopping(signal_number)
         return bool(inside)
 
     def _install(self) -> None:

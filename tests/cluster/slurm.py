@@ -47,13 +47,20 @@ SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1
 ReturnToService=2
 EnforcePartLimits=ALL
-GresTypes=gpu
+GresTypes=gpu,seat
 MinJobAge=3600
 KillWait=15
-NodeName={names}[1-{nodes}] NodeAddr={addresses}[1-{nodes}] CPUs=4 Boards=1 SocketsPerBoard=1 CoresPerSocket=4 \
-ThreadsPerCore=1 RealMemory=2000 Gres=gpu:2 State=UNKNOWN
-PartitionName=main Nodes=ALL Default=YES MaxTime=01:00:00 State=UP
+NodeName={names}[1-{nodes}] NodeAddr={addresses}[1-{nodes}] CPUs={cpus} Boards=1 SocketsPerBoard=1 \
+CoresPerSocket={cpus} ThreadsPerCore=1 RealMemory=2000 Gres=gpu:2,seat:1 State=UNKNOWN
+PartitionName=main Nodes=ALL Default=YES MaxTime=01:00:00 State=UP PriorityTier=2 PreemptMode=OFF
 """
+PREEMPTION = """\
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+SlurmctldParameters=preempt_send_user_signal
+PartitionName=low Nodes=ALL MaxTime=01:00:00 State=UP PriorityTier=1 GraceTime=600
+"""
+"""A job of the partition low that has --gres=seat is preempted by one of main that asks for the same."""
 
 
 def missing() -> str:
@@ -65,9 +72,10 @@ def missing() -> str:
 
 
 class Slurm:
-    """A SLURM of so many nodes with four CPUs and two GPUs each; nothing of it outlives the `with` block."""
+    """A SLURM whose nodes have two GPUs each, with `more` lines in slurm.conf; nothing outlives the `with` block."""
 
-    def __init__(self, nodes: int, folder: Path) -> None:
+    def __init__(self, nodes: int, folder: Path, *, cpus: int = 4, more: str = "") -> None:
+        self.cpus, self.more = cpus, more
         self.hosts, self.folder, self.conf = Hosts(nodes), folder, folder / "slurm.conf"
 
     def __enter__(self) -> Slurm:
@@ -83,10 +91,10 @@ class Slurm:
     def _bring_up(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         known = {"names": NAMES, "addresses": ADDRESSES, "nodes": self.hosts.count, "folder": self.folder}
-        self.conf.write_text(CONFIGURATION.format(**known))
+        self.conf.write_text(CONFIGURATION.format(cpus=self.cpus, **known) + self.more)
         for gpu in range(2):
             os.mknod(self.folder / f"gpu{gpu}", stat.S_IFCHR | 0o666, os.makedev(1, 3))  # as /dev/null
-        (self.folder / "gres.conf").write_text(f"Name=gpu File={self.folder}/gpu[0-1]\n")
+        (self.folder / "gres.conf").write_text(f"Name=gpu File={self.folder}/gpu[0-1]\nName=seat Count=1\n")
 
         # A munged of our own, so that the machine's, if it has one, is left alone.
         key = self.folder / "munge.key"
@@ -135,7 +143,7 @@ class Slurm:
     def _wait_until_idle(self) -> None:
         self.resume_drained()
         idle = ["idle"] * self.hosts.count  # with a star behind it SLURM has not heard from the node
-        until(lambda: self.on(1, "sinfo", "-h", "-N", "-o", "%t").split() == idle, self.log, "all are idle")
+        until(lambda: self.on(1, "sinfo", "-hN", "-pmain", "-o", "%t").split() == idle, self.log, "all are idle")
 
     def on(self, host: int, *argv: str, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
         """What a command prints on that host; RuntimeError with what it complains of if it fails."""
@@ -157,6 +165,10 @@ class Slurm:
         self.on(1, "scancel", "--user=root")  # what a failed test has left, else all tests behind it fail
         # Where the job before is not over on each node, what that node still does to end it may meet this one's start.
         self._wait_until_idle()
+        return self.submit_beside(*argv, cwd=cwd, env=env)
+
+    def submit_beside(self, *argv: str | Path, cwd: Path, env: Mapping[str, str]) -> Job:
+        """Submit a job, and leave the others running."""
         words = map(str, argv)
         return Job(self, int(self.on(1, "sbatch", "--parsable", *words, cwd=cwd, env=env).split()[-1]), cwd)
 

@@ -16,8 +16,7 @@ from pathlib import Path
 
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
-from hpcdl.cli.slurm import Partition, partitions, refusal_of, seconds_of, usable_cores
-from hpcdl.cli.start import MARGIN_S
+from hpcdl.cli.slurm import Partition, partitions, refusal_of, usable_cores
 
 MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**at for at, unit in enumerate("MGT") for end in ("", "B", "IB")}
 """The units of sbatch's --mem, which are all powers of 1024."""
@@ -170,9 +169,6 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
         if value or value == "":
             line = f"#SBATCH --{name}={sbatch_quote(checked(f'--{name}', str(value)))}"
             changes[re.findall(rf"#+SBATCH --{name}=\S+ +", template)[0]] = f"{line:33} "
-    # By default the ranks are asked to save MARGIN_S before the limit. A short job uses a quarter of its time.
-    if (margin_s := int(seconds_of(str(options["time"])) or 0) // 4) < MARGIN_S:
-        changes['start "$@"'] = f'start --stop-before {max(1, margin_s)}s "$@"'
     # After the loop that loads the modules, make the program the default for a job submitted without arguments.
     if program:
         path = checked("the program's path", str(program.resolve()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import subprocess
+from collections.abc import Mapping
 from typing import NamedTuple
 
 
@@ -96,15 +97,17 @@ def seconds_of(text: str) -> float | None:
     return sum(int(field) * unit for field, unit in zip(fields, (1, 60, 3600, 86400), strict=False))
 
 
-def output_of(*command: str) -> str:
+def output_of(*command: str, variables: Mapping[str, str] | None = None) -> str:
     """Return what a command of SLURM prints, or an empty string if it is missing or does not answer."""
-    done = _run(*command)
+    done = _run(*command, variables=variables)
     return done.stdout if done else ""
 
 
-def _run(*command: str) -> subprocess.CompletedProcess[str] | None:
+def _run(*command: str, variables: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str] | None:
     """Run a command and capture its output. Return None if it cannot be started, or takes more than 30 s."""
     try:
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=30)
+        return subprocess.run(
+            command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=30
+        )
     except (OSError, subprocess.TimeoutExpired):
         return None

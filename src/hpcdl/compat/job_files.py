@@ -16,8 +16,9 @@ from pathlib import Path
 
 from hpcdl.cli.slurm import seconds_of
 from hpcdl.cli.start import job
-from hpcdl.cli.start.choice import OPEN_MPI, choose, is_srun, shell_line
-from hpcdl.cli.start.site import JobError, Site
+from hpcdl.cli.start.choice import choose, shell_line
+from hpcdl.cli.start.ranks import run_ranks
+from hpcdl.cli.start.site import JobError, Mpi, Site
 from hpcdl.cli.start.supervisor import Supervisor
 from hpcdl.cli.start.survivors import run_survivors, time_before_limit
 
@@ -109,14 +110,12 @@ def _supervise(vendor: str, stop_file: str, shell_pid: str, script: str, *comman
     with suppress(OSError):
         text = Path(script).read_text(errors="replace")
         if found := re.search(r"^#SBATCH +--signal=B:(?:SIG)?USR1@(\d+)", text, re.MULTILINE):
-            supervisor.stop_requests.append(job.alarm_before_limit(int(found[1])))
-    is_mpiexec = not any(is_srun([word]) for word in command)  # env may come first
-    run = supervisor.run_open_mpi if vendor == OPEN_MPI and is_mpiexec else supervisor.run
-    status = run(list(command), os.environ)
-    if supervisor.stop_requested_after_s is not None:
+            supervisor.stop_requests.append(job.Clock().alarm(lambda record: int(found[1])))
+    outcome = run_ranks(supervisor, list(command), os.environ, Mpi(vendor), patience_s=0)
+    if supervisor.is_asked or outcome.requeue:
         with suppress(OSError):
             Path(stop_file).touch()
-    return status
+    return outcome.status
 
 
 def _growth_of(file: Path) -> Callable[[], bool]:

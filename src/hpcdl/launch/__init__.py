@@ -41,6 +41,7 @@ refused with their equivalent.
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
@@ -51,6 +52,7 @@ from io import TextIOWrapper
 from typing import TYPE_CHECKING, NoReturn
 
 from hpcdl import settings
+from hpcdl.comm import reporter
 from hpcdl.comm.launch import started_alone
 from hpcdl.comm.nodes import group_by
 from hpcdl.comm.waits import watched
@@ -92,8 +94,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if world.rank == 0:
             print(__doc__.strip(), file=sys.stdout if options.help else sys.stderr)
         sys.exit(0 if options.help else 2)
-    if "HPCDL_STOPPED" in os.environ:  # the job's warning is not to kill a program that does not listen for it
+    # A job's request to stop is not to kill a program that has no handler, nor one that is already exiting.
+    if reporter.has_reporter() or "HPCDL_STOPPED" in os.environ:
         signal.signal(signal.SIGUSR1, keep_for_later)
+        atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
     if alone := started_alone(world.size, vendor=MPI.get_vendor()[0]):
         _refuse(alone, 0)
     own = channel(world)
@@ -104,6 +108,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         log_folder = logs.attempt_folder(world, own.node, options)
     except UsageError as error:
         _refuse(str(error), world.rank)
+    reporter.listen(reports=world.rank == own.node[0])
     _run(world, own.node, options, log_folder)
 
 

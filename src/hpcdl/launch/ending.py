@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.comm.reporter import STOPPED
 from hpcdl.comm.waits import watched
 from hpcdl.diagnostics.ends import report, report_to_console, wait_until_read
 
@@ -17,10 +18,8 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 MOST_IN_TURN = 10
-STOPPED = 75
-"""The status of a program that has saved its state and asks to be queued again."""
 STOPPING_S = 30.0
-"""How long the other ranks may take to exit with that status too."""
+"""How long the other ranks may take to exit with status 75 too."""
 
 
 class Ending(AbstractContextManager[None]):
@@ -56,7 +55,7 @@ class Ending(AbstractContextManager[None]):
             self.abort(f"{reason}{who} exited with status {status}, and ends the job", status)
         if code != STOPPED:
             report_to_console(f"rank {self._rank} exited with {code!r}\n")
-        elif file := os.environ.get("HPCDL_STOPPED"):
+        elif file := os.environ.get("HPCDL_STOPPED"):  # job files of earlier releases
             with suppress(OSError):
                 open(file, "w").close()
 

@@ -1,6 +1,7 @@
 """hpcdl start: the one command of a job script, which runs a Python program on all ranks of the job.
 
-`choice.py` chooses the launcher, `supervisor.py` runs it, and `job.py` watches the time limit and requeues.
+`choice.py` chooses the launcher, `ranks.py` runs it and collects the ranks' report, `outcome.py` judges that, and
+`job.py` knows the time limit and requeues.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ import os
 import resource
 import shlex
 import shutil
-import signal
+import subprocess
 import sys
-from collections.abc import Mapping
+import threading
+import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -21,19 +24,19 @@ from pathlib import Path
 from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, parse_seconds
 from hpcdl.cli.start import job
-from hpcdl.cli.start.choice import OPEN_MPI, Launch, choose, is_srun, shell_line
+from hpcdl.cli.start.choice import choose, is_srun, shell_line
+from hpcdl.cli.start.outcome import Outcome
+from hpcdl.cli.start.ranks import run_ranks
 from hpcdl.cli.start.site import CONTAINER_REMEDY, JobError, Site
-from hpcdl.cli.start.supervisor import Supervisor, remove, scratch_file
+from hpcdl.cli.start.supervisor import Supervisor, remove
 from hpcdl.cli.start.survivors import run_survivors
+from hpcdl.comm.reporter import STOPPED
 from hpcdl.compat import env_sh
 
-STOPPED = 75
-"""The status of a program that has saved its state, and is to be continued."""
-MARGIN_S = 120
-EARLY_S = 60
-"""Ranks that die of SIGUSR1 this soon after their start had no handler yet, and have lost no work."""
+STOP_FILE_S = 3.0
+"""How often the stop file is looked for. It lies on a shared file system."""
 SWITCHES = ("-h", "--help", "--dry-run", "--survive")
-VALUED = ("--stop-before", "--launcher-args", "--batch-per-rank")
+VALUED = ("--stop-before", "--launcher-args", "--batch-per-rank", "--epilog")
 TRAIN = ["-m", "hpcdl", "train"]
 
 
@@ -42,14 +45,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "hpcdl start [OPTIONS] (SCRIPT | -m MODULE | -c CODE) [ARGUMENTS]"
     parser.description = (
         "In a SLURM job: run a program on all ranks, as hpcdl run does, by the launcher that suits the MPI or by "
-        "$LAUNCH. The ranks get SIGUSR1 before the time limit, when this command gets it, or when the file "
+        "$LAUNCH. The ranks get SIGUSR1 before the time limit, when the job gets it, or when the file "
         "hpcdl-JOBID.stop appears in the folder of submission. If they then exit with status 75, the job is queued "
         "again. In an array, {} in the arguments is this task's word of $VALUES. The exit status is that of the ranks. "
         "The commands of hpcdl other than train save nothing, and so run until the limit."
     )
-    option = parser.add_argument
+    option, margin = parser.add_argument, "2min, or a quarter of the limit"
     option("--dry-run", action="store_true", help="print the launch line, and do not run it")
-    option("--stop-before", type=parse_seconds, metavar="TIME", help="time to save in (2min); 0s: no signal")
+    option("--stop-before", type=parse_seconds, metavar="TIME", help=f"time to save in ({margin}); 0s: no signal")
+    option("--epilog", metavar="COMMAND", help="bash to run after the ranks have ended, and before the requeue")
     option("--launcher-args", type=shlex.split, default=[], metavar="WORDS", help="more arguments for srun or mpiexec")
     option("--batch-per-rank", type=count, metavar="N", help="give synchronous hpcdl train a batch of N x ranks")
     option("--survive", action="store_true", help="ranks may fail (Open MPI); the program writes its status to $STATUS")
@@ -99,7 +103,7 @@ def _start(arguments: argparse.Namespace) -> int:
         job.warn(warning)
     if arguments.batch_per_rank:
         program = with_batch_size(program, arguments.batch_per_rank * launch.ranks)
-    # A program that can save a checkpoint on SIGUSR1 runs under hpcdl.run, and its job is requeued after such a stop.
+    # A program that can save a checkpoint on SIGUSR1 runs under hpcdl.run, and is asked to before the limit.
     # That excludes --survive, and tools such as hpcdl bench.
     can_save = not (arguments.survive or _is_tool(program))
     launch.launcher += arguments.launcher_args
@@ -112,12 +116,31 @@ def _start(arguments: argparse.Namespace) -> int:
     with suppress(OSError, ValueError):  # RDMA locks memory, and a job inherits the login node's soft limit
         hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard_limit, hard_limit))
-    if arguments.survive:
-        return run_survivors(supervisor, command, launch.variables, launch.mpi.vendor)
+    clock = job.Clock()
+    supervisor.is_backstop = partial(clock.is_within, job.BACKSTOP_S)
     if can_save:
-        margin_s = MARGIN_S if arguments.stop_before is None else arguments.stop_before
-        return _run_and_requeue(supervisor, command, launch, margin_s)
-    return _run(supervisor, command, launch)
+        given_s = arguments.stop_before
+        alarm = clock.alarm(lambda record: job.default_margin(record.limit_s) if given_s is None else given_s)
+        supervisor.stop_requests += [alarm, _stop_file()]
+    try:
+        if arguments.survive:
+            outcome = Outcome(run_survivors(supervisor, command, launch.variables, launch.mpi.vendor))
+        else:
+            # Another launcher or Python may enter a container, with another network or another release of hpcdl.
+            is_this_python = os.path.abspath(shutil.which(variables["PYTHON"]) or "") == os.path.abspath(sys.executable)
+            is_certain = is_this_python and not variables.get("LAUNCH", "").split()
+            outcome = run_ranks(supervisor, command, launch.variables, launch.mpi, is_certain=is_certain)
+    finally:
+        epilog_status = _run_epilog(arguments.epilog) if arguments.epilog else 0
+    if epilog_status and outcome.status in (0, STOPPED):
+        return epilog_status
+    if outcome.status == STOPPED and not arguments.survive:
+        name = f"job {os.environ['SLURM_JOB_ID']}"
+        if outcome.requeue and job.requeue(lambda: supervisor.is_cancelled or clock.is_within(-job.BACKSTOP_S)):
+            job.report(f"Stopped (status 75): {name} is queued again.")
+        else:
+            job.report(f"Stopped (status 75): this script has not queued {name} again. Submit it again to continue.")
+    return outcome.status  # 75 also if the job was requeued, so that `set -e` ends the script
 
 
 def _python_of_ranks() -> str:
@@ -135,40 +158,29 @@ def _python_of_ranks() -> str:
     return sys.executable
 
 
-def _run(supervisor: Supervisor, command: list[str], launch: Launch) -> int:
-    """Run the launch command and return its status. Open MPI's mpiexec is also watched for a hang after a failure."""
-    if launch.mpi.vendor == OPEN_MPI and not is_srun(launch.launcher):
-        return supervisor.run_open_mpi(command, launch.variables)
-    return supervisor.run(command, launch.variables)
+def _stop_file() -> Callable[[], bool]:
+    """Return a function to poll, which returns True once for each stop file. A thread waits for the file system."""
+    folder = Path(os.environ.get("SLURM_SUBMIT_DIR", "")).absolute()
+    files = {folder / f"hpcdl-{name}.stop" for name in (os.environ["SLURM_JOB_ID"], job.job_id())}
+    found = threading.Semaphore(0)
+
+    def look() -> None:
+        while True:
+            if sum(map(remove, files)):
+                found.release()
+            time.sleep(STOP_FILE_S)
+
+    threading.Thread(target=look, daemon=True).start()
+    return lambda: found.acquire(blocking=False)
 
 
-def _run_and_requeue(supervisor: Supervisor, command: list[str], launch: Launch, margin_s: float) -> int:
-    """Run a program that saves and exits on SIGUSR1, and requeue the job if it has stopped on such a request.
-
-    The signal is sent `margin_s` before the time limit, or when a stop file appears. Return the program's status, which
-    is 75 after a stop, also if the job was requeued, so that `set -e` ends the script.
-    """
-    # A launcher may report the status of a rank that it has killed, so hpcdl.run reports status 75 by this file.
-    stopped_file = scratch_file("stopped")
-    launch.variables["HPCDL_STOPPED"] = str(stopped_file)
-    for name in {os.environ["SLURM_JOB_ID"], job.job_id()}:
-        supervisor.stop_requests.append(
-            partial(remove, Path(os.environ.get("SLURM_SUBMIT_DIR", ""), f"hpcdl-{name}.stop"))
-        )
-    if margin_s:
-        supervisor.stop_requests.append(job.alarm_before_limit(margin_s))
-    status = _run(supervisor, command, launch)
-    requested_after_s = supervisor.stop_requested_after_s
-    # Ranks that SIGUSR1 killed soon after their start had no handler yet, and have lost no work: that is a stop too.
-    died_early = status == 128 + signal.SIGUSR1 and requested_after_s is not None and requested_after_s < EARLY_S
-    if not (remove(stopped_file) or status == STOPPED or died_early):
-        return status
-    name = f"job {os.environ['SLURM_JOB_ID']}"
-    if requested_after_s is not None and not supervisor.is_cancelled and job.requeue():
-        job.report(f"Stopped (status 75): {name} is queued again.")
-    else:
-        job.report(f"Stopped (status 75): this script has not queued {name} again. Submit it again to continue.")
-    return STOPPED
+def _run_epilog(command: str) -> int:
+    """Run the command of --epilog, and return its status as a shell would."""
+    code = subprocess.run(["bash", "-eo", "pipefail", "-c", command]).returncode
+    status = code if code >= 0 else 128 - code
+    if status:
+        job.warn(f"--epilog has failed with status {status}, so the job fails and is not queued again")
+    return status
 
 
 def _is_tool(program: list[str]) -> bool:

@@ -66,8 +66,9 @@ def choose(
     variables = dict(job)
     site = make_site(variables)  # its commands see the changes below
     record = site.job_record()
+    warnings = _drop_step_distribution(variables, site, record)
     _drop_inherited(variables, site, record)
-    warnings = _set_defaults(variables, site)
+    warnings += _set_defaults(variables, site)
     ranks = _count_ranks(variables, site, record)
     # The job's options for distribution and binding, which only srun can apply. "block" is the default.
     placement = [
@@ -124,6 +125,25 @@ def _drop(variables: dict[str, str], patterns: str) -> None:
     for name in list(variables):
         if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
             del variables[name]
+
+
+def _drop_step_distribution(variables: dict[str, str], site: Site, record: str) -> list[str]:
+    """Remove the distribution that srun gives a step with one task a node, if the job was submitted from such a step.
+
+    sbatch --distribution=cyclic sets the same variable to the same value, so look for that option wherever SLURM keeps
+    it. Return a warning if the command line is unknown.
+    """
+    tasks, nodes = (variables.get(f"SLURM_STEP_NUM_{name}") for name in ("TASKS", "NODES"))
+    if variables.get("SLURM_DISTRIBUTION") != "cyclic" or not tasks or tasks != nodes:
+        return []
+    submit_line = site.submit_line(record)
+    script = re.sub(r"(?m)(^|\s)#(?!SBATCH).*", "", site.batch_script())
+    is_asked = re.search(r"(\s--dist\w*[= ]|\s-m ?|SLURM_DISTRIBUTION=)\W?cyclic", f"{submit_line}\n{script}")
+    if is_asked or variables.get("SBATCH_DISTRIBUTION"):
+        return []
+    del variables["SLURM_DISTRIBUTION"]
+    remedy = "to ask for it from there, use an #SBATCH line or SBATCH_DISTRIBUTION"
+    return [] if submit_line else [f"the distribution cyclic is taken for that of the submitting srun: {remedy}"]
 
 
 def _drop_inherited(variables: dict[str, str], site: Site, record: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,13 +12,28 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
+from typing import NamedTuple
 
 from hpcdl.cli.slurm import output_of, seconds_of
 
-POLL_S = 30.0
-"""How often the time limit is read again. SLURM checks its own limits at the same interval."""
+MARGIN_S = 120
+"""The default time to save in. A short job gets a quarter of its limit."""
 STARTUP_S = 15.0
-"""The time that ranks get to install their signal handlers, if they start close to the limit."""
+"""The time that ranks get to do some work, if they start close to the limit."""
+BACKSTOP_S = 35.0
+"""SLURM checks its limits every 30 s, and so sends the templates' --signal=B:USR1@1 up to 31 s before the end."""
+ALIVE = ("RUNNING", "SIGNALING", "RESIZING", "SUSPENDED", "STOPPED", "CONFIGURING")
+BUSY = "timed out|unable to contact|connect|communication|zero bytes|temporarily|try again|standby|rate limit|busy"
+"""What SLURM's commands print if the controller has not answered, as opposed to a refusal."""
+LONGEST_PAUSE_S = 60
+
+
+class Record(NamedTuple):
+    """What squeue says of this job. A field is empty or None if it does not answer."""
+
+    state: str
+    limit_s: float | None
+    left_s: float | None
 
 
 def report(text: str) -> None:
@@ -41,68 +57,110 @@ def job_id() -> str:
     return os.environ["SLURM_JOB_ID"]
 
 
-def seconds_left() -> float | None:
-    """Return the time until the job's limit: infinite if it has none, None if SLURM does not answer."""
-    return seconds_of(_squeue("%L"))
+def ask() -> Record:
+    """Ask the controller for this job's record."""
+    number = os.environ["SLURM_JOB_ID"]  # by ARRAY_TASK it would send the records of the whole array
+    unfiltered = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
+    answer = output_of("squeue", "-h", "-j", number, "-o", "%A %T %l %L", variables=unfiltered)
+    # The last task of an array, and the first part of a heterogeneous job, share their number with the whole.
+    rows = [line.split() for line in answer.splitlines()]
+    row = next((row for row in rows if row[:1] == [number]), rows[0] if len(rows) == 1 else [])
+    state, limit, left = ["", "", "", *row][-3:]
+    return Record(state, seconds_of(limit), seconds_of(left))
 
 
 def is_ending() -> bool:
     """Return whether SLURM is ending the job, and so has sent SIGTERM to all its processes."""
-    state = _squeue("%T")
-    return state.isupper() and state != "RUNNING"
+    return ask().state not in ("", *ALIVE)
 
 
-def _squeue(field: str) -> str:
-    """Return one field of this job, given as a format of squeue such as "%T"; empty if squeue fails."""
-    return output_of("squeue", "-h", "-j", job_id(), "-o", field).strip()
+def requeue(is_too_late: Callable[[], bool]) -> bool:
+    """Queue the job again, and return whether SLURM has accepted that. A busy controller is tried until `is_too_late`.
 
-
-def requeue() -> bool:
-    """Queue the job again, and return whether SLURM has accepted that."""
-    # SLURM sends SIGTERM to the job's processes as it requeues it. scontrol inherits this, and can still answer.
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    try:
-        return subprocess.run(["scontrol", "requeue", job_id()], stdin=subprocess.DEVNULL).returncode == 0
-    except OSError:
-        return False
-
-
-def alarm_before_limit(margin_s: float) -> Callable[[], bool]:
-    """Return a function to poll, which returns True once when the job's time limit is `margin_s` away.
-
-    A thread does the waiting, since squeue may be slow.
+    SLURM also requeues a job that was cancelled a moment ago, so that is checked before each try.
     """
-    alarm = threading.Semaphore(0)
+    pause_s = 1
+    while not is_too_late():
+        # SLURM sends SIGTERM to the job's processes as it requeues it. scontrol inherits the mask, and can answer.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        try:
+            command = ["scontrol", "requeue", job_id()]
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, errors="replace")
+        except OSError:
+            return False
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        if done.returncode == 0:
+            return True
+        warn(f"scontrol requeue has failed: {done.stderr.strip()}")
+        if not re.search(BUSY, done.stderr, re.IGNORECASE):
+            return False
+        for _ in range(pause_s):
+            if not is_too_late():
+                time.sleep(1)
+        pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+    return False
 
-    def wait() -> None:
-        """Sleep until the limit is near, and then let one poll succeed."""
-        wait_until_near_limit(margin_s)
-        alarm.release()
 
-    threading.Thread(target=wait, daemon=True).start()
-    return lambda: alarm.acquire(blocking=False)
+def default_margin(limit_s: float | None) -> float:
+    """Return how long before its limit a job is asked to stop, without --stop-before."""
+    return min(MARGIN_S, (limit_s or inf) / 4)
 
 
-def wait_until_near_limit(margin_s: float) -> None:
-    """Sleep until `margin_s` before the job's time limit. The limit is read repeatedly, as it may be extended.
+class Clock:
+    """The job's end. SLURM is asked for it at the start, and again just before acting, as it may have been extended."""
 
-    Ranks that start close to the limit still get some time to install their signal handlers.
-    """
-    started = time.monotonic()
-    # SLURM sets this from 23.02 on, and does not update it.
-    end = started + float(os.environ.get("SLURM_JOB_END_TIME") or inf) - time.time()
-    failures = 0
-    while True:
-        left = seconds_left()
-        now = time.monotonic()
-        if left is not None:
-            end = now + left
-        elif end == inf:
-            failures += 1
-            if failures == 2:
+    def __init__(self) -> None:
+        self._started = time.monotonic()
+        # SLURM sets this from 23.02 on, and does not update it.
+        self._end = self._started + float(os.environ.get("SLURM_JOB_END_TIME") or inf) - time.time()
+
+    @property
+    def left_s(self) -> float:
+        """The time until the end, as last heard of."""
+        return self._end - time.monotonic()
+
+    def read(self) -> Record:
+        """Ask SLURM, and keep the end if it answers."""
+        record = ask()
+        if record.left_s is not None:
+            self._end = time.monotonic() + record.left_s
+        return record
+
+    def is_within(self, seconds: float) -> bool:
+        """Return whether the end, as last heard of, is that near. SLURM is asked only to confirm that."""
+        if self.left_s <= seconds:
+            self.read()
+        return self.left_s <= seconds
+
+    def alarm(self, margin: Callable[[Record], float]) -> Callable[[], bool]:
+        """Return a function to poll, which returns True once when the end is `margin` seconds away; never for 0.
+
+        `margin` gets the job's first record. A thread does the waiting, since squeue may be slow.
+        """
+        alarm = threading.Semaphore(0)
+
+        def wait() -> None:
+            if self.wait(margin):
+                alarm.release()
+
+        threading.Thread(target=wait, daemon=True).start()
+        return lambda: alarm.acquire(blocking=False)
+
+    def wait(self, margin: Callable[[Record], float]) -> bool:
+        """Sleep until `margin` seconds before the end. Return False at once if that moment will never come."""
+        pause_s = 30
+        while (record := self.read()).left_s is None and self._end == inf:
+            if pause_s == 60:
                 warn("squeue does not give the job's time limit, so the program may not be asked to stop before it")
-        # Wait at least STARTUP_S from the start, or half of the time that was left then, if that is less.
-        due = max(end - margin_s, started + min(STARTUP_S, (end - started) / 2))
-        if due - now < 1:  # SLURM counts whole seconds
-            return
-        time.sleep(min(due - now, POLL_S))
+            time.sleep(pause_s)
+            pause_s *= 2
+        margin_s = margin(record)
+        while margin_s and self._end < inf:
+            # Wait at least STARTUP_S from the start, or half of the time that was left then, if that is less.
+            due = max(self._end - margin_s, self._started + min(STARTUP_S, (self._end - self._started) / 2))
+            if due - time.monotonic() < 1:  # SLURM counts whole seconds
+                return True
+            time.sleep(due - time.monotonic())
+            self.read()
+        return False

@@ -92,6 +92,18 @@ class Site:
         succeeded, output = self.run("scontrol", "show", "job", self.variables["SLURM_JOB_ID"])
         return output if succeeded and "JobId=" in output else ""
 
+    def batch_script(self) -> str:
+        """Return the job's script, or an empty string if SLURM does not give it."""
+        succeeded, output = self.run("scontrol", "write", "batch_script", self.variables["SLURM_JOB_ID"], "-")
+        return output if succeeded else ""
+
+    def submit_line(self, record: str) -> str:
+        """Return sbatch's command line, which the job's record has from SLURM 25.11 on, or else the accounting."""
+        if found := re.search(r"SubmitLine=(.*)", record):
+            return found[1]
+        succeeded, output = self.run("sacct", "-nXP", "-j", self.variables["SLURM_JOB_ID"], "-o", "SubmitLine")
+        return output.strip() if succeeded else ""
+
     def default_plugin(self) -> str:
         """Return the MPI plugin that srun uses without --mpi."""
         found = re.search(r"^MpiDefault *= *(\S+)", self.run("scontrol", "show", "config")[1], re.MULTILINE)

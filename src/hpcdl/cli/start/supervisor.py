@@ -1,4 +1,4 @@
-"""Run a launcher as a child process: pass signals on, end it if it hangs, and return the ranks' status."""
+"""Run a launcher as a child process: pass signals on, end it if it hangs, and return its status."""
 
 from __future__ import annotations
 
@@ -18,13 +18,6 @@ SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal
 TICK_S = 0.2
 KILL_AFTER_S = 3.0
 """Between SIGTERM and SIGKILL for a hung launcher."""
-HUNG_AFTER_S = 30.0
-"""How long Open MPI's mpiexec may outlive a rank that has failed."""
-
-
-def scratch_file(suffix: str) -> Path:
-    """Return the path of a file by which ranks report to this process. All nodes see the working directory."""
-    return Path.cwd() / f".hpcdl-{os.environ['SLURM_JOB_ID']}-{os.getpid()}.{suffix}"
 
 
 def remove(file: Path) -> bool:
@@ -57,11 +50,14 @@ class Supervisor:
         """Install handlers that queue signals for the launcher. Ignored signals stay ignored, except SIGUSR1."""
         self.stop_requests: list[Callable[[], bool]] = []
         """Polled while the launcher runs. Each time that one returns True, the ranks get SIGUSR1."""
-        self.stop_requested_after_s: float | None = None
-        """How long the launcher had run when it first got SIGUSR1."""
+        self.is_backstop: Callable[[], bool] = lambda: False
+        """Whether a SIGUSR1 that has just arrived is not to count as a request."""
+        self.is_asked = False
+        """Whether there has been a request to stop."""
         self.is_cancelled = False
         """Whether SIGTERM, SIGINT or SIGHUP has arrived."""
         self._pending: list[int] = []
+        self._owes_request = False
         for number in SIGNALS:
             if signal.getsignal(number) != signal.SIG_IGN or number == signal.SIGUSR1:  # as under nohup
                 signal.signal(number, self._on_signal)
@@ -71,11 +67,17 @@ class Supervisor:
         self._pending.append(number)
         self.is_cancelled |= number not in (signal.SIGUSR1, signal.SIGUSR2)
 
-    def run(self, command: list[str], variables: Mapping[str, str], is_hung: Callable[[], bool] = lambda: False) -> int:
+    def run(
+        self,
+        command: list[str],
+        variables: Mapping[str, str],
+        is_hung: Callable[[], bool] = lambda: False,
+        is_ready: Callable[[], bool] = lambda: True,
+    ) -> int:
         """Run the launcher, and return its status as a shell would. It is ended once `is_hung` is true.
 
-        While it runs, forward this process's signals to it, and send SIGUSR1 (save and stop) whenever a function in
-        `stop_requests` returns True. If the job has already been cancelled, start nothing.
+        While it runs, forward this process's signals to it. A request to stop, by SIGUSR1 or from `stop_requests`,
+        becomes SIGUSR1 as soon as `is_ready` is true. If the job has already been cancelled, start nothing.
         """
         if self.is_cancelled:
             return 128 + signal.SIGTERM
@@ -83,67 +85,34 @@ class Supervisor:
             process = subprocess.Popen(command, env=variables, close_fds=False)
         except OSError as error:
             raise JobError(f"{command[0]} cannot be started: {error.strerror}") from None
-        started = time.monotonic()
         while not _has_ended(process, TICK_S):
             requests = [is_requested() for is_requested in self.stop_requests]
             if any(requests):
-                self._pending.append(signal.SIGUSR1)
-            self._forward_signals(process, time.monotonic() - started)
+                self.is_asked = self._owes_request = True
+            self._forward_signals(process)
+            if self._owes_request and is_ready():
+                self._owes_request = False
+                process.send_signal(signal.SIGUSR1)
             if is_hung():
                 process.terminate()
                 if not _has_ended(process, KILL_AFTER_S):
                     process.kill()
                     process.wait()
-        self._forward_signals(process, time.monotonic() - started)  # a late request still counts
+        self._forward_signals(process)  # a late request still counts
         return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
-    def _forward_signals(self, process: subprocess.Popen[bytes], running_s: float) -> None:
-        """Send the queued signals to the launcher, unless it has received them directly.
-
-        At the first SIGUSR1, record `running_s`, the time for which the launcher has run.
-        """
+    def _forward_signals(self, process: subprocess.Popen[bytes]) -> None:
+        """Send the queued signals to the launcher, unless it has received them directly. SIGUSR1 is only noted."""
         while self._pending:
             number = self._pending.pop(0)
-            if number == signal.SIGUSR1 and self.stop_requested_after_s is None:
-                self.stop_requested_after_s = running_s
+            if number == signal.SIGUSR1:
+                if not self.is_backstop():
+                    self.is_asked = self._owes_request = True
+                continue
             # SLURM and a terminal signal the launcher themselves, and a second signal would make it kill the ranks.
             has_arrived = (number == signal.SIGTERM and job.is_ending()) or (number == signal.SIGINT and os.isatty(0))
             if not has_arrived:
                 process.send_signal(number)
-
-    def run_open_mpi(self, command: list[str], variables: Mapping[str, str]) -> int:
-        """Run Open MPI's mpiexec, and return the ranks' exit status.
-
-        After a rank has failed, mpiexec may crash or deadlock. So failing ranks also write their status to a file, and
-        an mpiexec that outlives that by HUNG_AFTER_S is killed.
-        """
-        exited = scratch_file("exited")
-
-        def reported() -> list[str]:
-            """Return the exit statuses that failed ranks have written to the file so far."""
-            with suppress(OSError):
-                return exited.read_text().split()
-            return []
-
-        is_overdue = lasted(lambda: bool(reported()), HUNG_AFTER_S)
-
-        def is_hung() -> bool:
-            """Return whether mpiexec has outlived a failed rank for too long, and warn if so."""
-            if not is_overdue():
-                return False
-            job.warn(f"mpiexec has not exited {HUNG_AFTER_S:g} s after a rank ended with an error status: killing it")
-            return True
-
-        remove(exited)
-        status = self.run(command, {**variables, "HPCDL_EXITED": str(exited)}, is_hung)
-        deadline = time.monotonic() + 2  # the file is written just after a rank ends
-        while status and not reported() and time.monotonic() < deadline:
-            time.sleep(0.05)
-        # If mpiexec crashed or had to be killed, its status says nothing: use that of the first rank that failed.
-        if reported() and (status > 128 or is_overdue()):
-            status = int(reported()[0])
-        remove(exited)
-        return status
 
 
 def _has_ended(process: subprocess.Popen[bytes], timeout_s: float) -> bool:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import inf
 from pathlib import Path
 
@@ -20,17 +19,23 @@ LINGER_S = 10.0
 USAGE_ERROR = 2
 
 
-def time_allowed() -> float:
-    """Return the seconds after which the mpiexec of a --survive job is ended, in case its ranks hang.
+def deadline() -> Callable[[], bool]:
+    """Return a function to poll, which returns True when the mpiexec of a --survive job is ended, in case ranks hang.
 
-    That is $LIMIT, where 0 means never, or else a little less than the job has left.
+    That is after $LIMIT, where 0 means never, or else shortly before the job's limit.
     """
     if text := os.environ.get("LIMIT"):
         seconds = in_seconds(text) or in_seconds(f"{text}s")
         if seconds is None:
             raise JobError(f"LIMIT must be a number of seconds, got {text!r}")
-        return seconds or inf
-    return time_before_limit(job.seconds_left())
+        return lasted(lambda: True, seconds or inf)
+    return job.Clock().alarm(margin_before_limit)
+
+
+def margin_before_limit(record: job.Record) -> float:
+    """Return how long before the job's limit mpiexec is ended; 0 if the limit is unknown or there is none."""
+    allowed = time_before_limit(record.left_s)
+    return record.left_s - allowed if record.left_s and allowed < inf else 0
 
 
 def time_before_limit(left: float | None) -> float:
@@ -76,6 +81,6 @@ def run_survivors(supervisor: Supervisor, command: list[str], variables: Mapping
 
 def _run_once(supervisor: Supervisor, command: list[str], variables: Mapping[str, str], status_file: Path) -> int:
     """Run mpiexec once, and return its status. End it at the deadline, or if it lingers after the ranks finish."""
-    deadline = time.monotonic() + time_allowed()
+    is_overdue = deadline()
     has_finished = lasted(status_file.exists, LINGER_S)
-    return supervisor.run(command, variables, is_hung=lambda: has_finished() or time.monotonic() > deadline)
+    return supervisor.run(command, variables, is_hung=lambda: has_finished() or is_overdue())

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from hpcdl.comm.launch import classify, under_launcher
+from hpcdl.comm.reporter import release_signal
 from hpcdl.errors import VariableError
 from hpcdl.launch.ending import STOPPED
 from hpcdl.launch.options import MOST_RANKS, Options, UsageError, escape
@@ -36,6 +37,7 @@ def launch_if_asked(options: Options) -> None:
         if options.python:
             _become([*python, *options.words()])
         return
+    release_signal()  # mpiexec would inherit the mask
     if tasks or options.node_rank or on_several or (options.nodes and options.nodes[0] > 1):
         sys.exit(_launch_with_others(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
     count = _ranks_here(options)

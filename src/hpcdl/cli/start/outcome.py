@@ -1,0 +1,84 @@
+"""Decide a job's exit status, and whether to requeue it. Nothing here touches the system."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGUSR1
+from typing import NamedTuple
+
+from hpcdl.comm.reporter import STOPPED
+
+KILLED = (128 + SIGKILL, 128 + SIGTERM)
+"""The statuses of ranks that a launcher ends, mostly because of something else."""
+
+
+@dataclass
+class Report:
+    """What the ranks have said."""
+
+    is_certain: bool = False
+    """Whether ranks are sure to report, and the launcher is plain mpiexec or srun, with no verdict of its own."""
+    size: int = 0
+    """The number of ranks, according to those that have started."""
+    started: set[str] = field(default_factory=set)
+    is_listening: bool = False
+    """Whether the program has begun, and SIGUSR1 is safe to send."""
+    signals: set[int] = field(default_factory=set)
+    """The signals that reached ranks before any of them had failed or stopped."""
+    ends: dict[str, int] = field(default_factory=dict)
+    """The exit status of each rank that has ended, in that order."""
+
+
+class Outcome(NamedTuple):
+    """How a job ends."""
+
+    status: int
+    requeue: bool = False
+    remark: str = ""
+    """For the log, where the status needs an explanation."""
+
+
+def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled: bool) -> Outcome:
+    """Return a job's outcome, once its launcher has exited.
+
+    `is_asked` says that hpcdl start had a request to stop, and `is_cancelled` that the job is being ended from outside.
+    """
+    failures = [status for status in report.ends.values() if status not in (0, STOPPED)]
+    lost = len(report.started) - len(report.ends)
+    all_ended_well = bool(report.ends) and not failures and not lost
+
+    if _died_before_listening(report, launcher_status, failures, is_asked):
+        return Outcome(STOPPED, requeue=not is_cancelled)
+    all_stopped = all_ended_well and STOPPED in report.ends.values()
+    # Where one rank stops and the others go on, it aborts the job with that status.
+    if all_stopped or (launcher_status == STOPPED and set(failures) <= {*KILLED}):
+        # A launcher that aborts sends SIGTERM too, so that is a request only if no rank was killed or lost.
+        requests = report.signals - {SIGINT, SIGHUP} - (set() if all_stopped else {SIGTERM})
+        return Outcome(STOPPED, requeue=(is_asked or bool(requests)) and not is_cancelled)
+
+    if launcher_status and all_ended_well and report.is_certain and len(report.ends) >= report.size:
+        return Outcome(0, remark=f"the launcher's status is {launcher_status}, but every rank has exited with 0")
+    if 0 < launcher_status <= 128 and launcher_status != STOPPED:
+        return Outcome(launcher_status)
+    # The launcher has crashed, was killed, or claims success. The first rank that failed by itself is the cause.
+    if causes := [status for status in failures if status not in KILLED]:
+        return Outcome(causes[0])
+    if launcher_status:
+        return Outcome(launcher_status)
+    if failures or lost or (report.is_certain and not report.started):
+        finished = sum(status == 0 for status in report.ends.values())
+        remark = f"the launcher's status is 0, but only {finished} ranks have finished, so the job fails"
+        return Outcome(failures[0] if failures else 1, remark=remark)
+    if not report.ends or len(report.ends) < report.size:
+        silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"
+        return Outcome(0, remark=f"{silent} sent no report, so the status 0 is only the launcher's")
+    return Outcome(0)
+
+
+def _died_before_listening(report: Report, launcher_status: int, failures: list[int], is_asked: bool) -> bool:
+    """Return whether SIGUSR1 killed ranks while Python was starting. That is a stop, and no work is lost."""
+    if report.is_listening:
+        return False
+    # MPICH's mpiexec returns the number of the signal. A program that does not report could exit with that too.
+    by_number = launcher_status == SIGUSR1 and not failures and (report.is_certain or is_asked or bool(report.started))
+    return launcher_status == 128 + SIGUSR1 or by_number

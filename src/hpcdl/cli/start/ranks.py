@@ -1,0 +1,112 @@
+"""Run the ranks under their launcher, let every request to stop reach them, and collect their report."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+
+from hpcdl.cli.start import job
+from hpcdl.cli.start.choice import OPEN_MPI, is_srun
+from hpcdl.cli.start.outcome import Outcome, Report, decide
+from hpcdl.cli.start.report import Collector
+from hpcdl.cli.start.site import Mpi
+from hpcdl.cli.start.supervisor import KILL_AFTER_S, Supervisor, lasted
+from hpcdl.comm.reporter import STOPPED, VARIABLE
+
+ENTRY_POINTS = (("-m", "hpcdl"), ("-m", "hpcdl.run"))
+HUNG_AFTER_S = 30.0
+"""How long Open MPI's mpiexec may outlive a rank that has failed. It may crash or deadlock then."""
+PATIENCE_S = 30.0
+"""How long a request to stop waits for the first word of ranks that may be unable to report."""
+
+
+def run_ranks(
+    supervisor: Supervisor,
+    command: list[str],
+    variables: Mapping[str, str],
+    mpi: Mpi,
+    *,
+    is_certain: bool = False,
+    patience_s: float | None = None,
+) -> Outcome:
+    """Run the launch command, and return the job's outcome.
+
+    `is_certain` is that of `Report`. `patience_s` replaces PATIENCE_S.
+    """
+    variables, report = dict(variables), Report(is_certain)
+    collector = Collector(report)
+    is_mpiexec = not any(is_srun([word]) for word in command)  # env may come first
+    is_open_mpi = is_mpiexec and mpi.vendor == OPEN_MPI
+    if is_open_mpi:
+        variables = _shielded_daemons(mpi) | variables
+    # Only hpcdl's own entry points report. Under ULFM a rank may die without failing the job.
+    can_report = any(pair in ENTRY_POINTS for pair in pairwise(command)) and "--with-ft" not in command
+    report.is_certain &= can_report
+    patient_until = time.monotonic() + (PATIENCE_S if patience_s is None else patience_s)
+
+    def is_ready() -> bool:
+        """Return whether SIGUSR1 may be sent: the ranks listen, or will never say so."""
+        is_silent = not (report.is_certain or report.started) and time.monotonic() >= patient_until
+        return report.is_listening or is_silent
+
+    is_overdue = lasted(lambda: is_open_mpi and (collector.has_failed or collector.has_stopped), HUNG_AFTER_S)
+
+    def is_hung() -> bool:
+        if is_overdue():
+            job.warn(f"mpiexec has not exited {HUNG_AFTER_S:g} s after a rank ended with an error status: killing it")
+        return is_overdue()
+
+    with ExitStack() as stack:
+        if can_report:
+            variables[VARIABLE] = stack.enter_context(collector.serving())
+            supervisor.stop_requests.append(collector.has_signal_missed_ranks)
+            if is_mpiexec and variables.get("SLURM_JOB_NUM_NODES") == "1":
+                supervisor.stop_requests.append(stack.enter_context(_idle_step(variables)))
+        status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready)
+    if is_overdue():  # its status is only its answer to our signal
+        status = 128 + signal.SIGKILL
+    outcome = decide(report, status, is_asked=supervisor.is_asked, is_cancelled=supervisor.is_cancelled)
+    if outcome.requeue and job.is_ending():  # SLURM signals the ranks before this process
+        outcome = Outcome(STOPPED)
+    if outcome.remark and can_report:
+        job.warn(outcome.remark)
+    return outcome
+
+
+def _shielded_daemons(mpi: Mpi) -> dict[str, str]:
+    """Return the variable that has Open MPI start its daemons by shield.py."""
+    agent = [sys.executable, "-I", "-S", str(Path(__file__).with_name("shield.py"))]
+    if any(" " in word for word in agent):  # Open MPI splits the value at spaces
+        job.warn("Python or hpcdl has a space in its path, so a signal to the job's steps kills Open MPI's daemons")
+        return {}
+    if any(f"Open MPI v{major}." in mpi.version for major in "234"):
+        return {"OMPI_MCA_orte_launch_agent": " ".join([*agent, "orted"])}
+    return {"PRTE_MCA_prte_launch_agent": " ".join([*agent, "prted"])}
+
+
+@contextmanager
+def _idle_step(variables: Mapping[str, str]) -> Iterator[Callable[[], bool]]:
+    """Keep a step that does nothing. Yield a function to poll, which returns True once if a request has killed it.
+
+    On a single node mpiexec starts no step, so nothing else would receive the signals that SLURM sends to steps.
+    """
+    command = ["srun", "--overlap", "--ntasks=1", "--mpi=none", "--job-name=hpcdl-signals", "cat"]
+    quiet = subprocess.DEVNULL
+    try:
+        step = subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet)
+    except OSError:  # as in a container
+        yield lambda: False
+        return
+    try:
+        yield lambda: step.returncode is None and step.poll() in (128 + signal.SIGUSR1, 128 + signal.SIGTERM)
+    finally:
+        with suppress(subprocess.TimeoutExpired):
+            step.communicate(timeout=KILL_AFTER_S)  # cat ends with its input
+        step.kill()
+        step.wait()

@@ -1,0 +1,118 @@
+"""The table of a job's endings: what is hit, by what and when, and what must come of it.
+
+test_endings.py runs it on SLURM. tests/jobs/test_outcome.py gives its evidence to the function that decides.
+"""
+
+from signal import SIGTERM, SIGUSR1
+from typing import NamedTuple
+
+LAUNCHERS = ("mpich", "openmpi", "srun")
+COMPLETED, FAILED, CANCELLED, TIMEOUT, REQUEUED = "COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "PENDING"
+LOST = None
+"""In place of the status of a rank whose reporter was killed."""
+
+
+class Row(NamedTuple):
+    """One ending of a job with two ranks on two nodes."""
+
+    state: str
+    saved: bool
+    """Whether all ranks have saved or finished."""
+    ends: tuple[int | None, ...]
+    """The ranks' statuses, in the order of their report."""
+    statuses: tuple[int | None, int | None, int | None]
+    """What each of LAUNCHERS may return; None if the row does not apply to it."""
+    signal: int = 0
+    """What the ranks report."""
+    is_asked: bool = False
+    is_cancelled: bool = False
+
+
+STOPS = {"state": REQUEUED, "saved": True, "ends": (75, 75), "statuses": (75, 75, 75)}
+ASKED = Row(**STOPS, signal=SIGUSR1, is_asked=True)
+BY_USR1, BY_TERM = Row(**STOPS, signal=SIGUSR1), Row(**STOPS, signal=SIGTERM)
+SUCCEEDS = Row(COMPLETED, True, (0, 0), (0, 0, 0))
+
+
+def fails(ends, statuses, **more):
+    return Row(FAILED, False, ends, statuses, **more)
+
+
+# A name is TARGET-CAUSE-MOMENT. The moment "launching" is before Python has imported hpcdl, and "starting" after that
+# but before MPI is up. "saving" follows a request to stop.
+TABLE = {
+    "all-return-running": SUCCEEDS,
+    "all-os_exit-running": SUCCEEDS._replace(statuses=(0, 1, 0)),
+    "all-exec-running": SUCCEEDS._replace(statuses=(0, 1, 0)),
+    "all-exec_fails-running": Row(FAILED, True, (1, 1), (1, 1, 1)),
+    "all-exit75-running": Row(FAILED, True, (75, 75), (75, 75, 75)),
+    "all-os_exit75-saving": ASKED,
+    "rank0-exit-running": fails((3, LOST), (3, 3, 137)),
+    "rank0-exception-running": fails((1, LOST), (1, 1, 137)),
+    "rank0-KILL-running": fails((137, LOST), (9, 137, 137)),
+    "rank0-TERM-running": BY_TERM,
+    "rank0-USR1-running": BY_USR1,
+    "rank0-KILL-saving": fails((137, LOST), (9, 137, 137), is_asked=True),
+    "rank1-exit-starting": fails((3, LOST), (3, 3, 143)),
+    "rank1-KILL-starting": fails((137, LOST), (9, 137, 143)),
+    "rank1-TERM-starting": fails((143, LOST), (15, 143, 143)),
+    "rank1-USR1-starting": BY_USR1,
+    "rank1-exit-running": fails((3, LOST), (3, 3, 137)),
+    "rank1-exception-running": fails((1, LOST), (1, 1, 137)),
+    "rank1-KILL-running": fails((137, LOST), (9, 137, 137)),
+    "rank1-TERM-running": BY_TERM,
+    "rank1-USR1-running": BY_USR1,
+    "rank1-exit-saving": fails((3, LOST), (3, 3, 137), is_asked=True),
+    "rank1-exception-saving": fails((1, LOST), (1, 1, 137), is_asked=True),
+    "rank1-KILL-saving": fails((137, LOST), (9, 137, 137), is_asked=True),
+    "rank1-TERM-saving": ASKED,
+    "rank1-USR1-saving": ASKED,
+    # srun's daemon is SLURM's own.
+    "daemon-KILL-launching": fails((), (255, 0, None)),
+    "daemon-KILL-starting": fails((LOST, LOST), (255, 0, None)),
+    "daemon-KILL-running": fails((LOST, LOST), (255, 0, None), signal=SIGTERM),
+    "daemon-KILL-saving": fails((LOST, LOST), (255, 0, None), is_asked=True),
+    "step-KILL-starting": fails((LOST, LOST), (255, 0, 137)),
+    "step-KILL-running": fails((LOST, LOST), (255, 0, 137)),
+    "step-KILL-saving": fails((LOST, LOST), (255, 0, 137), is_asked=True),
+    "step-TERM-starting": fails((143, 143), (15, 143, 143), signal=SIGTERM),
+    "step-TERM-running": BY_TERM,
+    "step-TERM-saving": ASKED,
+    "step-USR1-launching": Row(REQUEUED, False, (), (10, 138, 138)),
+    "step-USR1-starting": BY_USR1,
+    "step-USR1-running": BY_USR1,
+    "step-USR1-saving": ASKED,
+    "step-USR1-one_node": BY_USR1,
+    "step-TERM-one_node": BY_TERM,
+    "step-USR1-own_handler": BY_USR1,
+    "launcher-KILL-starting": fails((LOST, LOST), (137, 137, 137)),
+    "launcher-KILL-running": fails((LOST, LOST), (137, 137, 137)),
+    "launcher-KILL-saving": fails((LOST, LOST), (137, 137, 137), is_asked=True),
+    "launcher-TERM-running": fails((LOST, LOST), (None, 1, 137), signal=SIGTERM),  # MPICH's passes it on
+    "launcher-USR1-running": BY_USR1,
+    "script-KILL-running": fails((LOST, LOST), (137, 137, 137), is_cancelled=True),
+    "script-TERM-running": Row(FAILED, True, (75, 75), (75, None, None), SIGTERM, is_cancelled=True),
+    "script-USR1-launching": ASKED,
+    "script-USR1-starting": ASKED,
+    "script-USR1-running": ASKED,
+    "script-USR1-saving": ASKED,
+    "job-file-launching": ASKED,
+    "job-file-running": ASKED,
+    "job-cancel-starting": Row(CANCELLED, False, (143, 143), (15, 1, 143), SIGTERM, is_cancelled=True),
+    "job-cancel-running": Row(CANCELLED, True, (75, 75), (75, 1, 75), SIGTERM, is_cancelled=True),
+    "job-cancel-saving": Row(CANCELLED, True, (75, 75), (75, 1, 75), SIGUSR1, is_asked=True, is_cancelled=True),
+    "job-limit-running": ASKED,
+    "job-limit-saving": Row(TIMEOUT, False, (LOST, LOST), (137, 1, 137), SIGUSR1, is_asked=True, is_cancelled=True),
+    "job-shortened-running": ASKED,
+    "job-preempt-starting": ASKED,
+    "job-preempt-running": ASKED,
+    "job-preempt-saving": ASKED,
+    "job-preempt_by_TERM-running": BY_TERM,
+    "job-preempt_by_TERM-saving": ASKED,
+}
+CASES = [
+    (name, launcher)
+    for name, row in TABLE.items()
+    for launcher, status in zip(LAUNCHERS, row.statuses, strict=True)
+    if status is not None
+]
