@@ -26,11 +26,14 @@ class Row(NamedTuple):
     """What the ranks report."""
     is_asked: bool = False
     is_cancelled: bool = False
+    unsaved: tuple[str, ...] = ()
+    """The launchers that kill the ranks at SIGTERM, before they have saved."""
 
 
 STOPS = {"state": REQUEUED, "saved": True, "ends": (75, 75), "statuses": (75, 75, 75)}
 ASKED = Row(**STOPS, signal=SIGUSR1, is_asked=True)
 BY_USR1, BY_TERM = Row(**STOPS, signal=SIGUSR1), Row(**STOPS, signal=SIGTERM)
+CANCELS = Row(CANCELLED, True, (75, 75), (75, 1, 75), SIGTERM, is_cancelled=True, unsaved=("openmpi",))
 SUCCEEDS = Row(COMPLETED, True, (0, 0), (0, 0, 0))
 
 
@@ -88,10 +91,11 @@ TABLE = {
     "launcher-KILL-starting": fails((LOST, LOST), (137, 137, 137)),
     "launcher-KILL-running": fails((LOST, LOST), (137, 137, 137)),
     "launcher-KILL-saving": fails((LOST, LOST), (137, 137, 137), is_asked=True),
-    "launcher-TERM-running": fails((LOST, LOST), (None, 1, 137), signal=SIGTERM),  # MPICH's passes it on
+    "launcher-TERM-running": fails((LOST, LOST), (None, 1, 137), signal=SIGTERM),
+    "hydra-TERM-running": BY_TERM._replace(statuses=(75, None, None)),  # MPICH's mpiexec passes it on
     "launcher-USR1-running": BY_USR1,
     "script-KILL-running": fails((LOST, LOST), (137, 137, 137), is_cancelled=True),
-    "script-TERM-running": Row(FAILED, True, (75, 75), (75, None, None), SIGTERM, is_cancelled=True),
+    "script-TERM-running": Row(FAILED, True, (75, 75), (75, 1, 137), is_cancelled=True, unsaved=LAUNCHERS[1:]),
     "script-USR1-launching": ASKED,
     "script-USR1-starting": ASKED,
     "script-USR1-running": ASKED,
@@ -99,8 +103,8 @@ TABLE = {
     "job-file-launching": ASKED,
     "job-file-running": ASKED,
     "job-cancel-starting": Row(CANCELLED, False, (143, 143), (15, 1, 143), SIGTERM, is_cancelled=True),
-    "job-cancel-running": Row(CANCELLED, True, (75, 75), (75, 1, 75), SIGTERM, is_cancelled=True),
-    "job-cancel-saving": Row(CANCELLED, True, (75, 75), (75, 1, 75), SIGUSR1, is_asked=True, is_cancelled=True),
+    "job-cancel-running": CANCELS,
+    "job-cancel-saving": CANCELS._replace(is_asked=True),
     "job-limit-running": ASKED,
     "job-limit-saving": Row(TIMEOUT, False, (LOST, LOST), (137, 1, 137), SIGUSR1, is_asked=True, is_cancelled=True),
     "job-shortened-running": ASKED,

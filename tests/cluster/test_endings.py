@@ -123,7 +123,7 @@ def strike(slurm, job, target, cause):
             if target == "daemon":
                 pid = next(pid for pid, name in ancestors(ranks[1]) if re.match("prted|hydra_pmi", name))
             else:
-                pid = launcher_of(slurm, job) if target == "launcher" else ranks[int(target[-1])]
+                pid = ranks[int(target[-1])] if target.startswith("rank") else launcher_of(slurm, job)
             os.kill(pid, signal.Signals[f"SIG{cause}"])
     elif cause == "file":
         (job.cwd / f"hpcdl-{number}.stop").touch()
@@ -201,9 +201,9 @@ def results(request, tmp_path_factory):
 
 
 def expected(name, launcher):
-    """Return a row's state, and whether its ranks save. Open MPI's mpiexec kills them when SLURM ends the job."""
+    """Return a row's state, and whether its ranks save under this launcher."""
     row = TABLE[name]
-    return row.state, row.saved and not (launcher == "openmpi" and row.is_cancelled)
+    return row.state, row.saved and launcher not in row.unsaved
 
 
 IN_CI = ["daemon-KILL-running-openmpi", "job-preempt_by_TERM-running-openmpi", "step-USR1-one_node-mpich"]

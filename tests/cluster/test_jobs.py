@@ -134,12 +134,13 @@ import os, hpcdl
 os.write(1, f"of {hpcdl.size()}, {hpcdl.local_size()} here, {os.environ['OMP_NUM_THREADS']} thread\\n".encode())
 assert "mask_cpu" not in str(os.environ)
 assert [int(os.environ[f"SLURM_{name}"]) for name in ("PROCID", "NTASKS", "NNODES")] == [hpcdl.rank(), 4, 2]
+assert hpcdl.local_rank() == hpcdl.rank() % 2
 """
 
 
 def test_a_job_is_what_its_file_says_also_from_an_interactive_session(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "where.py").write_text(WHERE)
-    session = ["srun", "--mpi=pmi2", "-n1", "-c3", "--mem=100", "--cpu-bind=mask_cpu:0x1", "--distribution=cyclic"]
+    session = ["srun", "--mpi=pmi2", "-n1", "-c3", "--mem=100", "--cpu-bind=mask_cpu:0x1"]
     line = [*session, "sbatch", "--parsable", "--mem-per-cpu=200", str(RUN), "where.py"]
     job = Job(slurm, int(slurm.on(1, *line, cwd=tmp_path, env=variables()).split()[-1]), tmp_path)
     job.wait("COMPLETED")
@@ -281,7 +282,7 @@ def test_a_lost_rank_that_slurm_was_told_to_ignore_is_noticed_by_the_others(slur
 def test_the_ranks_get_the_jobs_environment_whatever_sbatch_exports(slurm: Slurm, tmp_path: Path, launch: str) -> None:
     edit = f"export FROM_A_MODULE=1 MPIR_CVAR_CH4_NETMOD=ofi LAUNCH='{launch}'; PYTHON={sys.executable}"
     (tmp_path / "run.sbatch").write_text(template("run", edit))
-    program = "import os; print('has', {'FROM_A_MODULE', 'HPCDL_STOPPED'} <= {*os.environ})"
+    program = "import os; print('has', {'FROM_A_MODULE', 'OMP_NUM_THREADS'} <= {*os.environ})"
     job = slurm.submit("--export=NONE", ONE_A_NODE, "run.sbatch", "-c", program, cwd=tmp_path, env=variables())
     job.wait("COMPLETED")
     assert job.log().count("has True") == 2, job.log()

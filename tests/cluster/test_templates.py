@@ -77,15 +77,15 @@ def requeue_then_crash(slurm, folder, text, words, env, stop):
 
 
 BY_FILE, BY_SIGNAL, BY_SLURM = "touch hpcdl-{}.stop", "scancel --batch --signal=USR1 {}", "scontrol requeue {}"
-BY_LIMIT = "scontrol update JobId={} TimeLimit=2"  # the command finds out within half a minute
+BY_STEPS = "scancel --signal=USR1 {}"
 TEMPLATES = {
     "run": ("", ["my.py"], BY_FILE),
-    "train": (TRAINS, [], BY_LIMIT),
+    "train": (TRAINS, [], BY_STEPS),
     "array": (TRAINS, ["--checkpoint=saved", "--resume"], BY_FILE),
     "allreduce": (BENCHES, [], BY_SLURM),
     "gpu": ("", [], BY_FILE),
     "fault_tolerant": ("", [], BY_SLURM),
-    "container": (PYXIS, ["my.py"], BY_SLURM),
+    "container": (PYXIS, ["my.py"], BY_STEPS),
 }
 
 

@@ -150,6 +150,30 @@ def test_options_of_the_job_that_has_submitted_this_one_do_not():
     assert not stale.keys() & launch.variables.keys()
 
 
+FROM_A_STEP = CYCLIC | SESSION | {"SLURM_STEP_NUM_TASKS": "1", "SLURM_STEP_NUM_NODES": "1"}
+SCRIPT = "scontrol write batch_script"
+
+
+@pytest.mark.parametrize(
+    ("variables", "answers", "holds", "warns"),
+    [
+        ({}, {SCRIPT: "##SBATCH -m cyclic\n# --distribution=cyclic"}, False, True),
+        ({}, {"sacct": "sbatch run.sbatch -m my"}, False, False),
+        ({}, {SCRIPT: "#SBATCH --distribution=cyclic"}, True, False),
+        ({}, {SCRIPT: "export SLURM_DISTRIBUTION='cyclic'"}, True, False),
+        ({}, {"sacct": "sbatch -m cyclic run.sbatch"}, True, False),
+        ({}, {"scontrol show job": "JobId=7\n SubmitLine=sbatch --distribution cyclic run.sbatch"}, True, False),
+        ({"SBATCH_DISTRIBUTION": "cyclic"}, {}, True, False),
+        ({"SLURM_DISTRIBUTION": "cyclic:block"}, {}, True, False),
+        ({"SLURM_STEP_NUM_TASKS": "2"}, {}, True, False),
+    ],
+)
+def test_a_distribution_holds_unless_it_is_the_default_of_the_submitting_step(variables, answers, holds, warns):
+    launch = chosen(MPICH, FROM_A_STEP | variables, PMI2 | FROM_PIP | answers)
+    assert (launch.launcher[0] == "srun", "SLURM_DISTRIBUTION" in launch.variables) == (holds, holds)
+    assert bool(launch.warnings) == warns
+
+
 def test_options_that_mpiexec_cannot_apply_are_named_and_withheld():
     launch = chosen(OPEN_MPI, OPTIONS, PMI2 | PRTERUN)
     assert "apply SLURM_DISTRIBUTION=block:block SLURM_GPU_BIND=closest SLURM_GPUS_PER_TASK=1" in launch.warnings[0]

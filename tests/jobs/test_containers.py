@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_scripts import Run, finished, template
+from job_scripts import ARRAY, Run, finished, template
 
 RELEASED = Path(__file__).with_name("released")
 
@@ -15,7 +15,7 @@ def wrapper(vendor="MPICH"):
     return f'[[ $1 != -c || $2 != *get_vendor* ]] || exec {answer}\nPATH=/none {sys.executable} "$@"; exit'
 
 
-@pytest.mark.thorough(but="2-mpiexec")
+@pytest.mark.exhaustive(but="2-mpiexec")
 @pytest.mark.parametrize(("nodes", "launch"), [("2", ""), ("2", "srun"), ("2", "mpiexec"), ("1", "srun")])
 def test_a_template_that_cannot_start_its_ranks_names_the_one_that_can(tmp_path, nodes, launch):
     options = {"programs": {"python": wrapper()}, "LAUNCH": launch, "SLURM_JOB_NUM_NODES": nodes}
@@ -42,6 +42,22 @@ def test_container_sbatch_takes_the_wrapper_and_launch_unedited(tmp_path, launch
     programs = {"srun": 'echo "$*"; exit 3'}
     run = finished(tmp_path, template("container"), "my.py", programs=programs, PYTHON="./enter", LAUNCH=launch)
     assert (run.status, run.lines) == (3, [f"{options} ./enter -m hpcdl.run my.py"])
+
+
+@pytest.mark.parametrize(
+    ("first", "variables", "status", "requeued"),
+    [
+        ("75 SIGUSR1", {}, 75, ["requeue 7"]),
+        ("75 SIGUSR1", ARRAY, 75, ["requeue 7_1"]),
+        ("75", {}, 75, []),
+        ("9", {}, 143, []),
+    ],
+    ids=["stop", "array", "unasked", "crash"],
+)
+def test_container_sbatch_requeues_a_stop_though_srun_has_killed_a_rank(tmp_path, first, variables, status, requeued):
+    programs = {"launch": f'echo {first} > "$HPCDL_REPORT"; exit 143'}
+    run = finished(tmp_path, template("container"), "my.py", programs=programs, **variables)
+    assert (run.status, run.requeued, run.leftovers) == (status, requeued, [])
 
 
 @pytest.mark.thorough

@@ -42,8 +42,8 @@ TOPS = ["", "set -e", STRICT, "set -f; IFS=,", CLEANS, f"{CLEANS}; {STRICT}", "s
 CASES = len(HANDLED) * len(TOPS)
 
 
-@pytest.mark.exhaustive(only=[str(case) for case in range(len(HANDLED), CASES)])
-@pytest.mark.thorough(but=["1", "3"])
+@pytest.mark.exhaustive(but=["1", "3"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", range(CASES))
 def test_a_script_that_handles_its_status_ends_as_in_plain_bash(tmp_path, case):
     top, body = TOPS[case % len(TOPS)], HANDLED[case % len(HANDLED)]
@@ -67,7 +67,7 @@ UNHANDLED = [
 ]
 
 
-@pytest.mark.exhaustive(only="posix")
+@pytest.mark.exhaustive(but=["0-bash", "2-posix"])
 @pytest.mark.thorough(but="0-bash")
 @pytest.mark.parametrize("shell", [("bash",), POSIX], ids=["bash", "posix"])
 @pytest.mark.parametrize("case", range(len(UNHANDLED)))
@@ -85,7 +85,8 @@ def test_sh_need_not_be_bash(tmp_path):
 LINES = {"plain": "@", "tee": "@ 2>&1 | tee out", "&": "@ & wait $!", "function": "f() { @; }; f"}
 
 
-@pytest.mark.thorough(but="tee")
+@pytest.mark.exhaustive(but=["tee", "plain"])
+@pytest.mark.thorough(but="plain")
 @pytest.mark.parametrize("line", LINES)
 def test_the_signal_stops_the_program_and_requeues_only_this_task(tmp_path, line):
     body = LINES[line].replace("@", "run_program wait") + "\necho goes on"
@@ -110,6 +111,7 @@ def test_a_program_that_starts_after_the_signal_still_saves(tmp_path):
     assert (run.status, run.lines[:1], run.requeued) == (0, ["saved"], ["requeue 7"])
 
 
+@pytest.mark.exhaustive(but="&")
 @pytest.mark.thorough
 @pytest.mark.parametrize("noise", ["for i in 1 2 3 4; do sleep 0.$((i * 2)) & done", "trap : USR2"], ids=["&", "USR2"])
 def test_nothing_else_that_wakes_the_shell_stops_a_pipe(tmp_path, noise):
@@ -121,6 +123,7 @@ def test_nothing_else_that_wakes_the_shell_stops_a_pipe(tmp_path, noise):
     assert (run.status, run.lines, run.requeued) == (0, [], [])
 
 
+@pytest.mark.exhaustive(but="today")
 @pytest.mark.thorough
 @pytest.mark.parametrize("folder", [JOBS, RELEASED], ids=["today", "released"])
 def test_train_sbatch_requeues_by_either_env_sh(tmp_path, folder):
@@ -130,6 +133,7 @@ def test_train_sbatch_requeues_by_either_env_sh(tmp_path, folder):
         assert (run.status, run.requeued) == (0, ["requeue 7_1"]), run.log
 
 
+@pytest.mark.exhaustive(but="released-env.sh")
 @pytest.mark.thorough
 @pytest.mark.parametrize("released", ["env.sh", "run.sbatch"])
 @pytest.mark.parametrize("train", [JOBS, RELEASED], ids=["today", "released"])
@@ -143,6 +147,7 @@ def test_a_released_file_beside_the_new_ones_works_or_names_the_remedy(tmp_path,
         assert (run.status, run.lines) == (0, ["exits with 0"]), run.log
 
 
+@pytest.mark.exhaustive(but="merged-export MINE=1")
 @pytest.mark.thorough
 @pytest.mark.parametrize(("edit", "is_copied"), [("", False), ("export MINE=1", False), ("export MINE=1", True)])
 @pytest.mark.parametrize("folder", [JOBS, RELEASED], ids=["merged", "released"])
@@ -151,10 +156,11 @@ def test_a_template_names_the_edits_of_env_sh_that_it_lacks(tmp_path, folder, ed
     text = template("train", edit * is_copied)
     (tmp_path / "train.sbatch").write_text(text)
     run = finished(tmp_path, text, "0", programs={"scontrol": f"echo JobId=7; echo ' Command={tmp_path}/train.sbatch'"})
-    warnings = [line.partition("env.sh: ")[2] for line in run.log.splitlines() if "warning" in line]
+    warnings = [line.partition("env.sh: ")[2] for line in run.log.splitlines() if "env.sh: " in line]
     assert (run.status, warnings) == (0, [f"copy these lines into it: {edit}"] if edit and not is_copied else [])
 
 
+@pytest.mark.thorough
 def test_env_sh_leaves_a_job_its_variables_and_withholds_them_from_the_launcher(tmp_path):
     python = f"""[ "$1" = -c ] && exec echo 'MPI: ["Intel MPI", "", "/none"]'; exec {sys.executable} "$@" """
     programs = {"python": python, "mpiexec": 'echo "launcher: ${SLURM_NTASKS-}${SLURM_CPUS_PER_TASK-}"'}

@@ -9,7 +9,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from job_scripts import ARRAY, JOB, Run, finished, python_with, template
+from job_scripts import ARRAY, JOB, JOBS, Run, finished, install, python_with, template
 from limits import HANG_S
 
 from hpcdl.cli.main import main
@@ -22,12 +22,13 @@ STOPS = {
     "signal": (signal.SIGUSR1, "wait", {}, ["saved", QUEUED]),
     "file": (None, "wait", {}, ["saved", QUEUED]),
     "refused": (signal.SIGUSR1, "wait", {"REFUSES": "1"}, ["saved", NOT_QUEUED]),
-    "early": (signal.SIGUSR1, "unhandled", {}, [QUEUED]),
+    "cancelled": (signal.SIGUSR1, "wait", {"STATE": "COMPLETING"}, ["saved", NOT_QUEUED]),
     "killed": (signal.SIGTERM, "wait", {}, ["terminated", NOT_QUEUED]),
 }
 
 
-@pytest.mark.thorough(but=["signal", "file"])
+@pytest.mark.exhaustive(only="refused")
+@pytest.mark.thorough(only="file")
 @pytest.mark.parametrize("case", STOPS)
 def test_a_request_to_stop_reaches_the_ranks(tmp_path, case):
     number, program, env, lines = STOPS[case]
@@ -39,64 +40,166 @@ def test_a_request_to_stop_reaches_the_ranks(tmp_path, case):
         else:
             (tmp_path / "hpcdl-7.stop").touch()
         assert (run.status, run.lines) == (75, lines)
-    assert run.requeued == ["requeue 7"] * (case != "killed")
+    assert run.requeued == ["requeue 7"] * (case not in ("killed", "cancelled"))
     assert not run.leftovers and not (tmp_path / "hpcdl-7.stop").exists()
 
 
 @pytest.mark.thorough
 def test_slurms_own_sigterm_is_not_repeated(tmp_path):
     """SLURM signals the launcher too, which would kill the ranks at a second signal."""
-    squeue = "[ ${@: -1} = %T ] || exit; echo COMPLETING; : > asked"
+    squeue = "[ -e cancelled ] || exec echo 7 RUNNING 1:00:00 1:00:00; echo 7 COMPLETING 1:00:00 9:00; : > asked"
     with Run(tmp_path, template("run"), "wait", programs={"squeue": squeue}) as run:
         run.until_ready()
+        (tmp_path / "cancelled").touch()
         run.process.terminate()
         run.until((tmp_path / "asked").exists)
         run.process.send_signal(signal.SIGUSR1)
         assert (run.status, run.lines, run.requeued) == (75, ["saved", NOT_QUEUED], [])
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(("launch", "status"), [("exit 75", 75), ("kill -USR1 $PPID; sleep 0.5; kill -9 $$", 137)])
+@pytest.mark.thorough(only="unasked")
+@pytest.mark.parametrize(
+    ("launch", "status"), [("exit 75", 75), ("kill -USR1 $PPID; kill -9 $$", 137)], ids=["unasked", "killed"]
+)
 def test_neither_a_stop_without_a_request_nor_a_crash_after_one_is_queued_again(tmp_path, launch, status):
     run = finished(tmp_path, template("run"), "my.py", programs={"launch": f"trap '' USR1; {launch}"})
     assert (run.status, run.lines, run.requeued) == (status, [NOT_QUEUED] * (status == 75), [])
 
 
-@pytest.mark.parametrize(
-    ("end_at", "variable", "alarm_at"),
-    [
-        (lambda now: 1000, None, 880),
-        (lambda now: 1000 if now < 879 else 2000, None, 1880),
-        (lambda now: 9000 if now < 100 else 500, None, 380),
-        (lambda now: 1000 if now < 500 else None, None, 880),
-        (lambda now: None, 700, 580),
-        (lambda now: math.inf if now < 50 else 300, None, 180),
-        (lambda now: 100, None, 15),
-        (lambda now: 10, None, 5),
-    ],
-    ids=["plain", "extended", "shortened", "silent", "no squeue", "unlimited", "late start", "last moment"],
-)
-def test_the_alarm_follows_the_limit(monkeypatch, end_at, variable, alarm_at):
-    clock = SimpleNamespace(now=0)
+def test_a_launcher_that_claims_success_for_a_lost_rank_fails_the_job(tmp_path):
+    launch = "report 0 started 2; report 1 started 2; report 0 ended 0"
+    run = finished(tmp_path, template("run"), "my.py", programs={"launch": launch})
+    assert run.status == 1 and "only 1 of the ranks have finished" in run.log
+
+
+@pytest.mark.thorough
+def test_a_request_waits_until_the_ranks_listen(tmp_path):
+    launch = """trap 'echo "signalled $when"; exit 75' USR1; when=early; report 0 started 1; kill -USR1 $PPID; sleep 1
+        when=late; report 0 listening; while :; do sleep 0.02; done"""
+    run = finished(tmp_path, template("run"), "my.py", programs={"launch": launch})
+    assert run.lines == ["signalled late", QUEUED]
+
+
+@pytest.mark.thorough
+def test_ranks_that_cannot_report_still_get_the_request_and_the_launchers_status(tmp_path):
+    launch = "trap 'exit 0' USR1; kill -USR1 $PPID; while :; do sleep 0.02; done"
+    run = finished(tmp_path, impatient(template("run")), "my.py", programs={"launch": launch})
+    assert run.status == 0 and "the ranks have sent no report" in run.log
+
+
+@pytest.mark.exhaustive(only="False")
+@pytest.mark.thorough
+@pytest.mark.parametrize("can_copy", [True, False])
+def test_the_epilog_of_the_manual_ends_before_the_requeue(tmp_path, can_copy):
+    (line,) = [
+        line
+        for line in (JOBS / "README.md").read_text().splitlines()
+        if line.startswith("exec ") and "--epilog" in line
+    ]
+    (tmp_path / "scratch" / ("saved" if can_copy else "other")).mkdir(parents=True)
+    programs = {"scontrol": '[ "$1" != requeue ] || ls results > scontrol.log', "launch": "kill -USR1 $PPID; exit 75"}
+    run = finished(tmp_path, template("run", line), "my.py", programs=programs, TMPDIR=f"{tmp_path}/scratch")
+    assert (run.status, run.requeued) == ((75, ["saved"]) if can_copy else (1, [])), run.log
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A simulated time for job.py. `end_at(now)` is the job's end as SLURM gives it, and `asked` when it was asked."""
+    clock = SimpleNamespace(now=0, asked=[], limit_s=3600)
     clock.monotonic = clock.time = lambda: clock.now
     clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
+
+    def ask():
+        clock.asked.append(clock.now)
+        end = clock.end_at(clock.now)
+        return job.Record("RUNNING", clock.limit_s, end and end - clock.now)
+
     monkeypatch.setattr(job, "time", clock)
-    monkeypatch.setattr(job, "seconds_left", lambda: end_at(clock.now) and end_at(clock.now) - clock.now)
+    monkeypatch.setattr(job, "ask", ask)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    for name in ("SLURM_JOB_END_TIME", "SLURM_ARRAY_TASK_ID"):
+        monkeypatch.delenv(name, raising=False)
+    return clock
+
+
+ALARMS = {
+    "two days": (lambda now: 172800, None, [0, 172680]),
+    "extended": (lambda now: 1000 if now < 879 else 2000, None, [0, 880, 1880]),
+    "silent": (lambda now: 1000 if now < 500 else None, None, [0, 880]),
+    "busy at first": (lambda now: None if now < 50 else 1000, None, [0, 30, 90, 880]),
+    "no squeue": (lambda now: None, 700, [0, 580]),
+    "late start": (lambda now: 100, None, [0, 15]),
+    "last moment": (lambda now: 10, None, [0, 5]),
+}
+
+
+@pytest.mark.parametrize("case", ALARMS)
+def test_slurm_is_asked_at_the_start_and_just_before_the_alarm(clock, monkeypatch, case):
+    clock.end_at, variable, asked = ALARMS[case]
     monkeypatch.setenv("SLURM_JOB_END_TIME", str(variable or ""))
-    job.wait_until_near_limit(120)
-    assert clock.now == alarm_at
+    assert job.Clock().wait(lambda record: job.default_margin(record.limit_s))
+    assert (clock.now, clock.asked) == (asked[-1], asked)
+
+
+@pytest.mark.parametrize(("end", "margin_s"), [(math.inf, 120), (1000, 0)])
+def test_there_is_no_alarm_without_a_limit_or_a_margin(clock, end, margin_s):
+    clock.end_at = lambda now: end
+    assert not job.Clock().wait(lambda record: margin_s) and clock.asked == [0]
+
+
+def test_a_short_job_stops_a_quarter_of_its_limit_early():
+    assert [job.default_margin(limit_s) for limit_s in (120, 480, 3600, math.inf, None)] == [30, 120, 120, 120, 120]
 
 
 @pytest.mark.parametrize(
-    ("left", "limit"),
-    [("9:08", 498), ("1-00:00:09", 86359), ("2:00:00", 7150), ("0:40", 21), ("UNLIMITED", math.inf), ("", math.inf)],
+    ("now", "end", "is_backstop"),
+    [(970, 1000, True), (900, 1000, False), (970, 2000, False), (500, 520, False)],
+    ids=["at the limit", "earlier", "extended", "preempted or shortened"],
 )
-def test_survivors_run_for_as_long_as_sbatch_allows(monkeypatch, left, limit):
-    monkeypatch.setattr(job, "_squeue", lambda field: left)
-    monkeypatch.delenv("LIMIT", raising=False)
-    assert survivors.time_allowed() == limit
+def test_only_the_signal_at_the_known_limit_leaves_the_decision_to_stop_before(clock, now, end, is_backstop):
+    clock.end_at = lambda time: end if time else 1000
+    (ours := job.Clock()).read()
+    clock.now = now
+    assert ours.is_within(job.BACKSTOP_S) == is_backstop
 
 
+@pytest.mark.parametrize(("end", "later", "allowed"), [(548, 548, 498), (40, 40, 21), (40, 18000, 17981)])
+def test_survivors_run_for_as_long_as_slurm_allows(clock, end, later, allowed):
+    clock.end_at = lambda now: later if now else end
+    assert job.Clock().wait(survivors.margin_before_limit) and clock.now == allowed
+
+
+def test_squeue_gives_this_jobs_own_line_whatever_the_profile_holds(tmp_path, monkeypatch):
+    lines = "8 COMPLETING 5:00 1:00\n7 SIGNALING 2:00:00 1-00:00:09\n9 PENDING 5:00 5:00"
+    install(tmp_path, squeue=f'[[ " $* " = *" -j 7 "* && ! $SQUEUE_PARTITION ]] && echo "{lines}"')
+    for name, value in (JOB | ARRAY | {"PATH": str(tmp_path), "SQUEUE_PARTITION": "another"}).items():
+        monkeypatch.setenv(name, value)
+    assert job.ask() == ("SIGNALING", 7200, 86409) and not job.is_ending()
+
+
+@pytest.mark.parametrize(
+    ("errors", "limit_at", "tries", "is_queued"),
+    [
+        (["Socket timed out on send/recv operation", "Unable to contact slurm controller"], 99, [0, 1, 3], True),
+        (["Requested operation is presently disabled"], 99, [0], False),
+        (["Socket timed out on send/recv operation"] * 99, 200, [0, 1, 3, 7, 15, 31, 63, 123, 183], False),
+        ([], 0, [], False),
+    ],
+    ids=["busy", "refused", "busy until the limit", "cancelled"],
+)
+def test_a_busy_controller_is_tried_again_until_the_limit(clock, monkeypatch, errors, limit_at, tries, is_queued):
+    answers, tried = iter(errors), []
+
+    def scontrol(command, **options):
+        tried.append(clock.now)
+        error = next(answers, "")
+        return subprocess.CompletedProcess(command, bool(error), stderr=error)
+
+    monkeypatch.setattr(job.subprocess, "run", scontrol)
+    assert (job.requeue(lambda: clock.now >= limit_at), tried) == (is_queued, tries)
+
+
+@pytest.mark.thorough
 def test_the_printed_line_runs_without_us(tmp_path):
     text = template("run", "unset OMP_NUM_THREADS", " > line\necho printed\nbash line")
     programs = {"launch": 'echo "${SLURM_CPUS_PER_TASK-} $OMP_NUM_THREADS ${@: -1}"'}
@@ -104,6 +207,7 @@ def test_the_printed_line_runs_without_us(tmp_path):
     assert (run.status, run.lines) == (0, ["printed", " 3 a 'b' $c"])
 
 
+@pytest.mark.thorough
 def test_the_launcher_gets_the_hard_limit_on_locked_memory_and_the_scripts_input(tmp_path):
     text = template("run", "ulimit -S -l 0", " <<< input")
     soft, hard, given = finished(tmp_path, text, "x", programs={"launch": "ulimit -S -l; ulimit -H -l; cat"}).lines
@@ -134,20 +238,23 @@ def test_a_wrong_command_line_is_refused(monkeypatch, capsys, words, message):
 HANGS, CRASHES = f"trap '' TERM; exec sleep {2 * HANG_S}", "kill -SEGV $$"
 IMPATIENT = """
 import runpy
-from hpcdl.cli.start import supervisor
-supervisor.HUNG_AFTER_S = supervisor.KILL_AFTER_S = 0.5
+from hpcdl.cli.start import ranks, supervisor
+ranks.HUNG_AFTER_S = ranks.PATIENCE_S = supervisor.KILL_AFTER_S = 0.5
 runpy.run_module("hpcdl", run_name="__main__")"""
+
+
+def impatient(text):
+    return text.replace("-m hpcdl start", f"-c '{IMPATIENT}' start")
 
 
 def under_open_mpi(folder, *words, then, first=":"):
     """Run one rank under a mock of mpiexec, which then does that."""
     launch = f"""ulimit -c 0; trap '' USR1; {first}; unset ${{!SLURM_*}}; "$@"; {then}"""
-    text = template("run")
-    if then != CRASHES:
-        text = text.replace("-m hpcdl start", f"-c '{IMPATIENT}' start")
+    text = template("run") if then == CRASHES else impatient(template("run"))
     return finished(folder, text, *words, programs={"python": python_with("Open MPI"), "launch": launch})
 
 
+@pytest.mark.exhaustive(only="crashes")
 @pytest.mark.thorough
 @pytest.mark.parametrize("then", [HANGS, CRASHES], ids=["hangs", "crashes"])
 def test_the_ranks_decide_the_status_whatever_open_mpis_mpiexec_does_after_them(tmp_path, then):
@@ -174,8 +281,9 @@ def test_the_launcher_is_not_killed_while_the_program_runs(tmp_path):
     assert run.status == 3 and "saved" in run.lines and "has not exited" not in run.log, run.log
 
 
+@pytest.mark.exhaustive(but="254")
 @pytest.mark.parametrize(("program", "status"), [("1 / 0", 1), ("exit('why')", 1), ("exit(-2)", 254), ("exit()", 0)])
-def test_the_file_has_the_status_of_the_process(tmp_path, program, status):
+def test_the_file_of_released_jobs_has_the_status_of_the_process(tmp_path, program, status):
     file = tmp_path / "it's $HOME"
     code = f"from hpcdl.comm.exit_status import report_exit\nwith report_exit():\n    {program}"
     done = subprocess.run([sys.executable, "-c", code], env=os.environ | {"HPCDL_EXITED": str(file)})

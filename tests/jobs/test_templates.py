@@ -34,7 +34,9 @@ def test_a_template_fits_a_screen_and_hides_nothing(printed):
         code = re.sub(r"(?m)(^| )#.*", "", text)
         assert len(text.splitlines()) <= 37 and "\nset -eo pipefail\n" in code, text
         assert not re.search(r"\b(eval|trap|source|function|sed)\b|\(\)|hpcdl\.cli\.sbatch", code), text
-        assert "--signal=B" not in text and len(re.findall(f"(?m)^{COMMAND}", code)) == 1, text
+        assert len(re.findall(f"(?m)^{COMMAND}", code)) == 1, text
+        # Without exec that signal would kill the shell, and under --survive it kills the ranks.
+        assert ("\n#SBATCH --signal=B:USR1@1 " in text) == ("\nexec " in code and "--survive" not in code), text
 
 
 def test_the_readme_begins_with_the_whole_template():
@@ -45,6 +47,8 @@ TRAIN = "-m hpcdl.run -m hpcdl train"
 SAVING = "--checkpoint checkpoints-7 --checkpoint-every 100 --resume"
 
 
+@pytest.mark.exhaustive(but=["run", "train"])
+@pytest.mark.thorough(but="train")
 @pytest.mark.parametrize(
     ("name", "words", "line"),
     [
@@ -57,6 +61,7 @@ SAVING = "--checkpoint checkpoints-7 --checkpoint-every 100 --resume"
         ("gpu", "--report r.md", "-m hpcdl doctor --report r.md"),
         ("gpu", "--routes --max 1M", "-m hpcdl bench --min 1MiB --max 256MiB --factor 16 --routes --max 1M"),
     ],
+    ids=["run", "train", "federated", "array", "allreduce", "gpu", "report", "routes"],
 )
 def test_a_copy_of_a_template_alone_starts_its_program(tmp_path, name, words, line):
     run = finished(tmp_path, template(name), *words.split(), **ARRAY)
@@ -82,8 +87,8 @@ AROUND = [
 AFTER = ["", 'echo "then $?"', "exit 0", "false", "rm -f out"]
 
 
-@pytest.mark.exhaustive(only=[str(seed) for seed in range(12, 120)])
-@pytest.mark.thorough(but=["0", "1", "2"])
+@pytest.mark.exhaustive(but=["2", "5"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(120))
 def test_lines_around_the_command_give_the_status_and_log_of_plain_bash(tmp_path, seed):
     random = Random(seed)
@@ -96,7 +101,7 @@ def test_lines_around_the_command_give_the_status_and_log_of_plain_bash(tmp_path
     assert not ours.leftovers
 
 
-@pytest.mark.thorough(but="tee")
+@pytest.mark.exhaustive(but="tee")
 @pytest.mark.parametrize(
     "line", ["@ 2>&1 | tee out", "@ &\nwait $!", 'f() { @; }\nf "$@"'], ids=["tee", "&", "function"]
 )
@@ -121,10 +126,6 @@ def test_a_loaded_module_is_not_loaded_again(tmp_path, loaded, lines, printed, m
     assert finished(tmp_path, text, LOADEDMODULES=loaded, MODULESHOME=str(tmp_path), SWITCH="user").lines == lines
 
 
-def test_a_short_job_stops_a_quarter_of_its_limit_early(printed):
-    assert 'start --stop-before 60s "$@"' in printed("--time", "4min") and "--stop-before" not in printed()
-
-
 STARTS = {
     "late": '[ $(wc -l < starts) = 1 ] || { touch "$HPCDL_BEGUN"; echo 3 > "$STATUS"; }',
     "lost": 'touch "$HPCDL_BEGUN"',
@@ -133,7 +134,7 @@ STARTS = {
 }
 
 
-@pytest.mark.exhaustive(only=["released-lost", "released-misled", "frozen"])
+@pytest.mark.exhaustive(but=["today-late", "today-lost"])
 @pytest.mark.thorough
 @pytest.mark.parametrize("how", STARTS)
 @pytest.mark.parametrize("folder", [JOBS, Path(__file__).with_name("released")], ids=["today", "released"])
@@ -149,6 +150,7 @@ def test_fault_tolerant_starts_again_until_the_ranks_have_connected(tmp_path, fo
     assert ("the ranks have not begun" if how == "late" else "no rank has come to the end") in run.log
 
 
+@pytest.mark.thorough
 def test_fault_tolerant_needs_open_mpi(tmp_path):
     run = finished(tmp_path, template("fault_tolerant"), programs={"python": python_with("MPICH")})
     assert run.status == 1 and "only Open MPI's ULFM lets ranks continue without a failed one" in run.log

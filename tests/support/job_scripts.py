@@ -30,12 +30,16 @@ STAND_INS = {
         unset ${{!SLURM_*}}
         exec {" ".join(mpiexec())} -n 2 "$@" """,
     "scontrol": '[ "$1" = show ] || echo "$@" >> "$HPCDL_TEST_JOB/scontrol.log"; exit ${REFUSES:-0}',
-    "squeue": 'if [ "${@: -1}" = %T ]; then echo "${STATE:-RUNNING}"; else echo "${LEFT:-1:00:00}"; fi',
+    "squeue": 'echo "7 ${STATE:-RUNNING} 1:00:00 ${LEFT:-1:00:00}"',
+    # One line of a rank's report, as in: report RANK ended 0
+    "report": """[ "${HPCDL_REPORT-}" ] || exit 0
+        exec 3<> "/dev/tcp/127.0.0.1/${HPCDL_REPORT##*:}"
+        echo "${HPCDL_REPORT%@*} $1 $2 ${3-0}" >&3; cat <&3 > /dev/null""",
     # No ranks. The last word says what they do: exit with it, print their words, or wait for a signal or a file.
     "launch": """case ${@: -1} in
-        wait) trap 'echo saved; exit 75' USR1; trap 'echo terminated; exit 75' TERM; : > ready
+        wait) trap 'echo saved; exit 75' USR1; trap 'echo terminated; exit 75' TERM
+              report 0 listening; : > ready
               until [ -e finish ]; do sleep 0.02; done ;;
-        unhandled) : > ready; while :; do sleep 0.02; done ;;
         once) [ -e tried ] || { : > tried; exit 3; } ;;
         [0-9] | [0-9][0-9]) echo "exits with ${@: -1}"; exit "${@: -1}" ;;
         *) shift; echo "started: $*" ;;
@@ -60,7 +64,10 @@ def python_with(vendor):
 def template(name, before="", after=None):
     """Return a template with lines before its command. With `after`, the command loses its exec and gets that text."""
     head, command = re.fullmatch(rf"(?s)(.*\n)({COMMAND}.*)\n", (JOBS / f"{name}.sbatch").read_text()).groups()
-    return f"{head}{before}\n{command if after is None else command.removeprefix('exec ') + after}\n"
+    if after is not None:  # as the template's comment says
+        head = head.replace("--signal=B:", "--signal=")
+        command = command.removeprefix("exec ") if command.startswith("exec ") else f"({command})"
+    return f"{head}{before}\n{command}{after or ''}\n"
 
 
 def files_of(release, folder, *paths):

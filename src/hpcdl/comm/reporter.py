@@ -2,7 +2,7 @@
 
 If $HPCDL_REPORT is set, the process that the launcher has started becomes a reporter, and runs the rank as its child.
 Only a parent learns every exit status: also after os._exit, exec, a crash or SIGKILL. The variable is the address of
-hpcdl start, as in TOKEN@HOST:PORT, or the absolute path of a file. `cli/start/report.py` is the other side.
+hpcdl start, as in TOKEN@IP:PORT,IP:PORT, or the absolute path of a file. `cli/start/report.py` is the other side.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STOPPED = 75
 """The status of a program that has saved its state, and is to be continued."""
 TIMEOUT_S = 5.0
 RETRY_S = 60.0
-"""How long a reporter repeats a message to an address that has answered before."""
+"""How long a line is repeated, if an earlier one has arrived."""
 HOLD_S = 20.0
 """How long a rank's end is kept from the launcher, which would kill the ranks that are still working."""
 JOB_CONTROL = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT}
@@ -34,6 +34,8 @@ PR_SET_PDEATHSIG = 1
 
 _destination = ""
 """Where the rank itself reports."""
+_reached: set[str] = set()
+"""The addresses that have answered."""
 
 
 def become_reporter() -> None:
@@ -53,12 +55,12 @@ def become_reporter() -> None:
     )
     with suppress(OSError):  # a rank that is bound to one core counts its node's cores by its parent's
         os.sched_setaffinity(0, os.sched_getaffinity(os.getppid()))
-    has_answered = send(destination, "started", (classify().size or 1) if under_launcher() else 1)
-    tell = partial(send, destination, retry_s=RETRY_S if has_answered else 0)
+    tell = partial(send, destination)
+    tell("started", (classify().size or 1) if under_launcher() else 1)
 
     request = ""
-    while rank.poll() is None:
-        arrived = signal.sigwaitinfo(awaited)
+    # SIGCHLD has a higher number than a request to stop, and so comes after one.
+    while (arrived := signal.sigwaitinfo(awaited)).si_signo != signal.SIGCHLD or rank.poll() is None:
         # Launchers signal a rank's process group, unless they are in it themselves.
         if arrived.si_pid == os.getppid() and _shares_group_with(arrived.si_pid):
             rank.send_signal(arrived.si_signo)
@@ -100,25 +102,30 @@ def _exit_like(returncode: int) -> NoReturn:
     os._exit(returncode if returncode >= 0 else 128 - returncode)
 
 
-def send(destination: str, event: str, number: int = 0, *, retry_s: float = 0) -> str:
+def send(destination: str, event: str, number: int = 0) -> str:
     """Send one line to hpcdl start, and return its answer: "ok", "wait", or "" if it cannot be reached.
 
     Each line has a connection of its own, so none must stay open for days, and no node needs a socket for each rank.
     """
     if os.path.isabs(destination):
         return ""
-    token, _, address = destination.partition("@")
-    host, _, port = address.rpartition(":")
-    here = socket.gethostname()
-    # Where names do not resolve, srun's variable still has the address of the node that has called it.
-    hosts = ["localhost"] if host == here else [host, os.environ.get("SLURM_LAUNCH_NODE_IPADDR", "")]
-    deadline = time.monotonic() + retry_s
+    token, _, places = destination.partition("@")
+    line = f"{token} {socket.gethostname()}:{os.getpid()} {event} {number}\n"
+    deadline = time.monotonic() + (RETRY_S if _reached else 0)
     while True:
-        for each in filter(None, hosts):
-            with suppress(OSError), socket.create_connection((each, int(port)), TIMEOUT_S) as connection:
-                connection.sendall(f"{token} {here}:{os.getpid()} {event} {number}\n".encode())
-                if (answer := connection.recv(8).decode(errors="replace")) in ("ok", "wait"):
-                    return answer
+        for place in sorted(places.split(","), key=lambda place: place not in _reached):
+            address, _, port = place.rpartition(":")
+            try:
+                with socket.create_connection((address, int(port)), TIMEOUT_S) as connection:
+                    connection.sendall(line.encode())
+                    answer = connection.recv(8).decode(errors="replace")
+            except OSError as error:
+                if isinstance(error, ConnectionRefusedError) and place in _reached:  # hpcdl start has ended
+                    return ""
+                continue
+            if answer in ("ok", "wait"):
+                _reached.add(place)
+                return answer
         if time.monotonic() >= deadline:
             return ""
         time.sleep(1)

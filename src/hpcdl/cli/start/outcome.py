@@ -67,7 +67,7 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         return Outcome(launcher_status)
     if failures or lost or (report.is_certain and not report.started):
         finished = sum(status == 0 for status in report.ends.values())
-        remark = f"the launcher's status is 0, but only {finished} ranks have finished, so the job fails"
+        remark = f"the launcher's status is 0, but only {finished} of the ranks have finished, so the job fails"
         return Outcome(failures[0] if failures else 1, remark=remark)
     if not report.ends or len(report.ends) < report.size:
         silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"

@@ -39,7 +39,7 @@ def run_ranks(
 
     `is_certain` is that of `Report`. `patience_s` replaces PATIENCE_S.
     """
-    variables, report = dict(variables), Report(is_certain)
+    variables, report = dict(variables), Report()
     collector = Collector(report)
     is_mpiexec = not any(is_srun([word]) for word in command)  # env may come first
     is_open_mpi = is_mpiexec and mpi.vendor == OPEN_MPI
@@ -47,7 +47,6 @@ def run_ranks(
         variables = _shielded_daemons(mpi) | variables
     # Only hpcdl's own entry points report. Under ULFM a rank may die without failing the job.
     can_report = any(pair in ENTRY_POINTS for pair in pairwise(command)) and "--with-ft" not in command
-    report.is_certain &= can_report
     patient_until = time.monotonic() + (PATIENCE_S if patience_s is None else patience_s)
 
     def is_ready() -> bool:
@@ -64,10 +63,12 @@ def run_ranks(
 
     with ExitStack() as stack:
         if can_report:
-            variables[VARIABLE] = stack.enter_context(collector.serving())
+            is_one_node = variables.get("SLURM_JOB_NUM_NODES", "1") == "1"
+            variables[VARIABLE] = stack.enter_context(collector.serving(is_one_node=is_one_node))
             supervisor.stop_requests.append(collector.has_signal_missed_ranks)
             if is_mpiexec and variables.get("SLURM_JOB_NUM_NODES") == "1":
                 supervisor.stop_requests.append(stack.enter_context(_idle_step(variables)))
+        report.is_certain = is_certain and can_report and bool(variables[VARIABLE])
         status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready)
     if is_overdue():  # its status is only its answer to our signal
         status = 128 + signal.SIGKILL

@@ -7,12 +7,14 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
-from hpcdl.cli.start import job
 from hpcdl.cli.start.outcome import Report
-from hpcdl.comm.reporter import STOPPED, TIMEOUT_S
+from hpcdl.comm.reporter import STOPPED
+from hpcdl.diagnostics.addresses import addresses
 
+CONNECTIONS, SILENT_S = 16, 2.0
+"""How many connections an address serves at once, and how long each may take to send its line."""
 SPREAD_S = 1.0
 """How long a signal from SLURM may take to reach all ranks that it is going to reach."""
 
@@ -67,40 +69,34 @@ class Collector:
             return bool(missed) and not (self._is_stopping or self.has_stopped or self.has_failed)
 
     @contextmanager
-    def serving(self) -> Iterator[str]:
-        """Accept lines during the block. Yield the value of HPCDL_REPORT, which is empty if there is no port."""
-        try:
-            both = socket.has_dualstack_ipv6()
-            family = socket.AF_INET6 if both else socket.AF_INET
-            server = socket.create_server(("", 0), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=both)
-        except OSError as error:
-            job.warn(f"the ranks cannot report to this command: {error}")
-            self.report.is_certain = False
-            yield ""
-            return
-        with server:
-            threading.Thread(target=self._accept, args=[server], daemon=True).start()
-            try:
-                yield f"{self._token}@{socket.gethostname()}:{server.getsockname()[1]}"
-            finally:
-                with self._lock:
-                    self._is_closed = True
+    def serving(self, *, is_one_node: bool) -> Iterator[str]:
+        """Accept lines during the block. Yield the value of HPCDL_REPORT, which is empty if no port can be opened."""
+        with ExitStack() as stack:
+            places = []
+            for address in ["127.0.0.1"] if is_one_node else addresses():
                 with suppress(OSError):
-                    server.shutdown(socket.SHUT_RDWR)  # ends the wait in accept
+                    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+                    server = stack.enter_context(socket.create_server((address, 0), family=family, backlog=1 << 16))
+                    stack.callback(self._close, server)
+                    places.append(f"{address}:{server.getsockname()[1]}")
+                    for _ in range(CONNECTIONS):
+                        threading.Thread(target=self._serve, args=[server], daemon=True).start()
+            yield f"{self._token}@{','.join(places)}" if places else ""
 
-    def _accept(self, server: socket.socket) -> None:
+    def _close(self, server: socket.socket) -> None:
+        with self._lock:
+            self._is_closed = True
+        with suppress(OSError):
+            server.shutdown(socket.SHUT_RDWR)  # ends the waits in accept
+
+    def _serve(self, server: socket.socket) -> None:
+        """Record a line from each connection. The answer follows that, so the report is whole when the ranks exit."""
         while not self._is_closed:
-            try:
-                threading.Thread(target=self._answer, args=[server.accept()[0]], daemon=True).start()
-            except (OSError, RuntimeError):  # out of descriptors or threads for the moment: the reporter tries again
-                time.sleep(0.01)
-
-    def _answer(self, connection: socket.socket) -> None:
-        """Record one line. The answer follows that, so the report is whole when the launcher exits."""
-        connection.settimeout(TIMEOUT_S)
-        with suppress(OSError, ValueError), connection, connection.makefile("rb") as lines:
-            token, sender, event, number = lines.readline(512).decode("ascii").split()
-            if secrets.compare_digest(token, self._token):
-                with self._lock:
-                    answer = "ok" if self._is_closed else self.record(sender, event, int(number))
-                connection.sendall(answer.encode())
+            with suppress(OSError, ValueError), server.accept()[0] as connection:
+                connection.settimeout(SILENT_S)
+                line = connection.recv(512).decode("ascii")
+                token, sender, event, number = line.split()
+                if secrets.compare_digest(token, self._token) and line.endswith("\n"):
+                    with self._lock:
+                        answer = "ok" if self._is_closed else self.record(sender, event, int(number))
+                    connection.sendall(answer.encode())

@@ -1,0 +1,73 @@
+"""The function that decides a job's status and requeue, on the whole table of endings: no process is started."""
+
+from signal import SIGINT, SIGTERM, SIGUSR1, SIGUSR2
+
+import pytest
+from cluster.endings import CASES, COMPLETED, LAUNCHERS, LOST, REQUEUED, TABLE
+
+from hpcdl.cli.start.outcome import Report, decide
+
+
+def report_of(ends, *signals, size=2, is_certain=False, is_listening=True):
+    known = {str(rank): status for rank, status in enumerate(ends) if status is not LOST}
+    started = {str(rank) for rank in range(len(ends))}
+    return Report(is_certain, size * bool(ends), started, is_listening, {*signals} - {0}, known)
+
+
+@pytest.mark.parametrize(("name", "launcher"), CASES)
+def test_the_evidence_of_each_ending_gives_its_state(name, launcher):
+    row = TABLE[name]
+    is_listening = row.saved or not name.endswith(("launching", "starting"))
+    report = report_of(row.ends, row.signal, is_certain=launcher != "srun", is_listening=is_listening)
+    status = row.statuses[LAUNCHERS.index(launcher)]
+    outcome = decide(report, status, is_asked=row.is_asked, is_cancelled=row.is_cancelled)
+    assert (outcome.status == 0, outcome.requeue) == (row.state == COMPLETED, row.state == REQUEUED)
+    assert outcome.status == 75 or not outcome.requeue
+
+
+STATUSES = {
+    "the launcher's own": (report_of((1, 143)), 3, 3),
+    "a crashed launcher": (report_of((143, 2)), 139, 2),
+    "a killed launcher": (report_of((143, LOST)), 137, 137),
+    "a failure that the launcher hides": (report_of((0, 4)), 0, 4),
+    "killed ranks that the launcher hides": (report_of((143, 143)), 0, 143),
+    "a stop and a crashed launcher": (report_of((75, 75)), 139, 75),
+    "a stop and a killed rank, as MPICH adds them": (report_of((75, 137)), 75, 75),
+    "a stop and a crash, as MPICH adds them": (report_of((75, 1)), 75, 1),
+    "a tool in LAUNCH that has found an error": (report_of((0, 0)), 9, 9),
+    "a failed launcher and a silent rank": (report_of((0,), is_certain=True), 1, 1),
+    "a silent program's own 10": (report_of((), is_listening=False), 10, 10),
+    "SIGUSR1 that kills a running program": (report_of((138, LOST)), 138, 138),
+}
+
+
+@pytest.mark.parametrize("case", STATUSES)
+def test_the_status_is_that_of_the_cause(case):
+    report, launcher_status, status = STATUSES[case]
+    assert decide(report, launcher_status, is_asked=False, is_cancelled=False)[:2] == (status, False)
+
+
+@pytest.mark.parametrize(
+    ("ends", "signal", "requeue"),
+    [
+        ((75, 0), SIGTERM, True),
+        ((75, 75), SIGUSR2, True),
+        ((75, 75), SIGINT, False),
+        ((75, 143), SIGUSR1, True),
+        ((75, 143), SIGTERM, False),
+    ],
+)
+def test_neither_ctrl_c_nor_a_launchers_abort_is_a_request(ends, signal, requeue):
+    assert decide(report_of(ends, signal), 75, is_asked=False, is_cancelled=False)[:2] == (75, requeue)
+
+
+def test_a_job_that_is_cancelled_while_it_starts_is_not_requeued():
+    assert not decide(report_of((), is_listening=False), 138, is_asked=True, is_cancelled=True).requeue
+
+
+@pytest.mark.parametrize(
+    ("ends", "remark"), [((), "the ranks have sent no"), ((0,), "1 of 2 ranks have"), ((0, 0), "")]
+)
+def test_where_no_report_can_arrive_the_launchers_success_holds_with_a_remark(ends, remark):
+    outcome = decide(report_of(ends), 0, is_asked=False, is_cancelled=False)
+    assert outcome.status == 0 and outcome.remark.startswith(remark) and bool(outcome.remark) == bool(remark)
