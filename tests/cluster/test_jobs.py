@@ -96,14 +96,16 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
 
 
 @needs_mpich
-@pytest.mark.exhaustive(only="8")
-@pytest.mark.parametrize("machines", [((3, 1), (2, 1), (2, 2)), ((4, 1), (3, 1), (4, 2))], ids=["4", "8"])
+@pytest.mark.exhaustive(but="2")
+@pytest.mark.parametrize(
+    "machines", [((2, 1), (1, 1)), ((3, 1), (2, 1), (2, 2)), ((4, 1), (3, 1), (4, 2))], ids=["2", "4", "8"]
+)
 def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path: Path, machines) -> None:
     def losses_in(text: str) -> dict[int, float]:
         return {int(epoch): float(loss) for epoch, loss in re.findall(r"^ +(\d+)/\d+ +\S+ +\S+ +(\S+)", text, re.M)}
 
     env, losses = variables(), dict[int, float]()
-    for (nodes, each), epochs in zip(machines, (2, 4, 6), strict=True):
+    for (nodes, each), epochs in zip(machines, (2, 4, 6), strict=False):
         machine = f"--nodes={nodes}", f"--ntasks-per-node={each}"
         words = *TRAIN, "--epochs", str(epochs)
         job = slurm.submit(*machine, *words, cwd=tmp_path, env=env)
@@ -111,7 +113,7 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
         assert f"hpcdl train: ranks {nodes * each}, " in job.log()
         assert [*losses_in(job.log())] == [epochs - 1, epochs]
         losses |= losses_in(job.log())
-    alone = run_ranks(1, "-m", "hpcdl", "train", *TRAINING, "--epochs", "6", timeout_s=HANG_S)
+    alone = run_ranks(1, "-m", "hpcdl", "train", *TRAINING, "--epochs", str(epochs), timeout_s=HANG_S)
     assert losses == pytest.approx(losses_in(alone.stdout), rel=0.01)
 
 

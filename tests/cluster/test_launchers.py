@@ -109,6 +109,7 @@ def test_the_end_of_any_launcher_ends_the_job(hosts, tmp_path, host, number):
     ],
     ids=["nnodes", "file", "secret"],
 )
+@pytest.mark.exhaustive(but="nnodes")
 def test_a_job_that_cannot_start_is_refused_on_all_nodes(hosts, tmp_path, other, variables, says):
     first = start(hosts, tmp_path, 2, f"--rdzv-conf join_timeout={5 if variables else 100} {TORCHTITAN}")
     statuses, said = ended(start(hosts, tmp_path, 1, other, **variables), first)

@@ -115,6 +115,7 @@ def test_without_details_of_a_large_node_the_job_asks_for_few_cores(tmp_path, mo
 
 @pytest.mark.parametrize("command", [["hpcdl.run", "my.py"], ["hpcdl", "bench"]])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(but="command0")
 def test_ranks_that_start_alone_end_with_the_remedy(command, tmp_path):
     (tmp_path / "my.py").write_text("print('trains')")
     step = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "512", "SLURM_PROCID": "5"}
