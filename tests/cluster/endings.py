@@ -27,7 +27,7 @@ class Row(NamedTuple):
     is_asked: bool = False
     is_cancelled: bool = False
     unsaved: tuple[str, ...] = ()
-    """The launchers that kill the ranks at SIGTERM, before they have saved."""
+    """The launchers that do not let the ranks save."""
 
 
 STOPS = {"state": REQUEUED, "saved": True, "ends": (75, 75), "statuses": (75, 75, 75)}
@@ -81,7 +81,7 @@ TABLE = {
     "step-TERM-starting": fails((143, 143), (15, 143, 143), signal=SIGTERM),
     "step-TERM-running": BY_TERM,
     "step-TERM-saving": ASKED,
-    "step-USR1-launching": Row(REQUEUED, False, (), (10, 138, 138)),
+    "step-USR1-launching": BY_USR1._replace(unsaved=("srun",)),  # a line in LAUNCH runs as it stands
     "step-USR1-starting": BY_USR1,
     "step-USR1-running": BY_USR1,
     "step-USR1-saving": ASKED,

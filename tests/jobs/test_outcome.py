@@ -61,8 +61,11 @@ def test_neither_ctrl_c_nor_a_launchers_abort_is_a_request(ends, signal, requeue
     assert decide(report_of(ends, signal), 75, is_asked=False, is_cancelled=False)[:2] == (75, requeue)
 
 
-def test_a_job_that_is_cancelled_while_it_starts_is_not_requeued():
-    assert not decide(report_of((), is_listening=False), 138, is_asked=True, is_cancelled=True).requeue
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("launcher_status", [138, 10])
+def test_ranks_that_sigusr1_kills_as_they_start_are_requeued_unless_cancelled(launcher_status, is_cancelled):
+    outcome = decide(report_of((), is_listening=False), launcher_status, is_asked=True, is_cancelled=is_cancelled)
+    assert outcome[:2] == (75, not is_cancelled)
 
 
 @pytest.mark.parametrize(

@@ -47,23 +47,29 @@ def become_reporter() -> None:
     awaited = signal.valid_signals() - JOB_CONTROL
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    parent = os.getppid()
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGCHLD))  # only to wake the loop below
     rank = subprocess.Popen(
         [sys.executable, *sys.orig_argv[1:]],
         env={**os.environ, BELOW_REPORTER: destination},
         close_fds=False,  # such as the connection to the launcher
         preexec_fn=partial(_prepare_rank, mask),
     )
+    if signal.SIGUSR1 in signal.sigpending():  # it may have come before the rank existed
+        os.kill(rank.pid, signal.SIGUSR1)
     with suppress(OSError):  # a rank that is bound to one core counts its node's cores by its parent's
-        os.sched_setaffinity(0, os.sched_getaffinity(os.getppid()))
+        os.sched_setaffinity(0, os.sched_getaffinity(parent))
     tell = partial(send, destination)
     tell("started", (classify().size or 1) if under_launcher() else 1)
 
     request = ""
     # SIGCHLD has a higher number than a request to stop, and so comes after one.
     while (arrived := signal.sigwaitinfo(awaited)).si_signo != signal.SIGCHLD or rank.poll() is None:
+        if os.getppid() != parent:  # the launcher's daemon is lost, and MPICH's mpiexec would wait for its ranks
+            os.kill(rank.pid, signal.SIGKILL)
         # Launchers signal a rank's process group, unless they are in it themselves.
-        if arrived.si_pid == os.getppid() and _shares_group_with(arrived.si_pid):
-            rank.send_signal(arrived.si_signo)
+        if arrived.si_pid == parent and _shares_group_with(parent):
+            os.kill(rank.pid, arrived.si_signo)
         if arrived.si_signo in (signal.SIGUSR1, signal.SIGTERM):
             request = signal.Signals(arrived.si_signo).name
             tell("signalled", arrived.si_signo)

@@ -21,7 +21,7 @@ from hpcdl.comm.reporter import STOPPED, VARIABLE
 
 ENTRY_POINTS = (("-m", "hpcdl"), ("-m", "hpcdl.run"))
 HUNG_AFTER_S = 30.0
-"""How long Open MPI's mpiexec may outlive a rank that has failed. It may crash or deadlock then."""
+"""How long mpiexec may outlive a rank that has failed. It may crash or deadlock then."""
 PATIENCE_S = 30.0
 """How long a request to stop waits for the first word of ranks that may be unable to report."""
 
@@ -46,7 +46,8 @@ def run_ranks(
     if is_open_mpi:
         variables = _shielded_daemons(mpi) | variables
     # Only hpcdl's own entry points report. Under ULFM a rank may die without failing the job.
-    can_report = any(pair in ENTRY_POINTS for pair in pairwise(command)) and "--with-ft" not in command
+    python_at = next((at - 1 for at, pair in enumerate(pairwise(command)) if pair in ENTRY_POINTS), None)
+    can_report = python_at is not None and "--with-ft" not in command
     patient_until = time.monotonic() + (PATIENCE_S if patience_s is None else patience_s)
 
     def is_ready() -> bool:
@@ -54,7 +55,10 @@ def run_ranks(
         is_silent = not (report.is_certain or report.started) and time.monotonic() >= patient_until
         return report.is_listening or is_silent
 
-    is_overdue = lasted(lambda: is_open_mpi and (collector.has_failed or collector.has_stopped), HUNG_AFTER_S)
+    is_overdue = lasted(
+        lambda: (is_open_mpi or (is_mpiexec and is_certain)) and (collector.has_failed or collector.has_stopped),
+        HUNG_AFTER_S,
+    )
 
     def is_hung() -> bool:
         if is_overdue():
@@ -69,6 +73,8 @@ def run_ranks(
             if is_mpiexec and variables.get("SLURM_JOB_NUM_NODES") == "1":
                 supervisor.stop_requests.append(stack.enter_context(_idle_step(variables)))
         report.is_certain = is_certain and can_report and bool(variables[VARIABLE])
+        if report.is_certain:  # importing hpcdl can take long, and only then do the reporters block it
+            command = [*command[:python_at], *_shield(signal.SIGUSR1), *command[python_at:]]
         status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready)
     if is_overdue():  # its status is only its answer to our signal
         status = 128 + signal.SIGKILL
@@ -80,9 +86,15 @@ def run_ranks(
     return outcome
 
 
+def _shield(*signals: int) -> list[str]:
+    """Return the words before a command that start it with these signals blocked."""
+    script = Path(__file__).with_name("shield.py")
+    return [sys.executable, "-I", "-S", str(script), ",".join(f"{number:d}" for number in signals)]
+
+
 def _shielded_daemons(mpi: Mpi) -> dict[str, str]:
-    """Return the variable that has Open MPI start its daemons by shield.py."""
-    agent = [sys.executable, "-I", "-S", str(Path(__file__).with_name("shield.py"))]
+    """Return the variable that keeps signals to the job's steps from Open MPI's daemons. Its ranks still get them."""
+    agent = _shield(signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
     if any(" " in word for word in agent):  # Open MPI splits the value at spaces
         job.warn("Python or hpcdl has a space in its path, so a signal to the job's steps kills Open MPI's daemons")
         return {}
