@@ -190,6 +190,7 @@ class Preemption:
             ranks_from_end, signal_number = divmod(encoded, CODES)
             rank = self._wire.size - ranks_from_end
             hostname = self._wire.bcast(host(), rank)
+            self._wire.Barrier()  # over libfabric the name may not leave while its sender saves and calls no MPI
             self.reason = f"{signal.Signals(signal_number).name} at rank {rank} ({hostname})"
             if self._wire.rank == 0:
                 logger.warning("the ranks were asked to stop: %s", self.reason)

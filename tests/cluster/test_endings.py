@@ -76,7 +76,8 @@ with (own_handler if MOMENT == "own_handler" else hpcdl.preemption)() as stop:
     if CAUSE.startswith("os_exit"):
         os._exit(int(CAUSE[7:] or 0))
     if CAUSE.startswith("exec"):
-        os.execvp("sh", ["sh", "-c", f"sleep {3 * int(CAUSE != 'exec')}; exit {int(CAUSE != 'exec')}"])
+        script = "exit" if CAUSE == "exec" else "until [ -e saved-0 -a -e saved-1 ]; do sleep 1; done; exit 1"
+        os.execvp("sh", ["sh", "-c", script])
 sys.exit(0 if CAUSE == "return" else 75)
 """
 PLAIN = """#!/bin/bash

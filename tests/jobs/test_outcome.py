@@ -28,6 +28,7 @@ def test_the_evidence_of_each_ending_gives_its_state(name, launcher):
 STATUSES = {
     "the launcher's own": (report_of((1, 143)), 3, 3),
     "a crashed launcher": (report_of((143, 2)), 139, 2),
+    "a killed rank, and one that misses it": (report_of((137, 1)), 137, 137),
     "a killed launcher": (report_of((143, LOST)), 137, 137),
     "a failure that the launcher hides": (report_of((0, 4)), 0, 4),
     "killed ranks that the launcher hides": (report_of((143, 143)), 0, 143),

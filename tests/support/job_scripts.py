@@ -30,7 +30,7 @@ STAND_INS = {
         unset ${{!SLURM_*}}
         exec {" ".join(mpiexec())} -n 2 "$@" """,
     "scontrol": '[ "$1" = show ] || echo "$@" >> "$HPCDL_TEST_JOB/scontrol.log"; exit ${REFUSES:-0}',
-    "squeue": 'echo "7 ${STATE:-RUNNING} 1:00:00 ${LEFT:-1:00:00}"',
+    "squeue": '[ "${@: -1}" = %L ] || printf "7 ${STATE:-RUNNING} 1:00:00 "; echo "${LEFT:-1:00:00}"',
     # One line of a rank's report, as in: report RANK ended 0
     "report": """[ "${HPCDL_REPORT-}" ] || exit 0
         exec 3<> "/dev/tcp/127.0.0.1/${HPCDL_REPORT##*:}"

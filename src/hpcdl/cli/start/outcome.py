@@ -60,8 +60,8 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         return Outcome(0, remark=f"the launcher's status is {launcher_status}, but every rank has exited with 0")
     if 0 < launcher_status <= 128 and launcher_status != STOPPED:
         return Outcome(launcher_status)
-    # The launcher has crashed, was killed, or claims success. The first rank that failed by itself is the cause.
-    if causes := [status for status in failures if status not in KILLED]:
+    # The launcher has crashed, was killed, or claims success. The cause is the first rank that it did not end.
+    if causes := [status for status in failures if status != 128 + SIGTERM]:
         return Outcome(causes[0])
     if launcher_status:
         return Outcome(launcher_status)

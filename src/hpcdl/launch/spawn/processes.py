@@ -24,8 +24,9 @@ import torch
 from torch import distributed as dist
 from torch.multiprocessing.spawn import ProcessContext
 
+from hpcdl.comm.reporter import STOPPED
 from hpcdl.launch import children
-from hpcdl.launch.ending import STOPPED, STOPPING_S
+from hpcdl.launch.ending import STOPPING_S
 from hpcdl.launch.node import DONE, JOB, LEFT, SKIP, STOP, Copy, Parent
 from hpcdl.launch.spawn import pickling as carry
 from hpcdl.launch.spawn.fresh import Fresh

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from hpcdl.comm.launch import classify, under_launcher
-from hpcdl.comm.reporter import release_signal
+from hpcdl.comm.reporter import STOPPED, release_signal
 from hpcdl.errors import VariableError
-from hpcdl.launch.ending import STOPPED
 from hpcdl.launch.options import MOST_RANKS, Options, UsageError, escape
 from hpcdl.launch.script import missing
 from hpcdl.launch.torchrun import nodes, supervisor
