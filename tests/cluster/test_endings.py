@@ -16,6 +16,7 @@ from job_scripts import files_of, template
 from ulfm import IS_OURS, PYTHON
 
 from cluster.endings import CASES, COMPLETED, REQUEUED, TABLE
+from cluster.hosts import NAMES, pids
 from cluster.slurm import PREEMPTION, Slurm, missing, until
 from cluster.test_jobs import OFI, WANTED, variables
 
@@ -100,13 +101,13 @@ def ancestors(pid):
         yield pid, Path(f"/proc/{pid}/comm").read_text().strip()
 
 
-def launcher_of(slurm, job):
-    """Return the ID of the job's mpiexec or srun: the first such process below its batch script."""
-    rows = slurm.on(1, "scontrol", "listpids", f"{job.number}.batch").splitlines()[1:]
+def launcher_of(job):
+    """Return the ID of the job's mpiexec or srun: the highest such process of the lab that works in its folder."""
     found = []
-    for pid in (int(row.split()[0]) for row in rows):
+    for pid in pids([f"{NAMES}1"]):
         with suppress(OSError):
-            if re.match("mpiexec|prterun|srun", Path(f"/proc/{pid}/comm").read_text()):
+            is_launcher = re.match("mpiexec|prterun|srun", Path(f"/proc/{pid}/comm").read_text())
+            if is_launcher and Path(f"/proc/{pid}/cwd").samefile(job.cwd):
                 found.append((len([*ancestors(pid)]), pid))
     return min(found)[1]
 
@@ -124,7 +125,7 @@ def strike(slurm, job, target, cause):
             if target == "daemon":
                 pid = next(pid for pid, name in ancestors(ranks[1]) if re.match("prted|hydra_pmi", name))
             else:
-                pid = ranks[int(target[-1])] if target.startswith("rank") else launcher_of(slurm, job)
+                pid = ranks[int(target[-1])] if target.startswith("rank") else launcher_of(job)
             os.kill(pid, signal.Signals[f"SIG{cause}"])
     elif cause == "file":
         (job.cwd / f"hpcdl-{number}.stop").touch()
