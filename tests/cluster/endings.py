@@ -16,8 +16,8 @@ class Row(NamedTuple):
     """One ending of a job with two ranks on two nodes."""
 
     state: str
-    saved: bool
-    """Whether all ranks have saved or finished."""
+    saved: bool | None
+    """Whether all ranks have saved or finished; None if that depends on how SLURM tracks processes."""
     ends: tuple[int | None, ...]
     """The ranks' statuses, in the order of their report."""
     statuses: tuple[int | None, int | None, int | None]
@@ -94,7 +94,7 @@ TABLE = {
     "launcher-TERM-running": fails((LOST, LOST), (None, 1, 137), signal=SIGTERM),
     "hydra-TERM-running": BY_TERM._replace(statuses=(75, None, None)),  # MPICH's mpiexec passes it on
     "launcher-USR1-running": BY_USR1,
-    "script-KILL-running": fails((LOST, LOST), (137, 137, 137), is_cancelled=True),
+    "script-KILL-running": Row(FAILED, None, (LOST, LOST), (137, 137, 137), is_cancelled=True),
     "script-TERM-running": Row(FAILED, True, (75, 75), (75, 1, 137), is_cancelled=True, unsaved=LAUNCHERS[1:]),
     "script-USR1-launching": ASKED,
     "script-USR1-starting": ASKED,

@@ -219,7 +219,7 @@ def test_a_job_ends_as_its_row_says(results, name, launcher, text):
     result = results[name, launcher, text].result()
     state, saved = expected(name, launcher)
     assert result.state == state, result.log
-    assert result.saved == saved, result.log
+    assert saved in (result.saved, None), result.log
     assert ("is queued again" in result.log) == (state == REQUEUED), result.log
 
 
@@ -240,5 +240,5 @@ def test_neither_plain_srun_nor_a_released_template_does_better(results, name, l
     result = results[name, launcher, text].result()
     state, saved = expected(name, launcher)
     assert (result.state == COMPLETED) == (state == COMPLETED), result.log
-    assert result.saved <= saved, result.log
+    assert saved is None or result.saved <= saved, result.log
     assert result.state != REQUEUED or state == REQUEUED, result.log
