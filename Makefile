@@ -95,7 +95,7 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  $(TRAIN) task.py' \
 	  '      a model and data of your own; examples/tasks/moons.py is such a file' \
 	  '  make test' \
-	  '      test the library, in about five minutes' \
+	  '      test the library, in about three minutes' \
 	  '  docs/tutorial/first-training.md' \
 	  '      the tutorial: from your own script to a first job'
 
@@ -113,7 +113,7 @@ check-extras: $(READY)
 	$(PYTHON) tests/gpu/extras.py
 
 # Two jobs at once use the time in which ranks wait. Another launcher may have room for only one.
-test: $(READY) ## test the library on 2 and 3 ranks: about five minutes
+test: $(READY) ## test the library on 2 and 3 ranks: about three minutes
 	$(PYTHON) tests/testing/test_canary.py
 	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(TESTS) $(ARGS)
 

@@ -21,6 +21,7 @@ from cluster.slurm import PREEMPTION, Slurm, missing, until
 from cluster.test_jobs import OFI, WANTED, variables
 
 pytestmark = [
+    pytest.mark.real_start,
     pytest.mark.skipif(not WANTED, reason="make cluster-test runs these"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     pytest.mark.skipif(IS_OURS, reason="the run under MPICH covers both MPIs"),

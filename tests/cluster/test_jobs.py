@@ -12,6 +12,7 @@ import pytest
 from job_scripts import template
 from limits import HANG_S
 from pages import ROOT, SPEED_UPS
+from startup import fork_server
 from ulfm import PYTHON, needs_ulfm
 
 from cluster.hosts import NAMES
@@ -104,7 +105,7 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
     def losses_in(text: str) -> dict[int, float]:
         return {int(epoch): float(loss) for epoch, loss in re.findall(r"^ +(\d+)/\d+ +\S+ +\S+ +(\S+)", text, re.M)}
 
-    env, losses = variables(), dict[int, float]()
+    env, losses = variables(**fork_server.variables()), dict[int, float]()
     for (nodes, each), epochs in zip(machines, (2, 4, 6), strict=False):
         machine = f"--nodes={nodes}", f"--ntasks-per-node={each}"
         words = *TRAIN, "--epochs", str(epochs)
@@ -204,6 +205,7 @@ def test_srun_tests_on_the_ranks_that_it_has(slurm: Slurm, tmp_path: Path) -> No
 @needs_mpich
 def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: Path) -> None:
     env, words = variables(VALUES="ring halving"), "-m hpcdl train --epochs 1 --algorithm {} --log-dir by-{}"
+    env |= fork_server.variables()
     job = slurm.submit("--array=0-1", "--nodes=1", RUN, *words.split(), cwd=tmp_path, env=env)
     job.wait("COMPLETED")
     logs = [*tmp_path.glob("by-*/log.jsonl")]
@@ -213,6 +215,7 @@ def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: 
 
 def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(slurm: Slurm, tmp_path: Path) -> None:
     env, words = variables(HPCDL_TRACE=str(tmp_path / "trace.json")), ("--epochs=1", "--model=cnn")
+    env |= fork_server.variables()
     job = slurm.submit("--nodes=2", "--ntasks-per-node=2", JOBS / "train.sbatch", *words, cwd=tmp_path, env=env)
     job.wait("COMPLETED")
     assert re.search(r"hpcdl train: ranks 4, (.*\n)+batch 128, ", job.log()), job.log()

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 from pages import ROOT, SPEED_UPS
+from startup import fork_server
 
 from cluster.hosts import ADDRESSES
 from cluster.slurm import Slurm, missing
@@ -31,6 +32,7 @@ def trained(slurm, folder, launcher, per_node, backend, state="COMPLETED"):
     line = f"srun --mpi=pmi2 {sys.executable} -m {launcher} {nodes} {ROOT}/tests/programs/plain_ddp.py {backend}"
     (folder / "job").write_text(f"#!/bin/sh\n{line}\n")
     env = {"PATH": os.environ["PATH"], "HOME": str(folder), "HPCDL_TUNING": "0", "OMP_NUM_THREADS": "1"} | SPEED_UPS
+    env |= fork_server.variables()
     job = slurm.submit("--nodes=2", "--ntasks-per-node=1", "--output=job-%j.log", "job", cwd=folder, env=env)
     job.wait(state)
     return job.log()

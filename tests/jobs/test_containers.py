@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 from job_scripts import ARRAY, Run, finished, template
 
+pytestmark = pytest.mark.real_start
+
+
 RELEASED = Path(__file__).with_name("released")
 
 

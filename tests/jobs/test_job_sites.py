@@ -13,7 +13,7 @@ from pages import ROOT
 from hpcdl.cli.main import main
 from hpcdl.testing.launch import environment
 
-pytestmark = pytest.mark.skipif(not shutil.which("bash"), reason="there is no bash")
+pytestmark = [pytest.mark.skipif(not shutil.which("bash"), reason="there is no bash"), pytest.mark.real_start]
 REFUSE = "{ echo 'sbatch: error: %s' >&2; exit 1; }"
 
 

@@ -17,6 +17,9 @@ from limits import HANG_S
 from hpcdl.cli import job
 from hpcdl.cli.main import main
 
+pytestmark = pytest.mark.real_start
+
+
 PIECES = [
     *" '\"\\#$`%-*{}&;:=!é日",
     "a",

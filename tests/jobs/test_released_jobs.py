@@ -12,6 +12,9 @@ import pytest
 from job_scripts import ARRAY, JOBS, RELEASES, Run, files_of, finished, install, template
 from limits import HANG_S
 
+pytestmark = pytest.mark.real_start
+
+
 RELEASED = Path(__file__).with_name("released")
 HEAD = (RELEASED / "run.sbatch").read_text().rpartition("\nrun_program")[0]
 PLAIN = 'run_program() { launch "$@" || return; }; run_ranks() { launch "$@" || return; }'

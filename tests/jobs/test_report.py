@@ -13,6 +13,9 @@ from hpcdl.cli.start.outcome import Report
 from hpcdl.cli.start.report import Collector
 from hpcdl.comm import reporter
 
+pytestmark = pytest.mark.real_start
+
+
 RANK = "import ctypes, os, signal; from hpcdl.comm import reporter; reporter.become_reporter()\n"
 
 

@@ -16,6 +16,9 @@ from hpcdl.cli.main import main
 from hpcdl.cli.start import job, survivors, with_array_value
 from hpcdl.cli.start.site import JobError
 
+pytestmark = pytest.mark.real_start
+
+
 QUEUED = "Stopped (status 75): job 7 is queued again."
 NOT_QUEUED = "Stopped (status 75): this script has not queued job 7 again. Submit it again to continue."
 STOPS = {

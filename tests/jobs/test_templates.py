@@ -14,6 +14,9 @@ from job_scripts import ARRAY, COMMAND, JOBS, Run, finished, install, python_wit
 
 from hpcdl.cli.main import main
 
+pytestmark = pytest.mark.real_start
+
+
 NAMES = sorted(path.stem for path in JOBS.glob("*.sbatch"))
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 

@@ -22,12 +22,13 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from planted import writers
 from planted.backend_faults import BACKEND
 from planted.faults import FAULTS, Fault
+from planted.job_faults import JOBS
 from planted.plugin_faults import PLUGIN
 from planted.waits import WAITS
 from startup import one_session
 from startup.fork_server import serving
 
-MUTANTS = FAULTS + BACKEND + PLUGIN
+MUTANTS = FAULTS + BACKEND + PLUGIN + JOBS
 WAYS = {"make test": "quick", "CI": "thorough", "make test-all": "exhaustive"}
 PYTEST = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line"]
 STARTUP = Path(__file__).resolve().parents[1] / "startup"

@@ -329,7 +329,7 @@ class Played:
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("lost_in", [1, 4, 5, 12, 13])
 @pytest.mark.thorough
-@pytest.mark.exhaustive(but="1")
+@pytest.mark.exhaustive(but=["1", "5"])
 def test_where_a_rank_is_lost_the_others_come_to_the_bits_of_one(comm: MPI.Intracomm, lost_in: int) -> None:
     """In the search for a grid, over the sums of a step, and behind an epoch of three."""
     alone, changes = trained(MPI.COMM_SELF), list[Any]()
