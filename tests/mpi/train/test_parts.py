@@ -63,7 +63,7 @@ def test_it_is_the_plain_loop_also_after_a_resume(comm, folder, layout):
 @pytest.mark.parametrize("seed", range(11, 31, 4))
 @every_layout
 @pytest.mark.thorough
-@pytest.mark.exhaustive(but="replicated-11-np2")
+@pytest.mark.exhaustive(but=["replicated-11-np2", "replicated-15-np2"])
 def test_it_is_the_plain_loop_for_all_kinds_of_tasks(comm, folder, layout, seed):
     check_layout(comm, folder, layout, seed)
 
