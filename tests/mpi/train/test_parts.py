@@ -99,8 +99,9 @@ def test_logging_the_norm_changes_no_bit(comm, folder, layout):
 
 
 @pytest.mark.thorough
-def test_scaled_losses_are_clipped_after_unscaling(comm, folder):
-    case = generate(0, batches="pair", clip_norm=0.1, batch_size=12, padded=False, dtype=torch.float32)
+@pytest.mark.parametrize("clip_norm", [0.1, 1000])  # clipping hides a wrong factor
+def test_scaled_losses_are_clipped_after_unscaling(comm, folder, clip_norm):
+    case = generate(0, batches="pair", clip_norm=clip_norm, batch_size=12, padded=False, dtype=torch.float32)
     for layout in ("replicated", "sharded optimiser"):
         result = trained(case, comm, folder, LAYOUTS[layout] | {"precision": "fp16"})
         assert_same_model(result.model, plain_loop(case).model, 1e-3, layout)

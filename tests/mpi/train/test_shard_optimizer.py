@@ -42,7 +42,7 @@ def test_options_of_the_all_reduce_are_honoured(comm, options):
     ("dtype", "precision"), [(torch.float32, "bf16"), (torch.float32, "fp16"), (torch.bfloat16, "fp32")], ids=str
 )
 @pytest.mark.thorough
-@pytest.mark.exhaustive(but="torch.bfloat16-fp32-np3")
+@pytest.mark.exhaustive(but=["fp16-np3", "torch.bfloat16-fp32-np3"])
 def test_16_bit_runs_follow_the_unsharded_one_and_resume_to_the_same_bits(comm, folder, dtype, precision):
     task, options = awkward(dtype), {"recipe": Recipe(epochs=3, optimizer="sgd"), "batch_size": 8}
     options |= {"precision": precision, "clip_norm": 1.0}
