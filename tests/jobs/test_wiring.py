@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -160,3 +161,35 @@ def test_survivors_give_the_status_of_this_run_and_not_of_an_earlier_one(tmp_pat
         found = str(error)
     assert found == expected or expected in found
     assert (tmp_path / "tries").read_text().split() == ["set"] * tries and not [*tmp_path.glob("status*")]
+
+
+@pytest.mark.parametrize("name", ["hpcdl-9.stop", "hpcdl-7_1.stop"])
+def test_a_task_of_an_array_has_a_stop_file_under_either_of_its_names(tmp_path, monkeypatch, name):
+    for each in (ARRAY | {"SLURM_JOB_ID": "9", "SLURM_SUBMIT_DIR": str(tmp_path)}).items():
+        monkeypatch.setenv(*each)
+    for file in name, "hpcdl-7_2.stop":
+        (tmp_path / file).touch()
+    monkeypatch.setattr(start, "time", SimpleNamespace(sleep=Mock(side_effect=StopIteration)))
+    monkeypatch.setattr(start.threading, "Thread", thread := Mock())
+    is_requested = start._stop_file()
+    with pytest.raises(StopIteration):  # after the thread's first look
+        thread.call_args.kwargs["target"]()
+    assert [is_requested(), is_requested()] == [True, False]
+    assert [file.name for file in tmp_path.glob("*.stop")] == ["hpcdl-7_2.stop"]
+
+
+@pytest.mark.parametrize(("options", "reports"), [([], True), (["--with-ft", "ulfm"], False)])
+def test_ranks_report_unless_one_may_die_without_failing_the_job(options, reports):
+    supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
+    ranks.run_ranks(supervisor, ["srun", *options, "python", "-m", "hpcdl.run", "my.py"], {}, Mock())
+    assert ("HPCDL_REPORT" in supervisor.run.call_args.args[1]) == reports
+
+
+def test_a_shielded_program_outlives_the_signal():
+    command = [
+        *ranks._shield(signal.SIGUSR1),
+        sys.executable,
+        "-Sc",
+        "import os; os.kill(os.getpid(), 10); os._exit(3)",
+    ]
+    assert subprocess.run(command).returncode == 3

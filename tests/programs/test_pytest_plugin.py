@@ -145,7 +145,7 @@ def test_fixtures_and_limits_work_on_ranks_and_a_broken_file_fails_only_its_own_
     passed = ("test_alone", "test_torn_down_before[np2]", "test_cache[np2]", "test_no_limit[np2]")
     expected = dict.fromkeys(passed, "passed") | dict.fromkeys(["test_broken[np2]", "test_absent[np1]"], "failed")
     assert (done.status, done.verdicts) == (1, expected), done.output
-    assert not (tmp_path / "output").exists()
+    assert not (tmp_path / "output").exists() and "ranks ended" not in done.texts["test_broken[np2]"]
     assert "no library" in done.texts["test_broken[np2]"] and "was not collected" in done.texts["test_absent[np1]"]
 
 

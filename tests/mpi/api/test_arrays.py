@@ -150,6 +150,15 @@ def test_autograd_notices_that_a_saved_tensor_has_changed(comm: MPI.Intracomm) -
         assert hpcdl.allreduce(torch.ones(2), comm).tolist() == [2, 2]
 
 
+def test_the_version_of_a_tensor_that_the_kernel_declines_rises_too(comm: MPI.Intracomm) -> None:
+    class Subclass(torch.Tensor):
+        pass
+
+    for form, x in product(FORMS, [torch.ones(5).as_subclass(Subclass), torch.ones(5, dtype=torch.complex64)]):
+        before = x._version
+        assert call("allreduce", form, x, comm)._version > before, (form, x)
+
+
 def test_tensors_made_in_inference_mode_serve_outside_it(comm: MPI.Intracomm) -> None:
     """Where torch itself refuses to write to them; in every form, to be written to and to be read."""
     for form, dtype in product(FORMS, (torch.float32, torch.float16, torch.bfloat16)):
