@@ -59,5 +59,6 @@ def test_a_failure_on_any_rank_and_a_crash_at_exit_fail_their_tests(tmp_path):
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix=".canary-", dir=".") as name:  # ranks on other hosts must see it
-        sys.exit(problem(Path(name)) or 0)
+    Path("build").mkdir(exist_ok=True)  # ranks on other hosts see it, and the linters do not
+    with tempfile.TemporaryDirectory(prefix="canary-", dir="build") as name:
+        sys.exit(problem(Path(name).absolute()) or 0)
