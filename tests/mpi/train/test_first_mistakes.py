@@ -58,7 +58,7 @@ def train(comm, command, tmp_path, monkeypatch):
 def test_a_mistake_gets_one_message(train):
     for source, words, where, wanted in MISTAKES:
         done = train(source, words)
-        said = re.sub(r".*note: .*cores.*\n", "", done.stderr)
+        said = re.sub(r".*note: .*\bcores?\b.*\n", "", done.stderr)
         assert done.returncode == 2 and said.count("hpcdl: ") == 1 and said.count("\n") <= 5, (source, said)
         assert where in said and wanted in said, said
 

@@ -62,7 +62,7 @@ def images(tmp_path: Path) -> Path:
 
 def told(done: CompletedProcess[str]) -> list[str]:
     """What hpcdl says beside the results, but for a hint on the cores of this machine."""
-    return [line for line in done.stderr.splitlines() if "hpcdl: " in line and "cores" not in line]
+    return [line for line in done.stderr.splitlines() if "hpcdl: " in line and not re.search(r"\bcores?\b", line)]
 
 
 def logged(folder: Path, kind: str) -> list[dict[str, Any]]:
