@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -192,14 +191,22 @@ def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, t
     assert re.findall(r"^epoch (\d)", job.log(), re.M) == [*"12345678"] and "is queued again" in job.log(), job.log()
 
 
+ON_THREE_RANKS = """
+import pytest
+pytestmark = pytest.mark.ranks(3)
+def test_passes(comm): assert comm.allreduce(1) == 3
+def test_fails_on_rank_1(comm): assert comm.rank != 1
+def test_is_skipped(comm): pytest.skip("on all ranks")
+"""
+
+
 @needs_mpich
 def test_srun_tests_on_the_ranks_that_it_has(slurm: Slurm, tmp_path: Path) -> None:
-    project = Path(shutil.copytree(ROOT / "tests" / "outside", tmp_path / "project"))
-    script = project / "test.sbatch"
-    script.write_text(f"#!/bin/bash\nsrun --mpi=pmi2 {sys.executable} -m pytest one_rank.py\n")
-    job = slurm.submit("--nodes=3", ONE_A_NODE, "--output=test-%j.log", script, cwd=project, env=variables(**OFI))
+    (tmp_path / "test_it.py").write_text(ON_THREE_RANKS)
+    (script := tmp_path / "test.sbatch").write_text(f"#!/bin/bash\nsrun --mpi=pmi2 {sys.executable} -m pytest\n")
+    job = slurm.submit("--nodes=3", ONE_A_NODE, "--output=test-%j.log", script, cwd=tmp_path, env=variables(**OFI))
     job.wait("FAILED")
-    assert "4 failed, 2 passed, 1 skipped, 1 xfailed" in job.log(), job.log()
+    assert job.log().count("1 failed, 1 passed, 1 skipped") == 1 and "Rank 1 of 3 failed" in job.log(), job.log()
 
 
 @needs_mpich
