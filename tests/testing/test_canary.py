@@ -44,7 +44,8 @@ def problem(folder):
     (folder / "pytest.ini").write_text("[pytest]\n")
     (folder / "test_ranks.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "-rA", "--color=no", "-p", "no:hypothesispytest"]
-    env = os.environ | {"PYTEST_ADDOPTS": ""}
+    # Under CI, pytest's summary has whole messages, and these quote the verdicts of the ranks' own pytest.
+    env = {name: value for name, value in os.environ.items() if name not in ("PYTEST_ADDOPTS", "CI", "BUILD_NUMBER")}
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=LIMIT_S)
     found = {name: verdict for verdict, name in re.findall(r"(?m)^([A-Z]+) test_ranks.py::test_(\S+)", done.stdout)}
     expected = {"passes[np2]": "PASSED"} | dict.fromkeys(FAILED, "FAILED")
@@ -54,7 +55,8 @@ def problem(folder):
 
 
 @pytest.mark.real_start
-def test_a_failure_on_any_rank_and_a_crash_at_exit_fail_their_tests(tmp_path):
+def test_a_failure_on_any_rank_and_a_crash_at_exit_fail_their_tests(tmp_path, monkeypatch):
+    monkeypatch.setenv("CI", "true")
     assert not problem(tmp_path)
 
 
