@@ -64,6 +64,26 @@ def test_another_host_that_the_launcher_did_not_announce_is_served_too(watches):
     assert second.client._address == {client.host_of(peers[0]): INTERFACE}
 
 
+def test_until_then_the_port_refuses_connections_there_and_no_other_socket_gets_it(watches):
+    place = INTERFACE, watches(0).server.port
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(place, HANG_S)
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind(place)
+
+
+def test_a_rank_that_is_slow_to_answer_still_gets_its_lifeline(watches, monkeypatch):
+    first, second = watches(0), watches(1)
+    peers = introduce(first, second)
+    for name in ("ASK_S", "DEADLINE_S"):
+        monkeypatch.setattr(client, name, 0.01)
+    monkeypatch.setattr(client, "KEPT_S", HANG_S)
+    monkeypatch.setattr(first, "_answer", lambda question: time.sleep(0.1) or {})
+    ((peer, connection),) = second.client.connect_all(peers[:1], "lifeline")
+    connection.close()
+    assert peer == peers[0]
+
+
 @pytest.mark.parametrize(
     ("environ", "several"),
     [

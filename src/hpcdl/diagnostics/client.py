@@ -21,6 +21,8 @@ CONNECT_S = ASK_S = 2.0
 """The time-outs of a connection and of an answer."""
 DEADLINE_S = 5.0
 """For all questions of one call."""
+KEPT_S = 60.0
+"""For the answers on connections that stay open. Those are made only once, while all ranks of a node start."""
 MOST_AT_ONCE = 128
 """Open sockets; the usual limit of a process is 1,024 descriptors."""
 MOST_ANSWERED = 1 << 20
@@ -78,11 +80,11 @@ class Client:
 
     def connect_all(self, peers: Sequence[Peer], question: str) -> list[tuple[Peer, socket.socket]]:
         """Ask each rank a question whose connection stays open. Return the ranks that answer, with the connections."""
-        deadline = time.monotonic() + DEADLINE_S
         message = encode({"ask": question, "host": self.host})
-        usable = self._usable_addresses(peers, deadline - DEADLINE_S / 2)
+        usable = self._usable_addresses(peers, time.monotonic() + DEADLINE_S / 2)
         kept: list[tuple[Peer, socket.socket]] = []
-        _run((self._exchange(peer, usable[host_of(peer)], message, DEADLINE_S, kept) for peer in peers), deadline)
+        exchanges = (self._exchange(peer, usable[host_of(peer)], message, KEPT_S, kept) for peer in peers)
+        _run(exchanges, time.monotonic() + KEPT_S)
         return kept
 
     def addresses_of(self, peer: Peer) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
-from hpcdl.diagnostics.listeners import bind, bind_all, listen, port_of
+from hpcdl.diagnostics.listeners import bind_all, listen, port_of
 
 Answer: TypeAlias = dict[str, Any]
 
@@ -61,24 +61,25 @@ class Server:
         answer: Callable[[Answer], Answer],
         addresses: Sequence[str],
         keep: Callable[[socket.socket], object] = socket.socket.close,
+        reserved: Sequence[str] = (),
     ) -> None:
-        """Listen on these addresses, with one port. `keep` takes over each connection that asks to be a lifeline."""
+        """Listen on these addresses, with one port. `keep` takes over each connection that asks to be a lifeline.
+
+        On the `reserved` addresses that port refuses connections until `open_reserved`, and no other socket gets it.
+        """
         self.token = secrets.token_hex(8)
         self._answer, self._keep, self._pid = answer, keep, os.getpid()
-        bound = bind_all(addresses)
-        self.port, self._addresses = port_of(bound), {*addresses}
+        bound = bind_all([*addresses, *reserved])
+        self.port = port_of(bound)
+        self._reserved = [bound.pop(address) for address in [*bound] if address not in addresses]
         self._sockets: list[socket.socket] = []
         self._starting = threading.Lock()
         self._start([*bound.values()])
 
-    def add(self, addresses: Sequence[str]) -> None:
-        """Listen on these addresses too, where the port is free."""
-        bound = []
-        for address in {*addresses} - self._addresses if self._sockets else ():
-            self._addresses.add(address)
-            with suppress(OSError):
-                bound.append(bind(address, self.port))
-        self._start(bound)
+    def open_reserved(self) -> None:
+        """Listen on the reserved addresses too."""
+        reserved, self._reserved = self._reserved, []
+        self._start(reserved)
 
     def _start(self, listeners: Sequence[socket.socket]) -> None:
         for listener in listeners:
@@ -90,7 +91,7 @@ class Server:
 
     def close(self) -> None:
         """Refuse connections from now on. In a forked child this leaves the parent's port open."""
-        sockets, self._sockets = self._sockets, []
+        sockets, self._sockets, self._reserved = self._sockets + self._reserved, [], []
         if os.getpid() == self._pid:
             with self._starting:  # wait for a thread that is being started
                 pass

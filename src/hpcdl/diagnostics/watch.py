@@ -93,7 +93,9 @@ class Watch:
         self._reporting = threading.Lock()
         listening = self.addresses if is_multi_node else self.addresses[:1]
         lifelines = self.exits.lifelines  # open connections between ranks, whose closing reveals a death
-        self.server = Server(lambda question: {"from": rank, **self._answer(question)}, listening, lifelines.keep)
+        self.server = Server(
+            lambda question: {"from": rank, **self._answer(question)}, listening, lifelines.keep, self.addresses
+        )
         os.register_at_fork(after_in_child=self._forget)
         os.register_at_fork(after_in_child=lifelines.close_in_child)
         # A daemon: a rank that ends must not wait for it.
@@ -112,7 +114,7 @@ class Watch:
     def follow(self, channel: Counted) -> None:
         """Add a communicator to those watched. If it has ranks on other hosts, listen on all local addresses."""
         if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
-            self.server.add(self.addresses)  # the launcher may not have announced other hosts or containers
+            self.server.open_reserved()  # the launcher may not have announced other hosts or containers
         self.channels.add(channel)
         self.exits.follow(channel)  # remember which of its ranks to notify of this one's exit
 
